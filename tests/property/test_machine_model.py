@@ -18,6 +18,7 @@ from tests.support import command_strategies as some
 from tests.support.comparison import TIGHT, Pair, lay_out, restore_layout
 from tests.support.examples import examples
 from tests.support.machines import entry, task_id
+from tests.support.model import topics
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -25,6 +26,7 @@ from raftq.protocol.commands import Cancel, Command, Enqueue, Lease
 from raftq.protocol.entries import EntryMark
 from raftq.protocol.fields import OnConflict, OnParentFailure
 from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.topics import Bind, Publish
 
 
 def entries_of(theme: str) -> st.SearchStrategy[list[Command]]:
@@ -34,6 +36,10 @@ def entries_of(theme: str) -> st.SearchStrategy[list[Command]]:
 
 
 THEMES = {theme: entries_of(theme) for theme in some.THEMES}
+_OFTEN = [some.OF_TOPICS[Bind], some.OF_TOPICS[Publish], some.commands] * 3
+THEMES["topics"] = st.lists(
+    some.weighted(*some.OF_TOPICS.values(), *_OFTEN), min_size=2, max_size=6
+)
 plain_entries = st.lists(
     st.one_of(some.plain_commands, some.plain_commands, some.founding), max_size=5
 )
@@ -173,6 +179,10 @@ class Comparison(RuleBasedStateMachine):
             assert self.pair.queue_seen(queue) == model.queue_status(queue)
             assert machine.ready_count(queue) == model.ready_count(queue)
         assert machine.settings() == model.settings()
+        assert machine.bindings.rows() == [x for _, x in sorted(model.world.bindings.items())]
+        for key in "uvw":
+            kept = machine.values.get(key, machine.wall_now_ms)
+            assert (kept and kept.value) == topics.value_of(model.world, key)
         assert machine.schedule_list() == model.schedule_list()
 
     @invariant()

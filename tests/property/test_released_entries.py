@@ -8,6 +8,7 @@ from typing import Final, get_args
 
 import msgpack
 import pytest
+from tests.support.command_strategies import OF_TOPICS
 from tests.support.recorded_entries import (
     FIXTURES,
     History,
@@ -23,7 +24,7 @@ from raftq.protocol.commands import Command, DeleteQueue, FoundCluster, RequeueI
 from raftq.protocol.entries import Entry, decode_entry
 from raftq.protocol.replies import SettledTask
 
-SINCE: Final = {DeleteQueue: 4, SetTimeBack: 4}
+SINCE: Final = {DeleteQueue: 4, SetTimeBack: 4, **dict.fromkeys(OF_TOPICS, 5)}
 """The version of entries that brought a command."""
 RECORDINGS: Final = sorted(FIXTURES.glob("entries_*.bin"))
 

@@ -60,6 +60,8 @@ from raftq.protocol.options import (
     TaskFilter,
     TaskOptions,
 )
+from raftq.protocol.topics import Bind, Publish, Unbind
+from raftq.protocol.values import AddToValue, DeleteValues, SetValue
 
 T = TypeVar("T")
 Strategy: TypeAlias = st.SearchStrategy[object]
@@ -313,6 +315,7 @@ queue_settings: st.SearchStrategy[Command] = st.builds(
         tasks_max=st.sampled_from([None, None, None, 6]),
         payload_bytes_max=st.sampled_from([None, None, None, 40]),
         enqueue_rate=st.one_of(st.none(), rates),
+        expires_unused_ms=st.sampled_from([None, 1_000]),
         fair_weights=st.dictionaries(fair_keys, st.integers(1, 3), max_size=3),
     ),
 )
@@ -381,7 +384,26 @@ commands = commands_about(new_tasks)
 """About tasks of all kinds."""
 plain_commands: st.SearchStrategy[Command] = st.one_of(plain_enqueues, leases, plain_reports)
 founding: st.SearchStrategy[Command] = st.builds(FoundCluster, st.sampled_from(["c1", "c2"]))
+_patterns = st.sampled_from(["#", "x.*", "x.y", "*.#.z"])
+_keys, _kept_ms = st.sampled_from("uvw"), st.sampled_from([0, 1, 400, 3_000])
+OF_TOPICS: Final[Kinds] = {
+    Bind: st.builds(
+        Bind,
+        queues,
+        _patterns,
+        priorities,
+        delays_ms,
+        st.integers(0, 2),
+        st.none() | some(TaskOptions, **_ONE_EACH),
+    ),
+    Unbind: st.builds(Unbind, queues, _patterns, st.none() | names),
+    Publish: st.builds(Publish, st.sampled_from(["x.y", "x.z", "z"]), new_tasks),
+    SetValue: st.builds(SetValue, _keys, _kept_ms, st.sampled_from([b"", b"7"]), st.booleans()),
+    AddToValue: st.builds(AddToValue, _keys, st.integers(-2, 2), _kept_ms, st.just(-1), st.just(8)),
+    DeleteValues: st.builds(DeleteValues, st.lists(_keys, min_size=1, max_size=2)),
+}
 KINDS: Final[Kinds] = {
+    **OF_TOPICS,
     **_enqueues(new_tasks),
     **_reports_with(new_tasks),
     Lease: leases,
@@ -451,6 +473,8 @@ class Scene:
             case Extend():
                 held = [replace(item, token=self._token(item.token)) for item in drawn.items]
                 return Extend(held)
+            case Publish() if drawn.task.options and drawn.task.options.depends_on:
+                return replace(drawn, task=self._task(drawn.task))
             case Cancel():
                 return Cancel([self._id(each) for each in drawn.ids])
             case Confirm():

@@ -35,6 +35,8 @@ TIGHT: Final = {
     "FOLLOW_UPS_MAX": 2,
     "CHILDREN_MAX": 3,
     "LIMITS_MAX": 1,
+    "BINDINGS_MAX": 5,
+    "VALUES_KEPT_MAX": 2,
     "SCHEDULES_MAX": 1,
     "ANSWERS_KEPT_MAX": 6,
     "ANSWER_MEMORY_MS": 5_000,

@@ -50,6 +50,8 @@ from raftq.protocol.options import (
     TaskOptions,
 )
 from raftq.protocol.replies import CommandReply, Done
+from raftq.protocol.topics import Bind, Publish, Unbind
+from raftq.protocol.values import AddToValue, DeleteValues, SetValue
 
 TICK_MS: Final = 2_000_000_000_000
 """Far away, so that nobody else fires it."""
@@ -128,6 +130,12 @@ STORIES: Final[Mapping[type[Command], Story]] = {
         DeleteQueue("q"),
         [SetQueue("q", QueueChanges(paused=True))],
     ),
+    Bind: Story([], Bind("q", "t"), [Unbind("q", "t")]),
+    Unbind: Story([Bind("q", "t")], Unbind("q", "t"), [Bind("q", "t")]),
+    Publish: Story([Bind("q", "t")], Publish("t", NewTask(bytes(16), b"x")), [Bind("r", "t")]),
+    SetValue: Story([], SetValue("k", 0, b"1", if_absent=True), [SetValue("k", 0, b"2")]),
+    AddToValue: Story([], AddToValue("k", 1, 0)),
+    DeleteValues: Story([SetValue("k", 0, b"1")], DeleteValues(["k"]), [SetValue("k", 0, b"2")]),
     SetLimit: Story([], SetLimit("k", KeyLimit(1)), [SetLimit("k", KeyLimit(2))]),
     SetQuota: Story([], SetQuota(Quota(tasks_max=5)), [SetQuota(Quota(tasks_max=6))]),
     SetSchedule: Story(

@@ -18,6 +18,7 @@ from tests.support.model import (
     queries,
     schedules,
     settle,
+    topics,
 )
 from tests.support.model.moves import (
     depends,
@@ -104,6 +105,8 @@ class SlowModel:
 
     def _execute(self, command: Command) -> CommandReply:
         world = self.world
+        if type(command) in topics.RULES:
+            return topics.RULES[type(command)](world, command)
         match command:
             case Enqueue():
                 return enqueues.enqueue(world, [EnqueuePart(command.queue, command.tasks)])
@@ -225,6 +228,8 @@ class SlowModel:
                 [(each.key, each.limit) for each in world.limits],
                 world.uniques,
                 world.quota,
+                world.bindings,
+                world.values,
                 world.schedules,
             )
         )
@@ -256,6 +261,7 @@ def _pass_time(world: World, lease_advance_ms: int, wall_at_ms: int) -> None:
     active = {each.worker for each in world.requests if each.at_ms > oldest_ms}
     world.requests = [each for each in world.requests if each.worker in active]
     first_answers.pass_time(world)
+    topics.pass_time(world)
 
 
 def _deadline_ms(task: SlowTask) -> int:

@@ -11,6 +11,7 @@ from raftq.client.arguments.task_options import Parts, PreparedKeywords, TaskKey
 from raftq.client.arguments.times import Duration, Moment, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.blocking_client import Client
+from raftq.client.consuming.consumer import Consumer
 from raftq.client.events import BlockingEvents, Events
 from raftq.client.methods.settings import QueueKeywords
 from raftq.protocol.commands import AckItem, EnqueuePart, ExtendItem, FailItem, RequeueItem
@@ -74,6 +75,7 @@ from raftq.protocol.replies import (
     Why,
     WorkerStatus,
 )
+from raftq.protocol.topics import Binding, Copy
 
 __all__ = [
     "AckItem",
@@ -81,12 +83,15 @@ __all__ = [
     "Attempt",
     "Backoff",
     "BackoffKind",
+    "Binding",
     "BlockingEvents",
     "Client",
     "ClusterStatus",
     "Conflict",
     "ConnectionLost",
     "Consistency",
+    "Consumer",
+    "Copy",
     "DiskFull",
     "Duration",
     "EnqueuePart",

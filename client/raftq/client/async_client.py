@@ -18,6 +18,8 @@ from raftq.client.methods.control import ControlMethods
 from raftq.client.methods.enqueue import EnqueueMethods
 from raftq.client.methods.leases import LeaseMethods
 from raftq.client.methods.settings import SettingsMethods
+from raftq.client.methods.topics import TopicMethods
+from raftq.client.methods.values import ValueMethods
 from raftq.client.transport.credentials import credentials
 from raftq.client.transport.endpoints import Endpoints, parse_addresses
 from raftq.client.transport.event_loops import PerLoopTransport
@@ -35,7 +37,9 @@ from raftq.protocol.events import Position
 from raftq.protocol.replies import Change, ChangeList, ClusterStatus
 
 
-class AsyncClient(EnqueueMethods, LeaseMethods, ControlMethods, SettingsMethods):
+class AsyncClient(
+    EnqueueMethods, LeaseMethods, ControlMethods, SettingsMethods, TopicMethods, ValueMethods
+):
     """A client of one cluster. Connects when first used; use it in `async with`, or close it.
 
     Any event loop may use it, also several. Each has its own connections, and `asyncio.run` closes

@@ -17,7 +17,7 @@ from raftq.consensus.leader_clock import LeaderClock
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.state.effects import Applied
 from raftq.protocol import codec, limits
-from raftq.protocol.commands import Command, Enqueue
+from raftq.protocol.commands import Command, Enqueue, EnqueueParts
 from raftq.protocol.entries import EntryMark, encode_entry
 from raftq.protocol.errors import (
     CommitTimeout,
@@ -29,6 +29,8 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.idempotency import Mark
 from raftq.protocol.replies import Rejected, Reply
+from raftq.protocol.topics import Publish
+from raftq.protocol.values import SetValue
 
 _ENTRY_OVERHEAD_BYTES: Final = 64
 
@@ -87,7 +89,7 @@ class Proposer:
         if len(self._waiting) >= limits.PROPOSALS_WAITING_MAX:
             raise _rate_limited(f"{limits.PROPOSALS_WAITING_MAX} commands")
         is_over = self._waiting_bytes >= limits.PROPOSAL_BYTES_WAITING_MAX
-        if is_over and isinstance(command, Enqueue):
+        if is_over and isinstance(command, Enqueue | EnqueueParts | Publish | SetValue):
             raise _rate_limited(f"{limits.PROPOSAL_BYTES_WAITING_MAX} bytes")
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         raw = codec.encode(command)

@@ -4,7 +4,7 @@
 refused command changes nothing and leaves the state hash as it was.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from google_crc32c import value as crc32c
@@ -24,10 +24,12 @@ from raftq.core.queries.why import reasons
 from raftq.core.snapshots.dump import content_hash, dump
 from raftq.core.snapshots.load import load
 from raftq.core.snapshots.new_cluster import begin_new_cluster
+from raftq.core.state.bindings import Bindings
 from raftq.core.state.effects import Applied, AppliedReply, Created, Granted, GrantedTask
 from raftq.core.state.invariants import check_invariants
 from raftq.core.state.schedules import Schedules
 from raftq.core.state.table import Table
+from raftq.core.state.values import Values
 from raftq.core.tasks.payloads import Payloads, PayloadsInMemory
 from raftq.core.tasks.task import DEAD, Task, state_of
 from raftq.protocol.entries import decode_entry
@@ -101,6 +103,8 @@ class Machine:
             self._note_ready(applied)
         if table.lapsed:
             applied.lapsed, table.lapsed = list(table.lapsed), {}
+        if table.written:
+            applied.written, table.written = table.written, []
         if table.events:
             applied.events, table.events = table.events, []
             for event in applied.events:
@@ -334,6 +338,21 @@ class Machine:
         """The schedules; to be read only."""
         return self._table.schedules
 
+    @property
+    def bindings(self) -> Bindings:
+        """The bindings; to be read only."""
+        return self._table.bindings
+
+    @property
+    def values(self) -> Values:
+        """The values; to be read only."""
+        return self._table.values
+
+    @property
+    def expiring_queues(self) -> Mapping[str, int]:
+        """The queues that end when they are not used for so many milliseconds."""
+        return self._table.expiring_queues
+
     def schedule_list(self, name: str | None = None) -> ScheduleList:
         """Return all schedules, or the one of a name if there is one."""
         return ScheduleList(self._table.schedules.statuses(name))
@@ -367,6 +386,7 @@ class Machine:
             table.limit_keys.next_ms(),
             table.queue_timers.next_ms(),
             table.unique_keys.next_ms(),
+            table.values.next_ms(),
         )
         return min([each for each in instants if each is not None], default=None)
 

@@ -24,6 +24,8 @@ from raftq.protocol.fields import (
     WorkerName,
 )
 from raftq.protocol.options import TaskFilter, WorkerDescription
+from raftq.protocol.topics import BindingsCall
+from raftq.protocol.values import ValuesCall
 
 
 class LeaseCall(Struct, array_like=True, frozen=True, tag=102, forbid_unknown_fields=True):
@@ -165,8 +167,12 @@ ReadCall: TypeAlias = (
     | NewestTasksCall
     | NamesCall
     | WorkersCall
+    | BindingsCall
+    | ValuesCall
 )
 """What a node answers from its machine."""
+WaitingCall: TypeAlias = LeaseCall | ResultCall | ValuesCall
+"""A call that may wait at its node, on top of its deadline."""
 
 
 class AddMember(Struct, array_like=True, frozen=True, tag=106, forbid_unknown_fields=True):

@@ -32,6 +32,8 @@ from raftq.protocol.fields import (
     WorkerName,
 )
 from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Quota, Schedule, TaskFilter
+from raftq.protocol.topics import Bind, Publish, Unbind
+from raftq.protocol.values import AddToValue, DeleteValues, SetValue
 
 
 class EnqueuePart(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -196,7 +198,7 @@ class SetQueue(Struct, array_like=True, frozen=True, tag=13, forbid_unknown_fiel
 
 
 class DeleteQueue(Struct, array_like=True, frozen=True, tag=19, forbid_unknown_fields=True):
-    """Take a queue without unfinished tasks from all lists, and drop its settings.
+    """Take a queue without unfinished tasks from all lists, and drop its settings and bindings.
 
     It is there again when it is used again.
     """
@@ -291,6 +293,12 @@ ControlCommand: TypeAlias = (
     | SetQuota
     | SetSchedule
     | DeleteSchedule
+    | Bind
+    | Unbind
+    | Publish
+    | SetValue
+    | AddToValue
+    | DeleteValues
 )
 """What clients may send beyond the life cycle."""
 Command: TypeAlias = (
@@ -323,7 +331,7 @@ def checked_follow_ups(parts: list[EnqueuePart]) -> list[EnqueuePart]:
 
 
 def new_tasks(command: Command) -> Iterator[NewTask]:
-    """Yield every task that a command may create."""
+    """Yield every task that a command may create, or make copies of."""
     match command:
         case Enqueue(tasks=tasks):
             yield from tasks
@@ -334,7 +342,7 @@ def new_tasks(command: Command) -> Iterator[NewTask]:
             for item in items:
                 for part in item.follow_ups:
                     yield from part.tasks
-        case FireSchedule(task=task) if task is not None:
+        case FireSchedule(task=task) | Publish(task=task) if task is not None:
             yield task
         case _:
             return

@@ -13,6 +13,8 @@ from raftq.protocol import limits
 NAME_PATTERN: Final = r"^[A-Za-z0-9._-]{1,128}\Z"
 TASK_NAME_PATTERN: Final = r"^[^\x00-\x1f\x7f-\x9f]{1,128}\Z"
 WORKER_PATTERN: Final = r"^[A-Za-z0-9._:@/-]{1,128}\Z"
+TOPIC_PATTERN: Final = r"^[A-Za-z0-9_:@%~-]+(\.[A-Za-z0-9_:@%~-]+)*\Z"
+BINDING_PATTERN: Final = r"^([A-Za-z0-9_:@%~-]+|[*#])(\.([A-Za-z0-9_:@%~-]+|[*#]))*\Z"
 
 TaskId: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
 """A UUIDv7 made by the producer, as 16 bytes: enqueue is idempotent by it."""
@@ -58,6 +60,13 @@ Index: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 ScheduleName: TypeAlias = Annotated[str, Meta(pattern=NAME_PATTERN)]
 TaskName: TypeAlias = Annotated[str, Meta(pattern=TASK_NAME_PATTERN)]
 """What kind of task it is, like the name of a function; many tasks share one."""
+Topic: TypeAlias = Annotated[
+    str, Meta(pattern=TOPIC_PATTERN, max_length=limits.TOPIC_CHARACTERS_MAX)
+]
+TopicPattern: TypeAlias = Annotated[
+    str, Meta(pattern=BINDING_PATTERN, max_length=limits.TOPIC_CHARACTERS_MAX)
+]
+"""A topic in which `*` stands for one word, and `#` for any number of them."""
 
 
 class TaskState(StrEnum):

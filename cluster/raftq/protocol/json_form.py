@@ -44,7 +44,7 @@ _LEFT_OUT: Final = {
 }
 """A repetition is answered as the first call was; a worker gets base64 only; the quota of the
 cluster has a path of its own."""
-_ONLY_IF_SET: Final = {"TaskStatus.cause"}
+_ONLY_IF_SET: Final = {"TaskStatus.cause", "QueueStatus.expires_unused_ms"}
 _MAY_BE_A_CALL: Final = {"NewTask.payload", "Schedule.payload"}
 _OF_A_CALL: Final = {"TaskStatus.result", "TaskStatus.progress"}
 _MADE_BY_THE_NODE: Final = {"NewTask.id"}

@@ -127,7 +127,18 @@ by its id takes its place: longer than a restart."""
 
 # What the queue machine keeps.
 QUEUES_MAX: Final = 100_000
-"""Queues ever used, deleted ones included; an enqueue that would make one more is refused."""
+"""Queues, with deleted ones that are not forgotten yet; one more is refused."""
+DELETIONS_PER_FORGETTING: Final = 1_000
+"""After so many deletions, the deleted queues of which no task is remembered are forgotten."""
+TOPIC_CHARACTERS_MAX: Final = 255
+BINDINGS_MAX: Final = 10_000
+PUBLISHED_BYTES_MAX: Final = 1_024 * MIB
+"""A published payload times its listeners: it is kept once, but checked and counted for each."""
+VALUE_BYTES_MAX: Final = 8 * MIB
+VALUES_PER_CALL_MAX: Final = 1_000
+VALUES_KEPT_MAX: Final = 2_000_000
+VALUE_BYTES_KEPT_MAX: Final = 1_024 * MIB
+"""All values with their keys, in the memory of each node; more are refused."""
 TASK_NAMES_MAX: Final = 10_000
 """Names that are counted. For one more, those without unfinished tasks are forgotten; if there are
 none, the new task has no name."""

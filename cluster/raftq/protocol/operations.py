@@ -70,6 +70,8 @@ from raftq.protocol.replies import (
     Why,
     WorkerList,
 )
+from raftq.protocol.topics import Bind, BindingList, BindingsCall, Publish, Published, Unbind
+from raftq.protocol.values import AddToValue, DeleteValues, SetValue, Sum, ValueList, ValuesCall
 
 
 class Operation(NamedTuple):
@@ -144,6 +146,24 @@ OPERATIONS: Final = (
               "POST /v1/queues/{queue}/purge", "Cancel the tasks of a queue that have not begun"),
     Operation("delete_queue", DeleteQueue, Done,
               f"DELETE /v1/queues/{{queue}}{_WRITE}", "Delete a queue without unfinished tasks"),
+
+    Operation("publish", Publish, Published,
+              "POST /v1/topics/{topic}/publish", "Enqueue a task for each listener of a topic"),
+    Operation("bind", Bind, Done,
+              "POST /v1/queues/{queue}/bind", "Let a queue listen to topics"),
+    Operation("unbind", Unbind, Done,
+              "POST /v1/queues/{queue}/unbind", "Remove a binding"),
+    Operation("bindings", BindingsCall, BindingList,
+              "GET /v1/bindings?after_binding&consistency&timeout_ms", "Read all bindings"),
+
+    Operation("values", ValuesCall, ValueList,
+              f"GET /v1/values/{{key}}{_READ}&after&wait_ms", "Read a value, waiting for it"),
+    Operation("set_value", SetValue, Done,
+              f"PUT /v1/values/{{key}}{_WRITE}", "Keep a value"),
+    Operation("delete_values", DeleteValues, Done,
+              f"DELETE /v1/values/{{key}}{_WRITE}", "Delete a value"),
+    Operation("add_to_value", AddToValue, Sum,
+              "POST /v1/values/{key}/add", "Add to a value that is a number"),
 
     Operation("workers", WorkersCall, WorkerList,
               "GET /v1/workers?after_worker&consistency&timeout_ms",

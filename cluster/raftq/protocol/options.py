@@ -165,6 +165,11 @@ class QueueChanges(Struct, frozen=True, omit_defaults=True, forbid_unknown_field
     payload_bytes_max: Count | UnsetType | None = UNSET
     enqueue_rate: Rate | UnsetType | None = UNSET
     fair_weights: Weights | UnsetType = UNSET
+    expires_unused_ms: Annotated[int, Meta(ge=1_000, le=limits.DELAY_MS_MAX)] | UnsetType | None = (
+        UNSET
+    )
+    """After so long without use it is deleted, with its tasks. Readers find it beside the settings,
+    in `QueueStatus`: released clients refuse settings that they do not know."""
 
 
 class Quota(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

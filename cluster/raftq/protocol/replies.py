@@ -18,6 +18,8 @@ from raftq.protocol.options import (
     WorkerDescription,
 )
 from raftq.protocol.readable import TimeOf, UuidOf
+from raftq.protocol.topics import BindingList, Published
+from raftq.protocol.values import Sum, ValueList
 
 
 class EnqueuedTask(Struct, array_like=True, frozen=True, gc=False):
@@ -243,6 +245,7 @@ class QueueStatus(Struct, array_like=True, frozen=True, tag=104):
     """Of unfinished tasks."""
     oldest_ready_at_ms: int | None = None
     """When the task that is given out next became ready."""
+    expires_unused_ms: int | None = None
 
 
 class QueueList(Struct, array_like=True, frozen=True, tag=113):
@@ -409,7 +412,7 @@ class ChangeList(Struct, array_like=True, frozen=True, tag=126):
     changes: list[Change]
 
 
-KeptReply: TypeAlias = Enqueued | Settled | Rejected | Done | Swept
+KeptReply: TypeAlias = Enqueued | Settled | Rejected | Done | Swept | Published | Sum
 """What is kept for the repetitions of a call."""
 CommandReply: TypeAlias = KeptReply | Leased | Founded
 ReadReply: TypeAlias = (
@@ -423,6 +426,8 @@ ReadReply: TypeAlias = (
     | ScheduleList
     | NameList
     | WorkerList
+    | BindingList
+    | ValueList
 )
 Reply: TypeAlias = CommandReply | ReadReply | ClusterStatus | ChangeList
 

@@ -18,11 +18,14 @@ class Role(StrEnum):
 _ONE_TASK: Final = frozenset({"cluster", "queue", "task", "result", "why", "payload", "events"})
 _VIEW: Final = _ONE_TASK | {
     *("tasks", "newest_tasks", "task_names", "queues", "settings", "schedules"),
-    *("workers", "member", "metrics"),
+    *("workers", "member", "metrics", "bindings", "values"),
 }
-_PRODUCE: Final = _ONE_TASK | {"enqueue", "enqueue_parts", "confirm", "cancel", "edit"}
-_DECLARE: Final = frozenset({"schedules", "set_schedule", "settings", "set_limit"})
-"""A worker tells the cluster its App's schedules and limits."""
+_VALUES: Final = frozenset({"values", "set_value", "add_to_value", "delete_values"})
+_BINDINGS: Final = frozenset({"bindings", "bind", "unbind"})
+_ENQUEUE: Final = frozenset({"enqueue", "enqueue_parts", "publish", "confirm", "cancel", "edit"})
+_PRODUCE: Final = _ONE_TASK | _VALUES | _ENQUEUE
+_DECLARE: Final = _BINDINGS | {"schedules", "set_schedule", "settings", "set_limit"}
+"""A worker tells the cluster its App's bindings, schedules and limits."""
 _RUN: Final = frozenset({"lease", "extend", "ack", "fail", "requeue", "announce_worker"})
 _STEER: Final = frozenset({"sweep", "set_queue", "delete_queue", "delete_schedule", "set_quota"})
 _OF_NODES: Final = frozenset(
@@ -37,7 +40,11 @@ OPERATIONS_OF: Final[Mapping[Role, frozenset[str]]] = {
     Role.OPERATE: _OPERATE,
     Role.ADMIN: _OPERATE | _RUN | _OF_NODES,
 }
-OF_ALL_QUEUES: Final = _OF_NODES | {"task_names", "metrics", "set_quota", "changes"}
+OF_ALL_QUEUES: Final = (
+    _OF_NODES | _VALUES | _BINDINGS | {"publish", "task_names", "metrics", "set_quota", "changes"}
+)
 """What no token may do that is for some queues only."""
-AUDITED: Final = _STEER | _OF_NODES | {"cancel", "edit", "set_schedule", "set_limit"}
+AUDITED: Final = (
+    _STEER | _OF_NODES | {"cancel", "edit", "set_schedule", "set_limit", "bind", "unbind"}
+)
 """Of these it is recorded who did them."""

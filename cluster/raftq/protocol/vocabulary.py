@@ -5,13 +5,22 @@ from enum import StrEnum
 from typing import Final, TypeVar
 
 from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.fields import NAME_PATTERN, TASK_NAME_PATTERN, WORKER_PATTERN, TaskState
+from raftq.protocol.fields import (
+    BINDING_PATTERN,
+    NAME_PATTERN,
+    TASK_NAME_PATTERN,
+    TOPIC_PATTERN,
+    WORKER_PATTERN,
+    TaskState,
+)
 
 E = TypeVar("E", bound=StrEnum)
 
 PATTERN_WORDS: Final = {
     NAME_PATTERN: "1 to 128 letters (A to Z), digits, '.', '_' or '-', and no spaces",
     TASK_NAME_PATTERN: "1 to 128 printable characters",
+    TOPIC_PATTERN: "words between dots, like orders.created, of letters, digits or any of _:@%~-",
+    BINDING_PATTERN: "words between dots, like orders.*, where * is one word and # any number",
     WORKER_PATTERN: "1 to 128 letters (A to Z), digits or any of ._:@/-, and no spaces",
 }
 """What a name of each pattern has."""

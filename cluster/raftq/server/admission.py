@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias, TypeGuard, get_args
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -23,7 +23,9 @@ from raftq.protocol.commands import (
 )
 from raftq.protocol.errors import Conflict, DiskFull, InvalidRequest, QueueFull, RateLimited
 from raftq.protocol.options import NewTask, TaskOptions
-from raftq.protocol.versions import ENTRY_VERSION_WITH_NAMES
+from raftq.protocol.topics import Bind, Publish, Unbind
+from raftq.protocol.values import AddToValue, DeleteValues, SetValue
+from raftq.protocol.versions import ENTRY_VERSION, ENTRY_VERSION_WITH_NAMES
 from raftq.server.schedules import first_tick
 from raftq.server.schedules.cron import five_fields
 
@@ -58,19 +60,20 @@ def admit(
         InvalidRequest: It is too much for one call, contradicts itself, or changes nothing.
         Conflict: Not all nodes would understand it.
     """
-    if machine.entry_version < ENTRY_VERSION_WITH_NAMES and (what := _newer_part(command)):
+    version = machine.entry_version
+    if version < ENTRY_VERSION and (what := _newer_part(command, version)):
         raise Conflict(
             f"{what} needs every node to run this version of raftq: finish the upgrade, or start "
             "the node that is away"
         )
-    for queue in _target_queues(command):
+    for queue in target_queues(command):
         if queue in (".", "..") and not machine.has_queue(queue):
             raise InvalidRequest(f"no URL would reach a queue named {queue!r}; choose another name")
     match command:
         case Enqueue(tasks=tasks):
             _check_parents(tasks)
             _check_room(machine, tasks, disk_is_full, memory_is_short)
-        case EnqueueParts():
+        case EnqueueParts() | Publish():
             tasks = list(new_tasks(command))
             _check_parents(tasks)
             _check_room(machine, tasks, disk_is_full, memory_is_short)
@@ -84,6 +87,8 @@ def admit(
             return structs.replace(
                 command, schedule=schedule, next_at_ms=first_tick(schedule, now_ms)
             )
+        case Bind(options=options) if options is not None:
+            _check_listener(options)
         case Edit():
             _check_edit(command)
         case _:
@@ -91,11 +96,19 @@ def admit(
     return command
 
 
-def _newer_part(command: ClientCommand) -> str | None:
-    """Return what of a command only entries of version 4 can hold.
+def _newer_part(command: ClientCommand, version: int) -> str | None:
+    """Return what of a command the entries of an older version cannot hold.
 
     An older node would refuse the whole entry, which newer ones apply.
     """
+    if isinstance(command, Bind | Unbind | Publish):
+        return "a topic"
+    if isinstance(command, SetValue | AddToValue | DeleteValues):
+        return "a value"
+    if isinstance(command, SetQueue) and command.changes.expires_unused_ms is not UNSET:
+        return "a queue that expires"
+    if version >= ENTRY_VERSION_WITH_NAMES:
+        return None
     if isinstance(command, DeleteQueue):
         return "deleting a queue"
     if isinstance(command, Sweep) and command.filter.name is not None:
@@ -110,11 +123,13 @@ def _options(command: ClientCommand) -> list[TaskOptions]:
     return [task.options for task in tasks if task.options is not None]
 
 
-def _target_queues(command: ClientCommand) -> list[str | None]:
+def target_queues(command: ClientCommand) -> list[str | None]:
     """Return the queues that a command may create."""
     queues: list[str | None]
     match command:
-        case Enqueue() | SetQueue():
+        case Publish():
+            queues = [None]
+        case Enqueue() | SetQueue() | Bind():
             queues = [command.queue]
         case Ack():
             queues = [part.queue for item in command.items for part in item.follow_ups]
@@ -176,6 +191,14 @@ def _check_parents(tasks: Iterable[NewTask]) -> None:
             f"the tasks of one call depend on at most {limits.PARENTS_PER_CALL_MAX} others, all "
             f"taken together, not on {count}: enqueue fewer at a time"
         )
+
+
+def _check_listener(options: TaskOptions) -> None:
+    """Refuse options of a binding by which later publishes would fail for all listeners."""
+    if options.depends_on or options.confirm_within_ms or options.check_queue:
+        raise InvalidRequest("depends_on and confirm_within are for the publisher, not a binding")
+    if options.unique_key or options.unique_ms:
+        raise InvalidRequest("a unique key is for the publisher, not a binding")
 
 
 def _check_edit(command: Edit) -> None:

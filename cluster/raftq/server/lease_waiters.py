@@ -96,6 +96,10 @@ class LeaseWaiters:
             self._wait(waiter, at_front=False)
         return waiter.future
 
+    def is_polled(self, queue: QueueName) -> bool:
+        """Tell whether a call waits for a task of a queue, or is being granted one."""
+        return queue in self._lines or queue in self._promised
+
     def _free(self, queue: QueueName, coming: int = 0) -> int:
         return self._replica.machine.ready_count(queue, coming) - self._promised.get(queue, 0)
 

@@ -137,6 +137,10 @@ class _ReplicaCollector(Collector):
                 "How long the disk has not answered the sync that runs.",
                 view.disk_waited_seconds,
             ),
+            "raftq_values_fullness": (
+                "How much of the room for values is used, from 0 to 1.",
+                machine.values.fullness,
+            ),
             "raftq_tasks_live": ("Tasks that are not done.", machine.live_tasks),
             "raftq_payload_bytes_live": (
                 "Payload bytes of tasks that are not done.",

@@ -48,11 +48,14 @@ from raftq.protocol.replies import (
     WorkerList,
     WorkerStatus,
 )
+from raftq.protocol.topics import Binding, BindingList, BindingsCall
+from raftq.protocol.values import ValuesCall
 from raftq.server.long_reads import LongReads
 from raftq.server.result_waiters import ResultWaiters, is_over
+from raftq.server.value_waiters import ValueWaiters, read_values
 from raftq.server.workers import Workers
 
-T = TypeVar("T", QueueStatus, LimitStatus, ScheduleStatus, WorkerStatus)
+T = TypeVar("T", QueueStatus, LimitStatus, ScheduleStatus, WorkerStatus, Binding)
 NO_SUCH_TASK: Final = "there is no such task, or it finished long ago and was forgotten"
 _ROWS_AT_ONCE: Final = 200
 """Rows of a list that are made before others may get their turn of the loop."""
@@ -60,6 +63,7 @@ _STATUS_BYTES: Final = 1_000
 """What a task's status takes, at least about, beside the bytes and texts in it."""
 _READS: Final = get_args(ReadCall)
 _LISTS: Final = (
+    BindingsCall,
     TasksCall,
     QueuesCall,
     SettingsCall,
@@ -87,6 +91,7 @@ class Queries:
         self._replica = replica
         self._loop = asyncio.get_running_loop()
         self.results = ResultWaiters(replica)
+        self.values = ValueWaiters(replica)
         self.workers = Workers(lambda: int(self._loop.time() * 1_000))
         self._is_waiting_over = False
         self._lists: LongReads[ReadReply] = LongReads(replica)
@@ -95,6 +100,7 @@ class Queries:
         """Let no call wait any longer; each is told the present state."""
         self._is_waiting_over = True
         self.results.end_all()
+        self.values.end_all()
 
     async def here(self, call: ReadCall) -> ReadReply:
         """Answer from what is applied here; the replica must be between entries.
@@ -104,7 +110,7 @@ class Queries:
         """
         if isinstance(call, _LISTS):
             return await self._lists.run(lambda machine: read(machine, self.workers, call))
-        reply = read(self._replica.machine, self.workers, call)
+        reply = read(self._replica.machine, self.workers, call, self._replica.applied_index)
         if not isinstance(reply, TaskStatus):
             return reply
         lag_ms = self._lag_ms() if call.consistency is Consistency.STALE else None
@@ -161,8 +167,8 @@ class Queries:
 # ---------------------------------------------------------------- from the machine
 
 
-def read(machine: Machine, workers: Workers, call: ReadCall) -> ReadReply:
-    """Answer a read from what is applied.
+def read(machine: Machine, workers: Workers, call: ReadCall, index: int = 0) -> ReadReply:
+    """Answer a read from what is applied, which is the log up to an index.
 
     Raises:
         UnknownTask, ForgottenTask, UnknownSchedule: There is none.
@@ -177,6 +183,11 @@ def read(machine: Machine, workers: Workers, call: ReadCall) -> ReadReply:
             return _fitting(machine.tasks_page(call.filter, call.after, call.count_max))
         case NewestTasksCall():
             return _fitting(machine.newest_tasks_page(call.filter, call.before, call.count_max))
+        case ValuesCall():
+            return read_values(machine, call, index)
+        case BindingsCall():
+            behind = (each for each in machine.bindings.rows() if each.key > (call.after or ""))
+            return BindingList(*_page(behind, lambda each: each.key))
         case NamesCall():
             return NameList(machine.names())
         case WorkersCall():

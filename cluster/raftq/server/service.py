@@ -31,6 +31,7 @@ from raftq.protocol.calls import (
     ResultCall,
     TaskCall,
     TransferLeadership,
+    WaitingCall,
 )
 from raftq.protocol.commands import Enqueue, EnqueueParts
 from raftq.protocol.errors import (
@@ -43,11 +44,13 @@ from raftq.protocol.fields import Consistency
 from raftq.protocol.idempotency import Mark, Marking, new_mark
 from raftq.protocol.operations import MARKED
 from raftq.protocol.replies import ClusterStatus, Leased, Reply, TaskStatus
-from raftq.server.admission import ClientCommand, admit, is_command
+from raftq.protocol.values import ValuesCall
+from raftq.server.admission import ClientCommand, admit, is_command, target_queues
 from raftq.server.audit import Audit
 from raftq.server.events.hub import EventHub
 from raftq.server.lease_waiters import LeaseWaiters
 from raftq.server.queries import Queries, is_read
+from raftq.server.queue_expiry import QueueExpiry
 from raftq.server.retries import Retries
 from raftq.server.schedules import Firing
 from raftq.server.schedules.time_back import time_back_command
@@ -59,7 +62,7 @@ _HANDOVER_SECONDS: Final = 3.0
 
 def wait_seconds(call: Call) -> float:
     """Return how long a call may wait on top of its deadline."""
-    return call.wait_ms / 1_000 if isinstance(call, LeaseCall | ResultCall) else 0.0
+    return call.wait_ms / 1_000 if isinstance(call, WaitingCall) else 0.0
 
 
 class Service:
@@ -92,6 +95,7 @@ class Service:
         self.audit = Audit(lambda: replica.wall_ms)
         self.firing = Firing(replica)
         self.queries = Queries(replica)
+        self._expiry = QueueExpiry(replica, self.waiters.is_polled)
         self.events = EventHub(replica, self.acknowledged_index)
         self._forwarded_polls: set[asyncio.Future[Reply]] = set()
         self.calls_running = 0
@@ -116,6 +120,7 @@ class Service:
         self._retries.shut_down_at = deadline
         self.waiters.fail_all()
         self.queries.end_waits()
+        self._expiry.reset()
         self.events.close(ShuttingDown("this node stops; use another one"))
         for poll in self._forwarded_polls:
             poll.cancel()
@@ -232,6 +237,10 @@ class Service:
             return await self.queries.result(
                 call, lambda read: self._read_task(read, deadline, wait_ends_at), wait_ends_at
             )
+        if isinstance(call, ValuesCall) and call.wait_ms:
+            return await self.queries.values.wait(
+                call, lambda read: self._try(read, deadline, wait_ends_at), wait_ends_at
+            )
         if is_read(call) and call.consistency is Consistency.STALE:
             return await self.queries.stale(call, deadline)
         return await self._try_leader(call, deadline, mark)
@@ -321,11 +330,14 @@ class Service:
             self._memory_is_short,
         )
         proposed = replica.propose(command, deadline, mark)
+        if self._expiry.unused_ms:
+            self._expiry.use(target_queues(command))
         if self.waiters.waiting and isinstance(command, Enqueue | EnqueueParts):
             self.waiters.on_enqueue(command)
         return proposed
 
     def _lease(self, call: LeaseCall, deadline: float) -> "asyncio.Future[Reply]":
+        self._expiry.use(call.queues)
         return self.waiters.lease(call, deadline, self._loop.time() + call.wait_ms / 1_000)
 
     async def _change_members(self, call: MembersCall, deadline: float) -> ClusterStatus:
@@ -360,12 +372,17 @@ class Service:
         self.events.on_applied(applied)
         self.waiters.on_applied(applied)
         self.queries.results.on_applied(applied)
+        if applied.written:
+            self.queries.values.wake(applied.written)
+        self._expiry.watch()
 
     def on_leader_changed(self, view: ReplicaView) -> None:
         """Send waiting leases to the new leader, and tell the clients and the log."""
         _log.info("leader_changed", extra={"leader": view.leader, "term": view.term})
         if not view.is_leader:
             self.waiters.fail_all()
+        self._expiry.reset()
+        self._expiry.watch()
         for listener in self.on_leader:
             listener(view)
 

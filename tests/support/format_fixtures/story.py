@@ -43,6 +43,8 @@ from raftq.protocol.options import (
     TaskOptions,
 )
 from raftq.protocol.replies import Done, Leased, Rejected
+from raftq.protocol.topics import Bind, Publish
+from raftq.protocol.values import AddToValue, SetValue
 
 HOUR_MS = 3_600_000
 TICK_AT_MS = 2_000_000_000_000
@@ -74,6 +76,15 @@ async def before_the_snapshot(tell: Tell) -> None:
     await _families(tell)
     await _settings(tell)
     await _names(tell)
+    await _do(
+        tell,
+        Bind("hears", "orders.*"),
+        Bind("hears", "#", options=TaskOptions(name="audit")),
+        SetQueue("hears", QueueChanges(expires_unused_ms=HOUR_MS)),
+        Publish("orders.created", _new(80)),
+        SetValue("result", HOUR_MS, b"7"),
+        AddToValue("counter", 3, 0),
+    )
 
 
 async def after_the_snapshot(tell: Tell) -> None:
@@ -86,6 +97,7 @@ async def after_the_snapshot(tell: Tell) -> None:
         Requeue([RequeueItem(given_back, HOUR_MS)]),
         Enqueue("later", [NewTask(task_id(13), payload(13), not_before_at_ms=TICK_AT_MS)]),
         Confirm([task_id(45)]),
+        Publish("orders.paid", _new(81)),
         Cancel([task_id(44)]),
         Sweep(SweepAction.MOVE, TaskFilter(queue="later"), tasks_max=1, to_queue="moved"),
     )

@@ -217,6 +217,10 @@ def set_queue(world: World, command: SetQueue) -> Done | Rejected:
     changes = {
         name: value for name, value in structs.asdict(command.changes).items() if value is not UNSET
     }
+    unused_ms = changes.pop("expires_unused_ms", queue.expires_unused_ms)
+    if unused_ms != queue.expires_unused_ms:
+        queue.expires_unused_ms, is_new = unused_ms, True
+        world.step()
     before = queue.settings
     queue.settings = structs.replace(before, **changes)
     if queue.settings != before:
@@ -236,6 +240,8 @@ def delete_queue(world: World, name: str) -> Done | Rejected:
         return Rejected("conflict", "")
     set_queue(world, SetQueue(name, QueueChanges(**structs.asdict(QueueSettings()))))
     queue.is_deleted = True
+    queue.expires_unused_ms = None
+    world.bindings = {key: each for key, each in world.bindings.items() if each.queue != name}
     world.step()
     return Done(True, world.index)
 

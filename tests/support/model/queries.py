@@ -70,6 +70,7 @@ def queue_status(world: World, queue: str) -> QueueStatus:
         counts(world, queue),
         QueueSettings() if found is None else found.settings,
         sum(len(each.new.payload) for each in live),
+        expires_unused_ms=found and found.expires_unused_ms,
     )
 
 

@@ -129,6 +129,7 @@ class SlowQueue:
 
     name: str
     settings: QueueSettings = field(default_factory=QueueSettings)
+    expires_unused_ms: int | None = None
     is_deleted: bool = False
     enqueued: int = 0
     """Tasks ever enqueued into it, with those moved here and without those moved away."""
@@ -231,6 +232,8 @@ class World:
     """What was answered then or before may be forgotten."""
     lost_token: int = 0
     """The greatest token of a lease whose end was forgotten for want of room."""
+    bindings: dict = field(default_factory=dict)
+    values: dict = field(default_factory=dict)
     tokens: int = 0
     steps: int = 0
     ready: list[str] = field(default_factory=list[str])

@@ -3,7 +3,7 @@
 import threading
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
 from raftq.client.arguments.ids import AnyId, task_ids
 from raftq.client.arguments.times import Duration, seconds
@@ -15,8 +15,11 @@ from raftq.protocol.commands import Cancel, Confirm
 from raftq.protocol.errors import error_from_code
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import Done, Enqueued, Reply, Settled, SettledTask, Swept, TaskStatus
+from raftq.protocol.topics import Published
+from raftq.protocol.values import Sum
 
 R = TypeVar("R", bound=Reply)
+_OF_WRITES: Final = (Enqueued, Settled, Done, Swept, Published, Sum)
 _REFUSALS = {
     "lease_lost": "the lease is over or was never granted; its task is not this worker's any more",
     "cancelled": "the task was cancelled while it ran: stop, for its result is refused",
@@ -57,7 +60,7 @@ class ClientBase:
         """Return the answer to a call, which is of this kind."""
         limit = self._timeout if timeout is None else seconds(timeout)
         reply = await self._transport.call(call, limit)
-        if isinstance(reply, Enqueued | Settled | Done | Swept):
+        if isinstance(reply, _OF_WRITES):
             index = reply.index
         elif isinstance(reply, TaskStatus):
             index = reply.applied_index

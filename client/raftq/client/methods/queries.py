@@ -49,8 +49,9 @@ from raftq.protocol.replies import (
     WorkerList,
     WorkerStatus,
 )
+from raftq.protocol.topics import BindingList
 
-P = TypeVar("P", QueueList, Settings, ScheduleList, WorkerList)
+P = TypeVar("P", QueueList, Settings, ScheduleList, WorkerList, BindingList)
 PAGE_TASKS = 100
 
 

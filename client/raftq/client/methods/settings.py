@@ -64,6 +64,8 @@ class QueueKeywords(TypedDict, total=False):
     """How fast tasks may be enqueued."""
     fair_weights: Mapping[str, int]
     """Share of each fair key; a key that is not here has 1."""
+    expires_unused: Duration | None
+    """After so long without a worker or an enqueue it is deleted, with its tasks and bindings."""
 
 
 class SettingsMethods(QueryMethods):
@@ -86,7 +88,7 @@ class SettingsMethods(QueryMethods):
         return (await self._call(call, Done, timeout)).is_changed
 
     async def delete_queue(self, name: str, *, timeout: Duration | None = None) -> bool:
-        """Delete a queue with its settings; return whether there was one.
+        """Delete a queue with its settings and bindings; return whether there was one.
 
         Raises:
             Conflict: It has unfinished or dead tasks, or a schedule.
@@ -245,10 +247,13 @@ _READ: Mapping[str, Any] = {
     "backoff": backoff_of,
     "result_ttl": milliseconds,
     "ageing": milliseconds,
+    "expires_unused": milliseconds,
     "payload_bytes_max": size_bytes,
     "fair_weights": dict,
 }
-_FIELDS: Mapping[str, str] = {"result_ttl": "result_ttl_ms", "ageing": "ageing_ms"}
+_FIELDS: Mapping[str, str] = {
+    name: f"{name}_ms" for name, read in _READ.items() if read is milliseconds
+}
 
 
 def queue_changes(keywords: QueueKeywords) -> QueueChanges:

@@ -19,7 +19,7 @@ from raftq.client.transport.frames import call_bytes, frame_of
 from raftq.client.transport.frames import request_frame as request_frame
 from raftq.client.transport.pending_calls import PendingBatch, PendingCall, item_at
 from raftq.protocol import codec, limits
-from raftq.protocol.calls import GIVE_UP, Call, GiveUp, LeaseCall, ResultCall
+from raftq.protocol.calls import GIVE_UP, Call, GiveUp, ResultCall, WaitingCall
 from raftq.protocol.commands import Enqueue, EnqueueParts
 from raftq.protocol.errors import (
     ConnectionLost,
@@ -30,6 +30,8 @@ from raftq.protocol.errors import (
 from raftq.protocol.idempotency import Mark
 from raftq.protocol.operations import METHOD_OF, REPLY_OF
 from raftq.protocol.replies import HelloReply
+from raftq.protocol.topics import Publish
+from raftq.protocol.values import ValuesCall
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
 
 _WATCH_SECONDS: Final = 0.5
@@ -122,11 +124,11 @@ class Connection(asyncio.Protocol):
             mark = None
         at = item_at(call, raw) if mark is None else None
         if at is None:
-            if isinstance(call, Enqueue | EnqueueParts):
+            if isinstance(call, Enqueue | EnqueueParts | Publish):
                 self._send_groups()  # Tasks keep the order in which they were given.
             frame = frame_of(self._last_id + 1, timeout_ms, call, raw, mark)
             self._send(PendingCall(REPLY_OF[type(call)], future), frame)
-            if isinstance(call, ResultCall) and call.wait_ms:
+            if isinstance(call, ResultCall | ValuesCall) and call.wait_ms:
                 future.add_done_callback(partial(self._on_wait_over, self._last_id))
         else:
             self._share(type(call), raw[:at], raw[at + 1 :], timeout_ms, future)
@@ -307,7 +309,7 @@ class Connection(asyncio.Protocol):
 
 def wait_ms_of(call: Call) -> int:
     """Return how long a call may wait at its node."""
-    return call.wait_ms if isinstance(call, LeaseCall | ResultCall) else 0
+    return call.wait_ms if isinstance(call, WaitingCall) else 0
 
 
 async def open_connection(

@@ -9,7 +9,7 @@ the same ids and the same mark, until its deadline. Errors of the request are ra
 import asyncio
 from collections.abc import Coroutine, Mapping
 from random import Random
-from typing import Any, Final, Protocol, TypeAlias, TypeVar, get_args
+from typing import Any, Final, Protocol, TypeVar, get_args
 
 from msgspec import structs
 
@@ -27,7 +27,7 @@ from raftq.protocol.calls import (
     LeaseCall,
     MemberCall,
     ReadCall,
-    ResultCall,
+    WaitingCall,
 )
 from raftq.protocol.commands import Cancel, Confirm, Edit, Enqueue, EnqueueParts
 from raftq.protocol.connecting import waits_for_name_server, why_no_answer
@@ -56,8 +56,6 @@ from raftq.protocol.replies import Enqueued, EnqueuedTask, Leased, Settled
 _PAUSE_SECONDS: Final = 0.01
 _PAUSE_MAX_SECONDS: Final = 0.2
 _READS: Final = (*get_args(ReadCall), ClusterCall, MemberCall, ChangesCall)
-WaitingCall: TypeAlias = LeaseCall | ResultCall
-"""A call that may wait at its node, on top of its deadline."""
 W = TypeVar("W", bound=WaitingCall)
 
 

@@ -20,6 +20,7 @@ from raftq.protocol.commands import new_tasks
 from raftq.protocol.entries import decode_entry
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.options import NewTask
+from raftq.protocol.topics import FAMILY_BYTES, Publish, family_of
 from raftq.storage.chunk_index import ChunkIndex
 from raftq.storage.record_chain import Chunk, KeyedChunk
 
@@ -188,11 +189,12 @@ class EntryPayloads:
         payloads = self._blocks.get(index)
         if payloads is None:
             payloads = self._read(index)
-        payload = payloads.get(task_id)
+        family = task_id[:FAMILY_BYTES]
+        payload = payloads.get(task_id, payloads.get(family))
         if payload is None or crc32c(payload) == payload_crc:
             return payload
         # Another command of the entry has the same id; one of the two was refused.
-        found = (other for id_, other in self._payloads_in(index) if id_ == task_id)
+        found = (other for id_, other in self._payloads_in(index) if id_ in (task_id, family))
         return next((other for other in found if crc32c(other) == payload_crc), None)
 
     def _read(self, index: int) -> Mapping[bytes, bytes]:
@@ -204,4 +206,4 @@ class EntryPayloads:
         entry = decode_entry(self._command_at(index)[1:])  # The first byte is its type.
         for command in entry.commands:
             for task in new_tasks(command):
-                yield task.id, task.payload
+                yield family_of(task.id) if isinstance(command, Publish) else task.id, task.payload

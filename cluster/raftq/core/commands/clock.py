@@ -1,6 +1,6 @@
 """Both clocks, and what falls due by them: leases run out, tasks start or expire, and so on."""
 
-from raftq.core.commands import readiness, settle, task_end
+from raftq.core.commands import readiness, settle, task_end, values
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import EXPIRED, Task
 from raftq.protocol import limits
@@ -33,6 +33,8 @@ def advance(table: Table, lease_advance_ms: int, wall_at_ms: int) -> None:
     if table.to_notify:
         task_end.notify_relatives(table)
     task_end.forget_old(table)
+    if table.values.by_key:
+        values.remove_ended(table)
     table.lease_requests.forget_silent(table.lease_now_ms)
     table.first_answers.forget_old(table.lease_now_ms)
 

@@ -5,7 +5,17 @@ from typing import Final, TypeVar, assert_never
 
 from google_crc32c import value as crc32c
 
-from raftq.core.commands import control, enqueue, lease, schedules, settings, settle, task_end
+from raftq.core.commands import (
+    control,
+    enqueue,
+    lease,
+    schedules,
+    settings,
+    settle,
+    task_end,
+    topics,
+    values,
+)
 from raftq.core.commands.time_back import set_time_back
 from raftq.core.state.effects import Applied, AppliedReply, Created, Granted
 from raftq.core.state.table import Table
@@ -36,6 +46,8 @@ from raftq.protocol.commands import (
 from raftq.protocol.entries import Entry, EntryMark
 from raftq.protocol.errors import OutcomeUnknown
 from raftq.protocol.replies import Founded, Rejected, Settled, SettledTask
+from raftq.protocol.topics import Bind, Publish, Unbind
+from raftq.protocol.values import AddToValue, DeleteValues, SetValue
 
 Item = TypeVar("Item")
 
@@ -155,6 +167,18 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return _each(table, settle.extend, items)
         case EnqueueParts(parts=parts):
             return enqueue.enqueue_parts(table, parts)
+        case Publish():
+            return topics.publish(table, command)
+        case Bind():
+            return topics.bind(table, command)
+        case Unbind():
+            return topics.unbind(table, command)
+        case SetValue():
+            return values.set_value(table, command)
+        case AddToValue():
+            return values.add_to_value(table, command)
+        case DeleteValues(keys=keys):
+            return values.delete_values(table, keys)
         case Cancel(ids=ids):
             return _each(table, control.cancel, ids)
         case Confirm(ids=ids):

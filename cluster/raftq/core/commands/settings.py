@@ -12,6 +12,7 @@ from raftq.protocol.errors import Conflict, InvalidRequest
 from raftq.protocol.fields import OVER_FOR_GOOD
 from raftq.protocol.options import QueueSettings, Quota
 from raftq.protocol.replies import Done, Rejected
+from raftq.protocol.versions import ENTRY_VERSION_WITH_TOPICS
 
 
 def set_queue(table: Table, command: SetQueue) -> Done | Rejected:
@@ -19,13 +20,15 @@ def set_queue(table: Table, command: SetQueue) -> Done | Rejected:
     known = table.queues.get(command.queue)
     if known is None and len(table.queues) >= limits.QUEUES_MAX:
         return Rejected(InvalidRequest.code, f"there are {limits.QUEUES_MAX} queues already")
-    is_new = known is None or known.is_deleted
+    is_changed = known is None or known.is_deleted
     queue = table.queue_of(command.queue)
     changes = structs.asdict(command.changes)
     new = {name: value for name, value in changes.items() if value is not UNSET}
+    if "expires_unused_ms" in new:
+        is_changed |= _set_expiry(table, queue.name, new.pop("expires_unused_ms"))
     settings = structs.replace(queue.settings, **new)
     if settings == queue.settings:
-        return Done(is_new, table.index)
+        return Done(is_changed, table.index)
     old, now_ms = queue.settings, table.wall_now_ms
     queue.set(settings)
     queue.bucket = bucket_of(queue.bucket, old.rate, settings.rate, now_ms)
@@ -36,6 +39,17 @@ def set_queue(table: Table, command: SetQueue) -> Done | Rejected:
     if queue.ready:
         table.became_ready[queue.name] = None
     return Done(True, table.index)
+
+
+def _set_expiry(table: Table, queue: str, unused_ms: int | None) -> bool:
+    if table.expiring_queues.get(queue) == unused_ms:
+        return False
+    if unused_ms is None:
+        del table.expiring_queues[queue]
+    else:
+        table.expiring_queues[queue] = unused_ms
+    table.mix(crc32c(queue.encode()), unused_ms or 0)
+    return True
 
 
 def delete_queue(table: Table, name: str) -> Done | Rejected:
@@ -54,7 +68,37 @@ def delete_queue(table: Table, name: str) -> Done | Rejected:
     queue.bucket = queue.enqueue_bucket = None
     queue.is_deleted = True
     table.mix_text(name)
+    _set_expiry(table, name, None)
+    table.work += len(table.bindings.by_key) // 10
+    for binding in table.bindings.of_queue(name):
+        table.bindings.remove(binding)
+    if table.entry_version >= ENTRY_VERSION_WITH_TOPICS:
+        table.queue_deletions += 1
+        if not table.queue_deletions % limits.DELETIONS_PER_FORGETTING:
+            _forget_queues(table)
     return Done(True, table.index)
+
+
+def _forget_queues(table: Table) -> None:
+    """Free the numbers of deleted queues that nothing names any more.
+
+    A packed row names only the queue in which it waits, and that one is not deleted.
+    """
+    named: set[str | None] = {name for name, _ in table.queue_timers.rows()}
+    named.update(table.became_ready, (task.queue for task in table.to_notify))
+    for task in table.tasks.objects.values():
+        named.update((task.queue, task.moved_from))
+        if task.extras is not None:
+            named.update((task.extras.home_queue, task.extras.options.check_queue))
+        table.work += 1
+        table.may_pause()
+    for some in table.tasks.tombstones.queues():
+        named.update(some)
+        table.work += 1_000
+        table.may_pause()
+    for queue in list(table.queues.values()):
+        if queue.is_deleted and queue.name not in named:
+            table.forget_queue(queue)
 
 
 def set_limit(table: Table, command: SetLimit) -> Done | Rejected:

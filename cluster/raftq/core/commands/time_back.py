@@ -43,6 +43,11 @@ def set_time_back(table: Table, command: SetTimeBack) -> Done:
         table.may_pause()
     table.unique_keys.set_back(step.by_ms, after_sequence=last_older)
     _set_rates_back(table, step.by_ms)
+    for kept in table.values.rows():
+        if kept.written_at_ms > step.to_ms:
+            table.values.put(structs.replace(kept, written_at_ms=step.moved(kept.written_at_ms)))
+        table.work += 3
+        table.may_pause()
     for name, next_at_ms in command.ticks:
         table.schedules.set_back(name, next_at_ms, table.index)
         table.mix(next_at_ms)

@@ -54,6 +54,7 @@ def queue_status(table: Table, queue: ReadyQueue) -> QueueStatus:
         queue.settings,
         queue.payload_bytes,
         None if oldest is None else max(oldest.enqueued_at_ms, oldest.not_before_at_ms),
+        table.expiring_queues.get(queue.name),
     )
 
 

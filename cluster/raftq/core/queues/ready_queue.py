@@ -48,7 +48,7 @@ class ReadyQueue:
 
     Args:
         name: Of the queue.
-        number: Its place among all queues, from 0, oldest first.
+        number: By which rows and tombstones name it.
         ready_at_ms: Tells when a ready task became ready, in wall time; asked only if tasks of
             several priorities are ready.
     """

@@ -17,11 +17,13 @@ from raftq.core.snapshots.task_rows import DumpInstant, TaskRow, TaskSequence
 from raftq.core.state.limit_keys import LimitRow
 from raftq.core.state.remembered_answers import NEVER_MS, AnswerRow
 from raftq.core.state.schedules import ScheduleRow
+from raftq.core.state.values import KeptValue
 from raftq.core.tasks.id_table import SEQUENCE_MAX
 from raftq.core.tasks.names import NameCounts
 from raftq.protocol import limits
 from raftq.protocol.fields import TaskId, TaskState
 from raftq.protocol.options import QueueSettings, Quota
+from raftq.protocol.topics import Binding
 from raftq.protocol.versions import ENTRY_VERSION
 
 
@@ -184,6 +186,31 @@ class DeletedQueueChunk(QueueChunk, array_like=True, frozen=True, tag=25):
     """A queue that no list shows."""
 
 
+class QueueNumbersChunk(Struct, array_like=True, frozen=True, tag=26):
+    """The queues by their numbers, which are else their places; before all tasks."""
+
+    names: list[str]
+    deletions: int
+
+
+class ExpiringQueuesChunk(Struct, array_like=True, frozen=True, tag=27):
+    """Queues that end when they are not used for so many milliseconds."""
+
+    rows: list[tuple[str, int]]
+
+
+class BindingsChunk(Struct, array_like=True, frozen=True, tag=28):
+    """Who listens to which topics."""
+
+    rows: list[Binding]
+
+
+class ValuesChunk(Struct, array_like=True, frozen=True, tag=29):
+    """Values, in the order in which they go."""
+
+    rows: list[KeptValue]
+
+
 class PayloadRows(Struct, array_like=True, frozen=True, tag=6):
     """Payloads, in the order of their tasks; sequences are told by their distances.
 
@@ -194,6 +221,7 @@ class PayloadRows(Struct, array_like=True, frozen=True, tag=6):
     distances: list[int]
     """The first sequence, then how much greater each is than the one before."""
     payloads: list[bytes]
+    """From format 6 on, an empty one is the one before it: copies of a published task have one."""
 
     def rows(self) -> Iterator[tuple[int, bytes]]:
         """Yield (sequence, payload).
@@ -201,7 +229,10 @@ class PayloadRows(Struct, array_like=True, frozen=True, tag=6):
         Raises:
             ValueError: There are more of one than of the other.
         """
-        return zip(accumulate(self.distances), self.payloads, strict=True)
+        payload = b""
+        for sequence, own in zip(accumulate(self.distances), self.payloads, strict=True):
+            payload = own or payload
+            yield sequence, payload
 
 
 Chunk: TypeAlias = (
@@ -228,6 +259,10 @@ Chunk: TypeAlias = (
     | NamesChunk
     | LabelledTasksChunk
     | DeletedQueueChunk
+    | QueueNumbersChunk
+    | ExpiringQueuesChunk
+    | BindingsChunk
+    | ValuesChunk
     | PayloadRows
 )
 encode: Final = msgspec.msgpack.Encoder().encode
@@ -241,12 +276,12 @@ def payload_chunks(rows: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, byt
     payloads: list[bytes] = []
     size = 0
     for sequence, payload in rows:
-        sequences.append(sequence)
-        payloads.append(payload)
-        size += len(payload)
-        if size >= limits.PAYLOAD_CHUNK_BYTES:
+        if payload and size >= limits.PAYLOAD_CHUNK_BYTES:
             yield sequences[0], _chunk(sequences, payloads)
             sequences, payloads, size = [], [], 0
+        sequences.append(sequence)
+        payloads.append(payload)
+        size += len(payload) or 1
     if payloads:
         yield sequences[0], _chunk(sequences, payloads)
 

@@ -5,7 +5,7 @@ behaviour (the order within each line, the requests remembered) is written. Equa
 bytes.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from itertools import islice
 from typing import Final, TypeVar
@@ -13,10 +13,12 @@ from typing import Final, TypeVar
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots.chunks import (
     AnswersChunk,
+    BindingsChunk,
     Chunk,
     DatedOutcomesChunk,
     DatedTimedOutcomesChunk,
     DeletedQueueChunk,
+    ExpiringQueuesChunk,
     ForgottenChunk,
     HeadChunk,
     LabelledTasksChunk,
@@ -28,24 +30,29 @@ from raftq.core.snapshots.chunks import (
     OverChunk,
     PackedChunk,
     QueueChunk,
+    QueueNumbersChunk,
     RequestsChunk,
     SchedulesChunk,
     TasksChunk,
     TimedOutcomesChunk,
     TombstonesChunk,
     UniqueKeysChunk,
+    ValuesChunk,
     VersionedHeadChunk,
     WakesChunk,
     payload_chunks,
 )
 from raftq.core.snapshots.task_rows import row_of, size_of
-from raftq.core.state.remembered_answers import AnswerRow
-from raftq.core.state.schedules import ScheduleRow
 from raftq.core.state.table import Table
 from raftq.core.tasks.packed_rows import ROW_BYTES, pack
 from raftq.core.tasks.task import Task, has_relatives_to_notify, is_untouched
 from raftq.protocol.codec import encode_stable
-from raftq.protocol.versions import ENTRY_VERSION_THAT_REMEMBERS, ENTRY_VERSIONS_READABLE
+from raftq.protocol.topics import are_siblings
+from raftq.protocol.versions import (
+    ENTRY_VERSION_THAT_REMEMBERS,
+    ENTRY_VERSION_WITH_TOPICS,
+    ENTRY_VERSIONS_READABLE,
+)
 
 Item = TypeVar("Item")
 
@@ -58,12 +65,19 @@ def dump(table: Table) -> Iterator[tuple[int, bytes]]:
     """Yield (key, chunk): the state with the key 0, then the payloads, by their first sequence."""
     for chunk in _dump_state(table):
         yield 0, encode_stable(chunk)
-    payload = table.payloads.payload
-    yield from payload_chunks(
-        (task.sequence, payload(task.sequence, task.id, task.payload_crc))
-        for task in table.tasks
-        if task.payload_bytes
-    )
+    yield from payload_chunks(_payloads(table))
+
+
+def _payloads(table: Table) -> Iterator[tuple[int, bytes]]:
+    """Yield (sequence, payload); an empty one for a further copy of a published task."""
+    has_copies = table.entry_version >= ENTRY_VERSION_WITH_TOPICS
+    last_id = last = b""
+    for task in table.tasks:
+        if task.payload_bytes:
+            payload = table.payloads.payload(task.sequence, task.id, task.payload_crc)
+            is_shared = has_copies and are_siblings(task.id, last_id) and payload == last
+            yield task.sequence, b"" if is_shared else payload
+            last_id, last = task.id, payload
 
 
 def content_hash(table: Table) -> str:
@@ -81,6 +95,8 @@ def _dump_state(table: Table) -> Iterator[Chunk]:
         buckets = (_bucket_row(queue.bucket), _bucket_row(queue.enqueue_bucket))
         kind = DeletedQueueChunk if queue.is_deleted else QueueChunk
         yield kind(queue.name, queue.enqueued, counts, queue.settings, *buckets)
+    if table.queue_deletions:
+        yield QueueNumbersChunk(table.queue_names, table.queue_deletions)
     yield from map(NamesChunk, _parts(table.tasks.names.rows()))
     yield from _dump_packed(table)
     yield from _dump_tasks(table)
@@ -154,27 +170,18 @@ def _dump_keys(table: Table) -> Iterator[Chunk]:
     )
     yield from map(UniqueKeysChunk, _parts(holders))
     yield from map(LimitKeysChunk, _parts(table.limit_keys.rows()))
-    yield from _dump_schedules(table)
+    schedules = _sized(table.schedules.rows(), lambda row: 500 + len(row.schedule.payload))
+    yield from map(SchedulesChunk, schedules)
     young, old = table.forgotten.rows()
     if young or old:
         yield ForgottenChunk(young, old)
     if wakes := table.queue_timers.rows():
         yield WakesChunk(wakes)
     yield from _dump_over(table)
-    yield from _dump_answers(table)
-
-
-def _dump_answers(table: Table) -> Iterator[AnswersChunk]:
-    rows: list[AnswerRow] = []
-    size = 0
-    for row in table.first_answers.rows():
-        rows.append(row)
-        size += len(row[2])
-        if size >= _CHUNK_BYTES or len(rows) >= _NUMBERS_PER_CHUNK:
-            yield AnswersChunk(rows)
-            rows, size = [], 0
-    if rows:
-        yield AnswersChunk(rows)
+    yield from map(AnswersChunk, _sized(table.first_answers.rows(), lambda row: len(row[2])))
+    yield from map(ExpiringQueuesChunk, _parts(sorted(table.expiring_queues.items())))
+    yield from map(BindingsChunk, _sized(table.bindings.rows(), lambda _: 500))
+    yield from map(ValuesChunk, _sized(table.values.rows(), lambda row: 30 + row.size_bytes))
 
 
 def _dump_outcomes(table: Table) -> Iterator[Chunk]:
@@ -200,17 +207,18 @@ def _dump_over(table: Table) -> Iterator[OverChunk]:
         told_until = 0
 
 
-def _dump_schedules(table: Table) -> Iterator[SchedulesChunk]:
-    rows: list[ScheduleRow] = []
+def _sized(items: Iterable[Item], size_bytes: Callable[[Item], int]) -> Iterator[list[Item]]:
+    """Cut a long line of things of any size into chunks."""
+    rows: list[Item] = []
     size = 0
-    for row in table.schedules.rows():
+    for row in items:
         rows.append(row)
-        size += 500 + len(row.schedule.payload)
-        if size >= _CHUNK_BYTES:
-            yield SchedulesChunk(rows)
+        size += size_bytes(row)
+        if size >= _CHUNK_BYTES or len(rows) >= _NUMBERS_PER_CHUNK:
+            yield rows
             rows, size = [], 0
     if rows:
-        yield SchedulesChunk(rows)
+        yield rows
 
 
 def _bucket_row(bucket: Bucket | None) -> tuple[int, int] | None:

@@ -6,10 +6,12 @@ from collections.abc import Iterable
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots.chunks import (
     AnswersChunk,
+    BindingsChunk,
     Chunk,
     DatedOutcomesChunk,
     DatedTimedOutcomesChunk,
     DeletedQueueChunk,
+    ExpiringQueuesChunk,
     ForgottenChunk,
     HeadChunk,
     LabelledTasksChunk,
@@ -22,12 +24,14 @@ from raftq.core.snapshots.chunks import (
     PackedChunk,
     PayloadRows,
     QueueChunk,
+    QueueNumbersChunk,
     RequestsChunk,
     SchedulesChunk,
     TasksChunk,
     TimedOutcomesChunk,
     TombstonesChunk,
     UniqueKeysChunk,
+    ValuesChunk,
     VersionedHeadChunk,
     WakesChunk,
     decode,
@@ -148,6 +152,19 @@ def _load_chunk(table: Table, chunk: Chunk) -> None:
             table.lease_requests.restore(chunk.worker, chunk.used_at_ms, requests)
         case AnswersChunk(rows=answers):
             table.first_answers.restore(answers)
+        case QueueNumbersChunk():
+            table.restore_queue_numbers(chunk.names)
+            table.queue_deletions = chunk.deletions
+        case ExpiringQueuesChunk():
+            table.expiring_queues.update(chunk.rows)
+        case BindingsChunk():
+            for binding in chunk.rows:
+                table.bindings.put(binding)
+        case ValuesChunk():
+            for kept in chunk.rows:
+                table.values.put(kept)
+                table.work += 3
+                table.may_pause()
         case PayloadRows():
             table.payloads.restore(list(chunk.rows()))
         case _:
@@ -249,7 +266,7 @@ def _outcome(table: Table, sequence: int) -> Task:
 def _load_packed(table: Table, chunk: PackedChunk) -> None:
     if len(chunk.rows) != len(chunk.sequences) * ROW_BYTES:
         raise ValueError(f"{len(chunk.sequences)} packed rows have {len(chunk.rows)} bytes")
-    names = list(table.queues)
+    names = table.queue_names
     rows = memoryview(chunk.rows)
     for at, sequence in enumerate(chunk.sequences):
         row = rows[at * ROW_BYTES : (at + 1) * ROW_BYTES]

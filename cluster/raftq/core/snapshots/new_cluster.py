@@ -7,6 +7,8 @@ too, so that two clusters restored from one backup do not grant the same tokens 
 that ended a task before the backup, and is repeated here, is answered as it was.
 """
 
+from msgspec import structs
+
 from raftq.core.commands import settle
 from raftq.core.commands.lease import set_queue_timer
 from raftq.core.state.table import Table
@@ -26,6 +28,8 @@ def begin_new_cluster(table: Table, cluster_id: str) -> None:
     skipped = limits.TOKENS_SKIPPED_BY_RESTORE
     table.last_token += skipped + int(cluster_id, 16) % (skipped // 2)
     table.lease_requests.forget_all()
+    for kept in table.values.rows():  # The new log counts from its own beginning.
+        table.values.put(structs.replace(kept, index=1))
     table.by_token.clear()
     ended = _ended(table)
     state_hash = table.hash

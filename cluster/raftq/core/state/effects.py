@@ -12,7 +12,13 @@ from msgspec import Struct
 from raftq.core.tasks.task import READY, SCHEDULED, Label
 from raftq.protocol.fields import QueueName, TaskId, TaskState
 from raftq.protocol.options import NewTask
-from raftq.protocol.replies import Done, Enqueued, EnqueuedTask, Founded, Rejected, Settled, Swept
+from raftq.protocol.replies import (
+    Enqueued,
+    EnqueuedTask,
+    Founded,
+    KeptReply,
+    Rejected,
+)
 
 
 class GrantedTask(Struct, frozen=True, gc=False):
@@ -49,7 +55,7 @@ class Created(Struct, frozen=True):
         return Enqueued(tasks, self.index)
 
 
-AppliedReply: TypeAlias = Created | Enqueued | Granted | Settled | Rejected | Founded | Done | Swept
+AppliedReply: TypeAlias = Created | Granted | Founded | KeptReply
 
 
 class Event(NamedTuple):
@@ -81,3 +87,5 @@ class Applied(Struct):
     """What became of tasks, in order."""
     errors: int = 0
     """Commands that met a bug; each was answered with `internal`."""
+    written: Sequence[str] = ()
+    """Keys of values."""

@@ -64,8 +64,10 @@ def _check_counts(table: Table, tasks: list[Task]) -> None:
     counted: dict[tuple[str, TaskState | None], int] = {}
     for task in tasks:
         counted[task.queue, task.state] = counted.get((task.queue, task.state), 0) + 1
-    for number, queue in enumerate(table.queues.values()):
-        assert queue.number == number, f"{queue.name} has another number than its tasks say"
+    for queue in table.queues.values():
+        assert table.queue_names[queue.number] == queue.name, (
+            f"{queue.name} has another number than its tasks say"
+        )
         assert queue.enqueued == sum(queue.counts.values()), f"{queue.name} lost a task"
         for each, count in queue.counts.items():
             kept = counted.get((queue.name, each), 0)

@@ -8,12 +8,14 @@ change only here.
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from heapq import heappop, heappush
 
 from google_crc32c import value as crc32c
 
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.queues.timers import LeaseTimers, QueueTimers, StartTimers, Timers
 from raftq.core.queues.token_bucket import Bucket
+from raftq.core.state.bindings import Bindings
 from raftq.core.state.effects import Event
 from raftq.core.state.limit_keys import LimitKeys
 from raftq.core.state.order_keys import OrderKeys
@@ -21,6 +23,7 @@ from raftq.core.state.remembered_answers import FirstAnswers, LeaseRequests
 from raftq.core.state.schedules import Schedules
 from raftq.core.state.state_hash import FIRST, MASK, PRIME, fold_move
 from raftq.core.state.unique_keys import UniqueKeys
+from raftq.core.state.values import Values
 from raftq.core.tasks.outcomes import Forgotten, Outcomes
 from raftq.core.tasks.payloads import Payloads
 from raftq.core.tasks.task import (
@@ -64,15 +67,17 @@ class Table:
     """
 
     __slots__ = (  # One by one, tasks are enqueued, leased and finished 3 % faster with it.
+        "_free_numbers",
         "_pause",
-        "_queue_names",
         "_to_drop",
         "became_ready",
+        "bindings",
         "by_token",
         "children_left",
         "cluster_id",
         "entry_version",
         "events",
+        "expiring_queues",
         "first_answers",
         "forgotten",
         "hash",
@@ -90,6 +95,8 @@ class Table:
         "order_keys",
         "outcomes",
         "payloads",
+        "queue_deletions",
+        "queue_names",
         "queue_timers",
         "queues",
         "quota",
@@ -100,9 +107,11 @@ class Table:
         "ties_left",
         "to_notify",
         "unique_keys",
+        "values",
         "wait_timers",
         "wall_now_ms",
         "work",
+        "written",
     )
 
     def __init__(self, payloads: Payloads, pause: Callable[[], None]) -> None:
@@ -124,8 +133,17 @@ class Table:
         self.last_token = 0
         self.live_tasks = 0
         self.live_payload_bytes = 0
-        self._queue_names: list[str] = []
-        self.tasks = TaskStore(self._queue_names)
+        self.queue_names: list[str] = []
+        """By their numbers; empty where a queue was forgotten."""
+        self._free_numbers: list[int] = []
+        self.queue_deletions = 0
+        self.expiring_queues: dict[str, int] = {}
+        """After how many milliseconds without use the leader ends them."""
+        self.bindings = Bindings()
+        self.values = Values()
+        self.written: list[str] = []
+        """Keys of the values that were written since this was last emptied."""
+        self.tasks = TaskStore(self.queue_names)
         self.by_token: dict[int, Task] = {}
         self.queues: dict[str, ReadyQueue] = {}
         self.lease_timers = LeaseTimers(self.by_token)
@@ -207,10 +225,27 @@ class Table:
 
     def add_queue(self, name: str) -> ReadyQueue:
         """Create a queue."""
-        queue = ReadyQueue(name, len(self.queues), self._ready_at_ms)
-        self.queues[name] = queue
-        self._queue_names.append(name)
+        number = heappop(self._free_numbers) if self._free_numbers else len(self.queue_names)
+        queue = self.queues[name] = ReadyQueue(name, number, self._ready_at_ms)
+        self.queue_names[number : number + 1] = [name]
         return queue
+
+    def forget_queue(self, queue: ReadyQueue) -> None:
+        """Free the number of a queue that nothing names."""
+        del self.queues[queue.name]
+        self.queue_names[queue.number] = ""
+        heappush(self._free_numbers, queue.number)
+        self.mix(queue.number)
+
+    def restore_queue_numbers(self, names: list[str]) -> None:
+        """Number the queues of a dump, before its tasks come."""
+        assert sorted(filter(None, names)) == sorted(self.queues), "other queues are numbered"
+        self.queue_names[:] = names
+        for number, name in enumerate(names):
+            if name:
+                self.queues[name].number = number
+            else:
+                self._free_numbers.append(number)
 
     def _ready_at_ms(self, sequence: int) -> int:
         task = self.tasks.get(sequence)

@@ -183,6 +183,12 @@ class Tombstones:
 
     # ------------------------------------------------------------ dropping
 
+    def queues(self) -> Iterator[set[str]]:
+        """Yield the queues that tombstones name, for some thousand of them at a time."""
+        for part in self.rows():
+            pairs: set[tuple[int, ...]] = {row[2:4] for row in _ROW.iter_unpack(part)}
+            yield {self._queue_names[number] for pair in pairs for number in pair}
+
     def pop_old(self, now_ms: int, count_max: int) -> list[bytes]:
         """Remove tombstones that were held for long enough, oldest first, and so many at most.
 

@@ -108,7 +108,7 @@ class Endpoint:
         if self.method == "GET":
             return None, _no_fields
         if not is_struct(item):
-            return _EMPTY_BODY, _no_fields
+            return None if self.method == "DELETE" else _EMPTY_BODY, _no_fields
         left = structs.fields(item)[len(self.names) :]
         if self.method == "DELETE":
             nothing: list[Any] = [field.type() for field in left if field.required]
@@ -220,8 +220,8 @@ def _maker_of(call: Any, has_names: bool) -> tuple[Callable[..., Call], Any]:
     if item is None:
         return call, call
 
-    def make(*values: Any) -> Call:
-        made: Call = call([item(*values) if is_struct(item) else values[0]])
+    def make(*values: Any, **asked: Any) -> Call:
+        made: Call = call([item(*values) if is_struct(item) else values[0]], **asked)
         return made
 
     return make, item

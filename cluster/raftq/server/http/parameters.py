@@ -14,6 +14,7 @@ from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.events import PositionText
 from raftq.protocol.fields import (
     NAME_PATTERN,
+    TOPIC_PATTERN,
     Consistency,
     Index,
     Key,
@@ -23,10 +24,12 @@ from raftq.protocol.fields import (
     TaskId,
     TimeoutMs,
     Token,
+    Topic,
     WaitMs,
     WorkerName,
 )
 from raftq.protocol.options import TaskFilter
+from raftq.protocol.topics import BindingKey
 from raftq.protocol.vocabulary import PATTERN_WORDS, states_of
 from raftq.server.http.bodies import in_words
 
@@ -40,6 +43,7 @@ PATH_KINDS: Final[Mapping[str, Any]] = {
     "member": MemberId,
     "token": Token,
     "id": UUID,
+    "topic": Topic,
     "key": Key,
     "name": ScheduleName,
 }
@@ -53,6 +57,7 @@ QUERY_KINDS: Final[Mapping[str, Any]] = {
     "after_name": QueueName,
     "after_key": Key,
     "after_worker": WorkerName,
+    "after_binding": BindingKey,
     "before": Index,
     "task_id": UUID,
     "position": PositionText,
@@ -80,11 +85,14 @@ def reader_of(name: str, kind: Any) -> Callable[[str], Any]:
     if get_args(kind)[0] is int:
         return lambda text: whole_number(text, kind, name)
     field = "schedule" if name == "name" else name
-    expected = f"have 1 to {limits.KEY_CHARACTERS_MAX} characters"
-    return lambda text: _word(text, kind, field, expected if kind == Key else _NAME_EXPECTED)
+    return lambda text: _word(text, kind, field, _EXPECTED.get(kind, _EXPECTED[QueueName]))
 
 
-_NAME_EXPECTED: Final = f"have {PATTERN_WORDS[NAME_PATTERN]}"
+_EXPECTED: Final[Mapping[Any, str]] = {
+    QueueName: f"have {PATTERN_WORDS[NAME_PATTERN]}",
+    Key: f"have 1 to {limits.KEY_CHARACTERS_MAX} characters",
+    Topic: f"have {PATTERN_WORDS[TOPIC_PATTERN]}",
+}
 
 
 def _word(text: str, kind: Any, field: str, expected: str) -> str:

@@ -8,6 +8,7 @@ anybody answers.
 import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from random import Random
 from typing import Final
 
@@ -23,6 +24,7 @@ from raftq.protocol.calls import (
     ReadCall,
     ResultCall,
     TaskCall,
+    WaitingCall,
 )
 from raftq.protocol.commands import (
     Ack,
@@ -45,12 +47,16 @@ from raftq.protocol.replies import (
     Reply,
     TaskStatus,
 )
+from raftq.protocol.topics import Publish, copy_for, matches
+from raftq.protocol.values import ValuesCall
 from raftq.protocol.versions import ENTRY_VERSION
-from raftq.server.admission import ClientCommand, admit, is_command
+from raftq.server.admission import ClientCommand, admit, is_command, target_queues
 from raftq.server.events.recent_events import Cursor, EventRing, Wanted
 from raftq.server.queries import is_read, read
+from raftq.server.queue_expiry import UnusedQueues
 from raftq.server.result_waiters import is_over
 from raftq.server.schedules import fire_commands
+from raftq.server.value_waiters import read_values
 from raftq.server.workers import Workers
 from raftq.testing.memory.clock import VirtualClock
 from raftq.testing.memory.polls import Poll
@@ -79,6 +85,7 @@ class MemoryBroker:
         self._workers = Workers(lambda: self.clock.wall_ms)
         self._entries = 0
         self._polls: list[Poll] = []
+        self._unused = UnusedQueues()
         self._ring = EventRing()
         self._followers: list[Future[None]] = []
         """Who waits for an entry with events."""
@@ -108,7 +115,7 @@ class MemoryBroker:
                 "use real ones (the fixture raftq_cluster)"
             )
 
-    def poll(self, call: LeaseCall | ResultCall) -> Poll:
+    def poll(self, call: WaitingCall) -> Poll:
         """Execute a call that waits; the wait ends at the latest in virtual time.
 
         The caller must also `leave` the poll when it gives up.
@@ -118,6 +125,10 @@ class MemoryBroker:
         """
         with self._lock:
             poll = Poll(call, self.clock.wall_ms + call.wait_ms)
+            if isinstance(call, ValuesCall):
+                self._polls.append(poll)
+                self._tell_values()
+                return poll
             if isinstance(call, ResultCall):
                 status = self._read(call)
                 assert isinstance(status, TaskStatus)
@@ -146,7 +157,7 @@ class MemoryBroker:
                 f"this node has applied the log up to entry {self._entries}, and not up to "
                 f"{call.min_index}; ask another node, or try again"
             )
-        reply = read(self._machine, self._workers, call)
+        reply = read(self._machine, self._workers, call, self._entries)
         if not isinstance(reply, TaskStatus):
             return reply
         lag_ms = 0 if call.consistency is Consistency.STALE else None
@@ -154,6 +165,7 @@ class MemoryBroker:
 
     def _command(self, command: ClientCommand) -> Reply:
         command = admit(command, self._machine, lambda: self.clock.wall_ms)
+        self._unused.use(target_queues(command))
         return self._answered(self._apply([command])[0])
 
     def _answered(self, reply: CommandReply) -> Reply:
@@ -165,6 +177,7 @@ class MemoryBroker:
 
     def _can_serve(self, call: LeaseCall) -> bool:
         """Tell whether there is something to write: as on a node, an empty poll leaves no trace."""
+        self._unused.use(call.queues)
         return self._machine.remembers_request(call.worker, call.request_id) or any(
             self._machine.ready_count(queue) for queue in call.queues
         )
@@ -213,6 +226,11 @@ class MemoryBroker:
                 if status is None or is_over(status):
                     self._end(poll)
 
+    def _tell_values(self) -> None:
+        for poll in list(self._polls):
+            if isinstance(poll.call, ValuesCall) and read_values(self._machine, poll.call).values:
+                self._end(poll)
+
     # ------------------------------------------------------------ events
 
     @property
@@ -258,14 +276,25 @@ class MemoryBroker:
             end_at_ms = self.clock.wall_ms + by_ms
             while (left_ms := end_at_ms - self.clock.wall_ms) > 0:
                 step_ms = min(left_ms, self._until_due_ms())
+                self._end_unused_queues(0)
                 self.clock.move(step_ms)
                 self._apply([], step_ms)
+                self._end_unused_queues(step_ms)
                 while due := self._due_ticks():
                     self._apply(due)
                 for poll in [
                     each for each in self._polls if each.wait_ends_at_ms <= self.clock.wall_ms
                 ]:
                     self._end(poll)
+
+    def _end_unused_queues(self, passed_ms: int) -> None:
+        calls = [poll.call for poll in self._polls if isinstance(poll.call, LeaseCall)]
+        polled = {queue for call in calls for queue in call.queues}
+        for name in self._unused.pass_time(self._machine, passed_ms, polled.__contains__):
+            steps, reply = self._unused.ending(self._machine, name), None
+            with suppress(StopIteration):
+                while True:
+                    reply = self._answered(self._apply([steps.send(reply)])[0])
 
     def _due_ticks(self) -> list[Command]:
         """Return what fires the ticks that have come."""
@@ -306,6 +335,7 @@ class MemoryBroker:
         self._ring.append(applied)
         self._wake_followers()
         self._tell_finished(applied.finished)
+        self._tell_values()
         self._serve(applied.ready)
         return replies
 
@@ -317,6 +347,10 @@ class MemoryBroker:
                     yield from ((queue, task) for task in tasks)
                 case EnqueueParts(parts=parts):
                     yield from ((part.queue, task) for part in parts for task in part.tasks)
+                case Publish(topic=topic):
+                    bindings = self._machine.bindings.rows()
+                    listening = {x.listener: x for x in bindings if matches(x.pattern, topic)}
+                    yield from ((x.queue, copy_for(x, command.task)) for x in listening.values())
                 case Ack(items=items):
                     for part in (part for item in items for part in item.follow_ups):
                         yield from ((part.queue, task) for task in part.tasks)

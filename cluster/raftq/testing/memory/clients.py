@@ -10,9 +10,9 @@ from typing import Final, cast
 from raftq.client import AsyncClient, Client
 from raftq.client.transport.connection import request_frame
 from raftq.client.transport.pending_calls import reply_from_wire
-from raftq.client.transport.retries import WaitingCall, closed_error, with_wait
+from raftq.client.transport.retries import closed_error, with_wait
 from raftq.protocol import codec, limits
-from raftq.protocol.calls import Call
+from raftq.protocol.calls import Call, WaitingCall
 from raftq.protocol.errors import RaftqError
 from raftq.protocol.operations import REPLY_OF
 from raftq.protocol.replies import Reply

@@ -2,14 +2,14 @@
 
 from concurrent.futures import Future
 
-from raftq.protocol.calls import LeaseCall, ResultCall
+from raftq.protocol.calls import LeaseCall, WaitingCall
 from raftq.protocol.replies import Reply
 
 
 class Poll:
     """A call that waits; its future gets the reply."""
 
-    def __init__(self, call: LeaseCall | ResultCall, wait_ends_at_ms: int) -> None:
+    def __init__(self, call: WaitingCall, wait_ends_at_ms: int) -> None:
         self.call = call
         self.wait_ends_at_ms = wait_ends_at_ms
         self.future: Future[Reply] = Future()
