@@ -2,7 +2,7 @@
 PYTHON ?= python3
 BIN := .venv/bin
 
-.PHONY: setup test check lint page page-pictures bounds demo bench bench-peers bench-plots bench-record sim chaos worker-chaos compose-test clean
+.PHONY: setup test check lint page page-pictures bounds demo bench bench-peers judges bench-plots bench-record sim chaos worker-chaos compose-test clean
 
 setup: .venv/ready
 
@@ -52,6 +52,12 @@ demo: .venv/bin/raftq
 bench-peers: setup
 	$(BIN)/uv pip install --quiet --python $(BIN)/python --group peers
 	$(BIN)/python -m tests.peers
+
+# The integration tests of kombu and Celery, in an environment of their own; needs redis-server.
+judges: setup
+	$(BIN)/uv venv --quiet --allow-existing .venv-judges
+	$(BIN)/uv pip install --quiet --python .venv-judges --editable . --group judges
+	.venv-judges/bin/python -m tests.judges $(JUDGES)
 
 bench: setup
 	$(BIN)/raftq bench --nodes 3

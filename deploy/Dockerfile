@@ -14,6 +14,7 @@ COPY pyproject.toml README.md hatch_build.py ./
 COPY cluster/raftq/ cluster/raftq/
 COPY storage/raftq/ storage/raftq/
 COPY client/raftq/ client/raftq/
+COPY client/startup/ client/startup/
 RUN python3 -m venv /tools \
     && /tools/bin/pip wheel --no-cache-dir --use-pep517 --wheel-dir /wheels . \
     && python3 -m venv --without-pip /opt/raftq \

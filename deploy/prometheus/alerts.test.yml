@@ -218,3 +218,13 @@ tests:
           - {labels: '{alertname="RaftqDiskFull"}', value: 1}
           - {labels: '{alertname="RaftqLoopLags"}', value: 1}
           - {labels: '{alertname="RaftqSlowEnqueues"}', value: 1}
+
+  - name: values fill up
+    interval: 1m
+    input_series:
+      - {series: 'raftq_values_fullness{job="raftq", instance="n1"}', values: 0.9x3}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="RaftqValuesNearlyFull"}', value: 1}

@@ -148,6 +148,12 @@ groups:
           severity: ticket
         annotations:
           summary: Tasks wait in {{ $labels.queue }} and no worker has one.
+      - alert: RaftqValuesNearlyFull
+        expr: max by (job) (raftq_values_fullness) > 0.8
+        labels:
+          severity: ticket
+        annotations:
+          summary: Values, like the results of Celery, will soon be refused.
       - alert: RaftqDeadTasks
         expr: max by (job, queue) (raftq_queue_tasks{state="dead"}) > 0
         labels:

@@ -183,6 +183,16 @@ def test_queues_schedules_and_nodes_are_steered(page, cluster, client):
     press(page, "Confirm")
     sees(page, "7 in 1")
 
+    go(page, "topics")
+    press(page, "Bind a queue")
+    page.get_by_label("Queue", exact=True).fill("billing")
+    page.get_by_label("Pattern").fill("orders.#")
+    press(page, "Confirm")
+    expect(row(page, "orders.#")).to_be_visible()
+    assert [each.key for each in client.bindings()] == ["billing orders.#"]
+    press(page, "Unbind", "Confirm")
+    sees(page, "No queue listens")
+
     go(page, "schedules")
     row(page, "year-end").locator("summary").click()
     expect(page.locator("details div")).to_have_count(5)

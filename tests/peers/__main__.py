@@ -19,6 +19,9 @@ from raftq.cli.local_cluster import LocalCluster
 PAGE = Path("docs/internals/performance.md")
 SERVERS = {
     "redis": servers.redis,
+    "redis-fsync": lambda folder: servers.redis(
+        folder, "--appendonly", "yes", "--appendfsync", "always"
+    ),
     "nats-fsync": lambda folder: servers.nats(folder, fsync=True),
     "nats": lambda folder: servers.nats(folder, fsync=False),
     "rabbitmq": servers.rabbitmq,
@@ -31,6 +34,7 @@ TABLES = {
         "Celery + Redis": "redis",
         "Celery + RabbitMQ": "rabbitmq",
     },
+    "bridges": {"Celery + raftq": "raftq", "Celery + Redis, fsync": "redis-fsync"},
     "brokers": {
         "raftq": "raftq",
         "NATS R3, fsync": "nats-fsync",
@@ -44,7 +48,9 @@ TABLES = {
 def one_round(module, column, addresses):
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         address = addresses.get(TABLES[module][column])
-        if column == "raftq":  # Anew, so that its snapshots take no CPU from the next one's round.
+        if (
+            TABLES[module][column] == "raftq"
+        ):  # Anew, so that its snapshots take no CPU from the next one's round.
             address = stack.enter_context(LocalCluster(Path(folder))).addresses
         if address is None:
             raise servers.NotStarted("its server does not run")
@@ -68,6 +74,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--alone", action="store_true", help="raftq only; the page stays as it is")
+    parser.add_argument("--table", choices=TABLES, help="this one only; the page stays as it is")
     asked = parser.parse_args()
     addresses, missing, tables = {}, {}, []
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
@@ -77,8 +84,10 @@ def main():
             except servers.NotStarted as error:
                 missing[name] = error
         for module, columns in TABLES.items():
+            if asked.table not in (None, module):
+                continue
             rounds = {}
-            for column in (["raftq"] if asked.alone else list(columns)) * asked.rounds:
+            for column in list(columns)[: 1 if asked.alone else None] * asked.rounds:
                 try:
                     figures = one_round(module, column, addresses)
                     rounds.setdefault(column, []).append(figures)
@@ -88,7 +97,7 @@ def main():
     text = "\n".join(tables) + f"\nMedians of {asked.rounds} rounds on {os.cpu_count()} cores.\n"
     text += "".join(f"Not measured, or not each time: {k} ({why}).\n" for k, why in missing.items())
     print(text)
-    if not asked.alone:
+    if not asked.alone and not asked.table:
         text += f"Celery {version('celery')}, Dramatiq {version('dramatiq')}.\n"
         block = "(?s)(?<=<!-- peers -->\n).*?(?=<!-- end of peers -->)"
         PAGE.write_text(re.sub(block, lambda _: text, PAGE.read_text()))

@@ -51,10 +51,10 @@ def _wait_for(port, started, folder):
 
 
 @contextmanager
-def redis(folder):
+def redis(folder, *options):
     (port,) = free_ports(1)
     with process(
-        folder, "redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", folder
+        folder, "redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", folder, *options
     ) as started:
         _wait_for(port, started, folder)
         yield f"redis://127.0.0.1:{port}"

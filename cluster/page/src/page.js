@@ -10,9 +10,10 @@ import { Schedules } from "./schedules.js";
 import { Task } from "./task.js";
 import { Dead, Tasks } from "./tasks.js";
 import { link } from "./words.js";
+import { Topics } from "./topics.js";
 import { Workers } from "./workers.js";
 
-const MENU = { Overview, Queues, Tasks, Dead, Workers, Schedules, Cluster };
+const MENU = { Overview, Queues, Tasks, Dead, Workers, Schedules, Topics, Cluster };
 const VIEWS = Object.entries({ ...MENU, Queue, Task });
 const TOLD_MS = 10000;
 

@@ -124,6 +124,7 @@ export function Queue({ live, query }) {
     Rate: rate(settings.rate),
     Delayed: number(queue.counts.scheduled),
     "Enqueued so far": number(queue.enqueued),
+    ...(queue.expires_unused_ms && { "Deleted if unused for": span(queue.expires_unused_ms) }),
   };
   return html`<div class="row head">
       <h1>${queue.queue}</h1>

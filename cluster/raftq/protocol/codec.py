@@ -138,16 +138,15 @@ def new_reply_unpacker() -> msgpack.Unpacker:
 
 def invalid(text: str) -> InvalidRequest | PayloadTooLarge:
     """Return the error of a malformed call from msgspec's words about it."""
-    if f"of length <= {limits.PAYLOAD_BYTES_MAX}" in text:
-        return PayloadTooLarge(
-            f"a payload is over {limits.PAYLOAD_BYTES_MAX} bytes; keep large data elsewhere and "
-            f"enqueue a reference to it ({text})",
-            bytes_max=limits.PAYLOAD_BYTES_MAX,
-        )
-    if f"of length <= {limits.RESULT_BYTES_MAX}" in text:
-        return PayloadTooLarge(
-            f"a result is over {limits.RESULT_BYTES_MAX} bytes; keep large data elsewhere and "
-            f"record a reference to it ({text})",
-            bytes_max=limits.RESULT_BYTES_MAX,
-        )
+    for what, verb, bytes_max in (
+        ("payload", "enqueue", limits.PAYLOAD_BYTES_MAX),
+        ("result", "record", limits.RESULT_BYTES_MAX),
+        ("value", "set", limits.VALUE_BYTES_MAX),
+    ):
+        if f"of length <= {bytes_max}" in text:
+            return PayloadTooLarge(
+                f"a {what} is over {bytes_max} bytes; keep large data elsewhere and "
+                f"{verb} a reference to it ({text})",
+                bytes_max=bytes_max,
+            )
     return InvalidRequest(f"malformed request: {text}")

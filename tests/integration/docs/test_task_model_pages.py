@@ -28,6 +28,7 @@ NAMES = (
     "two-phase-enqueue",
     "cancel-and-control",
     "results",
+    "topics",
 )
 
 

@@ -15,7 +15,7 @@ from raftq.cli.local_cluster import LocalCluster
 from raftq.client import Client, RaftqError
 from raftq.client.transport.connection import open_connection
 from raftq.client.transport.credentials import Credentials
-from raftq.protocol import calls, commands
+from raftq.protocol import calls, commands, topics, values
 from raftq.protocol.addresses import parse_address
 from raftq.protocol.credentials import token_line
 from raftq.protocol.errors import Forbidden
@@ -63,6 +63,14 @@ TABLE = [
     (commands.Sweep("move", TaskFilter(queue="mail.none"), to_queue="pay"), "oa!"),
     (commands.SetQueue("pay", QueueChanges(paused=False)), "oa!"),
     (commands.DeleteQueue("none"), "oa!"),
+    (topics.Publish("t", PART.tasks[0]), "pwoa!"),
+    (topics.Bind("pay", "u"), "woa!"),
+    (topics.Unbind("pay", "u"), "woa!"),
+    (topics.BindingsCall(), "vwoa!"),
+    (values.SetValue("k", 0, b"1"), "pwoa!"),
+    (values.AddToValue("k", 1, 0), "pwoa!"),
+    (values.DeleteValues(["k"]), "pwoa!"),
+    (values.ValuesCall(["k"]), "vpwoa!"),
     (commands.SetQuota(Quota()), "oa!"),
     (commands.SetLimit("pay", KeyLimit()), "woa!"),
     (commands.SetSchedule("s", Schedule("pay", b"", every_ms=10**7)), "woa!"),

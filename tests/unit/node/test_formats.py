@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from google_crc32c import value as crc32c
 from tests.support.format_fixtures.writing import NODE, Fixture, payload, task_id
-from tests.support.machines import entry
+from tests.support.machines import entry, task_id
 from tests.support.replicas import Group
 
 from raftq.consensus.state_machine.offline import replay_folder
@@ -23,6 +23,7 @@ from raftq.protocol.commands import Command, Extend, ExtendItem, Lease
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import Leased, Settled
+from raftq.protocol.topics import family_of
 from raftq.protocol.versions import BACKUP_FORMATS_READABLE, SNAPSHOT_FORMATS_READABLE
 from raftq.storage.backups import encode_backup
 from raftq.storage.files import RealFiles
@@ -137,8 +138,10 @@ def test_a_node_goes_on_with_the_leases_and_payloads_of_before(old: Old, tmp_pat
             assert {each.state for each in extended.items} == {TaskState.LEASED}
             granted = await group.propose(Lease(ready[:32], 100, HOUR_MS, "w", "r"))
             assert isinstance(granted, Leased) and granted.leases
+            published = {family_of(task_id(number)): number for number in (80, 81)}
             for lease in granted.leases:
-                assert lease.payload == payload(int.from_bytes(lease.task_id, "big"))
+                number = published.get(lease.task_id[:8]) or int.from_bytes(lease.task_id, "big")
+                assert lease.payload == payload(number)
         finally:
             await group.stop()
 

@@ -29,6 +29,7 @@ _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "worker list": ("commands.worker_list:worker_list", "List workers and what they run."),
         "events": ("commands.events:app", "Follow what becomes of tasks."),
         "schedule": ("commands.schedule:app", "Enqueue tasks again and again."),
+        "topic": ("commands.topic:app", "Publish, and bind queues to topics."),
         "limit": ("commands.limit:app", "Limit the tasks of a key."),
         "quota": ("commands.quota:app", "Limit what the cluster takes in."),
     },

@@ -76,6 +76,13 @@ def _row(found: QueueStatus) -> tuple[object, ...]:
     return found.queue, *shown, oldest(found), paused
 
 
+def _settings(found: QueueStatus) -> dict[str, object]:
+    words = settings_words(found.settings)
+    if found.expires_unused_ms:
+        words["expires-unused"] = times.duration(found.expires_unused_ms)
+    return words
+
+
 def oldest(found: QueueStatus) -> str:
     """Return how long the task that is given out next has been ready."""
     at = found.oldest_ready_at_ms
@@ -105,7 +112,7 @@ def show(
         facts["oldest ready"] = times.instant(found.oldest_ready_at_ms, times.now_ms())
     output.print_facts(facts)
     print("\nsettings (`raftq queue set`)")
-    settings = settings_words(found.settings)
+    settings = _settings(found)
     output.print_facts({f"  {key}": value for key, value in settings.items()})
 
 
@@ -178,9 +185,14 @@ def set_queue(
             "none: all are 1.",
         ),
     ] = None,
-    create: Annotated[
-        bool, typer.Option("--create", help="Make the queue if there is none.")
-    ] = False,
+    expires_unused: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION",
+            help="Delete it, with its tasks, when nobody has used it for so long; none: never.",
+        ),
+    ] = None,
+    create: Create = False,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
@@ -195,6 +207,7 @@ def set_queue(
         "tasks_max": (tasks_max, settings_text.read_count),
         "payload_bytes_max": (payload_bytes_max, size_bytes),
         "enqueue_rate": (enqueue_rate, rate_of),
+        "expires_unused": (expires_unused, str),
     }
     plain = {
         "attempts_max": attempts_max,
@@ -211,7 +224,7 @@ def set_queue(
     if not changes and not fair_weight:
         output.refuse("say what to set, like --concurrency 5; `raftq queue set -h` shows all")
 
-    async def body(client: AsyncClient) -> tuple[bool, QueueSettings]:
+    async def body(client: AsyncClient) -> tuple[bool, QueueStatus]:
         found = {each.queue: each.settings for each in await client.queues()}
         if name not in found and not create:
             no_queue(name, list(found), advice="--create makes it")
@@ -219,14 +232,18 @@ def set_queue(
             present = found.get(name, QueueSettings()).fair_weights
             changes["fair_weights"] = settings_text.read_weights(fair_weight, present)
         is_changed = await client.set_queue(name, **cast(QueueKeywords, changes))
-        return is_changed, (await client.queue(name)).settings
+        return is_changed, await client.queue(name)
 
-    is_changed, settings = connected(address, timeout, body)
+    is_changed, found = connected(address, timeout, body)
     if as_json:
-        facts = {"queue": name, "is_changed": is_changed, "settings": output.json_of(settings)}
+        facts = {
+            "queue": name,
+            "is_changed": is_changed,
+            "settings": output.json_of(found.settings),
+        }
         output.print_json(facts)
         return
-    output.print_facts(settings_words(settings))
+    output.print_facts(_settings(found))
     if not is_changed:
         output.say("it was so already")
 

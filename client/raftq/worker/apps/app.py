@@ -7,11 +7,12 @@ from datetime import datetime
 from functools import cached_property
 from importlib import import_module
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, overload
 
 from raftq.client.arguments.error_messages import either
 from raftq.client.arguments.ids import AnyId, task_uuid
 from raftq.client.arguments.rates import BackoffText, backoff_of
+from raftq.client.arguments.task_options import TaskKeywords
 from raftq.client.arguments.times import Duration
 from raftq.client.methods.settings import MissedName, OverlapName
 from raftq.protocol.options import Backoff
@@ -21,6 +22,7 @@ from raftq.worker.apps.declarations import Declarations, shared
 from raftq.worker.apps.discovery import TaskModules
 from raftq.worker.apps.registry import is_cell_run_again
 from raftq.worker.apps.schedules import DeclaredSchedule, ScheduleDecorator, sync_schedules, timing
+from raftq.worker.apps.topics import Topic, sync_bindings
 from raftq.worker.errors import InvalidTask, TimeLimitExceeded
 from raftq.worker.hooks import Hook
 from raftq.worker.jobs.connections import ClusterConnection
@@ -96,6 +98,9 @@ class App(Declarations, ClusterConnection):
         self.customs: Final[list[TaskModules]] = []
         """Which modules a worker looks for; see `autodiscover`."""
         shared.join(self, self._registry)
+        for hook in self.hooks:
+            if hasattr(hook, "attach"):  # A hook need not be made of `Hook`.
+                hook.attach(self)
 
     @property
     def owner(self) -> "App":
@@ -196,6 +201,24 @@ class App(Declarations, ClusterConnection):
     async def async_schedules(self) -> list[str]:
         """Do what `sync_schedules` does."""
         return await sync_schedules(await self.access.client(), list(self.schedules.values()))
+
+    # ------------------------------------------------------------ topics
+
+    def topic(self, topic: str, /, **options: Unpack[TaskKeywords]) -> Topic:
+        """Return a topic to `publish` on with options, which go before those of its listeners."""
+        return Topic(self, topic, options)
+
+    def publish(self, topic: str, /, *args: object, **kwargs: object) -> list[Job[object]]:
+        """Have each task called that listens to a topic, in any App; return their jobs."""
+        return self.topic(topic).publish(*args, **kwargs)
+
+    async def apublish(self, topic: str, /, *args: object, **kwargs: object) -> list[Job[object]]:
+        """Do what `publish` does."""
+        return await self.topic(topic).apublish(*args, **kwargs)
+
+    def sync_bindings(self) -> None:
+        """Tell the cluster which tasks listen, as workers do when they start."""
+        self.access.run(lambda client: sync_bindings(client, self.tasks))
 
     # ------------------------------------------------------------ flows
 

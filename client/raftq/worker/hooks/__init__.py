@@ -6,7 +6,7 @@ from contextlib import (
     nullcontext,
 )
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 from uuid import UUID
 
 from raftq.worker.tasks.context import Context
@@ -40,6 +40,9 @@ class Hook:
 
     Hooks are called in the order in which the App has them, and contexts are left in reverse.
     """
+
+    def attach(self, app: Any) -> None:
+        """Called once, by the App that is made with this hook."""
 
     def enqueuing(self, outgoing: Outgoing) -> None:
         """Called before a task is sent, on the caller's thread; must not block.

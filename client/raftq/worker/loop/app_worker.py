@@ -8,11 +8,14 @@ from functools import partial
 from typing import Final, NoReturn
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.consuming.foreign import FRAMEWORKS, PassedOn
 from raftq.protocol.commands import FailItem
 from raftq.protocol.errors import Conflict, UnavailableError
 from raftq.protocol.options import WorkerDescription
+from raftq.protocol.topics import is_copy
 from raftq.worker.apps.app import App
 from raftq.worker.apps.backoff import pause_ms
+from raftq.worker.apps.topics import for_listener
 from raftq.worker.errors import (
     InvalidArguments,
     RunFailed,
@@ -74,6 +77,7 @@ class AppWorker:
         self._unread = UnreadableTasks(
             client, app.serializer, settings.lease_seconds, settings.unread_seconds
         )
+        self._passed_on = PassedOn()
         self._failures = FailureHooks(app.hooks)
         self.worker: Final = Worker(
             client,
@@ -118,6 +122,9 @@ class AppWorker:
         try:
             packed = envelope.unpack(run.payload)
             run.name = packed.name
+            if packed.extras.serializer in FRAMEWORKS:
+                delay = self._passed_on.delay_seconds(run.task_id)
+                raise GiveBack("it is for another framework's worker", delay, is_known=True)
             invocation = await self._read(run, packed)
             if invocation.has_backoff:
                 run.pause_ms = cluster_decides
@@ -144,13 +151,18 @@ class AppWorker:
         """
         takes_results = packed.extras.takes is not None
         try:
+            if packed.extras.is_json:
+                packed = await for_listener(self._client, run.task_id, packed)
+                run.name, run.payload = packed.name, envelope.packed(packed)
             if takes_results:
                 serializer = self._app.meant(packed).serializer
                 packed = await with_results(self._client, run.task_id, packed, serializer)
                 run.payload = envelope.packed(packed)  # A child process reads it again.
             return self._app.read_packed(packed, run.queue)
         except UnavailableError as error:
-            raise GiveBack(f"the results of its parents cannot be read: {error}") from None
+            raise GiveBack(
+                f"its name or the results of its parents cannot be read: {error}"
+            ) from None
         except _UNREADABLE as error:
             if takes_results and isinstance(error, InvalidArguments) and error.argument:
                 raise failed(error) from None  # A result that its step does not take.
@@ -169,7 +181,11 @@ class AppWorker:
         except RunFailed as error:
             if is_of_time_limit(error) and invocation.task.retrying.is_final(TimeLimitExceeded()):
                 error.is_final = True
-            if extras.is_json and 0 < invocation.task.attempts_max <= run.attempt:
+            if (
+                extras.is_json
+                and not is_copy(run.task_id)
+                and 0 < invocation.task.attempts_max <= run.attempt
+            ):
                 error.is_final = True
             error.text = without_secrets(error.text, _secrets(invocation, extras))
             raise

@@ -21,6 +21,7 @@ from raftq.protocol.errors import Forbidden, RaftqError, RequestError
 from raftq.worker.apps.app import App
 from raftq.worker.apps.loading import load_app
 from raftq.worker.apps.schedules import left_over, sync_schedules
+from raftq.worker.apps.topics import sync_bindings
 from raftq.worker.executors.fork_signals import keep_for_this_process
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import QueuePlan, Settings, plan_queues
@@ -126,6 +127,7 @@ class Process:
                 cluster = await client.cluster(timeout=_PROBE_SECONDS)
                 limited = await sync_limits(client, self._limits)
                 changed = await sync_schedules(client, list(self._app.schedules.values()))
+                unheard = await sync_bindings(client, self._app.tasks)
                 queues = {task.queue for task in self._app.tasks.values()}
                 left = await left_over(client, self._app.schedules, queues)
             except RequestError as error:
@@ -151,6 +153,10 @@ class Process:
                 "cluster": cluster.cluster_id,
             }
             _log.info("worker_ready", extra=facts)
+            for each in unheard:
+                advice = "no task of the App declares it; if nobody needs it: `raftq topic unbind "
+                advice += f"{each.queue} '{each.pattern}' --name {each.name}`"
+                _log.warning("binding_left_over", extra={"advice": advice})
             if left:
                 advice = "the App declares them no more, but the cluster still fires them: "
                 advice += "once no worker of the old code is left, take them away with "

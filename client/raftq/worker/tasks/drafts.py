@@ -11,7 +11,7 @@ from msgspec import structs
 from raftq.client.async_client import AsyncClient
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import Conflict
-from raftq.protocol.options import NewTask
+from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import EnqueuedTask
 from raftq.worker.jobs.job import Job, JobOwner
 from raftq.worker.serialising import envelope
@@ -63,6 +63,11 @@ class Draft(Generic[R_co]):
     def id(self) -> UUID:
         """The id that the task has or will have."""
         return UUID(bytes=self.new_task.id)
+
+    def with_options(self, options: TaskOptions) -> "Draft[R_co]":
+        """Return the same call with other options for the cluster."""
+        new_task = structs.replace(self.new_task, options=options)
+        return Draft(self._app, self.queue, new_task, self._decode)
 
     def enqueue(self) -> Job[R_co]:
         """Enqueue it; it is on the disks of a majority on return."""

@@ -76,6 +76,8 @@ class TaskOptions(PolicyOptions, total=False):
 
     name: str
     """What the task is called in payloads; the function's name unless given."""
+    on: str | Sequence[str]
+    """Patterns of topics, like `orders.*`: it is called with what `app.publish` is given."""
     execution: Execution
     concurrency: int
     """How many of its runs there may be at a time, in the whole cluster."""

@@ -32,6 +32,7 @@ from raftq.worker.tasks.options import (
     TaskOptions,
     checked_options,
 )
+from raftq.worker.tasks.patterns import patterns_of
 from raftq.worker.tasks.retry_rules import RetryRules
 
 if TYPE_CHECKING:
@@ -112,6 +113,7 @@ class Task(Enqueueing[P, R]):
             if self.limit is not None:
                 options = {"limit_key": self.name, **options}
             self.policy: Final = Policy().with_options(options)
+            self.patterns: Final = patterns_of(options, self.policy)
         except InvalidRequest as error:
             raise InvalidTask(f"task {options.get('name', function.__name__)!r}: {error}") from None
         self.is_async = inspect.iscoroutinefunction(function)

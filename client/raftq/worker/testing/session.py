@@ -15,8 +15,11 @@ from raftq.client.blocking_client import Client
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import TaskState
+from raftq.protocol.options import NewTask
 from raftq.protocol.replies import LeasedTask
+from raftq.protocol.topics import is_copy
 from raftq.worker.apps.app import App
+from raftq.worker.apps.topics import for_listener
 from raftq.worker.errors import NotRunning
 from raftq.worker.jobs.connections import ClusterAccess
 from raftq.worker.runs.parent_results import with_results
@@ -220,7 +223,7 @@ class Testing:
         """
         name = None if task is None else self._name(task)
         calls = [
-            EnqueuedCall.of(queue, new, self.app.read(new.payload))
+            EnqueuedCall.of(queue, new, self.app.read_packed(_call_of(new)))
             for queue, new in self._cluster.enqueued
         ]
         return [call for call in calls if name is None or call.name == name]
@@ -252,7 +255,8 @@ class Testing:
         try:
             packed = envelope.unpack(lease.payload)
             if packed.extras.takes is None:
-                return lease
+                packed = await for_listener(client, lease.task_id, packed)
+                return structs.replace(lease, payload=envelope.packed(packed))
             serializer = self.app.meant(packed).serializer
         except InvalidRequest:
             return lease  # Whoever reads it will say so.
@@ -359,3 +363,9 @@ def is_loop_running() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+def _call_of(new: NewTask) -> envelope.Envelope:
+    packed = envelope.unpack(new.payload)
+    name = is_copy(new.id) and new.options and new.options.name
+    return structs.replace(packed, name=name or packed.name)

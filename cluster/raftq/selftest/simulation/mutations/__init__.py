@@ -19,6 +19,7 @@ from raftq.selftest.simulation.mutations import (
     schedules,
     service,
     task_model,
+    topics,
 )
 from raftq.selftest.simulation.mutations.mutation import Mutation
 
@@ -33,6 +34,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     **schedules.MUTATIONS,
     **task_model.MUTATIONS,
     **membership.MUTATIONS,
+    **topics.MUTATIONS,
 }
 
 

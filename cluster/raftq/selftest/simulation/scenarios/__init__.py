@@ -20,6 +20,7 @@ from raftq.selftest.simulation.scenarios import (
     random_faults,
     schedules,
     stale_acks,
+    topics,
     workloads,
 )
 from raftq.selftest.workload import Load
@@ -242,6 +243,11 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     ),
     "task-model": Scenario(
         "tasks with every option, while leaders die", workloads.task_model, _PLAN
+    ),
+    "topics": Scenario(
+        "topics, values and queues that expire, while nodes die",
+        topics.topics,
+        Plan(settings=_BUSY_LOG, load=_CALM),
     ),
     "heavy": Scenario(
         "calls that are much work, while leaders die", workloads.heavy, Plan(seconds=4.0)

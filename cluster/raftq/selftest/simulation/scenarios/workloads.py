@@ -41,6 +41,11 @@ _CALL_SECONDS: Final = 3.0
 async def task_model(cluster: SimCluster) -> None:
     """Leaders die, freeze and lose connections in the middle of joins, limits and orders."""
     _start_clients(cluster)
+    await hurt_nodes(cluster)
+
+
+async def hurt_nodes(cluster: SimCluster) -> None:
+    """Kill and freeze nodes, and break connections, for the length of the run."""
     end = cluster.world.now + cluster.plan.seconds
     await asyncio.sleep(1.5)
     returning: list[asyncio.Task[None]] = []

@@ -1,0 +1,96 @@
+"""Chords: each member that ends writes a numbered value, and who finds all of them calls the body.
+
+Members are told apart by their ids, so one that ran twice, or died in between, does no harm.
+"""
+
+import logging
+from math import inf
+from typing import Any
+
+from celery import signature, states
+from celery.exceptions import ChordError
+from celery.result import GroupResult, allow_join_result, result_from_tuple
+from kombu.exceptions import OperationalError
+
+from raftq.client import Client, RaftqError
+
+_log = logging.getLogger(__name__)
+
+
+class Chord:
+    """The values of one chord, for a result backend."""
+
+    def __init__(self, backend: Any, group_id: str) -> None:
+        self._backend = backend
+        self._id = group_id
+        self._client: Client = backend.cluster.client
+        self._ttl = backend.chord_expires or None
+
+    def _key(self, part: object) -> str:
+        return f"{self._backend.cluster.name(self._backend.get_key_for_chord(self._id))}.{part}"
+
+    def _set(self, part: object, value: object, if_absent: bool = False) -> bool:
+        stored = self._backend.encode(value)
+        stored = stored.encode() if isinstance(stored, str) else stored
+        return self._client.set_value(self._key(part), stored, ttl=self._ttl, if_absent=if_absent)
+
+    def _get(self, *parts: object) -> list[Any]:
+        found = self._client.values([self._key(each) for each in parts])
+        return [self._backend.decode(each) for each in found.values()]
+
+    def keep_shape(self, members: Any) -> None:
+        """Remember how results are nested; a generator must not be run ahead for that."""
+        if type(members) in (list, tuple) and any(isinstance(x, GroupResult) for x in members):
+            self._set("shape", self._backend.app.GroupResult(self._id, members).as_tuple())
+
+    def set_size(self, size: int) -> None:
+        """Say how many members there are, before the last one is sent."""
+        self._client.delete_values(self._key("caller"))
+        self._client.set_value(self._key("size"), b"%d" % size, ttl=self._ttl)
+
+    def add_member(self) -> None:
+        """Wait for one more."""
+        self._client.add_to_value(self._key("added"), 1, ttl=self._ttl)
+
+    def end_member(self, request: Any, state: str, result: Any) -> None:
+        """Record the outcome of a member, and call the body if it is the last."""
+        number = self._client.add_to_value(self._key("ended"), 1, ttl=self._ttl)
+        stored = self._backend.encode_result(result, state)
+        self._set(number, [request.id, request.group_index, state, stored])
+        keys = [self._key(each) for each in ("size", "added", "ended")]
+        counts = self._client.values(keys)
+        size, added, ended = (int(counts.get(key, 0)) for key in keys)
+        if not size or ended < size + added:
+            return
+        members = {each[0]: each for each in self._get(*range(1, ended + 1))}
+        if len(members) < size + added:
+            return
+        # Who died as the caller, and runs again, is the caller again.
+        if self._set("caller", request.id, if_absent=True) or self._get("caller") == [request.id]:
+            self._call_body(request, list(members.values()))
+            self._client.delete_values([*keys, *map(self._key, ["shape", *range(1, ended + 1)])])
+
+    def _call_body(self, request: Any, members: list[Any]) -> None:
+        body: Any = signature(request.chord, app=self._backend.app)
+        shapes = self._get("shape")
+        try:
+            body.delay(self._nested(shapes[0]) if shapes else self._flat(members))
+        except Exception as error:
+            if isinstance(error, OperationalError) and isinstance(error.__cause__, RaftqError):
+                raise error.__cause__ from None  # The body was not sent; the backend tries again.
+            _log.exception("Chord %r raised: %r", self._id, error)
+            told = error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")
+            self._backend.chord_error_from_stack(body, told)
+
+    def _nested(self, shape: Any) -> Any:
+        app = self._backend.app
+        with allow_join_result():
+            return result_from_tuple(shape, app).get(timeout=app.conf.result_chord_join_timeout)
+
+    def _flat(self, members: list[Any]) -> list[Any]:
+        members.sort(key=lambda each: inf if each[1] is None else each[1])
+        for task_id, _, state, result in members:
+            if state in states.PROPAGATE_STATES:
+                error = self._backend.exception_to_python(result)
+                raise ChordError(f"Dependency {task_id} raised {error!r}") from error
+        return [each[3] for each in members]

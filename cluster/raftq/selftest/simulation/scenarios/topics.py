@@ -1,0 +1,90 @@
+"""Topics, values and queues that expire, while nodes die.
+
+Each client has its own, and so knows what it must be told; after an error it takes new ones.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from raftq.protocol.errors import OutcomeUnknown, UnavailableError
+from raftq.protocol.versions import ENTRY_VERSION_WITH_TOPICS
+from raftq.selftest.simulation.harness.cluster import SimCluster
+from raftq.selftest.simulation.scenarios.workloads import hurt_nodes, start_unrecorded
+from raftq.selftest.workload import ClientContext
+
+_UNUSED_SECONDS: Final = 1.0
+
+
+async def topics(cluster: SimCluster) -> None:
+    """Each listener gets each task once, each addition counts once, no used queue ends."""
+    programs = enumerate((_publish, _publish, _count, _count, _expire))
+    start_unrecorded(cluster, {f"topical{n}": partial(_repeat, cluster, x) for n, x in programs})
+    await hurt_nodes(cluster)
+
+
+async def _repeat(
+    cluster: SimCluster,
+    program: Callable[[SimCluster, ClientContext, str], Awaitable[None]],
+    context: ClientContext,
+) -> None:
+    while not context.is_stopping():
+        await context.pause(0.05)
+        versions = [node.replica.machine.entry_version for node in cluster.nodes if node.replica]
+        if min(versions, default=0) >= ENTRY_VERSION_WITH_TOPICS:
+            name = f"own-{len(cluster.keepers.queues)}"
+            cluster.keepers.queues.add(name)
+            try:
+                await program(cluster, context, name)
+            except (UnavailableError, OutcomeUnknown):
+                continue
+
+
+async def _publish(cluster: SimCluster, context: ClientContext, queue: str) -> None:
+    client = context.client
+    for name, pattern in (("all", "#"), ("all", "*.b"), ("few", "a.*"), ("gone", "#")):
+        await client.bind(queue, f"{queue}.{pattern}", name=name)
+    await client.unbind(queue, f"{queue}.#", name="gone")
+    wanted: dict[bytes, bytes] = {}
+    while len(wanted) < 40 and not context.is_stopping():
+        topic, names = context.random.choice((("a.b", ["all", "few"]), ("a", ["all"])))
+        payload = context.random.randbytes(40)
+        copies = await client.publish(f"{queue}.{topic}", payload)
+        told = [each.name for each in copies if each.created]
+        cluster.expect(told == names, "listeners", f"{queue}.{topic} went to {told}, not {names}")
+        wanted |= {each.id: payload for each in copies}
+        await context.pause(0.05)
+    leases = await client.lease(queue, worker=queue, count=100, lease=600)
+    found = {each.task_id: each.payload for each in leases}
+    cluster.expect(found == wanted, "copies", f"{queue} has other tasks than were published")
+
+
+async def _count(cluster: SimCluster, context: ClientContext, key: str) -> None:
+    client, number, after = context.client, 0, 0
+    while not context.is_stopping():
+        number += 1
+        added = await client.add_to_value(key, 1, ttl="1h")
+        found = await client.values(key, after=after, wait=0.2)
+        after = found.index
+        is_right = (added, found) == (number, {key: b"%d" % number})
+        cluster.expect(is_right, "values", f"addition {number} gave {added}, then {found}")
+        await context.pause(0.03)
+
+
+async def _expire(cluster: SimCluster, context: ClientContext, queue: str) -> None:
+    client, used_at = context.client, cluster.world.now
+    await client.set_queue(queue, expires_unused=_UNUSED_SECONDS)
+    task = await client.enqueue(queue, b"", delay="1h")
+    leaves_at, is_used = used_at + 2.5 * _UNUSED_SECONDS, True
+    while not context.is_stopping():
+        began_at = cluster.world.now
+        if began_at < leaves_at:
+            await client.lease(queue, worker=queue)
+        is_there = (await client.task(task.id)).finished_at_ms is None
+        is_used = is_used and cluster.world.now - used_at < 0.9 * _UNUSED_SECONDS
+        if not is_there:
+            cluster.expect(not is_used, "queue-expiry", f"{queue} ended while it was used")
+            return
+        used_at = began_at if began_at < leaves_at else used_at
+        await asyncio.sleep(0.1)

@@ -1,0 +1,119 @@
+"""What Celery's own tests (`make judges`) do not try: dying nodes and workers, and the page."""
+
+from tests.support.clusters import wait_until
+
+MORE = """
+import time
+app.conf.broker_url = URL + "?lease=3s"
+app.conf.beat_schedule = {"often": {"task": "shop.note", "schedule": 0.5, "args": ["beat"]}}
+
+@app.task
+def note(text, seconds=0):
+    with open("notes", "a") as file:
+        file.write(f"{text}\\n")
+    time.sleep(seconds)
+    return text
+
+@app.task
+def huge():
+    return "x" * 9_000_000
+"""
+
+
+def test_the_page_is_true_and_a_dying_leader_is_a_pause(project):
+    (celery, own), programs = project.save_page("celery")
+    project.save("shop.py", MORE)
+    project.start(f"{celery} -c 2")
+    other = project.start(own)
+    for program in programs:
+        project.run(program)
+    project.run("""
+import raftq, shop, moved
+print("installed" in raftq.__file__)  # True
+both = [(shop.price.delay(n), moved.discount.enqueue(n)) for n in range(20)]
+print(sum(one.get(timeout=60) + other.result(60) for one, other in both))  # 740
+""")
+    other.terminate()
+    project.run(f"""
+from celery import chord
+from shop import *
+result = chord([note.s(n, 0.02) for n in range(100)], total.s()).delay()
+{project.kill_leader}
+print(price.delay(1).get(timeout=60), result.get(timeout=60))  # 3 4950
+print(len(app.control.ping(timeout=10, limit=1)))  # 1
+print(type(huge.delay().get(timeout=30, propagate=False)).__name__)  # EncodeError
+""")
+    assert sorted(map(int, project.lines("notes"))) == list(range(100))
+    assert not [each for each in project.client.queues() if "reply" in each.queue]
+
+
+def test_only_a_dead_worker_loses_its_tasks(project):
+    project.save_page("celery")
+    project.save("shop.py", MORE)
+    first = project.start("celery -A shop worker -P solo")
+    project.run("""
+from shop import *
+note.apply_async(["tomorrow"], countdown=86_400)
+note.apply_async(["eta"], countdown=9)
+note.apply_async(["long", 100])
+""")
+    wait_until(lambda: "long" in project.lines("notes"))
+    project.start("celery -A shop worker -c 2 -n second -B -E")
+    wait_until(lambda: project.lines("notes").count("beat") >= 8)  # Longer than a lease.
+    assert project.lines("notes").count("long") == 1
+    project.kill(first)
+    wait_until(
+        lambda: (
+            sorted(set(notes := project.lines("notes"))) == ["beat", "eta", "long"]
+            and notes.count("long") == 2
+        )
+    )
+    project.run("""
+from shop import *
+def seen(event):
+    receiver.should_stop = True
+    results.add(event["result"])
+results = set()
+with app.connection() as connection:
+    receiver = app.events.Receiver(connection, {"task-succeeded": seen})
+    receiver.capture(timeout=30)
+print(results)  # {"'beat'"}
+""")
+    assert project.lines("notes").count("eta") == 1
+    assert [each.name for each in project.client.tasks(states="scheduled")] == ["shop.note"]
+    project.kill(project.started[-1])
+
+
+def test_chords_priorities_prefixes_and_strange_payloads(project):
+    project.save_page("celery")
+    project.client.enqueue("junk", b"\xff")
+    project.run("""
+from celery.app.task import Context
+from kombu import Connection
+from shop import *
+
+with Connection(URL) as connection:
+    sent = connection.SimpleQueue("celery")
+    def end(name, index):
+        member = Context(id=name, group="g", group_index=index, chord=total.s())
+        app.backend.on_chord_part_return(member, "SUCCESS", name)
+        return sent.qsize()
+    app.backend.set_chord_size("g", 2)
+    print(end("b", 1), end("b", 1), end("a", 0), end("a", 0), end("b", 1))  # 0 0 1 1 1
+    print(sent.get_nowait().payload[0])  # [['a', 'b']]
+    print(connection.default_channel.basic_get("junk"))  # None
+
+def order(url, **options):
+    with Connection(url, transport_options=options) as connection:
+        queue = connection.SimpleQueue("celery")
+        for priority in (3, 9, 0):
+            queue.put(priority, priority=priority)
+        return [queue.get_nowait().payload for _ in range(queue.qsize())]
+print(order(URL + "/1"), order(URL + "/2", first_priority=0))  # [9, 3, 0] [0, 3, 9]
+
+secret = URL.replace("//", "//:hush@")
+other = Celery(broker=secret, backend=secret)
+print("hush" in other.connection().as_uri() + other.backend.as_uri() + other.bugreport())  # False
+""")
+    assert project.client.queue("junk").counts["dead"] == 1
+    assert project.client.queue("1.celery").counts["ready"] == 3  # Given back at the close.

@@ -1,0 +1,137 @@
+"""Django on raftq; on SQLite, unless TEST_DJANGO_DATABASE has the settings of another."""
+
+import os
+
+import pytest
+
+SETUP = """
+import os, sys, time, django
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+"""
+PRELUDE = f"""{SETUP}
+django.setup()
+from django.db import transaction
+from shop.tasks import *
+
+def ended(result):
+    while not result.is_finished:
+        time.sleep(0.05)
+        result.refresh()
+    return result
+"""
+MORE = """
+from django.tasks import default_task_backend
+
+@task
+def note(text):
+    with open("notes", "a") as file:
+        file.write(f"{text}\\n")
+
+@task(takes_context=True)
+async def divide(context, by):
+    return context.attempt / by
+"""
+
+
+@pytest.fixture
+def page(project):
+    found = project.save_page("django")
+    project.save("shop/tasks.py", MORE)
+    project.save(
+        "manage.py", f"{SETUP}import django.core.management as m\nm.execute_from_command_line()"
+    )
+    if database := os.environ.get("TEST_DJANGO_DATABASE"):
+        project.save("settings.py", f"DATABASES['default'] = {database}\n")
+    project.prelude = PRELUDE
+    assert project.start("python manage.py migrate").wait() == 0, project.lines("log")
+    return found
+
+
+def test_the_page_is_true_and_a_dying_leader_is_a_pause(project, page):
+    for command, program in zip(*page, strict=True):
+        project.start(command)
+        project.run(program)
+    project.run(f"""
+import asyncio, datetime, pytest
+from django.tasks.exceptions import TaskResultDoesNotExist
+results = [note.enqueue(n) for n in range(50)]
+{project.kill_leader}
+good = ended(asyncio.run(divide.aenqueue(by=2)))
+print(good.return_value, good.attempts, good.enqueued_at <= good.started_at)  # 0.5 1 True
+bad = ended(divide.enqueue(0))
+print(bad.status, bad.errors[0].exception_class is ZeroDivisionError, bad.attempts)  # FAILED True 1
+at = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
+put = asyncio.run(price.aget_result(price.using(run_after=at, priority=-7).enqueue(count=1).id))
+print(put.status, put.task.run_after == at, put.task.priority, *put.kwargs)  # READY True -7 count
+print(all(ended(each).status == "SUCCESSFUL" for each in results))  # True
+for unknown in ("nonsense", "0" * 32):
+    with pytest.raises(TaskResultDoesNotExist):
+        price.get_result(unknown)
+""")
+    assert sorted(map(int, project.lines("notes"))) == list(range(50))
+    assert [each.priority for each in project.client.tasks(states="scheduled")] == [6]
+
+
+def test_a_task_runs_if_and_only_if_its_transaction_was_committed(project, page):
+    project.start("python manage.py raftq_worker -c 2")
+    project.run("""
+with transaction.atomic():
+    transaction.on_commit(lambda: os._exit(0))
+    note.enqueue("died after the commit")
+""")
+    project.run("""
+with transaction.atomic():
+    note.enqueue("died before the commit")
+    os._exit(0)
+""")
+    project.run("""
+from raftq.django.models import Commit
+with transaction.atomic():
+    with transaction.atomic():
+        note.enqueue("savepoint")
+        transaction.set_rollback(True)
+    slow = note.enqueue("slower than its check")
+    time.sleep(8)
+    print(note.get_result(slow.id).status)  # READY
+with default_task_backend.app.new_client() as client:
+    for each in client.tasks():
+        client.result(each.id, wait=60)
+    print(*(each.state for each in client.tasks()))  # done cancelled cancelled done
+while Commit.objects.exists():
+    time.sleep(0.1)
+""")
+    assert sorted(project.lines("notes")) == ["died after the commit", "slower than its check"]
+
+
+def test_checks_other_modes_and_a_confirm_that_overtakes_the_check(project, page):
+    project.run("""
+from django.core import checks, management
+from django.test import override_settings
+from raftq.django import transactions
+
+management.call_command("makemigrations", check=True, verbosity=0)
+client = default_task_backend.app.new_client()
+transactions._CHECK_AFTER_MS = 1
+with transaction.atomic():
+    price.enqueue(1)
+    (checked,) = client.lease(transactions._check_queue("default"), worker="w", wait=20)
+transactions._decide(client, checked, "default")
+print(client.task(checked.task_id).state)  # ready
+
+options = default_task_backend.options
+def enqueued(mode, rolls_back):
+    options["enqueue"] = mode
+    client.purge("default")
+    with transaction.atomic():
+        price.enqueue(1)
+        transaction.set_rollback(rolls_back)
+    return client.purge("default")
+print(enqueued("on_commit", True), enqueued("on_commit", False), enqueued("at_once", True))  # 0 1 1
+
+def told(**wrong):
+    default_task_backend.options = options | wrong
+    return [each.id for each in checks.run_checks()]
+print(told(), told(adresses="x"), told(timeout="soon"))  # [] ['raftq.E001'] ['raftq.E001']
+with override_settings(INSTALLED_APPS=[]):
+    print(told(), told(enqueue="two_phase"))  # ['raftq.W001'] ['raftq.E002']
+""")

@@ -1,0 +1,78 @@
+"""Dramatiq on raftq."""
+
+MORE = """
+import time
+
+@dramatiq.actor(max_retries=2, min_backoff=20)
+def note(text):
+    with open("notes", "a") as file:
+        file.write(f"{text}\\n")
+    time.sleep(0.05)
+    return int(text)
+"""
+
+
+def test_the_page_is_true_and_a_dying_leader_is_a_pause(project):
+    (command,), (program,) = project.save_page("dramatiq")
+    project.save("shop.py", MORE)
+    worker = project.start(f"{command} -p 1 -t 4")
+    project.run(program)
+    project.run(f"""
+from shop import *
+many = dramatiq.group([note.message(n) for n in range(100)]).run()
+{project.kill_leader}
+note.send("wrong")
+print(sum(many.get_results(block=True, timeout=60_000)))  # 4950
+broker.join("default", timeout=30_000)
+note.send_with_options(args=[0], delay=3_600_000)
+""")
+    assert sorted(project.lines("notes")) == sorted([*map(str, range(100)), *["wrong"] * 3])
+    (dead,) = project.client.tasks(states="dead")
+    assert dead.name == "note" and dead.errors[0].startswith("ValueError: invalid literal")
+    project.run("from shop import *\nfor n in range(200): note.send(n)")
+    worker.terminate()
+    assert worker.wait(30) == 0
+    counts = project.client.queue("default").counts
+    assert (counts["scheduled"], counts["leased"]) == (1, 0)
+    assert counts["ready"] + len(project.lines("notes")) == 303
+
+
+def test_limiters_hold_and_a_retry_that_was_not_stored_is_not_lost(project):
+    project.save_page("dramatiq")
+    project.run("""
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
+import pytest
+from dramatiq.rate_limits import *
+from dramatiq.results import ResultMissing, ResultTimeout
+from raftq.client import Client, NoLeader
+from shop import *
+
+def passes(limiter):
+    with limiter.acquire(raise_on_failure=False) as has:
+        return has
+with ThreadPoolExecutor(8) as pool:
+    print(sum(pool.map(passes, [WindowRateLimiter(limits, "w", limit=5, window=60)] * 30)))  # 5
+    print(sum(pool.map(passes, [BucketRateLimiter(limits, "b", limit=4, bucket=10**10)] * 30)))  # 4
+    barrier = Barrier(limits, "meeting")
+    barrier.create(3)
+    print(barrier.wait(timeout=50), *pool.map(Barrier.wait, [barrier] * 2))  # False True True
+
+runs = []
+@dramatiq.actor
+def flaky():
+    runs.append(1)
+    return 1 / (len(runs) - 1)
+message, worker = flaky.send(), dramatiq.Worker(broker, worker_timeout=50)
+with pytest.raises(ResultMissing):
+    message.get_result()
+with pytest.raises(ResultTimeout):
+    message.get_result(block=True, timeout=50)
+with patch.object(Client, "enqueue", side_effect=NoLeader("down")):
+    worker.start()
+    print(message.get_result(block=True))  # 1.0
+worker.stop()
+flaky.send()
+broker.flush_all()
+broker.join("default", timeout=1)
+""")
