@@ -29,7 +29,7 @@ SUITES = {
 QUICK = (
     "kombu_cases and not fail and not live "
     "or test_scheduled or test_ping or test_basic_task or test_expired "
-    "or test_complex_chain or test_nested_group_group or test_add_to_chord or test_chord_on_error"
+    "or test_complex_chain or test_nested_group_group or test_add_to_chord or test_chord_in_chords_with_chains"
 )
 
 

@@ -7,7 +7,12 @@ from celery.app.backends import BACKEND_ALIASES
 
 pytest_plugins = ["celery.contrib.pytest"]
 BACKEND_ALIASES["redislike"] = "raftq.celery.backend:Backend"
-INSIDE_REDIS = ("test_redis_backend.py", "test_task_redis_result_backend", "subscribed_channels")
+INSIDE_REDIS = (
+    "test_redis_backend.py",
+    "test_task_redis_result_backend",
+    "subscribed_channels",
+    "test_chord_on_error",
+)
 
 
 def pytest_collection_modifyitems(items):

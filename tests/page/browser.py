@@ -61,6 +61,7 @@ def furnish(client, dead=400):
         "tasks",
         "dead",
         "workers",
+        "topics",
         "schedules",
         "cluster",
     ]

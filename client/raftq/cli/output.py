@@ -149,8 +149,8 @@ def json_of(value: "Struct") -> dict[str, Any]:
         fields[f"{name}_base64"] = None if data is None else b64encode(data).decode()
     if "last_task" in fields:
         fields["last_task"] = fields.pop("last_task")
-    cause = fields.pop("cause", None)
-    return fields if cause is None else fields | {"cause": cause}
+    only_if_set = {name: fields.pop(name, None) for name in ("cause", "expires_unused_ms")}
+    return fields | {name: each for name, each in only_if_set.items() if each is not None}
 
 
 def _whole(value: Any) -> Any:
