@@ -29,7 +29,8 @@ SUITES = {
 QUICK = (
     "kombu_cases and not fail and not live "
     "or test_scheduled or test_ping or test_basic_task or test_expired "
-    "or test_complex_chain or test_nested_group_group or test_add_to_chord or test_chord_in_chords_with_chains"
+    "or test_complex_chain or test_nested_group_group or test_add_to_chord "
+    "or test_chord_in_chords_with_chains or to_chord_from_simple or reject_with_requeue"
 )
 
 

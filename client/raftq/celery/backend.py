@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterable, Iterator
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -12,6 +13,8 @@ from kombu.exceptions import EncodeError
 from raftq.celery.chords import Chord
 from raftq.client import OutcomeUnknown, PayloadTooLarge, UnavailableError
 from raftq.client.consuming.cluster_url import ClusterUrl
+from raftq.client.consuming.outages import until_done
+from raftq.client.methods.values import FoundValues
 
 
 class Backend(KeyValueStoreBackend):
@@ -23,7 +26,6 @@ class Backend(KeyValueStoreBackend):
     def __init__(self, url: str | None = None, **options: Any) -> None:
         super().__init__(url=url, **options)
         self.cluster = ClusterUrl.parse(url or "")
-        self.always_retry = True  # Else an outage ends a task without its result.
         self.thread_safe = True
 
     def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
@@ -64,9 +66,11 @@ class Backend(KeyValueStoreBackend):
     ) -> Any:
         # Celery reads first, so as never to replace a success; most results are a task's first.
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": task_id}
-        if self.set(self.get_key_for_task(task_id), self.encode(meta), if_absent=True):
+        if until_done(partial(self.set, self.get_key_for_task(task_id), self.encode(meta), True)):
             return result
-        return super()._store_result(task_id, result, state, traceback, request)
+        return until_done(
+            partial(super()._store_result, task_id, result, state, traceback, request)
+        )
 
     def wait_for_pending(
         self, result: Any, callback: Any = None, propagate: bool = True, **options: Any
@@ -88,18 +92,25 @@ class Backend(KeyValueStoreBackend):
         turns = options.get("max_iterations") or inf
         while left and (turns := turns - 1) >= 0:
             wait = max(min(ends_at - time.monotonic(), interval or 0.5, 60), 0)
-            found = self.cluster.client.values(list(left), after=after, wait=wait)
-            after = found.index
+            found = self._written(list(left), after, wait, ends_at)
+            after = max(found.index, after)
+            if options.get("on_interval"):  # It raises a parent's error, which goes first.
+                options["on_interval"]()
             for name, stored in found.items():
                 meta: Any = self.decode_result(stored)
                 if options.get("on_message"):
                     options["on_message"](meta)
                 if meta["status"] in options.get("READY_STATES", states.READY_STATES):
                     yield left.pop(name), meta
-            if left and options.get("on_interval"):
-                options["on_interval"]()
             if left and time.monotonic() >= ends_at:
                 raise exceptions.TimeoutError("The operation timed out.")
+
+    def _written(self, names: list[str], after: int, wait: float, ends_at: float) -> FoundValues:
+        timeout = min(max(ends_at - time.monotonic(), 1), 30)
+        try:
+            return self.cluster.client.values(names, after=after, wait=wait, timeout=timeout)
+        except UnavailableError:  # Who waits for a result waits for the cluster, too.
+            return FoundValues()
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         Chord(self, header_result_args[0]).keep_shape(header_result_args[1])
@@ -112,4 +123,4 @@ class Backend(KeyValueStoreBackend):
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:
-            self._ensure_retryable(Chord(self, request.group).end_member, request, state, result)
+            until_done(partial(Chord(self, request.group).end_member, request, state, result))

@@ -13,6 +13,7 @@ from raftq.client import Binding, Consumer, LeasedTask, TaskKeywords, TaskOption
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.foreign import unwrap, wrap
 from raftq.client.consuming.temporary_queue import TemporaryQueue, drop_queue
+from raftq.protocol.limits import ATTEMPTS_MAX_LIMIT
 
 _ETA_AHEAD_SECONDS: Final = 10
 """A worker gets a task so long before its ETA, and lists it as scheduled."""
@@ -106,7 +107,7 @@ class Channel(virtual.Channel):
         self._inplace_augment_message(message, exchange, routing_key)
         task, eta = message["headers"].get("task"), message["headers"].get("eta")
         priority = self._get_message_priority(message, reverse=self.first_priority != 0)
-        options: TaskKeywords = {"priority": priority}
+        options: TaskKeywords = {"priority": priority, "attempts_max": ATTEMPTS_MAX_LIMIT}
         if task and eta and (at := datetime.fromisoformat(eta)).tzinfo:
             options["delay"] = max(at.timestamp() - time.time() - _ETA_AHEAD_SECONDS, 0)
         # An expired task must reach a worker, which tells its caller and its chord.
@@ -190,7 +191,7 @@ class Channel(virtual.Channel):
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         if requeue:
-            self._leaser().requeue(delivery_tag)
+            self._leaser().fail(delivery_tag, "requeued by its consumer")  # So it is `redelivered`.
         else:
             self._leaser().reject(delivery_tag, "rejected by its consumer, whose log says why")
 

@@ -4,6 +4,7 @@ Members are told apart by their ids, so one that ran twice, or died in between, 
 """
 
 import logging
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -13,8 +14,11 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.exceptions import OperationalError
 
 from raftq.client import Client, RaftqError
+from raftq.client.consuming.outages import until_done
 
 _log = logging.getLogger(__name__)
+_KEPT_SECONDS_MIN = 7 * 86_400
+"""Its values go at its end, so they can wait far longer than results do."""
 
 
 class Chord:
@@ -24,7 +28,7 @@ class Chord:
         self._backend = backend
         self._id = group_id
         self._client: Client = backend.cluster.client
-        self._ttl = backend.chord_expires or None
+        self._ttl = max(backend.chord_expires, _KEPT_SECONDS_MIN) if backend.chord_expires else None
 
     def _key(self, part: object) -> str:
         return f"{self._backend.cluster.name(self._backend.get_key_for_chord(self._id))}.{part}"
@@ -32,7 +36,8 @@ class Chord:
     def _set(self, part: object, value: object, if_absent: bool = False) -> bool:
         stored = self._backend.encode(value)
         stored = stored.encode() if isinstance(stored, str) else stored
-        return self._client.set_value(self._key(part), stored, ttl=self._ttl, if_absent=if_absent)
+        ttl = "1h" if part == "caller" else self._ttl  # That one stays behind.
+        return self._client.set_value(self._key(part), stored, ttl=ttl, if_absent=if_absent)
 
     def _get(self, *parts: object) -> list[Any]:
         found = self._client.values([self._key(each) for each in parts])
@@ -68,7 +73,8 @@ class Chord:
         # Who died as the caller, and runs again, is the caller again.
         if self._set("caller", request.id, if_absent=True) or self._get("caller") == [request.id]:
             self._call_body(request, list(members.values()))
-            self._client.delete_values([*keys, *map(self._key, ["shape", *range(1, ended + 1)])])
+            keys += map(self._key, ["shape", *range(1, ended + 1)])
+            until_done(partial(self._client.delete_values, keys))
 
     def _call_body(self, request: Any, members: list[Any]) -> None:
         body: Any = signature(request.chord, app=self._backend.app)

@@ -5,6 +5,7 @@ import socket
 import sys
 import time
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from kombu.transport import virtual
@@ -33,7 +34,13 @@ class Transport(virtual.Transport):
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
-        self.url = ClusterUrl.parse(";".join(client.alt or [client.hostname]))
+        url = ClusterUrl.parse(";".join(client.alt or [client.hostname]))
+        self.url = replace(url, token=url.token or client.password or "")
+        # Of what `inspect stats` tells, Celery hides only the password.
+        client.hostname, client.password = (
+            url.without_token(client.hostname),
+            self.url.token or None,
+        )
         self.temporary: dict[str, TemporaryQueue] = {}
         self.exclusive: set[str] = set()
         self.bindings: dict[str, dict[str, Binding]] = {}
@@ -45,7 +52,8 @@ class Transport(virtual.Transport):
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         """Return the URL for people to read."""
-        return uri if include_password else repr(self.url)
+        token = self.url.token and f":{self.url.token if include_password else mask}@"
+        return self.url.without_token(uri).replace("//", f"//{token}", 1)
 
     def establish_connection(self) -> Any:
         """Raise if no node answers."""

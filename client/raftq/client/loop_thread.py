@@ -22,6 +22,7 @@ from types import FrameType
 from typing import Any, Final, TypeVar
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.thread_bridge import ThreadBridge, ThreadCall, wait_for_lock
 
 R = TypeVar("R")
@@ -86,6 +87,7 @@ class LoopThread:
     def _serve(self) -> None:
         """Run the loop until it is told to end; what the thread opened, the thread closes."""
         loop = self.loop
+        keep_loop_to_this_greenlet()
         try:
             while not self._told_to_end.done():
                 # A call that raises one of these ends the loop; its caller is told when it goes on.

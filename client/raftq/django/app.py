@@ -2,16 +2,14 @@
 
 import threading
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any, Final, cast
-from uuid import UUID
 
 from django.db import DEFAULT_DB_ALIAS
 from django.utils import timezone
 from msgspec import msgpack
 
-from raftq.client import TaskStatus, UnavailableError
 from raftq.client.arguments.error_messages import refuse_unknown
+from raftq.client.consuming.outages import until_done
 from raftq.django.interface import base, normalize_json, signals, tasks
 from raftq.django.results import Record, task_at, task_error, task_result
 from raftq.django.transactions import DjangoHook
@@ -63,7 +61,7 @@ class DjangoApp(App):
 
     def _run(self, /, *args: Any, **kwargs: Any) -> Record:
         run, sender = current(), type(tasks.task_backends[self._alias])
-        status = self._status(run.task_id)
+        status = until_done(self.job(run.task_id).status)
         record = Record(list(args), kwargs, dict(run.headers), status.leased_at_ms)
         result = task_result(self._alias, status, record)
 
@@ -87,8 +85,3 @@ class DjangoApp(App):
         if len(msgpack.encode(record)) > limits.RESULT_BYTES_MAX:
             record.args, record.kwargs = [], {}
         return record
-
-    def _status(self, task_id: UUID) -> TaskStatus:
-        while True:  # An outage must not cost a task its only attempt.
-            with suppress(UnavailableError):
-                return self.job(task_id).status()

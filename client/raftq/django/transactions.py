@@ -16,6 +16,7 @@ from django.db import (
     DEFAULT_DB_ALIAS,
     Error,
     IntegrityError,
+    OperationalError,
     close_old_connections,
     connections,
     transaction,
@@ -39,6 +40,10 @@ R = TypeVar("R")
 _log = logging.getLogger(__name__)
 _CHECK_AFTER_MS: Final = 5_000
 _AGAIN_SECONDS: Final = 2.0
+_LOCK_TIMEOUTS: Final = {
+    "postgresql": "SET LOCAL lock_timeout = 100",
+    "mysql": "SET innodb_lock_wait_timeout = 1",
+}
 
 
 def enqueue_with_commit(draft: Draft[R], using: str = DEFAULT_DB_ALIAS) -> Job[R]:
@@ -124,7 +129,7 @@ class DjangoHook(Hook):
                             woken.clear()
                             if task := consumer.take():
                                 _decide(client, task, using)
-                                consumer.requeue(task.token)  # Only ends its lease.
+                                consumer.requeue(task.token, _AGAIN_SECONDS)  # If undecided.
                             else:
                                 connections[using].close()
                                 woken.wait(_AGAIN_SECONDS)
@@ -137,8 +142,13 @@ class DjangoHook(Hook):
 def _decide(client: Client, task: LeasedTask, using: str) -> None:
     try:
         with transaction.atomic(using):
+            if statement := _LOCK_TIMEOUTS.get(connections[using].vendor):
+                connections[using].cursor().execute(statement)
             _rows("Commit", using).create(task=task.uuid)
             transaction.set_rollback(True, using)
+    except OperationalError as error:  # Mostly its transaction goes on; others must not wait.
+        _log.info("task_undecided", extra={"task_id": str(task.uuid), "error": str(error)})
+        connections[using].close()
     except IntegrityError:
         with suppress(Conflict):  # Somebody cancelled it.
             client.confirm(task.task_id)

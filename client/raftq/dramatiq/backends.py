@@ -9,6 +9,7 @@ from dramatiq.results import ResultBackend, ResultMissing, ResultTimeout
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 
 from raftq.client.consuming.cluster_url import ClusterUrl
+from raftq.client.consuming.outages import until_done
 from raftq.dramatiq.outages import noting_outage
 from raftq.protocol import limits
 
@@ -27,10 +28,9 @@ class RaftqResultBackend(ResultBackend):
             raise (ResultTimeout if block else ResultMissing)(message)
         return self.unwrap_result(self.encoder.decode(stored))
 
-    @noting_outage()
     def _store(self, message_key: str, result: Any, ttl: int) -> None:
-        stored = self.encoder.encode(result)
-        self.url.client.set_value(self.url.name(message_key), stored, ttl=ttl / 1_000)
+        name, stored = self.url.name(message_key), self.encoder.encode(result)
+        until_done(lambda: self.url.client.set_value(name, stored, ttl=ttl / 1_000))
 
 
 class RaftqRateLimiterBackend(RateLimiterBackend):

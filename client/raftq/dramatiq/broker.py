@@ -14,6 +14,8 @@ from raftq.client.consuming.foreign import unwrap, wrap
 from raftq.dramatiq.outages import noting_outage, outages
 from raftq.worker.errors.remote_error import RemoteError
 
+AGAIN_SECONDS = 30
+
 
 class RaftqBroker(dramatiq.Broker):
     """Implements what Dramatiq documents for a broker.
@@ -45,14 +47,14 @@ class RaftqBroker(dramatiq.Broker):
         return message
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Also note what Dramatiq only logs: that a retry, a next step or a result was not stored.
+        """Also note what Dramatiq only logs: that a retry or a next step was not stored.
 
-        Such a message is given back in place of its acknowledgement.
+        Such a message fails an attempt in place of its acknowledgement.
         """
         before = outages.get()
         super().emit_after(signal, *args, **kwargs)
         if signal == "process_message" and isinstance(message := args[0], _Delivery):
-            message.must_run_again |= outages.get() > before
+            message.is_incomplete |= outages.get() > before
             if error := kwargs.get("exception"):
                 message.reason = RemoteError.of(error).text
 
@@ -84,7 +86,7 @@ class _Delivery(MessageProxy):
         super().__init__(message)
         self.token = token
         self.consumer = consumer
-        self.must_run_again = False
+        self.is_given_back = self.is_incomplete = False
         self.reason = "failed by Dramatiq; the worker's log says why"
 
 
@@ -127,11 +129,13 @@ class _Consumer(dramatiq.Consumer):
 
     def requeue(self, messages: Iterable[MessageProxy]) -> None:
         for message in messages:
-            cast(_Delivery, message).must_run_again = True
+            cast(_Delivery, message).is_given_back = True
             self.ack(message)
 
     def _end(self, message: _Delivery) -> None:
-        if message.must_run_again:
+        if message.is_incomplete:
+            self._leaser.fail(message.token, "what follows it could not be stored", AGAIN_SECONDS)
+        elif message.is_given_back:
             self._leaser.requeue(message.token)
         elif message.failed:
             self._leaser.reject(message.token, message.reason)

@@ -90,6 +90,8 @@ def test_chords_priorities_prefixes_and_strange_payloads(project):
     project.run("""
 from celery.app.task import Context
 from kombu import Connection
+from raftq.client import Client, NoLeader
+from unittest.mock import DEFAULT, Mock
 from shop import *
 
 with Connection(URL) as connection:
@@ -98,7 +100,10 @@ with Connection(URL) as connection:
         member = Context(id=name, group="g", group_index=index, chord=total.s())
         app.backend.on_chord_part_return(member, "SUCCESS", name)
         return sent.qsize()
+    app.backend.expires = 0.001  # A chord outlives results, and an outage behind its body.
     app.backend.set_chord_size("g", 2)
+    Client.delete_values = Mock(wraps=app.backend.cluster.client.delete_values)
+    Client.delete_values.side_effect = [NoLeader("down"), DEFAULT]
     print(end("b", 1), end("b", 1), end("a", 0), end("a", 0), end("b", 1))  # 0 0 1 1 1
     print(sent.get_nowait().payload[0])  # [['a', 'b']]
     print(connection.default_channel.basic_get("junk"))  # None
@@ -114,6 +119,37 @@ print(order(URL + "/1"), order(URL + "/2", first_priority=0))  # [9, 3, 0] [0, 3
 secret = URL.replace("//", "//:hush@")
 other = Celery(broker=secret, backend=secret)
 print("hush" in other.connection().as_uri() + other.backend.as_uri() + other.bugreport())  # False
+told = other.connection().clone().info()
+print(told.pop("password"), "hush" in str(told))  # hush False
 """)
     assert project.client.queue("junk").counts["dead"] == 1
     assert project.client.queue("1.celery").counts["ready"] == 3  # Given back at the close.
+
+
+def test_gevent_and_a_whole_cluster_that_goes_and_comes_back(project):
+    project.save_page("celery")
+    project.save("shop.py", MORE)  # Two URLs, so two clients.
+    project.start("celery -A shop worker -P gevent -c 20")
+    project.run("""
+from gevent import monkey; monkey.patch_all()
+import asyncio
+from shop import *
+print(price.delay(2).get(timeout=30), asyncio._get_running_loop())  # 6 None
+note.apply_async(["during", 2], task_id="x")
+""")
+    wait_until(lambda: project.lines("notes"))
+    project.cluster.kill_all()
+    project.run("""
+import celery, pytest
+from shop import *
+began = time.monotonic()
+with pytest.raises(celery.exceptions.TimeoutError):
+    app.AsyncResult("x").get(timeout=4)
+print(time.monotonic() - began < 15)  # True
+""")
+    project.cluster.start()
+    project.run("""
+from shop import *
+print(app.AsyncResult("x").get(timeout=30), price.delay(1).get(timeout=30))  # during 3
+""")
+    assert project.lines("notes") == ["during"]

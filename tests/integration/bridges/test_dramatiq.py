@@ -58,11 +58,15 @@ with ThreadPoolExecutor(8) as pool:
     barrier.create(3)
     print(barrier.wait(timeout=50), *pool.map(Barrier.wait, [barrier] * 2))  # False True True
 
+import raftq.dramatiq.broker
+raftq.dramatiq.broker.AGAIN_SECONDS = 0.1
 runs = []
 @dramatiq.actor
 def flaky():
     runs.append(1)
     return 1 / (len(runs) - 1)
+from raftq.client.consuming.foreign import wrap
+hopeless = wrap("dramatiq", "", flaky.message().copy(actor_name="hopeless").encode())
 message, worker = flaky.send(), dramatiq.Worker(broker, worker_timeout=50)
 with pytest.raises(ResultMissing):
     message.get_result()
@@ -71,6 +75,10 @@ with pytest.raises(ResultTimeout):
 with patch.object(Client, "enqueue", side_effect=NoLeader("down")):
     worker.start()
     print(message.get_result(block=True))  # 1.0
+    dramatiq.actor(lambda: 1 / 0, actor_name="hopeless")
+    broker.url.client.enqueue_many("default", [hopeless])
+    broker.join("default", timeout=20_000)
+print(*(each.failures for each in broker.url.client.tasks(states="dead")))  # 5
 worker.stop()
 flaky.send()
 broker.flush_all()

@@ -29,7 +29,9 @@ def double(order: int) -> int:
     source = project.folder / "shop.py"
     source.write_text(source.read_text().replace("App()", f"App({project.url!r})"))
     project.client.bind("mail", "old", name="gone")
+    project.client.bind("moved", "old", name="thank")
     project.start("raftq worker shop:app")
+    wait_until(lambda: "unbind moved 'old' --name thank" in project.lines("log", str))
     wait_until(lambda: "raftq topic unbind mail 'old' --name gone" in project.lines("log", str))
     project.run(f"""
 from shop import app

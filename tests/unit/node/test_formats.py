@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from google_crc32c import value as crc32c
 from tests.support.format_fixtures.writing import NODE, Fixture, payload, task_id
+from tests.support.machines import entry
 from tests.support.replicas import Group
 
 from raftq.consensus.state_machine.offline import replay_folder

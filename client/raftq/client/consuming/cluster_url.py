@@ -48,6 +48,11 @@ class ClusterUrl:
         addresses = ",".join(dict.fromkeys(each[2] for each in urls if each[2]))
         return cls(addresses, unquote(token), path.strip("/"), **options)
 
+    @staticmethod
+    def without_token(text: str) -> str:
+        """Return a URL as others may see it."""
+        return re.sub(r"//[^@/]*@", "//", text)
+
     def __repr__(self) -> str:
         return f"raftq://{':**@' if self.token else ''}{self.addresses}/{self.prefix}".rstrip("/")
 

@@ -15,23 +15,23 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftq.client.arguments.times import Duration, milliseconds, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.blocking_client import Client
 from raftq.client.consuming.foreign import PassedOn
+from raftq.client.consuming.outages import until_answered
 from raftq.client.methods.leases import error_text
 from raftq.protocol import limits
 from raftq.protocol.commands import AckItem, ExtendItem, FailItem, RequeueItem
-from raftq.protocol.errors import OutcomeUnknown, TaskCancelled, UnavailableError
+from raftq.protocol.errors import TaskCancelled
 from raftq.protocol.replies import LeasedTask
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 _READY_MAX: Final = 200
 _POLL_SECONDS: Final = 20.0
-_AGAIN_SECONDS: Final = 0.5
+_GATHER_SECONDS: Final = 0.01
 _FLUSH_SECONDS: Final = 10.0
 
 
@@ -64,6 +64,7 @@ class Consumer:
         self._has_room = asyncio.Event()
         self._polls: list[asyncio.Task[None]] = []
         self._reporting: asyncio.Task[None] | None = None
+        self._gathering: asyncio.TimerHandle | None = None
         client.run(self._begin)
         atexit.register(self.close)
 
@@ -113,6 +114,10 @@ class Consumer:
     def reject(self, token: int, reason: str) -> None:
         """Have a task recorded as dead."""
         self._hand(self._report, FailItem(token, error_text(reason), is_final=True))
+
+    def fail(self, token: int, reason: str, delay: Duration = 0) -> None:
+        """Have an attempt counted; after its last one a task is dead."""
+        self._hand(self._report, FailItem(token, error_text(reason), milliseconds(delay)))
 
     def requeue(self, token: int, delay: Duration = 0) -> None:
         """Have a task given back."""
@@ -175,7 +180,7 @@ class Consumer:
             room = _READY_MAX - len(self._ready)
             if self._held_max is not None:
                 room = min(room, self._held_max - len(self._held))
-            if room <= 0:
+            if room <= 0 or self._gathering is not None:
                 self._has_room.clear()
                 await self._has_room.wait()
                 continue
@@ -188,19 +193,29 @@ class Consumer:
                 wait=_POLL_SECONDS,
                 request_id=secrets.token_hex(8),
             )
-            if leases := await _until_answered(ask):
+            if leases := await until_answered(ask):
                 self._held.update(each.token for each in leases)
                 self._ready.extend(leases)
-                self._on_ready()
+                self._loop.call_soon(self._on_ready)  # Behind the answer to a producer here.
             queues.rotate(-1)
 
     def _report(self, item: AckItem | FailItem | RequeueItem) -> None:
-        self._has_room.set()
         if item.token in self._held:
             self._held.remove(item.token)
             self._reports.append(item)
-            if self._reporting is None or self._reporting.done():
-                self._reporting = self._start(self._send_reports())
+        if 2 * len(self._reports) >= (self._held_max or _READY_MAX):
+            self._send()
+        elif self._gathering is None:
+            self._gathering = self._loop.call_later(_GATHER_SECONDS, self._send)
+
+    def _send(self) -> None:
+        """Report, and lease for the room that this makes, in one log entry."""
+        if self._gathering is not None:
+            self._gathering.cancel()
+            self._gathering = None
+        self._has_room.set()
+        if self._reporting is None or self._reporting.done():
+            self._reporting = self._start(self._send_reports())
 
     async def _send_reports(self) -> None:
         senders: dict[type, Callable[..., Awaitable[object]]] = {
@@ -208,10 +223,10 @@ class Consumer:
             FailItem: self._calls.fail_many,
             RequeueItem: self._calls.requeue_many,
         }
-        while some := self._reports[: limits.SETTLED_AT_ONCE]:
-            for kind, send in senders.items():
-                await _until_answered(partial(send, [x for x in some if type(x) is kind]))
+        while self._gathering is None and (some := self._reports[: limits.SETTLED_AT_ONCE]):
             del self._reports[: len(some)]
+            for kind, send in senders.items():
+                await until_answered(partial(send, [x for x in some if type(x) is kind]))
 
     async def _extend(self) -> None:
         while True:
@@ -219,7 +234,7 @@ class Consumer:
             items = [ExtendItem(each, milliseconds(self._lease_seconds)) for each in self._held]
             for at in range(0, len(items), limits.SETTLED_AT_ONCE):
                 some = items[at : at + limits.SETTLED_AT_ONCE]
-                answers = await _until_answered(partial(self._calls.extend_many, some))
+                answers = await until_answered(partial(self._calls.extend_many, some))
                 for item, answer in zip(some, answers, strict=True):
                     if answer.error_code and item.token in self._held:
                         if answer.error_code != TaskCancelled.code:
@@ -227,6 +242,7 @@ class Consumer:
                         self._report(RequeueItem(item.token))
 
     async def _flush(self, _: AsyncClient) -> None:
+        self._send()
         ending = [each for each in self._polls if each.cancelling()]
         if waits := [*ending, *filter(None, [self._reporting])]:
             await asyncio.wait(waits, timeout=_FLUSH_SECONDS)
@@ -237,16 +253,5 @@ class Consumer:
             self._report(RequeueItem(token))
         self._extending.cancel()
         await self._flush(client)
-        if self._reports:
-            _log.warning(
-                "%d reports are not recorded; their tasks may run again", len(self._reports)
-            )
-
-
-async def _until_answered(ask: Callable[[], Awaitable[T]]) -> T:
-    while True:
-        try:
-            return await ask()
-        except (UnavailableError, OutcomeUnknown) as error:
-            _log.warning("the raftq cluster does not answer; trying on (%s)", error)
-            await asyncio.sleep(_AGAIN_SECONDS)
+        if self._reporting is not None and not self._reporting.done():
+            _log.warning("some reports are not recorded yet; their tasks may run again")

@@ -90,7 +90,7 @@ class Topic:
 
 
 async def sync_bindings(client: AsyncClient, tasks: Tasks) -> list[Binding]:
-    """Bind the tasks that listen; return named bindings of their queues that none declares."""
+    """Bind the tasks that listen; return undeclared bindings that seem to have been theirs."""
     declared = {each.key: each for each in _bindings(tasks)}
     if not declared:
         return []
@@ -99,7 +99,11 @@ async def sync_bindings(client: AsyncClient, tasks: Tasks) -> list[Binding]:
         if present.pop(key, None) != binding:
             await client.put_binding(binding)
     queues = {task.queue for task in tasks.values()}
-    return [each for each in present.values() if each.name and each.queue in queues]
+    return [
+        each
+        for each in present.values()
+        if each.name and (each.queue in queues or each.name in tasks)
+    ]
 
 
 def _bindings(tasks: Tasks) -> Iterable[Binding]:
