@@ -6,6 +6,7 @@ that called it. At the end `FOLDER/PID.folded` has one line for each stack, `out
 COUNT`, which flame graph programs read.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -50,7 +51,9 @@ class Sampler:
 
     def _note(self, _signal: int, frame: FrameType | None) -> None:
         # Python runs this in the main thread, whichever thread it was that used the time.
+        gc.disable()  # A collection in there may take the next sample, which waits for this one.
         frames = sys._current_frames()  # pyright: ignore[reportPrivateUsage] - documented in `sys`
+        gc.enable()
         chosen = self._choose(frames)
         if chosen != threading.get_ident():
             frame = frames[chosen]
