@@ -15,9 +15,13 @@ from typing import Final
 
 import google_crc32c
 
+from raftq.protocol import limits
+
 _log = logging.getLogger(__name__)
 
 TRIM_SECONDS: Final = 5.0
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 _YOUNG: Final = 10_000
 """New objects before the young are looked at; a look takes well under a millisecond."""
 _LOOKS_AT_OLDER: Final = (20, 500)
@@ -89,6 +93,11 @@ class MemoryTrimmer:
 
     def __init__(self) -> None:
         self._trim = _find_trim()
+        if self._trim is not None:
+            # Between trims freed pages stay. Else glibc gives back each large buffer, and the next
+            # one meets a page fault every 4 KiB: a third of what large payloads cost.
+            ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 4 * limits.MIB)
+            ctypes.CDLL(None).mallopt(_M_TRIM_THRESHOLD, 32 * limits.MIB)
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:

@@ -31,12 +31,12 @@ from raftq.server.schedules.cron import five_fields
 
 ClientCommand: TypeAlias = Enqueue | Settlement | ControlCommand
 """What clients may propose as it is. A lease has a call form, and only a leader fires schedules."""
-_COMMANDS: Final = get_args(ClientCommand)
+_COMMANDS: Final = frozenset(get_args(ClientCommand))
 
 
 def is_command(call: Call) -> TypeGuard[ClientCommand]:
     """Tell whether a call is written to the log as it is."""
-    return isinstance(call, _COMMANDS)
+    return type(call) in _COMMANDS
 
 
 def admit(
@@ -61,6 +61,9 @@ def admit(
         Conflict: Not all nodes would understand it.
     """
     version = machine.entry_version
+    if type(command) is Enqueue and _is_plain(command):  # Most of all calls.
+        _check_room(machine, command.tasks, disk_is_full, memory_is_short)
+        return command
     if version < ENTRY_VERSION and (what := _newer_part(command, version)):
         raise Conflict(
             f"{what} needs every node to run this version of raftq: finish the upgrade, or start "
@@ -94,6 +97,10 @@ def admit(
         case _:
             pass
     return command
+
+
+def _is_plain(command: Enqueue) -> bool:
+    return command.queue[0] != "." and not [True for each in command.tasks if each.options]
 
 
 def _newer_part(command: ClientCommand, version: int) -> str | None:

@@ -61,7 +61,7 @@ _ROWS_AT_ONCE: Final = 200
 """Rows of a list that are made before others may get their turn of the loop."""
 _STATUS_BYTES: Final = 1_000
 """What a task's status takes, at least about, beside the bytes and texts in it."""
-_READS: Final = get_args(ReadCall)
+_READS: Final = frozenset(get_args(ReadCall))
 _LISTS: Final = (
     BindingsCall,
     TasksCall,
@@ -77,7 +77,7 @@ _LISTS: Final = (
 
 def is_read(call: Call) -> TypeGuard[ReadCall]:
     """Tell whether a call is answered from a machine."""
-    return isinstance(call, _READS)
+    return type(call) in _READS
 
 
 class Queries:
@@ -108,7 +108,7 @@ class Queries:
         Raises:
             RequestError: There is no such thing, or too much of it.
         """
-        if isinstance(call, _LISTS):
+        if type(call) in _LISTS:
             return await self._lists.run(lambda machine: read(machine, self.workers, call))
         reply = read(self._replica.machine, self.workers, call, self._replica.applied_index)
         if not isinstance(reply, TaskStatus):

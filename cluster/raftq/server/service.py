@@ -31,7 +31,7 @@ from raftq.protocol.calls import (
     ResultCall,
     TaskCall,
     TransferLeadership,
-    WaitingCall,
+    may_wait,
 )
 from raftq.protocol.commands import Enqueue, EnqueueParts
 from raftq.protocol.errors import (
@@ -62,7 +62,7 @@ _HANDOVER_SECONDS: Final = 3.0
 
 def wait_seconds(call: Call) -> float:
     """Return how long a call may wait on top of its deadline."""
-    return call.wait_ms / 1_000 if isinstance(call, WaitingCall) else 0.0
+    return call.wait_ms / 1_000 if may_wait(call) else 0.0
 
 
 class Service:
@@ -130,7 +130,7 @@ class Service:
     def mark_for(self, call: Call) -> Mark | None:
         """Return a new mark for a call whose caller gave none, if it needs one: this node may have
         to repeat it."""
-        return new_mark(self._random.getrandbits) if isinstance(call, MARKED) else None
+        return new_mark(self._random.getrandbits) if type(call) in MARKED else None
 
     def begin(
         self, call: Call, deadline: float, mark: Mark | None = None
@@ -227,16 +227,16 @@ class Service:
     async def _try(
         self, call: Call, deadline: float, wait_ends_at: float, mark: Mark | None = None
     ) -> Reply:
+        if isinstance(call, ResultCall):
+            return await self.queries.result(
+                call, lambda read: self._read_task(read, deadline), wait_ends_at
+            )
         if isinstance(call, ClusterCall):
             return self._cluster_status()
         if isinstance(call, MemberCall | ChangesCall):
             return await self._ask_member(call, deadline)
         if isinstance(call, LeaseCall):
             return await self._try_lease(call, deadline, wait_ends_at)
-        if isinstance(call, ResultCall):
-            return await self.queries.result(
-                call, lambda read: self._read_task(read, deadline, wait_ends_at), wait_ends_at
-            )
         if isinstance(call, ValuesCall) and call.wait_ms:
             return await self.queries.values.wait(
                 call, lambda read: self._try(read, deadline, wait_ends_at), wait_ends_at
@@ -245,8 +245,9 @@ class Service:
             return await self.queries.stale(call, deadline)
         return await self._try_leader(call, deadline, mark)
 
-    async def _read_task(self, call: TaskCall, deadline: float, wait_ends_at: float) -> TaskStatus:
-        status = await self._try(call, deadline, wait_ends_at)
+    async def _read_task(self, call: TaskCall, deadline: float) -> TaskStatus:
+        is_stale = call.consistency is Consistency.STALE
+        status = await (self.queries.stale if is_stale else self._try_leader)(call, deadline)
         assert isinstance(status, TaskStatus)
         return status
 

@@ -3,12 +3,13 @@
 import asyncio
 import socket
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final, cast
 
 from tornado.iostream import IOStream, StreamClosedError
 from tornado.tcpserver import TCPServer
 
 from raftq.consensus.peers.network import Stream, write_out
+from raftq.consensus.peers.socket_stream import SocketStream
 from raftq.protocol import limits
 from raftq.protocol.errors import RateLimited
 
@@ -42,9 +43,9 @@ async def send_away(stream: Stream, last_words: bytes) -> None:
 
 def _end_output(stream: Stream) -> None:
     """Let the client see the end now. Not with TLS, which Python cannot close by half."""
-    if type(stream) is IOStream and not stream.closed():
+    if type(stream) in (IOStream, SocketStream) and not stream.closed():
         with suppress(OSError):  # The client is gone already.
-            stream.socket.shutdown(socket.SHUT_WR)
+            cast(Any, stream).socket.shutdown(socket.SHUT_WR)
 
 
 class PoliteServer(TCPServer):

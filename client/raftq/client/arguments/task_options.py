@@ -213,5 +213,7 @@ def new_tasks(
     tasks: Sequence[NewTask | bytes], new_ids: Callable[[int], list[bytes]]
 ) -> list[NewTask]:
     """Return tasks; plain bytes become tasks with defaults."""
+    if len(tasks) == 1 and isinstance(tasks[0], NewTask):
+        return [tasks[0]]
     ids = iter(new_ids(sum([isinstance(task, bytes) for task in tasks])))
     return [NewTask(next(ids), task) if isinstance(task, bytes) else task for task in tasks]

@@ -60,14 +60,15 @@ class ClientBase:
         """Return the answer to a call, which is of this kind."""
         limit = self._timeout if timeout is None else seconds(timeout)
         reply = await self._transport.call(call, limit)
-        if isinstance(reply, _OF_WRITES):
-            index = reply.index
-        elif isinstance(reply, TaskStatus):
+        if type(reply) is TaskStatus:
             index = reply.applied_index
+        elif isinstance(reply, _OF_WRITES):
+            index = reply.index
         else:
             return cast(R, reply)
         thread = threading.get_ident()
-        self._newest_index[thread] = max(self._newest_index.get(thread, 0), index)
+        if index > self._newest_index.get(thread, 0):
+            self._newest_index[thread] = index
         return cast(R, reply)
 
     async def _control(

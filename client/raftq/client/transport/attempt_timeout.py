@@ -9,7 +9,9 @@ could only pass the call on to it, and each further try is given twice as long a
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
+
+from msgspec import Struct
 
 from raftq.client.transport.endpoints import Address
 from raftq.protocol.errors import CommitTimeout
@@ -37,7 +39,7 @@ class Line(Protocol):
         ...
 
 
-class _Try(NamedTuple):
+class _Try(Struct, gc=False):
     due_at: float
     """When the node could first have answered."""
     limit_seconds: float
@@ -76,7 +78,7 @@ class AttemptTimeouts:
             deadline: The caller's.
             given_up: How many tries of this call were given up before.
         """
-        limit_seconds = ATTEMPT_SECONDS * (1 << min(given_up, _DOUBLED_MAX))
+        limit_seconds = ATTEMPT_SECONDS * (1 << min(given_up, _DOUBLED_MAX) if given_up else 1)
         self._tries[answer] = _Try(due_at, limit_seconds, deadline)
         self._look_by(min(due_at + _LOOK_SECONDS, deadline))
 
@@ -96,7 +98,8 @@ class AttemptTimeouts:
         is_silent = self._is_silent()
         now = self._loop.time() + _EARLY_SECONDS
         factor = _LEADER_FACTOR if self._leads() else 1
-        for answer, (due_at, limit_seconds, deadline) in self._tries.items():
+        for answer, each in self._tries.items():
+            due_at, limit_seconds, deadline = each.due_at, each.limit_seconds, each.deadline
             first_look_at = due_at + _LOOK_SECONDS
             is_due = now >= first_look_at
             is_used_up = now >= due_at + factor * limit_seconds

@@ -8,7 +8,7 @@ of life, and the connection ends if there is none: a long poll must not wait for
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import msgpack
 
@@ -124,11 +124,11 @@ class Connection(asyncio.Protocol):
             mark = None
         at = item_at(call, raw) if mark is None else None
         if at is None:
-            if isinstance(call, Enqueue | EnqueueParts | Publish):
+            if type(call) in (Enqueue, EnqueueParts, Publish):
                 self._send_groups()  # Tasks keep the order in which they were given.
             frame = frame_of(self._last_id + 1, timeout_ms, call, raw, mark)
             self._send(PendingCall(REPLY_OF[type(call)], future), frame)
-            if isinstance(call, ResultCall | ValuesCall) and call.wait_ms:
+            if isinstance(call, (ResultCall, ValuesCall)) and call.wait_ms:
                 future.add_done_callback(partial(self._on_wait_over, self._last_id))
         else:
             self._share(type(call), raw[:at], raw[at + 1 :], timeout_ms, future)
@@ -234,6 +234,9 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Called by asyncio, which sets TCP_NODELAY itself."""
         self._transport = cast(asyncio.Transport, transport)
+        if hasattr(transport, "max_size"):
+            # For asyncio's 256 KiB, glibc maps and unmaps memory at each read.
+            cast(Any, transport).max_size = 96 * limits.KIB
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Called by asyncio: end every open call."""

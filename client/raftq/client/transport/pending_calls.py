@@ -14,7 +14,7 @@ import msgspec
 
 from raftq.protocol import codec, limits
 from raftq.protocol.calls import Call
-from raftq.protocol.commands import Ack, Enqueue, Extend, Fail, Requeue
+from raftq.protocol.commands import Enqueue, Settlement
 from raftq.protocol.errors import ConnectionLost, InternalError, QueueFull, RequestError
 from raftq.protocol.replies import Enqueued, HelloReply, Reply, Settled
 
@@ -82,7 +82,8 @@ class PendingBatch:
 
     def add(self, item: bytes, future: "asyncio.Future[object]", timeout_ms: int) -> None:
         """Let a call share the request."""
-        self.timeout_ms = max(self.timeout_ms, timeout_ms)
+        if timeout_ms > self.timeout_ms:
+            self.timeout_ms = timeout_ms
         self._items.append(item)
         self._futures.append(future)
         self._size += len(item)
@@ -184,7 +185,7 @@ def item_at(call: Call, raw: bytes) -> int | None:
         return None
     if isinstance(call, Enqueue):
         at = 2 + len(codec.encode(call.queue)) if len(call.tasks) == 1 else None
-    elif isinstance(call, Ack | Fail | Requeue | Extend):
+    elif isinstance(call, Settlement):
         at = 2 if len(call.items) == 1 else None
     else:
         at = None

@@ -8,8 +8,9 @@ the same ids and the same mark, until its deadline. Errors of the request are ra
 
 import asyncio
 from collections.abc import Coroutine, Mapping
+from operator import attrgetter
 from random import Random
-from typing import Any, Final, Protocol, TypeVar, get_args
+from typing import Any, Final, Protocol, TypeVar, cast, get_args
 
 from msgspec import structs
 
@@ -24,12 +25,12 @@ from raftq.protocol.calls import (
     Call,
     ChangesCall,
     ClusterCall,
-    LeaseCall,
     MemberCall,
     ReadCall,
     WaitingCall,
+    may_wait,
 )
-from raftq.protocol.commands import Cancel, Confirm, Edit, Enqueue, EnqueueParts
+from raftq.protocol.commands import Enqueue, EnqueueParts, new_tasks
 from raftq.protocol.connecting import waits_for_name_server, why_no_answer
 from raftq.protocol.errors import (
     CommitTimeout,
@@ -51,11 +52,13 @@ from raftq.protocol.fields import Consistency, TaskState
 from raftq.protocol.idempotency import Mark, Marking, new_mark
 from raftq.protocol.operations import MARKED
 from raftq.protocol.options import NewTask
-from raftq.protocol.replies import Enqueued, EnqueuedTask, Leased, Settled
+from raftq.protocol.replies import Enqueued, EnqueuedTask, Settled
 
 _PAUSE_SECONDS: Final = 0.01
 _PAUSE_MAX_SECONDS: Final = 0.2
+_IS_CREATED: Final = attrgetter("created")
 _READS: Final = (*get_args(ReadCall), ClusterCall, MemberCall, ChangesCall)
+_MARKED: Final = frozenset({Enqueue, *MARKED})
 W = TypeVar("W", bound=WaitingCall)
 
 
@@ -153,17 +156,18 @@ class ClusterTransport:
             OutcomeUnknown: It may have happened; never of a read.
         """
         loop = asyncio.get_running_loop()
-        wait_ms = call.wait_ms if isinstance(call, WaitingCall) else 0
-        wait_ends_at = loop.time() + wait_ms / 1_000
+        dialling_since = loop.time()
+        wait_ends_at = dialling_since + (call.wait_ms / 1_000 if may_wait(call) else 0)
         deadline = wait_ends_at + timeout
-        unreachable_at = self._unreachable_at(call, deadline)
         may_have_happened = False
         # Whoever takes less than the newest wants to spare the leader.
         is_stale = getattr(call, "consistency", None) is Consistency.STALE
         is_new = isinstance(call, Enqueue) and task_ids.take_unsent(
             [task.id for task in call.tasks]
         )
-        marking = Marking(None if is_new else self._mark_of(call), loop.time)
+        marking = None
+        if not is_new and type(call) in _MARKED:
+            marking = Marking(new_mark(self._random.getrandbits), loop.time)
         tries = given_up = 0
         last: RaftqError | None = None
         reasons: dict[Address, str] = {}
@@ -172,7 +176,7 @@ class ClusterTransport:
                 raise closed_error(may_have_happened)
             address = self._endpoints.choose(any_will_do=is_stale)
             try:
-                mark = marking.mark(may_have_happened)
+                mark = None if marking is None else marking.mark(may_have_happened)
                 reply = await self._try(address, call, deadline, wait_ends_at, given_up, mark)
             except UnavailableError as error:
                 if last is None or loop.time() < deadline:
@@ -182,7 +186,7 @@ class ClusterTransport:
                 if not may_have_happened:
                     self._endpoints.refuse_http_ports(address, error)
                 if waits_for_name_server(address[0]):
-                    unreachable_at = self._unreachable_at(call, deadline)
+                    dialling_since = loop.time()
             except OutcomeUnknown as error:
                 if type(error) is OutcomeUnknown:
                     raise  # The cluster itself does not know any more.
@@ -201,7 +205,9 @@ class ClusterTransport:
             pause = self._pause_seconds(tries, last)
             tries += 1
             is_alone = not may_have_happened and not self._connections
-            ends_at = unreachable_at if is_alone else deadline
+            ends_at = deadline
+            if is_alone and self._connect_seconds is not None and not may_wait(call):
+                ends_at = min(deadline, dialling_since + self._connect_seconds)
             if loop.time() + pause >= ends_at and not self.is_closed:
                 if is_alone:
                     seeds = ", ".join(self._endpoints.seeds)
@@ -209,17 +215,6 @@ class ClusterTransport:
                     raise NoLeader(f"no node can be reached at {seeds} ({why})")
                 raise _at_deadline(last, may_have_happened)
             await self._sleep(pause)
-
-    def _unreachable_at(self, call: Call, deadline: float) -> float:
-        """Return when a call ends if no node can be reached from now on."""
-        if self._connect_seconds is None or isinstance(call, WaitingCall):
-            return deadline
-        return min(deadline, asyncio.get_running_loop().time() + self._connect_seconds)
-
-    def _mark_of(self, call: Call) -> Mark | None:
-        """Return a new mark for a call whose repetitions nothing else tells."""
-        is_marked = isinstance(call, (Enqueue, *MARKED))
-        return new_mark(self._random.getrandbits) if is_marked else None
 
     def _learn_from(self, address: Address, error: UnavailableError) -> None:
         """Decide from a node's refusal where the next try goes."""
@@ -261,11 +256,12 @@ class ClusterTransport:
         if connection is None or connection.is_lost:
             connection = await self._connected(address, deadline)
         now = loop.time()
-        wait_left = max(wait_ends_at - now, 0.0)
-        if isinstance(call, WaitingCall) and call.wait_ms:
+        wait_left = wait_ends_at - now if wait_ends_at > now else 0.0
+        if may_wait(call) and call.wait_ms:
             call = with_wait(call, int(wait_left * 1_000))
         timeout_ms = int((deadline - now - wait_left) * 1_000)
-        timeout_ms = min(max(timeout_ms, 1), limits.TIMEOUT_MS_MAX)
+        if not 1 <= timeout_ms <= limits.TIMEOUT_MS_MAX:
+            timeout_ms = min(max(timeout_ms, 1), limits.TIMEOUT_MS_MAX)
         future = connection.call(call, timeout_ms, mark)
         timeouts = self._attempt_timeouts[address]
         timeouts.begin(future, now + wait_left, deadline, given_up)
@@ -333,21 +329,12 @@ def with_wait(call: W, wait_ms: int) -> W:
 
 def _check(call: Call, reply: object) -> None:
     """Raise InternalError if a reply does not have the length that its call implies."""
-    match call, reply:
-        case Enqueue(tasks=asked), Enqueued(tasks=answered):
-            fits = len(asked) == len(answered)
-        case EnqueueParts(parts=parts), Enqueued(tasks=answered):
-            fits = sum(len(part.tasks) for part in parts) == len(answered)
-        case LeaseCall(), Leased():
-            fits = True
-        case Cancel(ids=asked) | Confirm(ids=asked), Settled(items=answered):
-            fits = len(asked) == len(answered)
-        case Edit(), Settled(items=answered):
-            fits = len(answered) == 1
-        case _, Settled(items=answered):
-            fits = len(answered) == len(getattr(call, "items", ()))
-        case _:
-            fits = True
+    fits = True  # Without `match`, whose patterns took a tenth of a call's time.
+    if type(reply) is Enqueued:
+        asked = call.tasks if type(call) is Enqueue else list(new_tasks(cast(EnqueueParts, call)))
+        fits = len(asked) == len(reply.tasks)
+    elif type(reply) is Settled:
+        fits = len(reply.items) == len(getattr(call, "items", None) or getattr(call, "ids", [call]))
     if not fits:
         raise InternalError("the server's answer has not as many items as the call")
 
@@ -356,7 +343,7 @@ def _as_created(call: Call, reply: object) -> object:
     """Return the answer to new tasks: those that were there had been created by an earlier try."""
     if not isinstance(call, Enqueue) or not isinstance(reply, Enqueued):
         return reply
-    if all([task.created for task in reply.tasks]):
+    if all(map(_IS_CREATED, reply.tasks)):
         return reply
     tasks = [_created(new, task) for new, task in zip(call.tasks, reply.tasks, strict=True)]
     return structs.replace(reply, tasks=tasks)

@@ -69,6 +69,8 @@ class RandomBits:
 
     def __call__(self, bits: int) -> int:
         """Return an integer of so many bits."""
+        if bits == _WORD_BITS:
+            return self._word()
         if bits > _LARGE_BITS:
             return int.from_bytes(os.urandom((bits + 7) // 8), "big") >> -bits % 8
         value = 0
@@ -117,7 +119,7 @@ def take_unsent(ids: Sequence[bytes]) -> bool:
 
     Safe on any thread: each id is taken once, whoever takes others meanwhile.
     """
-    return all([_take(each) for each in ids])
+    return sum(map(_take, ids)) == len(ids)
 
 
 def _take(made: bytes) -> bool:

@@ -110,8 +110,9 @@ class ThreadExecutor:
             self._runs.put(None)
 
     def _work(self) -> None:
+        native_id = threading.get_native_id()
         while (run := self._runs.get()) is not None:
-            run.execute()
+            run.execute(native_id)
             del run  # Its arguments may be large, and the next may be long in coming.
 
 
@@ -142,7 +143,7 @@ class _ThreadRun:
         self._may_insist = False
         """Whether its code was only told of its time limit, and can be interrupted harder."""
 
-    def execute(self) -> None:
+    def execute(self, native_id: int) -> None:
         """Run the task on this thread and tell the worker."""
         result: bytes | None = None
         error: BaseException | None = None
@@ -151,7 +152,7 @@ class _ThreadRun:
                 if self._was_interrupted:
                     return  # The worker does not wait for it any more.
                 self._state, self._thread_id = _State.RUNNING, threading.get_ident()
-                self._native_id, self._began_at = threading.get_native_id(), time.monotonic()
+                self._native_id, self._began_at = native_id, time.monotonic()
             self.watch.begin()
             try:
                 self._run.check_lease()

@@ -127,7 +127,8 @@ class TimedRun:
         self._grace_seconds = grace_seconds
         self._interrupt = interrupt
         self._insist = insist
-        self._lending = Lending(run, lend)
+        self._lend = lend
+        self._lending: Lending | None = None
         self._deadline: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._ended: asyncio.Future[None] = self._loop.create_future()
@@ -171,7 +172,11 @@ class TimedRun:
 
     def wait_for(self, ids: Sequence[UUID]) -> None:
         """See RunControl; safe on any thread."""
-        self._here.call(partial(self._lending.change, ids))
+        self._here.call(partial(self._wait_for, ids))
+
+    def _wait_for(self, ids: Sequence[UUID]) -> None:
+        self._lending = self._lending or Lending(self._run, self._lend)
+        self._lending.change(ids)
 
     def follow_up(self, tasks: Sequence[tuple[str, NewTask]]) -> None:
         """See RunControl; safe on any thread."""
@@ -235,7 +240,8 @@ class TimedRun:
         # They are called no more. Kept, they would hold the run that holds this: a cycle for each
         # task, and a third of the CPU of a busy worker went into the search for such garbage.
         self._interrupt, self._insist = _is_done, _nothing
-        self._lending.end()
+        if self._lending is not None:
+            self._lending.end()
         if self._exceeded_seconds is not None and error is not None and not _is_its_own(error):
             self._error = RunFailed(_time_text(self._exceeded_seconds, _where(error)))
         if self._timer is not None:

@@ -29,7 +29,7 @@ def perform(invocation: Invocation, context: Context) -> bytes | None:
         result = invocation.task.function(*invocation.args, **invocation.kwargs)
         if inspect.iscoroutine(result):
             result = result_of(result)
-        elif inspect.isawaitable(result):
+        elif result is not None and inspect.isawaitable(result):
             raise UnstorableResult(
                 invocation.task.name, "is an awaitable, which nobody awaits: make it async def"
             )

@@ -12,9 +12,7 @@ import asyncio
 import socket
 import struct
 import sys
-from typing import Any, Final, cast
-
-from tornado.iostream import IOStream
+from typing import Any, Final
 
 DEAD_AFTER_SECONDS: Final = 3
 """Longer than the retransmissions of a lossy network need, shorter than anybody waits."""
@@ -27,11 +25,11 @@ _TCP_INFO: Final = struct.Struct("=2xBB48xII")
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
 
 
-def end_when_dead(stream: IOStream) -> None:
+def end_when_dead(stream: Any) -> None:
     """Close a stream once the kernel of its other side has answered nothing for a while."""
     if stream.closed():
         return
-    connection = cast(Any, stream).socket
+    connection = stream.socket
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
         ("TCP_KEEPIDLE", _PROBE_SECONDS),
@@ -45,17 +43,17 @@ def end_when_dead(stream: IOStream) -> None:
     _watch(stream)
 
 
-def _watch(stream: IOStream) -> None:
+def _watch(stream: Any) -> None:
     if sys.platform != "linux" or stream.closed():
         return
-    told = cast(Any, stream).socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    told = stream.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
     retransmits, probes, since_data_ms, since_ack_ms = _TCP_INFO.unpack(told)
     seconds_left = DEAD_AFTER_SECONDS - min(since_data_ms, since_ack_ms) / 1_000
     # Silence alone says nothing: a receiver without room is probed ever more rarely. And the answer
     # to a single probe may be on its way.
     if seconds_left <= 0 and max(retransmits, probes) > 1:
         # What is unsent must not arrive when the network is back.
-        cast(Any, stream).socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
+        stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
         stream.close()
     else:
         asyncio.get_running_loop().call_later(max(seconds_left, _LOOK_SECONDS_MIN), _watch, stream)

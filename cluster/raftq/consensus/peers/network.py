@@ -14,6 +14,7 @@ from tornado.iostream import IOStream, SSLIOStream
 from tornado.tcpserver import TCPServer
 
 from raftq.consensus.peers.dead_links import end_when_dead
+from raftq.consensus.peers.socket_stream import READ_BYTES, SocketStream
 from raftq.protocol.connecting import connect, resolve
 
 
@@ -31,6 +32,20 @@ class Stream(Protocol):
 
     def close(self) -> None: ...
     def closed(self) -> bool: ...
+
+
+def direct(accepted: Stream) -> Stream:
+    """Take a connection without TLS over from Tornado, which has only accepted it."""
+    return SocketStream(accepted.socket) if type(accepted) is IOStream else accepted
+
+
+async def read_while(stream: Stream, take: Callable[[bytes], bool]) -> None:
+    """Call a function with all that comes, until it returns False."""
+    if isinstance(stream, SocketStream):
+        await stream.read_while(take)
+        return
+    while take(await stream.read_bytes(READ_BYTES, partial=True)):
+        pass
 
 
 async def write_out(stream: Stream, data: bytes) -> None:
@@ -104,8 +119,9 @@ class TornadoNetwork:
     async def dial(self, host: str, port: int) -> Stream:
         """Resolve and connect; see `Network`. With TLS, `finish_handshake` comes next."""
         connection, _ = await connect(await resolve(host), port)
+        stream: Stream
         if self._dialling is None:
-            stream = IOStream(connection)
+            stream = SocketStream(connection)
         else:
             secured = self._dialling.wrap_socket(connection, do_handshake_on_connect=False)
             stream = SSLIOStream(secured, ssl_options=self._dialling)
@@ -129,5 +145,6 @@ class _Server(TCPServer):
         self._serve = serve
 
     async def handle_stream(self, stream: IOStream, address: object) -> None:
-        end_when_dead(stream)
-        await self._serve(stream)
+        own = direct(stream)
+        end_when_dead(own)
+        await self._serve(own)

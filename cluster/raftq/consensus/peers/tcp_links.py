@@ -26,7 +26,7 @@ from raftq.consensus.peers.messages import (
     decode_message,
     encode_frame,
 )
-from raftq.consensus.peers.network import Network, Stream, finish_handshake, write_out
+from raftq.consensus.peers.network import Network, Stream, finish_handshake, read_while, write_out
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.versions import PEER_PROTOCOL_VERSION
@@ -39,7 +39,6 @@ _DIAL_PAUSE_SECONDS = 0.1
 _DIAL_PAUSE_MAX_SECONDS = 1.0
 _IN_VAIN_SECONDS = 2.0
 """How long the node with the smaller id waits to be dialled."""
-_READ_BYTES = 256 * limits.KIB
 _HELLO_BYTES_MAX = 4 * limits.KIB
 _DRAIN_SECONDS = 0.5
 _TLS_RECORD_START = b"\x16\x03"
@@ -299,6 +298,7 @@ class _Link:
         self._stream = stream
         self._links = links
         self._outbox: list[bytearray] = []
+        self._buffer = bytearray()
         self._unsent_bytes = 0
         self._is_congested = False
 
@@ -323,8 +323,11 @@ class _Link:
         except BaseException:
             self.close()  # What is lost would be missed; a new link begins anew.
             raise
-        written.add_done_callback(lambda _: self._on_written(len(data)))
-        self._report_congestion()
+        size = len(data)
+        if written.done():
+            self._on_written(size)
+        else:
+            written.add_done_callback(lambda _: self._on_written(size))
 
     def _on_written(self, size: int) -> None:
         self._unsent_bytes -= size
@@ -344,23 +347,25 @@ class _Link:
             StreamClosedError: The connection ended.
             InvalidRequest: The peer sent something malformed.
         """
-        buffer = bytearray()
-        while self._links.is_current(self):
-            buffer += await self._stream.read_bytes(_READ_BYTES, partial=True)
-            offset = 0
-            while len(buffer) - offset >= FRAME_HEADER.size:
-                (size,) = FRAME_HEADER.unpack_from(buffer, offset)
-                if size > limits.PEER_FRAME_BYTES_MAX:
-                    raise InvalidRequest(f"a frame of {size} bytes is over the limit")
-                end = offset + FRAME_HEADER.size + size
-                if len(buffer) < end:
-                    break
-                # A copy, because forwarded calls keep a reference to the frame they came in.
-                message = decode_message(bytes(buffer[offset + FRAME_HEADER.size : end]))
-                offset = end
-                if self._links.is_current(self):
-                    self._links.receiver.on_message(self.peer, message)
-            del buffer[:offset]
+        await read_while(self._stream, self._take)
+
+    def _take(self, data: bytes) -> bool:
+        buffer, offset = self._buffer, 0
+        buffer += data
+        while len(buffer) - offset >= FRAME_HEADER.size:
+            (size,) = FRAME_HEADER.unpack_from(buffer, offset)
+            if size > limits.PEER_FRAME_BYTES_MAX:
+                raise InvalidRequest(f"a frame of {size} bytes is over the limit")
+            end = offset + FRAME_HEADER.size + size
+            if len(buffer) < end:
+                break
+            # A copy, because forwarded calls keep a reference to the frame they came in.
+            message = decode_message(bytes(memoryview(buffer)[offset + FRAME_HEADER.size : end]))
+            offset = end
+            if self._links.is_current(self):
+                self._links.receiver.on_message(self.peer, message)
+        del buffer[:offset]
+        return self._links.is_current(self)
 
     def end(self) -> None:
         """Send what is queued, as far as it can leave at once, and close the connection."""

@@ -39,7 +39,7 @@ class Followers:
 
     def node(self, peer: str) -> Node:
         """Return a peer as PySyncObj knows it."""
-        return self._nodes.setdefault(peer, MemberNode(peer))
+        return self._nodes.get(peer) or self._nodes.setdefault(peer, MemberNode(peer))
 
     def set_connected(self, peer: str, connected: bool) -> None:
         """Tell PySyncObj whether it may send to a peer."""

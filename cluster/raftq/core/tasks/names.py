@@ -54,10 +54,23 @@ class Names:
 
     def count_new(self, tasks: Sequence[NewTask]) -> list[int]:
         """Count new tasks; return the numbers of their labels."""
-        return [
-            self._count_new(new) if new.options or new.payload.startswith(_CALL_HEADS) else 0
-            for new in tasks
-        ]
+        numbers: list[int] = []
+        head, number, counts = b"", 0, None
+        for new in tasks:
+            payload = new.payload
+            if counts and not new.options and payload.startswith(head):  # Like the one before.
+                counts.enqueued += 1
+                counts.unfinished += 1
+                numbers.append(number + (payload.find(_OTHER_SERIALIZER, -_TAIL_BYTES) < 0))
+            elif new.options or payload.startswith(_CALL_HEADS):
+                numbers.append(self._count_new(new))
+                if not new.options and (name := self.labels[numbers[-1]].name):
+                    head = payload[: len(name.encode()) + (5 if payload[2] == _STR8 else 4)]
+                    counts = self._counts[name]
+                    number = 2 * counts.number
+            else:
+                numbers.append(0)
+        return numbers
 
     def _count_new(self, new: NewTask) -> int:
         function = _function_of(new.payload)
@@ -96,8 +109,12 @@ class Names:
         counts = self._counts[task.label.name]
         counts.runs += 1
         counts.failures += has_failed
-        counts.wait_ms += max(began_at_ms - max(since_ms, task.not_before_at_ms), 0)
-        counts.run_ms += max(now_ms - began_at_ms, 0)
+        if task.not_before_at_ms > since_ms:  # Without `max`, which takes half of the time here.
+            since_ms = task.not_before_at_ms
+        if began_at_ms > since_ms:
+            counts.wait_ms += began_at_ms - since_ms
+        if now_ms > began_at_ms:
+            counts.run_ms += now_ms - began_at_ms
 
     def count_dead(self, task: Task, change: int) -> None:
         """Count a task that is dead now (1), or not any more (-1)."""

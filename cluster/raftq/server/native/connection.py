@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 from tornado.iostream import StreamClosedError
 
-from raftq.consensus.peers.network import Stream, write_out
+from raftq.consensus.peers.network import Stream, read_while, write_out
 from raftq.protocol import codec, limits
 from raftq.protocol.calls import GIVE_UP, Call, GiveUp
 from raftq.protocol.errors import (
@@ -48,7 +48,6 @@ from raftq.server.tcp_server import send_away
 
 _log = logging.getLogger(__name__)
 
-_READ_BYTES: Final = 256 * limits.KIB
 _REQUEST, _RESPONSE, _NOTIFICATION = 0, 1, 2
 _CLOSE_SECONDS: Final = 1.0
 """How long a closing connection may take to hear its last answer."""
@@ -147,9 +146,7 @@ class NativeConnection:
         self._watch_over()
         try:
             while True:
-                data = await self._stream.read_bytes(_READ_BYTES, partial=True)
-                self._active_at = self._loop.time()
-                self._feed(data)
+                await read_while(self._stream, self._feed)
                 if not self._has_room():
                     self._room.clear()
                     await self._room.wait()
@@ -187,8 +184,8 @@ class NativeConnection:
             pause = min(due - now, timeouts.hello)
             self._watch = self._loop.call_later(pause, self._watch_over)
 
-    def _feed(self, data: bytes) -> None:
-        """Cut the stream into messages and handle each.
+    def _feed(self, data: bytes) -> bool:
+        """Cut the stream into messages and handle each; tell whether there is room for more.
 
         Raises:
             InvalidRequest, PayloadTooLarge: The stream cannot be understood any further.
@@ -198,12 +195,14 @@ class NativeConnection:
                 "this is the native port of a raftq node; HTTP has a port of its own "
                 "(7611 unless it was set otherwise)"
             )
+        self._active_at = self._loop.time()
         self._bytes_fed += len(data)
         if not self._said_hello and self._bytes_fed > limits.HELLO_BYTES_MAX:
             # A stranger must not make this node keep 16 MiB.
             raise InvalidRequest(f"a hello has at most {limits.HELLO_BYTES_MAX} bytes")
         for raw in self._reader.feed(data):
             self._handle(read_request(raw))
+        return self._has_room()
 
     def _handle(self, request: Request) -> None:
         call_id, method = request.call_id, bytes(request.method)
@@ -353,12 +352,16 @@ class NativeConnection:
             self.unsent_bytes += len(data)
             written = self._stream.write(data)
         except StreamClosedError:
+            self._room.set()  # Who waits for room finds the end.
             return
         except BaseException:
             self._stream.close()  # The client asks again; it would wait for what is lost.
             self._room.set()
             raise
-        written.add_done_callback(partial(self._on_written, len(data)))
+        if written.done():
+            self._on_written(len(data), written)
+        else:
+            written.add_done_callback(partial(self._on_written, len(data)))
 
     def _on_written(self, size: int, _written: object) -> None:
         self.unsent_bytes -= size

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from raftq.consensus.contract import ReplicaView
-from raftq.consensus.peers.network import Stream
+from raftq.consensus.peers.network import Stream, direct
 from raftq.protocol import limits
 from raftq.protocol.replies import HelloReply
 from raftq.server.authentication import Authenticator
@@ -63,7 +63,7 @@ class NativeServer(PoliteServer):
             await send_away(stream, refusal_of_stream(error))
             return
         self._per_address[host] += 1
-        connection = NativeConnection(stream, host, self._context)
+        connection = NativeConnection(direct(stream), host, self._context)
         self.connections[connection] = None
         try:
             await connection.serve()
