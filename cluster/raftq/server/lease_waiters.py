@@ -280,10 +280,9 @@ class LeaseWaiters:
         assert isinstance(reply, Leased)
         if reply.leases or reply.is_repeat or self._loop.time() >= waiter.wait_ends_at:
             must_begin = self._replica.machine.must_begin
-            leases = [
-                structs.replace(each, must_begin=must_begin(each.token)) for each in reply.leases
-            ]
-            waiter.future.set_result(Leased(leases, reply.is_repeat))
+            for each in reply.leases:  # Made for this answer, and seen by nobody yet.
+                structs.force_setattr(each, "must_begin", must_begin(each.token))
+            waiter.future.set_result(reply)
         elif not self._replica.is_leader:
             waiter.future.set_exception(NotLeader("this node lost leadership"))
         else:

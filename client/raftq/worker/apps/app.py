@@ -118,7 +118,7 @@ class App(Declarations, ClusterConnection):
 
     def meant(self, packed: envelope.Envelope) -> Task[..., Any]:
         """See `Declarations`; an App also has the tasks that flows need."""
-        return self.builtin_tasks.get(packed.name) or super().meant(packed)
+        return self._builtin_tasks.get(packed.name) or self._registry.meant(packed)
 
     @property
     def builtin_tasks(self) -> Mapping[str, Task[..., Any]]:

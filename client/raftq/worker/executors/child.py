@@ -79,7 +79,9 @@ class Child:
         result: bytes | None = None
         failure: child_messages.Failure | None = None
         retrying = ALWAYS
-        run = Run(job.task_id, job.queue, job.token, job.attempt, job.payload, job.held_until)
+        run = Run(
+            job.task_id, job.queue, job.token, job.attempt, job.payload, held_until=job.held_until
+        )
         try:
             self._is_running = True
             try:

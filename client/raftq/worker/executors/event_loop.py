@@ -184,9 +184,13 @@ class _LoopRun:
 
     async def _perform(self, limited: Limited[bytes | None]) -> bytes | None:
         try:
-            return await limited
+            result = await limited
         except BaseException as error:
             raise failed(error, self._invocation.task.retrying) from None
+        if self._task is not None and not self._task.cancelling():  # A turn of the loop sooner.
+            self._task.remove_done_callback(self._on_ended)
+            self._finish(result, None)
+        return result
 
     def _on_ended(self, task: "asyncio.Task[bytes | None]") -> None:
         if task.cancelled():

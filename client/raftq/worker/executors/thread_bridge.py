@@ -14,7 +14,7 @@ class ThreadBridge:
     """The way into one loop. Calls are executed in the order in which they came."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+        self.loop = loop
         self._calls: deque[Callable[[], None]] = deque()
         self._is_woken = False
 
@@ -24,12 +24,12 @@ class ThreadBridge:
         if not self._is_woken:
             self._is_woken = True
             try:
-                self._loop.call_soon_threadsafe(self._call_all)
+                self.loop.call_soon_threadsafe(self._call_all)
             except RuntimeError:
                 self._calls.clear()  # The loop is closed: nobody is left to be told.
             except BaseException:  # This thread's run was interrupted, like at its time limit.
                 with suppress(RuntimeError):
-                    self._loop.call_soon_threadsafe(self._call_all)  # Others rely on it.
+                    self.loop.call_soon_threadsafe(self._call_all)  # Others rely on it.
                 raise
 
     def _call_all(self) -> None:
@@ -41,7 +41,7 @@ class ThreadBridge:
                 calls.popleft()()
         except BaseException:
             if calls:  # One that fails holds up no other.
-                self._loop.call_soon(self._call_all)
+                self.loop.call_soon(self._call_all)
             raise
 
 

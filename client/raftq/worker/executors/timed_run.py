@@ -120,7 +120,7 @@ class TimedRun:
         insist: Callable[[], str | None],
         lend: Callable[[bool], None] = lend_nothing,
     ) -> None:
-        self._loop = asyncio.get_running_loop()
+        self._loop = here.loop
         self._here = here
         self._run = run
         self._limit_seconds = limit_seconds

@@ -77,6 +77,11 @@ class AppWorker:
         self._unread = UnreadableTasks(
             client, app.serializer, settings.lease_seconds, settings.unread_seconds
         )
+        self._executors = {
+            "async": self._loops.run,
+            "thread": self._threads.run,
+            "process": self._processes.run,
+        }
         self._passed_on = PassedOn()
         self._failures = FailureHooks(app.hooks)
         self.worker: Final = Worker(
@@ -130,7 +135,11 @@ class AppWorker:
                 run.pause_ms = cluster_decides
             elif (own := invocation.task.policy.fixed) is not None and own.backoff is not None:
                 run.pause_ms = partial(pause_ms, own.backoff)  # Called by name: nobody told it.
-            result = await self._execute(run, invocation, packed.extras)
+            try:
+                result = await self._executors[invocation.task.execution](run, invocation)
+            except RunFailed as error:
+                _judge(error, run, invocation, packed.extras)
+                raise
         except _UNREADABLE as error:
             raise await self._unread.outcome(run, error) from None
         if self._logs_runs:
@@ -173,32 +182,6 @@ class AppWorker:
         except Exception as error:
             raise failed(error) from None
 
-    async def _execute(
-        self, run: Run, invocation: Invocation, extras: envelope.Extras
-    ) -> bytes | None:
-        try:
-            return await self._run_where_it_belongs(run, invocation)
-        except RunFailed as error:
-            if is_of_time_limit(error) and invocation.task.retrying.is_final(TimeLimitExceeded()):
-                error.is_final = True
-            if (
-                extras.is_json
-                and not is_copy(run.task_id)
-                and 0 < invocation.task.attempts_max <= run.attempt
-            ):
-                error.is_final = True
-            error.text = without_secrets(error.text, _secrets(invocation, extras))
-            raise
-
-    async def _run_where_it_belongs(self, run: Run, invocation: Invocation) -> bytes | None:
-        match invocation.task.execution:
-            case "async":
-                return await self._loops.run(run, invocation)
-            case "thread":
-                return await self._threads.run(run, invocation)
-            case "process":
-                return await self._processes.run(run, invocation)
-
     async def _decide(self, run: Run, invocation: Invocation, result: bytes | None) -> NoReturn:
         """Confirm or cancel a prepared task, as its check said; that ends the lease.
 
@@ -216,6 +199,16 @@ class AppWorker:
         except Exception as error:
             raise failed(error) from None
         raise LeaseOver
+
+
+def _judge(error: RunFailed, run: Run, invocation: Invocation, extras: envelope.Extras) -> None:
+    """Make a failure final if its task says so, and take secrets out of its text."""
+    task = invocation.task
+    if is_of_time_limit(error) and task.retrying.is_final(TimeLimitExceeded()):
+        error.is_final = True
+    if extras.is_json and not is_copy(run.task_id) and 0 < task.attempts_max <= run.attempt:
+        error.is_final = True
+    error.text = without_secrets(error.text, _secrets(invocation, extras))
 
 
 def _secrets(invocation: Invocation, extras: envelope.Extras) -> list[object]:

@@ -45,11 +45,10 @@ class WaitingRuns:
 
     def change(self, token: int, ids: Sequence[UUID]) -> None:
         """Take note that the run of a lease waits for tasks; for none if it goes on."""
-        held = self._holding.get(token)
         if not ids and token in self._waiting:
             run, _ = self._waiting.pop(token)
             self._end(run)
-        elif ids and held is not None:
+        elif ids and (held := self._holding.get(token)) is not None:
             self._begin(held.run, ids)
 
     def _begin(self, run: Run, ids: Sequence[UUID]) -> None:

@@ -167,6 +167,7 @@ class Worker:
             await self._run()
 
     async def _run(self) -> None:
+        self._loop = asyncio.get_running_loop()
         self._standstill.begin()
         leaser = asyncio.create_task(self._leasing.run())
         extender = asyncio.create_task(self._holding.extend_for_ever())
@@ -213,14 +214,14 @@ class Worker:
             self._start(self._waiting.popleft())
 
     def _start(self, held: HeldLease) -> None:
-        task = asyncio.create_task(self._handle(held))
+        task = self._loop.create_task(self._handle(held))
         held.task = task
         self._running.add(task)
-        task.add_done_callback(partial(self._on_ended, held, task.get_loop().time()))
+        task.add_done_callback(partial(self._on_ended, held, self._loop.time()))
 
     def _on_ended(self, held: HeldLease, began_at: float, task: "asyncio.Task[None]") -> None:
         if self.unbegun.lookahead is not None:
-            self.unbegun.lookahead.ran(began_at, task.get_loop().time())
+            self.unbegun.lookahead.ran(began_at, self._loop.time())
         self._running.discard(task)
         if held.run.is_cancelled and not held.is_over and task.cancelled():  # It never began.
             self._settle(held, RequeueItem(held.run.token))

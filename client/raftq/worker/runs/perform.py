@@ -27,9 +27,11 @@ def perform(invocation: Invocation, context: Context) -> bytes | None:
     """
     with _around(invocation, context):
         result = invocation.task.function(*invocation.args, **invocation.kwargs)
+        if result is None:
+            return None
         if inspect.iscoroutine(result):
             result = result_of(result)
-        elif result is not None and inspect.isawaitable(result):
+        elif inspect.isawaitable(result):
             raise UnstorableResult(
                 invocation.task.name, "is an awaitable, which nobody awaits: make it async def"
             )
@@ -45,7 +47,7 @@ async def aperform(invocation: Invocation, context: Context) -> bytes | None:
 
 def _around(invocation: Invocation, context: Context) -> AbstractContextManager[None]:
     """Make the context current and enter the hooks."""
-    hooks = invocation.task.app.hooks
+    hooks = (context.app or invocation.task.app).hooks
     return _with_hooks(hooks, context) if hooks else running_as(context)
 
 

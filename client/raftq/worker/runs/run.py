@@ -58,13 +58,11 @@ class Run:
     token: int
     attempt: int
     payload: bytes
-    held_until: float = math.inf
-    """Until when the lease is held as far as this worker knows, by `machine_seconds`."""
     lost: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the lease was lost: whatever the handler still does will not be recorded."""
     is_cancelled: bool = False
     """Whether it was lost because somebody cancelled the task."""
-    follow_ups: list[tuple[str, NewTask]] = field(default_factory=list[tuple[str, NewTask]])
+    follow_ups: list[tuple[str, NewTask]] = field(default_factory=lambda: [])
     """Queues and tasks to be enqueued with the ack."""
     tell: Callable[[bytes], None] = _tell_nobody
     """Called with the progress of the run, on the worker's loop."""
@@ -75,6 +73,8 @@ class Run:
     """Called there with the tasks that the run waits for, and with none when it goes on."""
     name: str | None = None
     """The task's name, for the log; a handler that knows it says it."""
+    held_until: float = math.inf
+    """Until when the lease is held as far as this worker knows, by `machine_seconds`."""
 
     def check_lease(self) -> None:
         """Look at the clock immediately before the task's function is called.

@@ -74,10 +74,8 @@ def unpack(payload: bytes) -> Envelope:
     return envelope
 
 
-def argument(raw: Raw, serializer: str) -> bytes:
-    """Return an argument as its serializer stored it."""
-    if serializer == MSGPACK:
-        return bytes(raw)
+def wrapped_argument(raw: Raw) -> bytes:
+    """Return an argument as another serializer than MessagePack's stored it."""
     return msgspec.msgpack.decode(raw, type=bytes)
 
 

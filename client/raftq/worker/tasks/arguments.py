@@ -150,14 +150,12 @@ class Arguments:
             InvalidArguments: They do not fit the function.
         """
         self._check_fit(args, kwargs, skipped)
-        positional = [
-            self._decode_one(self.parameter_at(index), stored, is_json)
-            for index, stored in enumerate(args, skipped)
-        ]
-        named = {
-            name: self._decode_one(self.parameter_named(name), stored, is_json, name)
-            for name, stored in kwargs.items()
-        }
+        positional: list[object] = []
+        named: dict[str, object] = {}
+        for index, stored in enumerate(args, skipped):
+            positional.append(self._decode_one(self.parameter_at(index), stored, is_json))
+        for name in kwargs:
+            named[name] = self._decode_one(self.parameter_named(name), kwargs[name], is_json, name)
         return positional, named
 
     @cached_property

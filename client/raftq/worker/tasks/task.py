@@ -14,6 +14,7 @@ from msgspec import Struct
 from raftq.client.arguments.error_messages import checked_name
 from raftq.client.arguments.ids import AnyId, task_uuid
 from raftq.protocol import limits
+from raftq.protocol.envelope import MSGPACK
 from raftq.protocol.errors import InvalidRequest
 from raftq.worker.errors import InvalidTask, UnreadablePayload, UnstorableResult
 from raftq.worker.jobs.job import Job
@@ -288,16 +289,14 @@ class Task(Enqueueing[P, R]):
                 f"this is task {self.name!r}, which reads {self.serializer.name!r}"
             )
         skipped = 0 if extras.takes is None else 1
+        read = bytes if extras.serializer == MSGPACK else envelope.wrapped_argument
+        named = {key: read(each) for key, each in packed.kwargs.items()} if packed.kwargs else {}
         args, kwargs = self.arguments.decode(
-            [envelope.argument(each, extras.serializer) for each in packed.args],
-            {
-                key: envelope.argument(each, extras.serializer)
-                for key, each in packed.kwargs.items()
-            },
-            skipped,
-            extras.is_json,
+            [*map(read, packed.args)], named, skipped, extras.is_json
         )
-        timeout_ms = self.timeout_ms if extras.timeout_ms is None else extras.timeout_ms or None
+        timeout_ms = (
+            self.policy.timeout_ms if extras.timeout_ms is None else extras.timeout_ms or None
+        )
         has_backoff = extras.has_backoff or (self.policy.has_backoff and not extras.is_json)
         is_check = queue is not None and queue == self.policy.check_queue
         if is_check and self.checker is None:
