@@ -2,6 +2,7 @@
 
 import gc
 import tracemalloc
+from itertools import product
 
 import msgpack
 import pytest
@@ -10,6 +11,7 @@ from hypothesis import strategies as st
 from tests.support.machines import LEASE_MS, Driver, task_id
 
 from raftq.core.machine import Machine
+from raftq.core.tasks.names import Names
 from raftq.protocol import limits
 from raftq.protocol.commands import Cancel, Enqueue, SetQueue, Sweep
 from raftq.protocol.entries import EntryMark, encode_entry
@@ -140,3 +142,21 @@ def test_pages_of_the_newest_are_the_list_backwards(monkeypatch, states):
         listed += [each.sequence for each in page.tasks]
         before = page.next_after
     assert listed == [n for n in range(2_100, 0, -1) if not states or driver.state(n) in states]
+
+
+def test_a_run_of_calls_is_counted_as_each_of_them_is_alone() -> None:
+    calls = [
+        b"\x94\x01\xa1f\x90\x80",
+        b"\x94\x01\xa1f\x01",
+        b"\x94\x01\xd9\x01f\x90",
+        b"\x94\x01\xd9\x01f",
+        b"\x94\x01\xa1g\x90",
+        b"\x94\x01\xa1f\x90\xaaserializer",
+        b"",
+    ]
+    tasks = [NewTask(bytes(16), each) for each in calls]
+    tasks.append(NewTask(bytes(16), calls[0], options=TaskOptions(name="other")))
+    for run in product(tasks, repeat=3):
+        together, alone = Names(), Names()
+        assert together.count_new(run) == [alone.count_new([each])[0] for each in run]
+        assert together.rows() == alone.rows()

@@ -454,3 +454,7 @@ def test_a_run_that_nothing_stops_has_one_outcome_also_when_a_signal_ends_the_wo
         assert (now.queue.crashed, now.worker.lost_total) == ({}, 0)
 
     scene(body, handler, payloads(1))
+
+
+def test_a_run_takes_its_fields_in_the_released_order() -> None:
+    assert Run.__match_args__[4:9] == ("payload", "lost", "is_cancelled", "follow_ups", "tell")

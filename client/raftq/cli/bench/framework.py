@@ -1,8 +1,8 @@
 """Cases that run Apps: a worker process, callers that wait for results, blocking callers."""
 
 import time
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Final
 
@@ -10,7 +10,7 @@ from raftq.cli.bench import machine
 from raftq.cli.bench.app import CALL_SECONDS, nothing, nothing_in_a_thread
 from raftq.cli.bench.bench_cluster import BenchCluster
 from raftq.cli.bench.load import Load
-from raftq.cli.bench.results import PER_SECOND, Sample
+from raftq.cli.bench.results import PER_SECOND, Point, Sample
 from raftq.cli.bench.worker_process import running_worker
 from raftq.client import Client
 from raftq.worker.loop.settings import Settings
@@ -68,6 +68,24 @@ def blocking_enqueue(bench: BenchCluster, case: str) -> list[Sample]:
         ]
     ratio = rates["async"] / max(rates["blocking"], 1e-9)
     return [*samples, Sample(case, "async rate to blocking rate", "x", ratio)]
+
+
+def worker_count(
+    bench: BenchCluster, counts: Sequence[int] = (1, 2, 4, 8, 16, 32)
+) -> Iterator[Point]:
+    """A backlog, drained by more and more worker processes with the settings as installed."""
+    queue, tasks = _KINDS["sync"], max(int(3 * bench.scale.seconds * _BACKLOG_A_SECOND), 1)
+    settings, addresses = Settings(target=_APP, log_level="warning"), bench.cluster.addresses
+    with Client(addresses, timeout=CALL_SECONDS) as client, ExitStack() as workers:
+        for before, count in zip((0, *counts), counts, strict=False):
+            client.pause(queue)
+            bench.perform(replace(_load(bench, "fill", queue), tasks=tasks, batch=_FILL_BATCH))
+            for _ in range(before, count):
+                workers.enter_context(running_worker(settings, addresses))
+            enqueued, began_at = client.queue(queue).enqueued, time.monotonic()
+            client.resume(queue)
+            _wait_done(client, queue, enqueued)
+            yield Point(count, tasks / (time.monotonic() - began_at))
 
 
 def _drain(bench: BenchCluster, case: str, kind: str) -> list[Sample]:

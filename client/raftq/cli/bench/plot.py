@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 ENDINGS: Final = (".png", ".svg", ".pdf")
-_SIZE_INCHES: Final = (15.0, 4.6)
+_SIZE_INCHES: Final = (18.0, 4.6)
 _DOTS_PER_INCH: Final = 100
 
 
@@ -104,8 +104,14 @@ def _payload(axes: "Axes", points: Sequence[Point]) -> None:
     axes.legend()
 
 
+def _workers(axes: "Axes", points: Sequence[Point]) -> None:
+    _backlog(axes, points)
+    axes.set(title="A backlog as workers are added", xlabel="worker processes", ylabel="tasks/s")
+
+
 _DRAWERS: Final[dict[str, Callable[["Axes", Sequence[Point]], None]]] = {
     "offered-load": _latency,
     "waiting-tasks": _backlog,
     "payload-bytes": _payload,
+    "worker-count": _workers,
 }

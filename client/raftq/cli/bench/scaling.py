@@ -1,4 +1,4 @@
-"""How figures change as one thing grows: the offered load, the backlog, the payload."""
+"""How figures change as one thing grows: the load, the backlog, the payload, the workers."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -6,6 +6,7 @@ from typing import Final
 
 from raftq.cli.bench.backlog import fill, settle
 from raftq.cli.bench.bench_cluster import BenchCluster
+from raftq.cli.bench.framework import worker_count
 from raftq.cli.bench.machine import MB
 from raftq.cli.bench.results import Point
 from raftq.cli.bench.throughput import CONSUMERS, acked_tasks, consumers
@@ -83,4 +84,5 @@ CURVES: Final = (
     Curve("offered-load", "throughput and latency as the offered load grows", offered_load),
     Curve("waiting-tasks", "life cycles as the backlog grows", waiting_tasks),
     Curve("payload-bytes", "life cycles as payloads grow", payload_bytes),
+    Curve("worker-count", "a backlog drained by more and more workers", worker_count),
 )
