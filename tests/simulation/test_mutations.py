@@ -28,7 +28,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "snapshot-commit": ("divergence", 3, 0),
     "snapshot-pause": ("slow-snapshots", 3, 13),
     "batch-size": ("calm", 3, 0),
-    "connection-epoch": ("stale-link", 5, 9),
+    "connection-epoch": ("stale-link", 5, 4),
     "pre-vote": ("rejoin", 3, 0),
     "stickiness": ("rejoin", 3, 2),
     "term-note": ("left-behind", 3, 0),
@@ -63,7 +63,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "received-failure": ("received-error", 3, 0),
     "log-reconcile": ("mixed", 3, 0),
     "sync-failure": ("failed-sync", 3, 0),
-    "snapshot-cancel": ("slow-snapshots", 3, 7),
+    "snapshot-cancel": ("slow-snapshots", 3, 5),
     "snapshot-before-cut": ("lagging", 3, 0),
     "snapshot-damage": ("bit-rot", 3, 0),
     "payload-checksums": ("rot-in-use", 3, 0),
@@ -103,7 +103,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "queue-use": ("topics", 3, 1),
     "tick-chain": ("schedules", 3, 1),
     "schedules-dump": ("schedules", 3, 0),
-    "replay-index": ("schedules", 3, 3),
+    "replay-index": ("schedules", 3, 4),
 }
 
 

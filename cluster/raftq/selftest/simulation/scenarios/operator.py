@@ -42,6 +42,9 @@ class Operator:
         self._repairs = asyncio.Lock()
         self.retired: list[SimNode] = []
         """Nodes that were removed, and may still run."""
+        self._rivals: list[tuple[SimNode, SimNode]] = []
+        """(old, twin), where the old one was on probation: as good as empty, it may take the place
+        of the twin in its turn."""
 
     # ------------------------------------------------------------ what can be done
 
@@ -137,6 +140,8 @@ class Operator:
                 twin.kill()
                 cluster.nodes[cluster.nodes.index(twin)] = old
                 self.retired.remove(old)
+            elif old.replica and old.replica.parts.membership.probation.memory is not Memory.KEPT:
+                self._rivals.append((old, twin))
             cluster.network.hosts_up.add(old.name)
             suspended.resume()
 
@@ -165,6 +170,11 @@ class Operator:
     async def settle(self) -> None:
         """Demand that the members become what was asked for, and that who was removed stops."""
         cluster = self._cluster
+        for old, twin in self._rivals:
+            if twin in cluster.nodes and self._is_listed(old) and remembers(old):
+                cluster.world.note(f"{old.name} has its place again")
+                cluster.nodes[cluster.nodes.index(twin)] = old
+                self.retired[self.retired.index(old)] = twin
         cluster.heal()
         for node in list(self.retired):
             if any(node.node_id == each.node_id for each in cluster.nodes):
