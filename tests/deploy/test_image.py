@@ -41,7 +41,7 @@ def test_everything_that_the_build_copies_is_let_through_and_nothing_else() -> N
     lines = (ROOT / ".dockerignore").read_text().splitlines()
     let_through = {line[1:] for line in lines if line.startswith("!")}
     assert "*" in lines
-    assert {source.removesuffix("/raftq") for source in sources} == let_through
+    assert {re.sub("/(raftq|startup)$", "", source) for source in sources} == let_through
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.name)

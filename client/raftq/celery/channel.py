@@ -9,8 +9,9 @@ from urllib.parse import quote
 from kombu.transport import base, virtual
 from kombu.utils.json import dumps, loads
 
-from raftq.client import Binding, Consumer, LeasedTask, TaskKeywords, TaskOptions
+from raftq.client import Binding, LeasedTask, TaskKeywords, TaskOptions
 from raftq.client.consuming.cluster_url import ClusterUrl
+from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.foreign import unwrap, wrap
 from raftq.client.consuming.temporary_queue import TemporaryQueue, drop_queue
 from raftq.protocol.limits import ATTEMPTS_MAX_LIMIT

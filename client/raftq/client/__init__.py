@@ -11,7 +11,6 @@ from raftq.client.arguments.task_options import Parts, PreparedKeywords, TaskKey
 from raftq.client.arguments.times import Duration, Moment, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.blocking_client import Client
-from raftq.client.consuming.consumer import Consumer
 from raftq.client.events import BlockingEvents, Events
 from raftq.client.methods.settings import QueueKeywords
 from raftq.protocol.commands import AckItem, EnqueuePart, ExtendItem, FailItem, RequeueItem
@@ -90,7 +89,6 @@ __all__ = [
     "Conflict",
     "ConnectionLost",
     "Consistency",
-    "Consumer",
     "Copy",
     "DiskFull",
     "Duration",

@@ -26,12 +26,12 @@ from msgspec import structs
 from raftq.client import (
     Client,
     Conflict,
-    Consumer,
     InvalidRequest,
     LeasedTask,
     RaftqError,
     TaskOptions,
 )
+from raftq.client.consuming.consumer import Consumer
 from raftq.worker import App, Context, Hook, Job
 from raftq.worker.hooks import Place
 from raftq.worker.tasks.drafts import Draft

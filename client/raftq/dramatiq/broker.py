@@ -8,8 +8,8 @@ from typing import Any, cast
 import dramatiq
 from dramatiq import Message, MessageProxy
 
-from raftq.client import Consumer
 from raftq.client.consuming.cluster_url import ClusterUrl
+from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.foreign import unwrap, wrap
 from raftq.dramatiq.outages import noting_outage, outages
 from raftq.worker.errors.remote_error import RemoteError

@@ -190,6 +190,7 @@ def test_every_setting_of_a_queue_has_a_keyword() -> None:
         "payload_bytes_max": None,
         "enqueue_rate": None,
         "fair_weights": {"a": 2},
+        "expires_unused": "1m",
     }
     assert queue_changes(told) == QueueChanges(
         paused=True,
@@ -204,6 +205,7 @@ def test_every_setting_of_a_queue_has_a_keyword() -> None:
         payload_bytes_max=None,
         enqueue_rate=None,
         fair_weights={"a": 2},
+        expires_unused_ms=60_000,
     )
     assert len(told) == len(QueueChanges.__struct_fields__)
     wrong: Any = {"concurency": 1}

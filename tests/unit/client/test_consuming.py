@@ -7,8 +7,9 @@ import pytest
 from tests.support.clusters import wait_until
 
 from raftq import App
-from raftq.client import Binding, Consumer, InvalidRequest
+from raftq.client import Binding, InvalidRequest
 from raftq.client.consuming.cluster_url import ClusterUrl
+from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.temporary_queue import TemporaryQueue, drop_queue
 
 

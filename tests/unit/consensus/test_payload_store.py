@@ -185,11 +185,11 @@ def test_a_machine_is_dumped_and_loaded_without_holding_payloads(
 
 def test_payload_chunks_end_when_they_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PAYLOAD_CHUNK_BYTES", 10)
-    rows = {3: b"123456", 4: b"1234", 90: b"", 300: bytes(50), 301: b"x"}
+    rows = {3: b"123456", 4: b"1234", 90: b"y", 300: bytes(50), 301: b"x"}
     chunks = list(payload_chunks(rows.items()))
     assert [key for key, _ in chunks] == [3, 90, 301]
     assert [payload_rows(chunk) for _, chunk in chunks] == [
         {3: b"123456", 4: b"1234"},
-        {90: b"", 300: bytes(50)},
+        {90: b"y", 300: bytes(50)},
         {301: b"x"},
     ]

@@ -50,6 +50,7 @@ async def test_a_forwarded_call_that_is_repeated_hears_the_first_answer(
         raise ConnectionLost("the link broke before the answer")
 
     follower.on_forward = forward
+    leader.apply([])  # With this, entries of the newest version have begun.
     for command in story.before:
         leader.apply([command])
     deadline = asyncio.get_running_loop().time() + SOON

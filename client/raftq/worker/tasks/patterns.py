@@ -2,6 +2,8 @@
 
 import re
 
+import msgspec
+
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import BINDING_PATTERN
 from raftq.protocol.vocabulary import PATTERN_WORDS
@@ -15,7 +17,10 @@ def patterns_of(options: TaskOptions, policy: Policy) -> tuple[str, ...]:
         InvalidRequest: One is malformed, or the cluster could not follow the task's policies.
     """
     on = options.get("on", ())
-    patterns = (on,) if isinstance(on, str) else tuple(on)
+    try:
+        patterns = (on,) if isinstance(on, str) else msgspec.convert(on, tuple[str, ...])
+    except msgspec.ValidationError:
+        raise InvalidRequest(f"on is {on!r}; give a pattern like 'order.*', or a list") from None
     for pattern in patterns:
         if not re.match(BINDING_PATTERN, pattern):
             raise InvalidRequest(f"on is {pattern!r}; it has {PATTERN_WORDS[BINDING_PATTERN]}")

@@ -65,7 +65,7 @@ def _check_counts(table: Table, tasks: list[Task]) -> None:
     for task in tasks:
         counted[task.queue, task.state] = counted.get((task.queue, task.state), 0) + 1
     for queue in table.queues.values():
-        assert table.queue_names[queue.number] == queue.name, (
+        assert table.queue_names[queue.number : queue.number + 1] == [queue.name], (
             f"{queue.name} has another number than its tasks say"
         )
         assert queue.enqueued == sum(queue.counts.values()), f"{queue.name} lost a task"
