@@ -21,7 +21,14 @@ from raftq.protocol.commands import (
     Sweep,
     new_tasks,
 )
-from raftq.protocol.errors import Conflict, DiskFull, InvalidRequest, QueueFull, RateLimited
+from raftq.protocol.errors import (
+    Conflict,
+    DiskFull,
+    InvalidRequest,
+    NotReady,
+    QueueFull,
+    RateLimited,
+)
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, SetValue
@@ -37,6 +44,12 @@ _COMMANDS: Final = frozenset(get_args(ClientCommand))
 def is_command(call: Call) -> TypeGuard[ClientCommand]:
     """Tell whether a call is written to the log as it is."""
     return type(call) in _COMMANDS
+
+
+_NEEDS_ALL_NODES: Final = (
+    "needs every node to run this version of raftq: finish the upgrade, or start the node that is "
+    "away"
+)
 
 
 def admit(
@@ -58,17 +71,19 @@ def admit(
     Raises:
         QueueFull, DiskFull, RateLimited: There is no room for new tasks.
         InvalidRequest: It is too much for one call, contradicts itself, or changes nothing.
-        Conflict: Not all nodes would understand it.
+        Conflict, NotReady: Not all nodes would understand it.
     """
     version = machine.entry_version
     if type(command) is Enqueue and _is_plain(command):  # Most of all calls.
         _check_room(machine, command.tasks, disk_is_full, memory_is_short)
         return command
-    if version < ENTRY_VERSION and (what := _newer_part(command, version)):
-        raise Conflict(
-            f"{what} needs every node to run this version of raftq: finish the upgrade, or start "
-            "the node that is away"
-        )
+    if version < ENTRY_VERSION:
+        # Workers wait for these, as when the last node of a new cluster starts late.
+        if what := _part_of_topics(command):
+            raise NotReady(f"{what} {_NEEDS_ALL_NODES}")
+        # These travel with the calls of others, which must not wait.
+        if version < ENTRY_VERSION_WITH_NAMES and (what := _part_of_names(command)):
+            raise Conflict(f"{what} {_NEEDS_ALL_NODES}")
     for queue in target_queues(command):
         if queue in (".", "..") and not machine.has_queue(queue):
             raise InvalidRequest(f"no URL would reach a queue named {queue!r}; choose another name")
@@ -103,7 +118,7 @@ def _is_plain(command: Enqueue) -> bool:
     return command.queue[0] != "." and not [True for each in command.tasks if each.options]
 
 
-def _newer_part(command: ClientCommand, version: int) -> str | None:
+def _part_of_topics(command: ClientCommand) -> str | None:
     """Return what of a command the entries of an older version cannot hold.
 
     An older node would refuse the whole entry, which newer ones apply.
@@ -114,8 +129,11 @@ def _newer_part(command: ClientCommand, version: int) -> str | None:
         return "a value"
     if isinstance(command, SetQueue) and command.changes.expires_unused_ms is not UNSET:
         return "a queue that expires"
-    if version >= ENTRY_VERSION_WITH_NAMES:
-        return None
+    return None
+
+
+def _part_of_names(command: ClientCommand) -> str | None:
+    """Return the same of the version before that."""
     if isinstance(command, DeleteQueue):
         return "deleting a queue"
     if isinstance(command, Sweep) and command.filter.name is not None:

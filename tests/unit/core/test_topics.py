@@ -10,7 +10,7 @@ from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import Cancel, DeleteQueue, SetQueue, SetTimeBack, Sweep
 from raftq.protocol.entries import encode_entry
-from raftq.protocol.errors import Conflict
+from raftq.protocol.errors import NotReady
 from raftq.protocol.options import NewTask, QueueChanges, TaskFilter, TaskOptions
 from raftq.protocol.topics import Bind, Publish, Unbind, matches
 from raftq.protocol.values import AddToValue, DeleteValues, SetValue
@@ -109,5 +109,5 @@ def test_nothing_of_it_is_proposed_while_a_node_would_not_know_it(version):
         DeleteValues(["k"]),
         SetQueue("q", QueueChanges(expires_unused_ms=None)),
     ):
-        with pytest.raises(Conflict, match="finish the upgrade"):
+        with pytest.raises(NotReady, match="finish the upgrade"):
             admit(command, machine, int)
