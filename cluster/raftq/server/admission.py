@@ -32,7 +32,7 @@ from raftq.protocol.errors import (
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, SetValue
-from raftq.protocol.versions import ENTRY_VERSION, ENTRY_VERSION_WITH_NAMES
+from raftq.protocol.versions import ENTRY_VERSION_WITH_NAMES, ENTRY_VERSION_WITH_TOPICS
 from raftq.server.schedules import first_tick
 from raftq.server.schedules.cron import five_fields
 
@@ -77,7 +77,7 @@ def admit(
     if type(command) is Enqueue and _is_plain(command):  # Most of all calls.
         _check_room(machine, command.tasks, disk_is_full, memory_is_short)
         return command
-    if version < ENTRY_VERSION:
+    if version < ENTRY_VERSION_WITH_TOPICS:
         # Workers wait for these, as when the last node of a new cluster starts late.
         if what := _part_of_topics(command):
             raise NotReady(f"{what} {_NEEDS_ALL_NODES}")
@@ -105,6 +105,10 @@ def admit(
             return structs.replace(
                 command, schedule=schedule, next_at_ms=first_tick(schedule, now_ms)
             )
+        # Smaller ones pass as the results in acks do: without them Celery's workers drain nothing.
+        case SetValue(value=value) if len(value) > limits.RESULT_BYTES_MAX:
+            if shortage := _shortage(disk_is_full, memory_is_short):
+                raise shortage[0](shortage[1], retry_after_ms=limits.RETRY_AFTER_MS)
         case Bind(options=options) if options is not None:
             _check_listener(options)
         case Edit():
@@ -191,18 +195,23 @@ def _check_room(
             f"unfinished tasks hold {live_bytes} payload bytes; the limit is "
             f"{limits.PAYLOAD_BYTES_LIVE_MAX}: wait for workers to catch up"
         )
-    elif disk_is_full():
-        error, reason = DiskFull, "the leader's disk is nearly full: free some space on it"
-    elif memory_is_short():
-        error = RateLimited
-        reason = (
-            "the leader's memory is nearly used up: wait for workers to catch up, or give the "
-            "nodes more"
-        )
+    elif shortage := _shortage(disk_is_full, memory_is_short):
+        error, reason = shortage
     else:
         return
     if any(machine.task(task.id) is None for task in tasks):
         raise error(reason, retry_after_ms=limits.RETRY_AFTER_MS)
+
+
+def _shortage(
+    disk_is_full: Callable[[], bool], memory_is_short: Callable[[], bool]
+) -> tuple[type[DiskFull | RateLimited], str] | None:
+    if disk_is_full():
+        return DiskFull, "the leader's disk is nearly full: free some space on it"
+    if memory_is_short():
+        advice = "wait for workers to catch up, or give the nodes more"
+        return RateLimited, f"the leader's memory is nearly used up: {advice}"
+    return None
 
 
 def _check_parents(tasks: Iterable[NewTask]) -> None:

@@ -6,6 +6,7 @@ import pytest
 from tests.support.machines import Driver, task_id
 
 from raftq.core.machine import Machine
+from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
     AckItem,
@@ -18,9 +19,11 @@ from raftq.protocol.commands import (
     Sweep,
 )
 from raftq.protocol.entries import encode_entry
-from raftq.protocol.errors import Conflict, InvalidRequest
+from raftq.protocol.errors import Conflict, DiskFull, InvalidRequest, RateLimited
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.options import NewTask, QueueChanges, Schedule, TaskFilter, TaskOptions
+from raftq.protocol.topics import Publish
+from raftq.protocol.values import SetValue
 from raftq.server.admission import admit
 
 
@@ -67,3 +70,17 @@ def test_dot_segments_name_no_new_queue_and_old_ones_can_be_emptied(name):
     driver.one(admit(enqueues(name)[0], driver.machine, lambda: 0))
     move = Sweep(SweepAction.MOVE, TaskFilter(queue=name), to_queue="q")
     assert driver.one(admit(move, driver.machine, lambda: 0)).tasks == 2
+
+
+@pytest.mark.parametrize(
+    ("shortage", "error"), [("disk_is_full", DiskFull), ("memory_is_short", RateLimited)]
+)
+def test_without_room_a_value_passes_only_if_an_ack_could_carry_it(shortage, error):
+    machine, short = Machine(), {shortage: lambda: True}
+    machine.apply(encode_entry(5, 0, 0, []), 1)
+    small, large = (SetValue("k", 0, bytes(limits.RESULT_BYTES_MAX + n)) for n in (0, 1))
+    assert admit(small, machine, int, **short) is small
+    assert admit(large, machine, int) is large
+    for command in (large, Publish("t", NewTask(task_id(1), b""))):
+        with pytest.raises(error):
+            admit(command, machine, int, **short)
