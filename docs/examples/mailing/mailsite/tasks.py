@@ -1,30 +1,14 @@
 """The App of the site."""
 
-from collections.abc import Generator
-from contextlib import contextmanager
 from uuid import UUID
 
 from django.core.mail import send_mail
-from django.db import close_old_connections
 
 from mailsite.models import Order
-from raftq.worker import App, Context, Hook
+from raftq.django import DjangoHook
+from raftq.worker import App
 
-
-class DatabaseConnections(Hook):
-    """Do around a run what Django does around a request: drop connections that are stale."""
-
-    @contextmanager
-    def running(self, context: Context) -> Generator[None]:
-        """Surround a run, in its thread."""
-        close_old_connections()
-        try:
-            yield
-        finally:
-            close_old_connections()
-
-
-app = App(hooks=[DatabaseConnections()])
+app = App(hooks=[DjangoHook(two_phase=[])])
 
 
 @app.task(queue="orders", timeout="30s")
