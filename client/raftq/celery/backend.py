@@ -11,9 +11,9 @@ from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 
 from raftq.celery.chords import Chord
-from raftq.client import OutcomeUnknown, PayloadTooLarge, UnavailableError
+from raftq.client import PayloadTooLarge, UnavailableError
 from raftq.client.consuming.cluster_url import ClusterUrl
-from raftq.client.consuming.outages import until_done
+from raftq.client.consuming.outages import OUTAGE, until_done
 from raftq.client.methods.values import FoundValues
 
 
@@ -35,7 +35,7 @@ class Backend(KeyValueStoreBackend):
         return self.url if include_password else repr(self.cluster)
 
     def exception_safe_to_retry(self, exc: Exception) -> Any:
-        return isinstance(exc, UnavailableError | OutcomeUnknown)
+        return isinstance(exc, OUTAGE)
 
     def get(self, key: str) -> Any:
         return self.mget([key])[0]

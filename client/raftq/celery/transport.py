@@ -12,8 +12,9 @@ from kombu.transport import virtual
 
 from raftq.celery.channel import Channel
 from raftq.client.consuming.cluster_url import ClusterUrl
+from raftq.client.consuming.outages import OUTAGE
 from raftq.client.consuming.temporary_queue import TemporaryQueue, drop_queue
-from raftq.protocol.errors import OutcomeUnknown, RaftqError, UnavailableError
+from raftq.protocol.errors import RaftqError
 from raftq.protocol.topics import Binding
 
 
@@ -23,11 +24,7 @@ class Transport(virtual.Transport):
     Channel = Channel
     can_parse_url = True
     driver_type = driver_name = "raftq"
-    connection_errors: Any = (
-        UnavailableError,
-        OutcomeUnknown,
-        *virtual.Transport.connection_errors,
-    )
+    connection_errors: Any = (*OUTAGE, *virtual.Transport.connection_errors)
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )

@@ -7,7 +7,7 @@ from typing import Final
 
 from dramatiq import ConnectionFailed
 
-from raftq.client import OutcomeUnknown, UnavailableError
+from raftq.client.consuming.outages import OUTAGE
 
 outages: Final = ContextVar("outages", default=0)
 
@@ -17,6 +17,6 @@ def noting_outage() -> Generator[None]:
     """Surround calls to the cluster."""
     try:
         yield
-    except (UnavailableError, OutcomeUnknown) as error:
+    except OUTAGE as error:
         outages.set(outages.get() + 1)
         raise ConnectionFailed(error) from error

@@ -75,3 +75,10 @@ def test_urls_and_names():
     assert len({url.name(each) for each in ("a-b", "a@b", "a b", "x" * 200, "x" * 201)}) == 5
     with pytest.raises(InvalidRequest, match="lease"):
         ClusterUrl.parse("raftq://a:1?leese=1")
+
+
+@pytest.mark.parametrize("sign", "/?@;")
+def test_a_token_that_is_not_escaped_is_refused_and_not_shown(sign):
+    with pytest.raises(InvalidRequest, match="%2F") as refused:
+        ClusterUrl.parse(f"raftq://:secret{sign}secret@a:1")
+    assert "secret" not in str(refused.value)

@@ -12,8 +12,10 @@ from raftq.client.arguments.times import Duration
 from raftq.client.blocking_client import Client
 from raftq.client.transport.credentials import DEFAULT_ADDRESSES, client_credentials
 from raftq.protocol import limits
+from raftq.protocol.errors import InvalidRequest
 
 _URL: Final = re.compile(r"(?:\w+://)?(?:(?:[^:@/]*:)?([^@/]*)@)?([^/?]*)([^?]*)\??(.*)", re.DOTALL)
+_AT_IN_ITS_PLACE: Final = re.compile(r"\w+://[^@/?]*@[^@]*\Z")
 _CONNECT_SECONDS: Final = 3.0
 _clients: Final[dict[tuple[int, "ClusterUrl"], Client]] = {}
 """By process id. A child keeps its parent's: their end would close what the parent uses."""
@@ -39,8 +41,13 @@ class ClusterUrl:
         """Read a URL, or several between semicolons, which name nodes of one cluster.
 
         Raises:
-            InvalidRequest: It has an option that there is not.
+            InvalidRequest: It has an option that there is not, or a token that is not escaped.
         """
+        for each in text.split(";"):  # Else a part of the token would be shown as an address.
+            if "@" in each and not _AT_IN_ITS_PLACE.match(each.strip()):
+                raise InvalidRequest(
+                    "write raftq://:TOKEN@HOST:PORT, with / ? @ ; in the token as %2F %3F %40 %3B"
+                )
         urls = [found for each in text.split(";") if (found := _URL.fullmatch(each.strip()))]
         token, path, query = (next(filter(None, (x[at] for x in urls)), "") for at in (1, 3, 4))
         options = dict(parse_qsl(query))
