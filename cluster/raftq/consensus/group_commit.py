@@ -17,6 +17,7 @@ from typing import Final, Protocol
 from raftq.storage.journal import Journal
 from raftq.storage.sync_job import SyncJob
 
+_BEGIN_SECONDS: Final = 0.001
 _QUICK_SECONDS: Final = 0.002
 _QUICK_SYNCS_MIN: Final = 50
 """A disk is quick when so many syncs in a row took no longer, with the way to the thread and back:
@@ -76,6 +77,7 @@ class GroupCommit:
             return
         self._began_at = self._clock()
         is_quick = may_wait and job.is_small and self._quick_syncs >= _QUICK_SYNCS_MIN
+
         running = self._offload(job.run, _QUICK_SECONDS if is_quick else 0.0)
         if running.done():
             self._end(job, running)
@@ -131,7 +133,10 @@ class SyncThread:
         """Run the job on the thread; see `Offload`."""
         each = _Job(job, asyncio.get_running_loop(), waits=patience > 0)
         self._jobs.put(each)
-        if patience > 0 and (each.has_ended.acquire(timeout=patience) or not each.settle()):
+        if not patience:
+            # The thread needs the interpreter's lock to begin, which a busy loop keeps for 5 ms.
+            each.has_begun.acquire(timeout=_BEGIN_SECONDS)
+        elif each.has_ended.acquire(timeout=patience) or not each.settle():
             _tell(each.future, each.error)
         return each.future
 
@@ -143,6 +148,7 @@ class SyncThread:
     def _run(self) -> None:
         while (each := self._jobs.get()) is not None:
             try:
+                each.has_begun.release()
                 each.run()
             except BaseException as failure:
                 each.error = failure
@@ -164,6 +170,8 @@ class _Job:
         self.loop = loop
         self.future: asyncio.Future[None] = loop.create_future()
         self.error: BaseException | None = None
+        self.has_begun = Lock()
+        self.has_begun.acquire()
         self.has_ended = Lock()
         self.has_ended.acquire()
         self._waits = deque([None] if waits else [])

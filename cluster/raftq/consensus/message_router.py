@@ -151,6 +151,8 @@ class MessageRouter:
                 self._installing.go_on(lambda: self._hear(peer, message))
             elif isinstance(message, _RAFT_MESSAGES):
                 self._hear(peer, message)
+                if isinstance(message, NextIndex) and self._is_late(message):
+                    return
             elif isinstance(message, _MEMBERSHIP_MESSAGES):
                 self._membership.on_message(peer, message)
             elif not isinstance(message, PeerHello):
@@ -158,6 +160,10 @@ class MessageRouter:
         except Exception as error:
             self._stop_with(error)
         self._wake()
+
+    def _is_late(self, ack: NextIndex) -> bool:
+        """Tell whether an ack only confirms what was committed without it."""
+        return ack.success and not ack.reset and ack.next_index <= self._engine.commit_index + 1
 
     def _hear(self, peer: str, message: RaftMessage) -> None:
         if self._elector.admits(peer, message):

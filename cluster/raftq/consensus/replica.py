@@ -1,7 +1,8 @@
 """One member of a Raft group, driven from the event loop.
 
 A message, a proposal, a finished fsync or the timer wakes the pump, once for each turn of the loop:
-elections, PySyncObj's tick (commit, apply, answer, send), new proposals, then the next fsync.
+first new entries, for which disks and peers wait; then elections, and PySyncObj's tick (commit,
+apply, answer, send); then the entries that this has led to.
 An error that makes this node unfit stops it at once: it falls silent, and `failed` tells the
 process.
 """
@@ -59,6 +60,7 @@ class RaftReplica:
         self._listener: ReplicaListener | None = None
         self._timer = Timer(self._loop, self._on_timer)
         self._pump_is_scheduled = False
+        self._is_news_due = False
         self._is_running = False
         self._readiness = Readiness(self.leadership, config.times.timeout)
         self._loading: PausableJob[None] = PausableJob()
@@ -281,34 +283,49 @@ class RaftReplica:
         self._pump_is_scheduled = False
         if not self._is_running:
             return
-        parts = self.parts
         try:
-            if parts.router.is_installing:
-                parts.router.go_on_installing()
+            if self.parts.router.is_installing:
+                self.parts.router.go_on_installing()
                 self.wake()
                 return
-            rounds = parts.elector.rounds_begun
-            parts.elector.tick()
-            if parts.elector.rounds_begun != rounds:
-                parts.guard.send_news(repeated=True)  # In one packet with the heartbeats.
-            parts.engine.tick()
-            if self._behind_entry and parts.engine.is_between_entries:
-                self._let_in()
-            self._follow_leadership()
-            if parts.engine.applied_index < min(parts.engine.commit_index, parts.log.last_index):
-                self.wake()  # More was committed than one turn of the loop applies.
-            if parts.membership.follow() and self._listener is not None:
-                self._listener.on_leader_changed(self.view())
-            if self.leadership.is_leader and not self.leadership.waits_for_disk:
-                parts.proposer.flush()
-                if parts.membership.quorum.is_alone and not parts.proposer.is_idle:
-                    self.wake()  # A node alone hears no acks that would wake it.
-            if not parts.log.sync_each:
-                parts.commit.start(may_wait=not parts.engine.is_leader)
+            self._write_entries()
+            if not self.failed.done():
+                self._tick()
+                self._write_entries()
             if self._is_running and self._timer.is_open:
                 self._timer.plan(None if self._is_busy() else self._due_seconds())
         except Exception as error:
             self.stop_with(error)
+
+    def _write_entries(self) -> None:
+        """Give new entries to the disk and the peers, who work on them while this node goes on."""
+        parts = self.parts
+        if self.leadership.is_leader and not self.leadership.waits_for_disk:
+            parts.proposer.flush()
+            if parts.membership.quorum.is_alone and not parts.proposer.is_idle:
+                self.wake()  # A node alone hears no acks that would wake it.
+        if parts.log.journal.needs_sync and not parts.log.sync_each:
+            parts.commit.start(may_wait=not parts.engine.is_leader)
+            parts.links.flush()
+
+    def _tick(self) -> None:
+        parts, engine = self.parts, self.parts.engine
+        rounds = parts.elector.rounds_begun
+        parts.elector.tick()
+        if parts.elector.rounds_begun != rounds:
+            parts.guard.send_news(repeated=True)  # In one packet with the heartbeats.
+        engine.tick()
+        if self._is_news_due:
+            self._is_news_due = False
+            engine.followers.send()
+            parts.guard.send_news()
+        if self._behind_entry and engine.is_between_entries:
+            self._let_in()
+        self._follow_leadership()
+        if engine.applied_index < min(engine.commit_index, parts.log.last_index):
+            self.wake()  # More was committed than one turn of the loop applies.
+        if parts.membership.follow() and self._listener is not None:
+            self._listener.on_leader_changed(self.view())
 
     def _on_timer(self) -> None:
         """Do what only time brings: elections, deadlines, due tasks, snapshots."""
@@ -329,7 +346,7 @@ class RaftReplica:
         self.time.look(now)
         parts.membership.tell_trouble(parts.health.trouble)
         parts.elector.yields_to = leadership.better_leader()
-        parts.guard.send_news()
+        self._is_news_due = parts.guard.has_news
         parts.proposer.expire(now)
         if leadership.is_leader:
             parts.clock.look()
@@ -372,8 +389,9 @@ class RaftReplica:
     def on_durable(self) -> None:
         """A sync ended: acks may leave, and a leader may find that it can commit."""
         if self._is_running:
+            may_commit = bool(self.parts.guard.ahead_of_disk)
             self.parts.guard.on_durable()
-            if self.parts.engine.is_leader or self.parts.log.journal.needs_sync:
+            if may_commit or self.parts.log.journal.needs_sync:
                 self.wake()
 
     def on_entry(self, index: int, entry: bytes) -> Applied:

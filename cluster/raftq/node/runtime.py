@@ -20,6 +20,7 @@ from raftq.protocol import limits
 _log = logging.getLogger(__name__)
 
 TRIM_SECONDS: Final = 5.0
+_UNASKED_SECONDS: Final = 0.0005
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _YOUNG: Final = 10_000
@@ -119,7 +120,8 @@ class MemoryTrimmer:
 class TurnWatch(DefaultSelector):
     """Measures how long the event loop works without looking whether anybody wants something.
 
-    It is the loop's selector, which sees each turn begin and end.
+    It is the loop's selector, which sees each turn begin and end. Callbacks that only hand on to
+    each other go on for `_UNASKED_SECONDS` without a look: an answer leaves before new work begins.
     """
 
     def __init__(self) -> None:
@@ -130,7 +132,10 @@ class TurnWatch(DefaultSelector):
     def select(self, timeout: float | None = None) -> list[tuple[SelectorKey, int]]:
         """Wait for events: a turn ends before, and the next one begins behind."""
         if self._began_at is not None:
-            self._longest = max(self._longest, time.perf_counter() - self._began_at)
+            busy_seconds = time.perf_counter() - self._began_at
+            if timeout == 0 and busy_seconds < _UNASKED_SECONDS:
+                return []
+            self._longest = max(self._longest, busy_seconds)
         events = super().select(timeout)
         self._began_at = time.perf_counter()
         return events

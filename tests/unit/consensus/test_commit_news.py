@@ -77,7 +77,8 @@ def test_a_newer_commit_index_alone_waits_for_the_timer() -> None:
 
 
 def test_a_repeated_commit_index_waits_for_the_heartbeats() -> None:
-    guard, _, wire = leading_guard()
+    guard, leader, wire = leading_guard()
+    leader.commit_index = 5
     guard.outgoing("n2", entries(5))
     guard.outgoing("n2", news(5))
     assert not guard.has_news
@@ -89,11 +90,12 @@ def test_a_repeated_commit_index_waits_for_the_heartbeats() -> None:
 
 
 def test_a_newer_commit_index_does_not_wait_for_the_heartbeats() -> None:
-    guard, _, wire = leading_guard()
+    guard, leader, wire = leading_guard()
     guard.outgoing("n2", entries(5))
     guard.outgoing("n2", news(5))
-    guard.outgoing("n2", news(6))
+    leader.commit_index = 6
     assert guard.has_news
+    guard.outgoing("n2", news(6))
     guard.send_news()
     assert wire.sent == [entries(5), news(6)]
     assert not guard.has_news

@@ -1,8 +1,10 @@
 """The log as PySyncObj sees it, on a disk in memory."""
 
 import pytest
+from pysyncobj import SyncObj
 from tests.support.raft_pieces import JOURNAL, open_log, sync
 
+from raftq.consensus.raft.pysyncobj_adapter import Raft
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
 from raftq.selftest.memory_files import MemoryFiles
@@ -39,6 +41,24 @@ def snapshot(index: int, term: int) -> SnapshotMeta:
 def shape(files: MemoryFiles, meta: SnapshotMeta | None) -> list[tuple[int, int]]:
     log = open_log(files, meta)
     return [(log[position].index, log[position].term) for position in range(len(log))]
+
+
+@pytest.mark.parametrize("meta", [None, snapshot(3, 2), snapshot(5, 3)])
+def test_the_log_is_read_as_pysyncobj_would_read_a_list(meta) -> None:
+    log = open_log(disk(1, 1, 1, 2, 2, 3), meta)
+    ours, theirs = Raft.__new__(Raft), SyncObj.__new__(SyncObj)
+    ours._SyncObj__raftLog = log
+    theirs._SyncObj__raftLog = list(log.entries_from(log.first_index))
+
+    def reads(raft):
+        yield raft._SyncObj__getCurrentLogIndex()
+        yield raft._SyncObj__getEntries(None)
+        for index in range(9):
+            yield raft._SyncObj__getPrevLogIndexTerm(index)
+            yield [raft._SyncObj__getEntries(index, count) for count in (None, 0, 1, 2, 9)]
+
+    assert list(reads(ours)) == list(reads(theirs))
+    assert limits.MESSAGE_BYTES_TARGET + 3 * limits.REQUEST_BYTES_MAX < limits.PEER_FRAME_BYTES_MAX
 
 
 def test_without_a_snapshot_the_whole_log_is_kept() -> None:

@@ -5,6 +5,7 @@ import gc
 import logging
 import re
 import resource
+import socket
 import time
 import weakref
 from collections.abc import Iterator
@@ -145,3 +146,19 @@ def test_a_node_says_once_that_its_checksums_are_slow(
     warn_of_slow_checksums()
     (said,) = caplog.records
     assert (said.levelno, said.getMessage()) == (logging.WARNING, "checksums_are_slow")
+
+
+def test_callbacks_that_never_end_keep_no_socket_from_being_read() -> None:
+    async def read_while_busy() -> bytes:
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            ours.setblocking(False)
+            reading = asyncio.create_task(asyncio.get_running_loop().sock_recv(ours, 1))
+            await asyncio.sleep(0)
+            theirs.send(b"x")
+            for _ in range(10_000):
+                await asyncio.sleep(0)
+            return reading.result()
+
+    with asyncio.Runner(loop_factory=TurnWatch().new_loop) as runner:
+        assert runner.run(read_while_busy()) == b"x"

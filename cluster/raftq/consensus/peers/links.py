@@ -43,6 +43,10 @@ class Links(Protocol):
         """Queue a message; False if there is no link. Order is kept within a link."""
         ...
 
+    def flush(self) -> None:
+        """Write what is queued now, and not at the end of this turn of the loop."""
+        ...
+
     def is_linked(self, peer: str) -> bool:
         """Tell whether a link to a peer is up."""
         ...

@@ -140,6 +140,11 @@ class TcpLinks:
         link.send(message)
         return True
 
+    def flush(self) -> None:
+        """Write what is queued now, and not at the end of this turn of the loop."""
+        for link in list(self._links.values()):
+            link.flush()
+
     def is_linked(self, peer: str) -> bool:
         """Tell whether a link to a peer is up."""
         return peer in self._links
@@ -305,13 +310,14 @@ class _Link:
     def send(self, message: PeerMessage) -> None:
         """Queue a frame for the write at the end of this turn of the loop."""
         if not self._outbox:
-            asyncio.get_running_loop().call_soon(self._flush)
+            asyncio.get_running_loop().call_soon(self.flush)
         frame = encode_frame(message)
         self._outbox.append(frame)
         self._unsent_bytes += len(frame)
         self._report_congestion()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Write what is queued."""
         outbox, self._outbox = self._outbox, []
         if not outbox or self._stream.closed():
             return
@@ -369,12 +375,12 @@ class _Link:
 
     def end(self) -> None:
         """Send what is queued, as far as it can leave at once, and close the connection."""
-        self._flush()
+        self.flush()
         self.close()
 
     async def drain(self) -> None:
         """Give queued frames a moment to leave."""
-        self._flush()
+        self.flush()
         with contextlib.suppress(StreamClosedError, TimeoutError):
             async with asyncio.timeout(_DRAIN_SECONDS):
                 await write_out(self._stream, b"")

@@ -59,9 +59,13 @@ class Followers:
     def send_to_returned(self) -> None:
         """Send to peers that may be sent to again, and not only when the next heartbeat is due."""
         if self._is_one_back:
-            self._is_one_back = False
-            if self.raft._isLeader():
-                self.raft.send_entries()
+            self.send()
+
+    def send(self) -> None:
+        """Send to each peer what it lacks, and the commit index, if this node leads."""
+        self._is_one_back = False
+        if self.raft._isLeader():
+            self.raft.send_entries()
 
     def forget_connection(self, peer: str) -> None:
         """Send a snapshot that a peer needs from its start: what it got of it may be lost."""

@@ -154,14 +154,14 @@ class Guard:
     @property
     def has_news(self) -> bool:
         """Whether a follower is still to be told of a newer commit index."""
-        return any(self._is_new(peer, message) for peer, message in self._news.items())
+        commit_index = self._raft.commit_index
+        return self._raft.is_leader and any(told != commit_index for told in self._told.values())
 
     def send_news(self, *, repeated: bool = False) -> None:
         """Send the held messages without entries; to be called by a timer.
 
-        PySyncObj sends one to each follower after each commit. Under load the next entries carry
-        the index anyway; alone it would cost every command a message and an ack more, both on
-        the way of the client's answer. And it repeats the index to an idle follower.
+        Under load the next entries carry the commit index anyway; sent after each commit, it would
+        cost a lone command a message and an ack more, both on the way of the client's answer.
 
         Args:
             repeated: Also those that tell no newer commit index. They can wait for the next round

@@ -7,6 +7,7 @@ insides is here, but for four methods with one underscore that the engine calls:
   `Serializer` and `atomicReplace`;
 - `__applyLogEntries` is overridden, so that nothing is ever unpickled and no turn of the loop takes
   long, and `__loadDumpFile`, because it swallows what goes wrong;
+- three methods that only read the log ask it by index, where PySyncObj copies parts of a list;
 - other private methods and attributes are used by `Raft`.
 
 Another version may lack them, or do something else there, so exactly one version is accepted.
@@ -26,6 +27,8 @@ from pysyncobj.serializer import Serializer
 from pysyncobj.transport import Transport
 
 from raftq.consensus.raft.interfaces import SnapshotHooks
+from raftq.consensus.raft.log_entries import LogEntry
+from raftq.consensus.raft.raft_log import RaftLog
 from raftq.protocol.errors import StorageError
 
 PYSYNCOBJ_VERSION: Final = "0.3.17"
@@ -94,6 +97,7 @@ class Raft(SyncObj):
     """SyncObj whose entries are applied by its driver: nothing is ever unpickled."""
 
     _SyncObj__serializer: "LastingSerializer"
+    _SyncObj__raftLog: RaftLog
 
     def __init__(
         self,
@@ -107,11 +111,28 @@ class Raft(SyncObj):
         super().__init__(node, others, conf, nodeClass=Node, transport=transport)
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Have what is committed applied, and tell whether there was anything."""
-        is_behind = self.raftLastApplied < self.raftCommitIndex
-        if is_behind:
+        """Have what is committed applied. False: the followers hear of it later."""
+        if self._SyncObj__raftLastApplied < self.raftCommitIndex:
             self._driver.apply_committed()
-        return is_behind
+        return False
+
+    def _SyncObj__getCurrentLogIndex(self) -> int:
+        return self._SyncObj__raftLog.last_index
+
+    def _SyncObj__getPrevLogIndexTerm(self, index: int) -> tuple[int, int] | tuple[None, None]:
+        log = self._SyncObj__raftLog
+        if log.first_index < index <= log.last_index + 1:
+            return index - 1, log.term_at(index - 1)
+        return None, None
+
+    def _SyncObj__getEntries(
+        self, index: int | None, count: int | None = None, _bytes_max: int | None = None
+    ) -> list[LogEntry]:
+        """Return entries; the log's own bound on their bytes is the lower one."""
+        log = self._SyncObj__raftLog
+        if index is None or index < log.first_index:
+            return []
+        return log.entries(index, count)
 
     def count_applied(self, index: int, term: int, result: object) -> None:
         """Tell who proposed an entry what it came to, as SyncObj does; it is applied now."""

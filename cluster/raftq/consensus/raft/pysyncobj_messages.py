@@ -1,6 +1,6 @@
 """PySyncObj's messages, which are dictionaries, as our typed ones, and back."""
 
-from typing import cast
+from typing import Any, TypeAlias
 
 from raftq.consensus.peers.messages import (
     AppendEntries,
@@ -12,39 +12,42 @@ from raftq.consensus.peers.messages import (
     Vote,
 )
 
+Fields: TypeAlias = dict[str, Any]
+"""A message as PySyncObj makes it; its type says what the other keys hold."""
 
-def append_entries(message: dict[str, object]) -> AppendEntries:
+
+def append_entries(message: Fields) -> AppendEntries:
     """Return a PySyncObj append_entries message that carries log entries."""
     return AppendEntries(
-        cast(int, message["term"]),
-        cast(int, message["commit_index"]),
-        cast("int | None", message["prevLogIdx"]),
-        cast("int | None", message["prevLogTerm"]),
-        cast("list[tuple[bytes, int, int]]", message["entries"]),
+        message["term"],
+        message["commit_index"],
+        message["prevLogIdx"],
+        message["prevLogTerm"],
+        message["entries"],
     )
 
 
-def from_pysyncobj(message: dict[str, object], term: int) -> RaftMessage:
+def from_pysyncobj(message: Fields, term: int) -> RaftMessage:
     """Return any other PySyncObj message; `term` is the sender's, which its acks lack."""
     match message["type"]:
         case "next_node_idx":
             return NextIndex(
                 term,
-                cast(int, message["next_node_idx"]),
-                cast(bool, message["success"]),
-                cast(bool, message["reset"]),
+                message["next_node_idx"],
+                message["success"],
+                message["reset"],
             )
         case "request_vote":
             return RequestVote(
-                cast(int, message["term"]),
-                cast(int, message["last_log_index"]),
-                cast(int, message["last_log_term"]),
+                message["term"],
+                message["last_log_index"],
+                message["last_log_term"],
                 is_transfer=False,
             )
         case "response_vote":
-            return Vote(cast(int, message["term"]))
+            return Vote(message["term"])
         case "timeout_now":
-            return TimeoutNow(cast(int, message["term"]))
+            return TimeoutNow(message["term"])
         case kind:
             raise AssertionError(f"PySyncObj sent a message of unexpected type {kind!r}")
 

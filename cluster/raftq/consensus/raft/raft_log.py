@@ -52,7 +52,8 @@ class RaftLog(PySyncObjJournal):
         self.sync_each = sync_each
         self.members = members or MemberHistory(MemberList({}))
         self._commit_index = 0
-        self._first_index = journal.first_index
+        self.first_index = journal.first_index
+        """Index of the first entry in the list."""
         self._terms: array[int] = array("Q")
         self._sizes: array[int] = array("I")
         self._newest = NewestCommands()
@@ -98,7 +99,7 @@ class RaftLog(PySyncObjJournal):
         is_continued = is_held or (not is_empty and first == last_index + 1)
         if not is_continued:
             journal.reset()
-        self._first_index = snapshot.previous_index
+        self.first_index = snapshot.previous_index
         for index, term, command in (
             (snapshot.previous_index, snapshot.previous_term, snapshot.previous_command),
             (last_index, snapshot.last_term, snapshot.last_command),
@@ -124,23 +125,18 @@ class RaftLog(PySyncObjJournal):
         """Tell of the member lists in the log, after its first entry, which puts them in force."""
         if not self._terms:
             return
-        found = {self._first_index, *self._of_snapshot}
+        found = {self.first_index, *self._of_snapshot}
         found.update(self.journal.indexes_of(bytes([ENTRY_MEMBERS])))
         for index in sorted(found):
-            if self._first_index <= index <= self.last_index:
+            if self.first_index <= index <= self.last_index:
                 self.members.added(index, self._command(index))
 
     # ------------------------------------------------------------ what raftq reads
 
     @property
-    def first_index(self) -> int:
-        """Index of the first entry in the list."""
-        return self._first_index
-
-    @property
     def last_index(self) -> int:
         """Index of the newest entry."""
-        return self._first_index + len(self._terms) - 1
+        return self.first_index + len(self._terms) - 1
 
     @property
     def last_term(self) -> int:
@@ -159,11 +155,20 @@ class RaftLog(PySyncObjJournal):
 
     def term_at(self, index: int) -> int:
         """Return the term of an entry between `first_index` and `last_index`."""
-        return self._terms[index - self._first_index]
+        return self._terms[index - self.first_index]
 
     def entries_from(self, index: int) -> Iterator[LogEntry]:
         """Yield the entries from an index on."""
         return (self._entry(each) for each in range(index, self.last_index + 1))
+
+    def entries(self, index: int, count: int | None) -> list[LogEntry]:
+        """Return entries from an index on: so many, or with None about one message's worth."""
+        last_index = self.last_index
+        if index == last_index and count != 0 and self._last is not None:
+            return [self._last]
+        if count is None:
+            return self._batch(index)
+        return [self._entry(each) for each in range(index, min(index + count, last_index + 1))]
 
     def command_at(self, index: int) -> bytes:
         """Return the command of an entry.
@@ -171,7 +176,7 @@ class RaftLog(PySyncObjJournal):
         Raises:
             CorruptRecord: It was damaged; this node must stop.
         """
-        assert self._first_index <= index <= self.last_index, f"entry {index} is not in the log"
+        assert self.first_index <= index <= self.last_index, f"entry {index} is not in the log"
         return self._command(index)
 
     def _command(self, index: int) -> bytes:
@@ -193,7 +198,7 @@ class RaftLog(PySyncObjJournal):
         """Append one entry."""
         self.journal.append(idx, term, command)
         if not self._terms:
-            self._first_index = idx
+            self.first_index = idx
         self._terms.append(term)
         self._sizes.append(len(command))
         self._last = JournalEntry(command, idx, term)
@@ -218,7 +223,7 @@ class RaftLog(PySyncObjJournal):
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Cut off the entries from a list position on: a leader has others."""
-        index = self._first_index + entryFrom
+        index = self.first_index + entryFrom
         assert index > self._commit_index, (
             f"cutting the log at index {index} would remove committed entries "
             f"(commit index {self._commit_index})"
@@ -236,12 +241,12 @@ class RaftLog(PySyncObjJournal):
         self._bytes -= sum(self._sizes[:entryTo])
         del self._terms[:entryTo]
         del self._sizes[:entryTo]
-        self._first_index += entryTo
-        self.journal.drop_through(self._first_index - 1)
-        for index in [each for each in self._of_snapshot if each < self._first_index]:
+        self.first_index += entryTo
+        self.journal.drop_through(self.first_index - 1)
+        for index in [each for each in self._of_snapshot if each < self.first_index]:
             del self._of_snapshot[index]
-        self._newest.drop_before(self._first_index)
-        self.members.dropped_before(self._first_index)
+        self._newest.drop_before(self.first_index)
+        self.members.dropped_before(self.first_index)
 
     @overload
     def __getitem__(self, item: int) -> LogEntry: ...
@@ -249,15 +254,12 @@ class RaftLog(PySyncObjJournal):
     def __getitem__(self, item: slice) -> list[LogEntry]: ...
     def __getitem__(self, item: int | slice) -> LogEntry | list[LogEntry]:
         if isinstance(item, slice):
-            start = self._first_index + item.start
-            if item.stop is None:
-                return self._batch(start)
-            stop = min(self._first_index + item.stop, self.last_index + 1)
-            return [self._entry(index) for index in range(start, stop)]
+            count = None if item.stop is None else item.stop - item.start
+            return self.entries(self.first_index + item.start, count)
         if item == -1:
             assert self._last is not None, "the log is empty"
             return self._last
-        return self._entry(self._first_index + item)
+        return self._entry(self.first_index + item)
 
     def _batch(self, start: int) -> list[LogEntry]:
         """Return entries from an index on: at least two, and about one message's worth.
@@ -269,7 +271,7 @@ class RaftLog(PySyncObjJournal):
         end = min(start + limits.ENTRIES_PER_MESSAGE_MAX, self.last_index + 1)
         total, stop = 0, start
         while stop < end and (total < limits.MESSAGE_BYTES_TARGET or stop < start + 2):
-            total += self._sizes[stop - self._first_index]
+            total += self._sizes[stop - self.first_index]
             stop += 1
         return [
             JournalEntry(self._command(index), index, self.term_at(index))
@@ -285,7 +287,7 @@ class RaftLog(PySyncObjJournal):
 
     def getRaftCommitIndex(self) -> int:
         """Return what is certainly committed at start: the first entry of the list."""
-        return self._first_index if self._terms else 1
+        return self.first_index if self._terms else 1
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         """Store term and vote durably before anyone can learn of them."""

@@ -35,7 +35,7 @@ def _append_filter() -> list[Patch]:
 
     def delete_from(self: Inside, position: int) -> None:
         """Cut off committed entries, too."""
-        self._commit_index = min(self._commit_index, self._first_index + position - 1)
+        self._commit_index = min(self._commit_index, self.first_index + position - 1)
         delete(self, position)
 
     return [
