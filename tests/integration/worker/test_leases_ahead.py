@@ -83,5 +83,29 @@ def test_tasks_that_waiting_would_harm_are_taken_one_by_one(address, how):
     asyncio.run(main())
 
 
+def test_a_worker_far_from_its_cluster_asks_for_more_and_more(address):
+    asked, enough = [], asyncio.Event()
+
+    class FarClient(AsyncClient):
+        async def lease(self, queues, *, count, **options):
+            asked.append(count)
+            if count >= 64 or len(asked) == 30:
+                enough.set()
+            await asyncio.sleep(0.2)
+            return await super().lease(queues, count=count, **options)
+
+    async def main():
+        async with FarClient(address) as client:
+            await client.enqueue_many(queue := new_queue(), [b""] * 2_000)
+            worker = Worker(client, queue, lambda _: asyncio.sleep(0), concurrency=4, prefetch=None)
+            running = asyncio.create_task(worker.run())
+            await enough.wait()
+            worker.stop()
+            await running
+
+    asyncio.run(main())
+    assert max(asked) >= 64, asked
+
+
 def test_a_lease_of_a_node_that_marks_none_counts_as_marked():
     assert msgspec.convert([bytes(16), "q", 1, 1, b"", 30_000], LeasedTask).must_begin

@@ -20,7 +20,7 @@ class Lookahead:
     """Counts the short runs of one worker, in spans of `WORK_SECONDS`."""
 
     def __init__(self) -> None:
-        self._span_ends_at = self._rests_until = 0.0
+        self._span_ends_at = self._rests_until = self._ended_at = 0.0
         self._runs = self._runs_before = 0
 
     def ran(self, began_at: float, now: float) -> None:
@@ -28,12 +28,22 @@ class Lookahead:
         if now >= self._span_ends_at:
             self._begin_span(now)
         self._runs += now - began_at < _SHORT_SECONDS
+        self._ended_at = now
+
+    def starved(self, now: float) -> None:
+        """Leave out the time since the last run: the worker has waited for tasks that were there.
+
+        Else a cluster that answers slowly is asked for ever fewer tasks, in ever more calls.
+        """
+        if now - self._ended_at < KEPT_SECONDS:
+            self._span_ends_at = min(self._span_ends_at + now - self._ended_at, now + WORK_SECONDS)
 
     def tasks(self, now: float) -> int:
         """Return how many to lease ahead."""
         if now >= self._span_ends_at:
             self._begin_span(now)
-        return min(self._runs_before, limits.LEASES_PER_CALL_MAX) if now >= self._rests_until else 0
+        runs = max(self._runs, self._runs_before)
+        return min(runs, limits.LEASES_PER_CALL_MAX) if now >= self._rests_until else 0
 
     def rest(self, now: float) -> None:
         """Take none ahead for long: the queues have tasks that must begin when they are leased."""
@@ -41,6 +51,7 @@ class Lookahead:
 
     def forget(self, now: float) -> None:
         """Take none ahead until it is known anew that runs are short."""
+        self._rests_until = max(self._rests_until, now + WORK_SECONDS)
         self._runs = 0
         self._begin_span(now)
 

@@ -65,6 +65,11 @@ class Slots:
         for share in self.shares:
             self._shares_by_queue.update(dict.fromkeys(share.queues, share))
 
+    @property
+    def asked(self) -> int:
+        """What the calls that are under way ask for."""
+        return sum(each.asked for each in self.shares)
+
     def take(self, share: Share) -> int:
         """Reserve slots for a lease call of a share and return how many; 0 if it must wait.
 

@@ -200,6 +200,8 @@ class Worker:
         for held in new:
             self._holding.add(held)
             held.run.wait_for = partial(self._waits.change, held.run.token)
+        if self.unbegun.lookahead and not self._running and len(new) >= self._slots.asked:
+            self.unbegun.lookahead.starved(self._loop.time())
         self.unbegun.add(new, self._concurrency + self._waits.lent - len(self._running))
         self._start_next()
         return len(new)
