@@ -4,6 +4,9 @@ from typing import Final
 
 from raftq.consensus.replica_parts import Parts, ReplicaConfig
 
+_PATIENCE_WITH_LIVE_BYTES: Final = 4
+"""How much longer a log may become whose tasks still wait: a snapshot would free nothing, and
+write a burst of tasks again and again while it comes in."""
 _PATIENCE_WITH_TRANSFER: Final = 4
 """How much longer the log may become while a peer is sent the snapshot before."""
 
@@ -22,6 +25,7 @@ def snapshot_is_due(parts: Parts, config: ReplicaConfig) -> bool:
     patience = _PATIENCE_WITH_TRANSFER if parts.router.is_sending_snapshot else 1
     entries_max = patience * config.snapshot_entries
     live_bytes = parts.state.machine.live_payload_bytes
-    bytes_max = patience * max(config.snapshot_bytes, live_bytes // 2)
     dead_bytes = log.payload_bytes + payloads.snapshot_bytes - live_bytes
-    return len(log) > entries_max or max(log.payload_bytes, dead_bytes) > bytes_max
+    dead_max = patience * max(config.snapshot_bytes, live_bytes // 2)
+    log_max = max(dead_max, _PATIENCE_WITH_LIVE_BYTES * config.snapshot_bytes)
+    return len(log) > entries_max or dead_bytes > dead_max or log.payload_bytes > log_max

@@ -236,7 +236,8 @@ BACKUP_PIPE_BYTES: Final = 1 * MIB
 BACKUP_TIMEOUT_MS: Final = 1 * HOUR_MS
 """How long one backup may take; while it runs, memory that changes is held twice."""
 SNAPSHOT_AFTER_BYTES: Final = 64 * MIB
-"""Log bytes since the last snapshot after which a new one is written."""
+"""Bytes that a new snapshot would free, after which one is written; or four times as many bytes of
+log since the last one."""
 SNAPSHOT_AGAIN_AFTER_MS: Final = 5 * SECOND_MS
 """Pause after a snapshot that failed, of a full disk for example: each attempt costs a fork, and
 much reading and writing."""

@@ -322,7 +322,7 @@ class _Link:
         if not outbox or self._stream.closed():
             return
         try:
-            data = b"".join(outbox)
+            data = outbox[0] if len(outbox) == 1 else b"".join(outbox)
             written = self._stream.write(data)
         except StreamClosedError:
             return

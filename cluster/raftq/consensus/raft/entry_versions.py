@@ -53,7 +53,7 @@ def check_versions(entries: Iterable[tuple[bytes, int, int]]) -> None:
     for command, index, _ in entries:
         if command[:1] != bytes([ENTRY_COMMAND]):
             continue
-        version = entry_version(command[1:])
+        version = entry_version(memoryview(command)[1:])
         if version not in ENTRY_VERSIONS_READABLE:
             raise StorageError(
                 f"log entry {index} has version {version}, this node knows "
