@@ -15,7 +15,7 @@ from raftq.cli.bench.backlog import fill, make_room
 from raftq.cli.bench.bench_cluster import BenchCluster, Scale, opened_cluster
 from raftq.cli.bench.cases import CASES
 from raftq.cli.bench.failover import measure_gap
-from raftq.cli.bench.framework import worker_backlog
+from raftq.cli.bench.framework import worker_backlog, worker_count
 from raftq.cli.bench.heavy import ACTS
 from raftq.cli.bench.results import read_record
 from raftq.cli.bench.scaling import offered_load, payload_bytes, waiting_tasks
@@ -207,9 +207,16 @@ def test_the_offered_load_grows_until_the_cluster_cannot_follow(bench: BenchClus
     assert all(0 < point.p50_ms <= point.p99_ms for point in points)
 
 
-def test_life_cycles_leave_the_backlog_as_it_is(bench: BenchCluster) -> None:
-    points = list(waiting_tasks(bench, (0, 0.5, 1)))
-    assert [point.at for point in points] == [0, 250, 500]
+def test_each_number_of_workers_drains_a_queue_of_its_own(bench, monkeypatch) -> None:
+    monkeypatch.setattr("raftq.cli.bench.framework._BACKLOG_A_SECOND", 100)
+    points = list(worker_count(bench, (1, 2)))
+    assert [point.at for point in points if point.rate > 0] == [1, 2]
+
+
+def test_life_cycles_leave_the_backlog_as_it_is(bench: BenchCluster, monkeypatch) -> None:
+    monkeypatch.setattr("raftq.cli.bench.results._TURNS", 1)
+    points = list(waiting_tasks(bench, (1, 2)))
+    assert [point.at for point in points] == [500, 1_000]
     asked = ("queue", "list", "--json", "--address", bench.cluster.addresses)
     counts = [each["counts"] for each in json.loads(raftq_inside(*asked).out)["queues"]]
     assert [each["ready"] for each in counts if each["ready"] and each["done"]] == [500]

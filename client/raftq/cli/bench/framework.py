@@ -4,13 +4,14 @@ import time
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from raftq.cli.bench import machine
 from raftq.cli.bench.app import CALL_SECONDS, nothing, nothing_in_a_thread
 from raftq.cli.bench.bench_cluster import BenchCluster
 from raftq.cli.bench.load import Load
-from raftq.cli.bench.results import PER_SECOND, Point, Sample
+from raftq.cli.bench.results import PER_SECOND, Point, Sample, in_turns
 from raftq.cli.bench.worker_process import running_worker
 from raftq.client import Client
 from raftq.worker.loop.settings import Settings
@@ -74,18 +75,27 @@ def worker_count(
     bench: BenchCluster, counts: Sequence[int] = (1, 2, 4, 8, 16, 32)
 ) -> Iterator[Point]:
     """A backlog, drained by more and more worker processes with the settings as installed."""
-    queue, tasks = _KINDS["sync"], max(int(3 * bench.scale.seconds * _BACKLOG_A_SECOND), 1)
-    settings, addresses = Settings(target=_APP, log_level="warning"), bench.cluster.addresses
+    tasks = max(int(3 * bench.scale.seconds * _BACKLOG_A_SECOND), 1)
+    queues, addresses = {count: bench.new_queue() for count in counts}, bench.cluster.addresses
+    payload = nothing_in_a_thread.draft().new_task.payload
+
+    def rate(queue: str) -> float:
+        client.pause(queue)
+        for left in range(tasks, 0, -_FILL_BATCH):
+            client.enqueue_many(queue, [payload] * min(left, _FILL_BATCH))
+        enqueued, began_at = client.queue(queue).enqueued, time.monotonic()
+        client.resume(queue)
+        _wait_done(client, queue, enqueued)
+        return tasks / (time.monotonic() - began_at)
+
     with Client(addresses, timeout=CALL_SECONDS) as client, ExitStack() as workers:
-        for before, count in zip((0, *counts), counts, strict=False):
-            client.pause(queue)
-            bench.perform(replace(_load(bench, "fill", queue), tasks=tasks, batch=_FILL_BATCH))
-            for _ in range(before, count):
-                workers.enter_context(running_worker(settings, addresses))
-            enqueued, began_at = client.queue(queue).enqueued, time.monotonic()
-            client.resume(queue)
-            _wait_done(client, queue, enqueued)
-            yield Point(count, tasks / (time.monotonic() - began_at))
+        for number in range(max(counts)):
+            own = [queue for count, queue in queues.items() if count > number]
+            settings = Settings(
+                target=_APP, queues=[(queue, None) for queue in own], log_level="error"
+            )
+            workers.enter_context(running_worker(settings, addresses))
+        yield from in_turns({count: partial(rate, queue) for count, queue in queues.items()})
 
 
 def _drain(bench: BenchCluster, case: str, kind: str) -> list[Sample]:

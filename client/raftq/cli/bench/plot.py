@@ -80,6 +80,7 @@ def _backlog(axes: "Axes", points: Sequence[Point]) -> None:
     axes.set(
         title="Life cycles as the backlog grows",
         xlabel="tasks waiting in the queue",
+        xscale="symlog",
         ylabel="life cycles, batched (tasks/s)",
         ylim=(0, None),
     )

@@ -1,7 +1,7 @@
 """What a run measures: samples, the figures that they make, and all of it as JSON."""
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -90,6 +90,21 @@ class Point:
     rate: float
     p50_ms: float = 0.0
     p99_ms: float = 0.0
+
+
+_TURNS: Final = 3
+
+
+def in_turns(rates: Mapping[int, Callable[[], float]]) -> list[Point]:
+    """Measure the places of a curve up and down, and return the median rate of each.
+
+    Measured once and in order, the later ones would also show how cluster and machine have aged.
+    """
+    measured: dict[int, list[float]] = {at: [] for at in rates}
+    for turn in range(_TURNS):
+        for at in sorted(rates, reverse=turn % 2 == 1):
+            measured[at].append(rates[at]())
+    return [Point(at, median(values)) for at, values in measured.items()]
 
 
 FORMAT: Final = 1
