@@ -43,6 +43,8 @@ class PayloadStore:
         """The newest sequence whose payload is in the snapshot, if its task has one."""
         self._recent = RecentPayloads()
         self._blocks: Blocks[int] = Blocks()
+        self._chunk: Mapping[int, bytes] = {}
+        """The block that was used last: a backlog is leased in the order in which it is stored."""
 
     # ------------------------------------------------------------ where payloads are
 
@@ -60,6 +62,7 @@ class PayloadStore:
         self.close()
         self.begin_with(snapshot, last_sequence)
         self._blocks.clear()
+        self._chunk = {}
         self._entries.forget_through(last_sequence)
 
     @property
@@ -110,7 +113,7 @@ class PayloadStore:
         if payload is not None:
             return payload
         if sequence <= self._snapshot_through:
-            payload = self._in_snapshot(sequence)
+            payload = self._chunk.get(sequence) or self._in_snapshot(sequence)
         else:
             payload = self._entries.find(sequence, task_id, payload_crc)
         if payload is None or crc32c(payload) != payload_crc:
@@ -126,10 +129,8 @@ class PayloadStore:
         position = -1 if self._snapshot is None else self._snapshot.position_of(sequence)
         if self._snapshot is None or position < 0:
             return None
-        payloads = self._blocks.get(position)
-        if payloads is None:
-            payloads = self._read(self._snapshot, position)
-        return payloads.get(sequence)
+        self._chunk = self._blocks.get(position) or self._read(self._snapshot, position)
+        return self._chunk.get(sequence)
 
     def _read(self, snapshot: ChunkIndex, position: int) -> Mapping[int, bytes]:
         chunk = snapshot.read(position)
@@ -163,6 +164,8 @@ class EntryPayloads:
         self._first_sequences: array[int] = array("Q")
         self._indexes: array[int] = array("Q")
         self._blocks: Blocks[bytes] = Blocks()
+        self._last: tuple[range, int, Mapping[bytes, bytes]] = (range(0), 0, {})
+        """Sequences, index and payloads of the entry that was used last."""
 
     def note(self, first_sequence: int, index: int) -> None:
         """Remember that an entry makes tasks from a sequence on."""
@@ -175,6 +178,7 @@ class EntryPayloads:
         count = bisect_right(self._first_sequences, sequence)
         del self._first_sequences[:count]
         del self._indexes[:count]
+        self._last = (range(0), 0, {})
 
     def find(self, sequence: int, task_id: bytes, payload_crc: int) -> bytes | None:
         """Return a payload, or None if the entry does not have it.
@@ -182,18 +186,22 @@ class EntryPayloads:
         Raises:
             CorruptRecord: The entry is damaged.
         """
-        position = bisect_right(self._first_sequences, sequence) - 1
-        if position < 0:
-            return None
-        index = self._indexes[position]
-        payloads = self._blocks.get(index)
-        if payloads is None:
-            payloads = self._read(index)
-        family = task_id[:FAMILY_BYTES]
-        payload = payloads.get(task_id, payloads.get(family))
+        if sequence not in self._last[0]:
+            firsts = self._first_sequences
+            position = bisect_right(firsts, sequence)
+            if not position:
+                return None
+            index = self._indexes[position - 1]
+            end = firsts[position] if position < len(firsts) else sequence + 1
+            self._last = (range(sequence, end), index, self._blocks.get(index) or self._read(index))
+        _, index, payloads = self._last
+        payload = payloads.get(task_id)
+        if payload is None:
+            payload = payloads.get(task_id[:FAMILY_BYTES])
         if payload is None or crc32c(payload) == payload_crc:
             return payload
         # Another command of the entry has the same id; one of the two was refused.
+        family = task_id[:FAMILY_BYTES]
         found = (other for id_, other in self._payloads_in(index) if id_ in (task_id, family))
         return next((other for other in found if crc32c(other) == payload_crc), None)
 
@@ -205,5 +213,6 @@ class EntryPayloads:
     def _payloads_in(self, index: int) -> Iterator[tuple[bytes, bytes]]:
         entry = decode_entry(self._command_at(index)[1:])  # The first byte is its type.
         for command in entry.commands:
+            is_shared = isinstance(command, Publish)
             for task in new_tasks(command):
-                yield family_of(task.id) if isinstance(command, Publish) else task.id, task.payload
+                yield family_of(task.id) if is_shared else task.id, task.payload
