@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 _PROC: Final = Path("/proc")
+_KILLED_SECONDS: Final = 1.0
+"""A killed program holds its files and ports until it has had a core once more."""
 _LOOK_SECONDS: Final = 0.02
 """Between two looks whether programs have ended."""
 
@@ -103,11 +105,14 @@ def note_started(loop: asyncio.AbstractEventLoop, note: Callable[[int], None]) -
 
 async def ended(programs: Sequence[Program], grace_seconds: float) -> None:
     """Wait until programs that were asked to end have ended; then kill what is left."""
-    deadline = time.monotonic() + grace_seconds
-    while any(_look_at(each.pid) == each for each in programs):
-        if time.monotonic() > deadline:
-            send(programs, signal.SIGKILL)
-            return
+    await _wait(programs, grace_seconds)
+    send(programs, signal.SIGKILL)
+    await _wait(programs, _KILLED_SECONDS)
+
+
+async def _wait(programs: Sequence[Program], seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    while any(_look_at(each.pid) == each for each in programs) and time.monotonic() < deadline:
         await asyncio.sleep(_LOOK_SECONDS)
 
 

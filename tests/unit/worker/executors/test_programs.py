@@ -73,3 +73,12 @@ def test_what_a_thread_started_for_an_earlier_run_is_not_found() -> None:
         earlier.kill()
     assert [each.pid for each in found] == [later.pid]
     assert {each.pid for each in both} == {earlier.pid, later.pid}
+
+
+@asynchronous
+async def test_a_killed_program_is_waited_for(monkeypatch) -> None:
+    with subprocess.Popen(["sleep", "1"]) as program:
+        late = asyncio.get_running_loop().call_later
+        monkeypatch.setattr(started_programs, "send", lambda *_: late(0.1, program.kill))
+        await started_programs.ended(started_programs.below([program.pid]), 0)
+        assert program.poll() is not None
