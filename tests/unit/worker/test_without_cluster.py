@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import subprocess
+import sys
 
 import pytest
 
@@ -38,3 +40,23 @@ def test_tasks_run_in_this_process_as_they_fall_due(caplog: pytest.LogCaptureFix
     assert tick.enqueue().result("10s") is None and ran
     with pytest.raises(InvalidRequest, match="already"):
         app.run_without_cluster()
+
+
+ENDS_SLOWLY = """
+import atexit, time
+atexit.register(time.sleep, 0.3)
+from raftq import App
+app = App()
+
+@app.task(name="work")
+def work():
+    time.sleep(0.05)
+
+app.run_without_cluster()
+[work.enqueue() for _ in range(20)][0].result()
+"""
+
+
+def test_a_process_that_ends_amid_tasks_shows_no_traceback() -> None:
+    ended = subprocess.run([sys.executable, "-c", ENDS_SLOWLY], capture_output=True, text=True)
+    assert ended.returncode == 0 and "Traceback" not in ended.stderr, ended.stderr

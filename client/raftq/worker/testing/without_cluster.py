@@ -4,6 +4,7 @@ Tasks run in this process, one after the other, on a thread beside the server's.
 does outside. Nothing is on any disk: what is not done when the process ends is gone.
 """
 
+import atexit
 import logging
 import threading
 import time
@@ -38,6 +39,7 @@ class WithoutCluster(Testing):
         super().__init__(app)
         self._access = LiveAccess(self._cluster)
         self._schedules = 0
+        self._is_over = threading.Event()
 
     def start(self) -> None:
         """Begin; the App's cluster is not asked for anything from now on.
@@ -48,20 +50,21 @@ class WithoutCluster(Testing):
         if isinstance(self.app.access, LiveAccess):
             raise InvalidRequest("this App runs without a cluster already; say it once")
         self._begin()
+        atexit.register(self._is_over.set)  # Called before the clients are closed.
         threading.Thread(target=self._work, name="raftq-without-cluster", daemon=True).start()
         advice = "tasks run in this process, one after the other, and are lost when it ends"
         _log.warning("without_cluster", extra={"advice": advice})
 
     def _work(self) -> None:
         seen = time.monotonic()
-        while True:
-            time.sleep(_TURN_SECONDS)
+        while not self._is_over.wait(_TURN_SECONDS):
             passed_ms = int((time.monotonic() - seen) * 1_000)
             seen += passed_ms / 1_000
             try:
                 self._turn(passed_ms)
             except Exception:
-                _log.exception("without_cluster_failed")
+                if not self._is_over.is_set():
+                    _log.exception("without_cluster_failed")
 
     def _turn(self, passed_ms: int) -> None:
         """Let time pass, and run what is due."""
