@@ -131,6 +131,16 @@ def test_clocks_run_at_their_own_rate() -> None:
     assert len(set(passed)) == len(processes)
 
 
+def test_what_is_written_after_a_standstill_does_not_arrive_before_its_end() -> None:
+    pair = Pair()
+    pair.left_process.call_soon(pair.left_process.spend, 1.0)
+    pair.left_process.call_soon(pair.left.write, b"late")
+    pair.world.run(0.9)
+    assert pair.heard() == b""
+    pair.world.run(1.2)
+    assert pair.heard() == b"late"
+
+
 def test_bytes_arrive_late_and_in_order() -> None:
     pair = Pair()
     for number in range(50):

@@ -98,7 +98,8 @@ class End:
         network = self.network
         if self.is_closed:
             return
-        when = max(self._last_at, network.world.now + network.delay(self.peer.host, self.host))
+        sent_at = network.world.now + self.peer.process.spent  # Its turn may have stood still.
+        when = max(self._last_at, sent_at + network.delay(self.peer.host, self.host))
         self._last_at = when
         self._in_flight.append((when, data))
         self.in_flight_bytes += 0 if data is None else len(data)
