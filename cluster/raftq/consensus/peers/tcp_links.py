@@ -143,7 +143,8 @@ class TcpLinks:
     def flush(self) -> None:
         """Write what is queued now, and not at the end of this turn of the loop."""
         for link in list(self._links.values()):
-            link.flush()
+            if not link.is_congested:  # Else it would be sent as much again in this turn.
+                link.flush()
 
     def is_linked(self, peer: str) -> bool:
         """Tell whether a link to a peer is up."""
@@ -305,7 +306,7 @@ class _Link:
         self._outbox: list[bytearray] = []
         self._buffer = bytearray()
         self._unsent_bytes = 0
-        self._is_congested = False
+        self.is_congested = False
 
     def send(self, message: PeerMessage) -> None:
         """Queue a frame for the write at the end of this turn of the loop."""
@@ -322,7 +323,7 @@ class _Link:
         if not outbox or self._stream.closed():
             return
         try:
-            data = outbox[0] if len(outbox) == 1 else b"".join(outbox)
+            data = b"".join(outbox)
             written = self._stream.write(data)
         except StreamClosedError:
             return
@@ -341,9 +342,9 @@ class _Link:
 
     def _report_congestion(self) -> None:
         bound = limits.PEER_BUFFER_BYTES_MAX
-        congested = self._unsent_bytes > (bound // 2 if self._is_congested else bound)
-        if congested != self._is_congested and self._links.is_current(self):
-            self._is_congested = congested
+        congested = self._unsent_bytes > (bound // 2 if self.is_congested else bound)
+        if congested != self.is_congested and self._links.is_current(self):
+            self.is_congested = congested
             self._links.receiver.on_congestion(self.peer, congested)
 
     async def read_for_ever(self) -> None:
