@@ -1,10 +1,10 @@
 """Real replicas on loopback in one process: real files, real sockets, real PySyncObj."""
 
 import asyncio
-import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from raftq.cli.local_cluster import free_ports
 from raftq.consensus.contract import ReplicaView
 from raftq.consensus.open_replica import open_replica
 from raftq.consensus.raft.elector import ElectionTimes
@@ -21,18 +21,6 @@ from raftq.storage.files import RealFiles
 
 TIMES = ElectionTimes(timeout=0.4, heartbeat=0.08)
 WAIT_SECONDS = 10.0
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ports of loopback that nobody listens on."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
-    finally:
-        for each in sockets:
-            each.close()
 
 
 class Recorder:

@@ -272,15 +272,30 @@ def free_ports(count: int) -> list[int]:
     """Return loopback ports that nobody listens on at the moment.
 
     They lie below those that the system gives to outgoing connections: such a one could take a
-    node's port between its stop and its next start.
+    node's port between its stop and its next start. For a minute no other process is given them;
+    a server takes them with `SO_REUSEADDR`.
     """
     found: list[int] = []
     random = SystemRandom()
     while len(found) < count:
         port = random.randrange(*_PORTS)
-        if port not in found and is_free(port):
+        if port not in found and _reserve(port):
             found.append(port)
     return found
+
+
+def _reserve(port: int) -> bool:
+    """Leave a closed connection on a port, if it is free: it is not free while that lingers."""
+    with socket.socket() as listener:
+        try:
+            listener.bind(("127.0.0.1", port))
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.listen()
+        except OSError:
+            return False
+        with socket.create_connection(listener.getsockname()):
+            listener.accept()[0].close()
+        return True
 
 
 def is_free(port: int) -> bool:
