@@ -7,7 +7,6 @@ import argparse
 import os
 import subprocess
 import sys
-import tarfile
 import tempfile
 from collections import Counter
 from contextlib import ExitStack
@@ -42,8 +41,9 @@ def source(package):
         subprocess.run(
             [sys.executable, "-m", "pip", *fetch, f"{package}=={version(package)}"], check=True
         )
-        with tarfile.open(f"{folder}.tar.gz") as archive:
-            archive.extractall(FOLDER, filter="data")
+        subprocess.run(
+            ["tar", "-xzf", f"{folder}.tar.gz", "--no-same-owner", "-C", FOLDER], check=True
+        )
     return folder
 
 

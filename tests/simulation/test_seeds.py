@@ -1,4 +1,4 @@
-"""About a hundred runs keep all promises; `make sim` does thousands."""
+"""Each scenario keeps all promises; `make more-seeds` adds some dozens, `make sim` thousands."""
 
 from typing import Final
 
@@ -54,15 +54,17 @@ FOUND: Final = (
 )
 """Runs that once showed a bug in raftq."""
 
-THREE: Final = [
-    (scenario, seed)
-    for scenario in SCENARIOS
-    if scenario not in ONLY_FIVE
-    for seed in range(1, CHEAP.get(scenario, 1) + 1)
-]
-FIVE: Final = [
-    (scenario, seed) for scenario, count in FIVE_NODES.items() for seed in range(1, count + 1)
-]
+
+def runs(counts):
+    return [
+        pytest.param(scenario, seed, marks=[pytest.mark.more_seeds] if seed > 1 else [])
+        for scenario, count in counts.items()
+        for seed in range(1, count + 1)
+    ]
+
+
+THREE: Final = runs({each: CHEAP.get(each, 1) for each in SCENARIOS if each not in ONLY_FIVE})
+FIVE: Final = runs(FIVE_NODES)
 
 
 @pytest.mark.parametrize(("scenario", "seed"), THREE)

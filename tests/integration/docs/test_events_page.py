@@ -59,7 +59,8 @@ def test_the_programs_are_formatted_and_typed(tmp_path: Path) -> None:
     for number, (program, _) in enumerate(PROGRAMS):
         (tmp_path / f"program{number}.py").write_text(program)
     style = str(ROOT / "pyproject.toml")
-    for tool in (["mypy", "--strict"], ["ruff", "format", "--check", "--config", style]):
+    mypy = ["mypy", "--strict", "--cache-dir", str(tmp_path.parent / "mypy")]
+    for tool in (mypy, ["ruff", "format", "--check", "--config", style]):
         ended = subprocess.run(
             [sys.executable, "-m", *tool, "."], cwd=tmp_path, capture_output=True, text=True
         )

@@ -1,4 +1,4 @@
-"""One cluster of three real nodes for all tests of this folder."""
+"""One cluster of three real nodes for the tests of each file."""
 
 from collections.abc import Iterator
 
@@ -8,7 +8,7 @@ from tests.support.nodes import follower_of
 from raftq.cli.local_cluster import LocalCluster, NodeProcess
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Three nodes that nobody kills."""
     with LocalCluster(tmp_path_factory.mktemp("server")) as cluster:

@@ -30,10 +30,14 @@ async def _drip(bench: ServerBench, prefix: bytes, drop: bytes) -> bytes:
             await writer.drain()
 
     drops = asyncio.ensure_future(dripping())
+    received = b""
     try:
-        return await within(SOON, reader.read())
-    except ConnectionError:
-        return b""
+        async with asyncio.timeout(SOON):
+            while piece := await reader.read(65_536):
+                received += piece
+        return received
+    except ConnectionError:  # A drop met the closed connection.
+        return received
     finally:
         drops.cancel()
         await asyncio.gather(drops, return_exceptions=True)

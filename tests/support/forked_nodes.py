@@ -1,0 +1,68 @@
+"""Nodes that are forked from a process which has imported them: imports are 80 % of a start.
+
+They are real processes, but share one seed of `hash`. See `tests/conftest.py` for who uses them.
+"""
+
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+
+from raftq.cli.local_cluster import NODE_PROGRAM, NodeProcess
+
+_start_anew = NodeProcess.start
+_context = multiprocessing.get_context("forkserver")
+_context.set_forkserver_preload(["raftq.node.main", "raftq.cli.local_cluster"])
+
+
+def start(node):
+    """Stand in for `NodeProcess.start`."""
+    command, plain = node.command(), [sys.executable, *NODE_PROGRAM]
+    if command[: len(plain)] == plain:
+        node.log.touch()
+        node.process = ForkedNode(command[len(plain) :], node.environment(), node.log)
+    else:
+        _start_anew(node)
+
+
+class ForkedNode:
+    """As much of a `Popen` as is asked of a node's process."""
+
+    def __init__(self, *arguments):
+        self._process = _context.Process(target=_be_node, args=arguments, daemon=True)
+        self._process.start()
+        self.pid = self._process.pid
+
+    def poll(self):
+        return self._process.exitcode
+
+    returncode = property(poll)
+
+    def wait(self, timeout=None):
+        self._process.join(timeout)
+        if self.poll() is None:
+            raise subprocess.TimeoutExpired("raftqd", timeout)
+        return self.poll()
+
+    def send_signal(self, number):
+        if self.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def kill(self):
+        self.send_signal(signal.SIGKILL)
+
+
+def _be_node(arguments, environment, log):
+    from raftq.node.main import main
+
+    os.setsid()
+    with log.open("ab") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.argv = ["raftqd", *arguments]
+    main()
