@@ -3,7 +3,7 @@
 PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, tomllib' 2>/dev/null && echo /usr/bin/python3 || echo python3)
 BIN := .venv/bin
 
-.PHONY: setup test more-seeds check lint page page-pictures bounds demo bench bench-peers judges bench-plots bench-record sim chaos worker-chaos compose-test clean
+.PHONY: setup test test-variants check lint page page-pictures bounds demo bench bench-peers judges bench-plots bench-record sim chaos worker-chaos compose-test clean
 
 setup: .venv/ready
 
@@ -15,13 +15,14 @@ setup: .venv/ready
 
 # Each file in one process, so that its cluster starts once; in the order of the folders: tests/unit,
 # whose files are short, comes last. Tests start many processes: where PYTHONDONTWRITEBYTECODE is set,
-# each would compile all modules anew. Four at a time, because many of them wait.
+# each would compile all modules anew. Five at a time, because many of them wait.
 test: setup
 	@$(BIN)/python -m compileall -q cluster client storage
-	$(BIN)/pytest --numprocesses 4 --dist loadfile --no-loadscope-reorder
+	$(BIN)/pytest --numprocesses 5 --dist loadfile --no-loadscope-reorder
 
-more-seeds: setup
-	$(BIN)/pytest --numprocesses 2 -m more_seeds tests/simulation
+test-variants: setup
+	@$(BIN)/python -m compileall -q cluster client storage
+	$(BIN)/pytest --numprocesses 2 -m variant
 
 check: setup
 	.ci/check

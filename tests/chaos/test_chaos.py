@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import pytest
 from tests.support.clusters import ENVIRONMENT, raftq, wait_until
+from tests.support.examples import variants
 
 from raftq.selftest.chaos.faults import FAULTS, SHORT
 from raftq.selftest.chaos.harness.isolation import why_not_isolated
@@ -38,7 +39,7 @@ def skip_if_left_out(report: dict[str, Any]) -> None:
         pytest.skip(f"{name} {reason}")
 
 
-@pytest.mark.parametrize("fault", SHORT)
+@pytest.mark.parametrize("fault", variants(*SHORT))
 def test_every_promise_holds_under(fault: str, tmp_path: Path) -> None:
     code, report = chaos("--fault", fault, "--keep", str(tmp_path))
     skip_if_left_out(report)

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.support.examples import variants
 
 REPLAY = Path(__file__).with_name("replay.py")
 
@@ -22,7 +23,9 @@ def replayed(scenario: str, seed: str, hash_seed: str, clock_rate: str = "1") ->
     return finished.stdout
 
 
-@pytest.mark.parametrize("scenario", ["mixed", "flapping", "lagging-power", "rolling-restart"])
+@pytest.mark.parametrize(
+    "scenario", variants("mixed", "flapping", "lagging-power", "rolling-restart")
+)
 def test_a_seed_gives_the_same_run_in_every_process(scenario: str) -> None:
     first = replayed(scenario, "replay", "1")
     assert first.count(b"\n") > 1_000

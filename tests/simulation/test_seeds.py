@@ -1,8 +1,9 @@
-"""Each scenario keeps all promises; `make more-seeds` adds some dozens, `make sim` thousands."""
+"""Each scenario keeps all promises; `make test-variants` adds some dozens, `make sim` thousands."""
 
 from typing import Final
 
 import pytest
+from tests.support.examples import variants
 
 from raftq.selftest.simulation.runner import Job, play
 from raftq.selftest.simulation.scenarios import SCENARIOS
@@ -57,9 +58,9 @@ FOUND: Final = (
 
 def runs(counts):
     return [
-        pytest.param(scenario, seed, marks=[pytest.mark.more_seeds] if seed > 1 else [])
+        run
         for scenario, count in counts.items()
-        for seed in range(1, count + 1)
+        for run in variants(*((scenario, seed) for seed in range(1, count + 1)))
     ]
 
 
@@ -79,7 +80,7 @@ def test_five_nodes_keep_every_promise(scenario: str, seed: int) -> None:
     assert not report.rules, report.violations
 
 
-@pytest.mark.parametrize(("scenario", "nodes", "seed"), FOUND)
+@pytest.mark.parametrize(("scenario", "nodes", "seed"), variants(*FOUND))
 def test_a_run_that_once_showed_a_bug_is_clean(scenario: str, nodes: int, seed: int) -> None:
     report = play(Job(scenario, nodes, seed))
     assert not report.rules, report.violations

@@ -3,6 +3,7 @@
 They are real processes, but share one seed of `hash`. See `tests/conftest.py` for who uses them.
 """
 
+import gc
 import multiprocessing
 import os
 import signal
@@ -14,7 +15,7 @@ from raftq.cli.local_cluster import NODE_PROGRAM, NodeProcess
 
 _start_anew = NodeProcess.start
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["raftq.node.main", "raftq.cli.local_cluster"])
+_context.set_forkserver_preload(["raftq.node.main", __name__])
 
 
 def start(node):
@@ -58,6 +59,7 @@ class ForkedNode:
 def _be_node(arguments, environment, log):
     from raftq.node.main import main
 
+    gc.freeze()  # A collection would copy every page.
     os.setsid()
     with log.open("ab") as file:
         os.dup2(file.fileno(), 1)

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 from tests.support.clusters import raftq, raftq_inside, start_raftq, wait_until
+from tests.support.examples import variants
 from tests.support.shells import Terminal
 
 from raftq.cli.local_cluster import LocalCluster
@@ -69,7 +70,7 @@ def seen(columns, line, code=0):
     return text
 
 
-@pytest.mark.parametrize("columns", [60, 80, 120, None])
+@pytest.mark.parametrize("columns", [None, *variants(60, 80, 120)])
 def test_a_dead_task_is_found_and_mended(cluster, columns):
     month = f"feb{columns}"
     task = seen(columns, f"call invoice 43 --month {month} --pin s3cret -A billing").strip()
@@ -91,7 +92,7 @@ def test_a_dead_task_is_found_and_mended(cluster, columns):
     assert "all is well" in raftq_inside("doctor").out
 
 
-@pytest.mark.parametrize("columns", [60, 80, 120, None])
+@pytest.mark.parametrize("columns", [None, *variants(60, 80, 120)])
 def test_lists_and_errors_fit(cluster, columns):
     task = raftq_inside("call", "hold", f"end{columns}").out.strip()
     wait_until(lambda: task in raftq_inside("worker", "list", "--tasks").out)

@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from tests.support.examples import variants
 from tests.support.replicas import Group, run_group
 
 from raftq.protocol.commands import Ack, AckItem, Enqueue, Lease
@@ -79,7 +80,7 @@ async def disturb(group: Group, random: Random, rounds: int) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", variants(*range(4)))
 def test_nothing_acknowledged_is_lost_in_turmoil(tmp_path: Path, seed: int) -> None:
     async def body(group: Group) -> None:
         history, numbers = History(), count(1)

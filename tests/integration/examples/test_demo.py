@@ -6,13 +6,14 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.support.examples import variants
 
 DEMO = Path(__file__).parents[3] / "docs" / "examples" / "demo" / "main.py"
 FILES = 240
 
 
 @pytest.mark.parametrize(
-    ("victim", "part"), [("leader", 0.0), ("leader", 0.9), ("follower", 0.3), ("all", 0.5)]
+    ("victim", "part"), variants(("leader", 0.0), ("leader", 0.9), ("follower", 0.3), ("all", 0.5))
 )
 def test_nothing_is_lost_or_recorded_twice_whoever_is_killed(victim: str, part: float) -> None:
     command = [

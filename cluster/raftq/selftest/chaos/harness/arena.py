@@ -30,7 +30,7 @@ _POLL_SECONDS: Final = 0.02
 
 _READY_SECONDS: Final = 30.0
 
-_WARM_BYTES: Final = 60_000
+_WARM_BYTES: Final = 30_000
 """History of one client process after which the load counts as running."""
 
 _CLIENTS_END_SECONDS: Final = 30.0
