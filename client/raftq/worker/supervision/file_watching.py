@@ -34,6 +34,7 @@ async def supervise_and_reload(settings: Settings, processes: int, folder: Path)
     supervisor = Supervisor(settings, processes, waits_for_changes=True)
     watching = asyncio.create_task(_watch(supervisor, folder))
     try:
+        await asyncio.sleep(0)  # The watch begins before a process has read the files.
         return await supervisor.run()
     finally:
         watching.cancel()
