@@ -9,6 +9,7 @@ import subprocess
 import sys
 
 import pytest
+from tests.support.examples import variants
 from tests.support.mutated import NAME_VARIABLE
 
 from raftq.selftest.simulation.mutations import MUTATIONS, UNSEEN
@@ -107,7 +108,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
 }
 
 
-@pytest.mark.parametrize("mutation", SEEDS)
+@pytest.mark.parametrize("mutation", variants(*SEEDS))
 def test_a_missing_safeguard_is_noticed(mutation: str) -> None:
     report = play(Job(*SEEDS[mutation], mutation), first_only=True)
     hunt = f"`raftq sim --mutate {mutation}` finds another seed for SEEDS"
