@@ -52,8 +52,9 @@ FOUND: Final = (
     ("events", 3, 5),  # Another node was taken for one of another cluster, and events for lost.
     ("clock-steps", 3, 7005),  # A new cluster began with the wrong one of two clocks.
     ("membership", 3, 20008),  # A clock was heard late over a slow link, and a delay ended early.
+    ("heavy", 5, 0),  # Outcomes were pushed out by callers that the checks do not see.
 )
-"""Runs that once showed a bug in raftq."""
+"""Runs that once showed a bug in raftq, or in its simulator."""
 
 
 def runs(counts):

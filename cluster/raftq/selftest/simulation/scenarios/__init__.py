@@ -250,7 +250,10 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         Plan(settings=_BUSY_LOG, load=_CALM),
     ),
     "heavy": Scenario(
-        "calls that are much work, while leaders die", workloads.heavy, Plan(seconds=4.0)
+        "calls that are much work, while leaders die",
+        workloads.heavy,
+        # The checks do not see these callers, whose errors would push out the outcomes of others.
+        Plan(seconds=4.0, limits={"RESULT_BYTES_KEPT_MAX": 10_000_000}),
     ),
     "events": Scenario(
         "subscribers follow events, while nodes that tell them die", workloads.events, _PLAN
