@@ -13,7 +13,7 @@ setup: .venv/ready
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	touch $@
 
-# Each file in one process, so that its cluster starts once; in the order of the folders: tests/unit,
+# Each file in one process, so that its cluster starts once; the simulator first; tests/unit,
 # whose files are short, comes last. Tests start many processes: where PYTHONDONTWRITEBYTECODE is set,
 # each would compile all modules anew. Five at a time, because many of them wait.
 test: setup
