@@ -272,7 +272,7 @@ def free_ports(count: int) -> list[int]:
     """Return loopback ports that nobody listens on at the moment.
 
     They lie below those that the system gives to outgoing connections: such a one could take a
-    node's port between its stop and its next start. For a minute no other process is given them;
+    node's port between its stop and its next start. For a minute no other caller is given them;
     a server takes them with `SO_REUSEADDR`.
     """
     found: list[int] = []

@@ -3,7 +3,8 @@
 A follower's loop stands still for a moment while a small sync runs on a disk that has long been
 quick. To be woken by the thread is a fifth of what a lone log entry costs a follower, and its
 caller waits for it. A disk that becomes slow holds the loop up for that moment, once. Never a
-leader's: its sync overlaps replication anyway.
+leader's: its sync overlaps replication anyway. For every other sync a loop waits only until the
+thread has begun, `_BEGIN_SECONDS` at most.
 """
 
 import asyncio
@@ -77,7 +78,6 @@ class GroupCommit:
             return
         self._began_at = self._clock()
         is_quick = may_wait and job.is_small and self._quick_syncs >= _QUICK_SYNCS_MIN
-
         running = self._offload(job.run, _QUICK_SECONDS if is_quick else 0.0)
         if running.done():
             self._end(job, running)
