@@ -1,33 +1,27 @@
-# Everything runs in .venv, which `make setup` makes; it is quick when nothing changed.
-# The system's Python if it will do: one that was built by hand, as pyenv does, needs more CPU.
+# Run `make help` for the list of targets. They all use .venv, which `make setup` creates.
+# The system's Python is preferred because self-compiled builds, such as pyenv's, are slower.
 PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, tomllib' 2>/dev/null && echo /usr/bin/python3 || echo python3)
 BIN := .venv/bin
+PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint requirements-dev.txt
+LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock'
 
-.PHONY: setup test test-variants check lint page page-pictures bounds demo bench bench-peers judges bench-plots bench-record sim chaos worker-chaos compose-test clean
+.PHONY: $(shell sed -n 's/^\([a-z][a-z-]*\):.*/\1/p' Makefile)
 
-setup: .venv/ready
+help:
+	@awk -F ':.*## ' '/^## /{print "\n" substr($$0, 4)} /^[a-z-]+:.*## /{printf "  %-18s %s\n", $$1, $$2}' Makefile
 
-.venv/ready: pyproject.toml
-	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "raftq needs Python 3.11 or newer")'
-	$(PYTHON) -m venv .venv
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[dev]'
-	touch $@
+## Every day
 
-# Each file in one process, so that its cluster starts once; the simulator first; tests/unit,
-# whose files are short, comes last. Tests start many processes: where PYTHONDONTWRITEBYTECODE is set,
-# each would compile all modules anew. Five at a time, because many of them wait.
-test: setup
+setup: .venv/ready ## Create .venv with the pinned development tools.
+
+# Each file runs in one process, so that its cluster starts only once. There are more processes than
+# cores because many tests wait. Compiling first helps if PYTHONDONTWRITEBYTECODE is set, because
+# every process that a test starts would otherwise compile all modules again.
+test: setup ## Run the tests.
 	@$(BIN)/python -m compileall -q cluster client storage
 	$(BIN)/pytest --numprocesses 5 --dist loadfile --no-loadscope-reorder
 
-test-variants: setup
-	@$(BIN)/python -m compileall -q cluster client storage
-	$(BIN)/pytest --numprocesses 2 -m variant
-
-check: setup
-	.ci/check
-
-lint: setup
+lint: setup ## Run the linters and the type checkers.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
@@ -35,58 +29,110 @@ lint: setup
 	$(BIN)/pyright
 	$(BIN)/lint-imports
 
-# The built files are kept in git, so that pip needs no Node.js.
-page:
-	cd cluster/page && npm install --silent --no-package-lock --legacy-peer-deps && npm run --silent build
+format: setup ## Format the code and fix what the linter can fix.
+	$(BIN)/ruff check --fix-only .
+	$(BIN)/ruff format .
 
-page-pictures: setup
-	$(BIN)/python -m tests.page.pictures docs/operating
+docs: setup ## Build the manual into build/site.
+	.ci/build-docs
 
-# The lowest and the newest dependencies that pyproject.toml allows, on each Python that is here.
-bounds: setup
-	.ci/bounds
-
-.venv/bin/raftq:
-	$(PYTHON) -m venv .venv
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable .
-
-demo: .venv/bin/raftq
+demo: .venv/bin/raftq ## Run a job on three nodes and kill the leader halfway.
 	$(BIN)/python docs/examples/demo/main.py
 
-# Servers come from the PATH: redis-server, rabbitmq-server, nats-server.
-bench-peers: setup
-	$(BIN)/uv pip install --quiet --python $(BIN)/python --group peers
-	$(BIN)/python -m tests.peers
+## More tests
 
-# The integration tests of kombu and Celery, in an environment of their own; needs redis-server.
-judges: setup
-	$(BIN)/uv venv --quiet --allow-existing .venv-judges
-	$(BIN)/uv pip install --quiet --python .venv-judges --editable . --group judges
-	.venv-judges/bin/python -m tests.judges $(JUDGES)
+check: setup ## Run the linters and the unit tests of the packages that you changed.
+	.ci/check
 
-bench: setup
-	$(BIN)/raftq bench --nodes 3
+test-variants: setup ## Run more seeds and cases of the slow tests.
+	@$(BIN)/python -m compileall -q cluster client storage
+	$(BIN)/pytest --numprocesses 2 -m variant
 
-# What docs/internals/performance.md shows is measured, kept beside it, and written into it.
-bench-plots: setup
-	$(BIN)/python -m tests.tidy.performance record curves
+test-properties: setup ## Run the property tests on many new random examples.
+	$(BIN)/pytest --numprocesses 2 --timeout 0 --hypothesis-profile thorough tests/property
 
-bench-record: setup
-	$(BIN)/python -m tests.tidy.performance record
+# Each version has its own environment. tests/upstream/celery-X.Y.txt, if it exists, constrains the
+# other packages to the versions of that time.
+UPSTREAM := .venv-upstream$(CELERY:%=-%)
+UPSTREAM_PINS := $(CELERY:%=celery==%) $(addprefix --requirement ,$(wildcard tests/upstream/celery-$(basename $(CELERY)).txt))
+test-celery: setup ## Run Celery's and kombu's own integration tests (needs redis-server); CELERY=5.3.6 selects a version.
+	$(BIN)/uv venv --quiet --allow-existing $(UPSTREAM)
+	$(BIN)/uv pip install --quiet --python $(UPSTREAM) --editable . --group upstream $(UPSTREAM_PINS)
+	$(UPSTREAM)/bin/python -m tests.upstream $(ARGS) $(JUDGES)
 
-sim: setup
-	$(BIN)/raftq sim --seeds 2000 --jobs 2
-
-# Namespaces and disks need root; without, what needs neither is run.
-chaos: setup
-	$(BIN)/raftq chaos --rounds 3
-
-worker-chaos: setup
-	$(BIN)/raftq chaos --workers --minutes 5
-
-compose-test: setup
+test-compose: setup ## Test the image and the compose file (needs root).
 	tests/install-tools.sh
 	$(BIN)/pytest -m compose -rs tests/compose
 
-clean:
-	rm -rf .venv build dist
+test-dependencies: setup ## Test the oldest and the newest versions of the dependencies.
+	.ci/bounds
+
+simulate: setup ## Run 2,000 seeds of the simulator.
+	$(BIN)/raftq sim --seeds 2000 --jobs 2
+
+chaos: setup ## Inject faults into real nodes (disk and network faults need root).
+	$(BIN)/raftq chaos --rounds 3
+
+chaos-workers: setup ## Inject faults into real workers for five minutes.
+	$(BIN)/raftq chaos --workers --minutes 5
+
+## Benchmarks
+
+bench: setup ## Benchmark three nodes on this machine.
+	$(BIN)/raftq bench --nodes 3
+
+bench-peers: setup ## Compare with other queues and the speed targets (needs redis-server, rabbitmq-server, nats-server); ARGS=--help lists the options.
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --group peers
+	$(BIN)/python -m tests.peers $(ARGS)
+
+bench-steps: setup ## Compare durable steps with DBOS; installs PostgreSQL from Debian if it is missing, which needs root.
+	$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python .venv-dbos
+	$(BIN)/uv pip install --quiet --python .venv-dbos --editable . dbos
+	@command -v initdb >/dev/null || test -d /usr/lib/postgresql || apt-get install --yes postgresql
+	.venv-dbos/bin/python -m tests.peers.steps $(ARGS)
+
+bench-record: setup ## Measure again and update docs/benchmarks.md.
+	$(BIN)/python -m tests.tidy.performance record
+
+bench-plots: setup ## Measure throughput against backlog size and worker count.
+	$(BIN)/python -m tests.tidy.performance record curves
+
+## Generated files
+
+reference: setup ## Regenerate the reference pages in docs/reference.
+	$(BIN)/python -m tests.tidy.reference
+	$(BIN)/python -m tests.tidy.lifecycle
+
+# The built files are kept in git, so that installing with pip does not need Node.js.
+dashboard: ## Build the web dashboard (needs Node.js).
+	cd cluster/page && npm install --silent --no-package-lock --legacy-peer-deps && npm run --silent build
+
+screenshots: setup ## Take the manual's screenshots of the dashboard.
+	$(BIN)/python -m tests.page.pictures docs/images
+
+# This does not depend on `setup`, which fails while the pins conflict with pyproject.toml.
+lock: ## Update the pinned versions after a change of dependencies; ARGS=--upgrade renews all.
+	$(LOCK) $(ARGS) pyproject.toml --extra dev --output-file requirements-dev.txt
+	$(LOCK) --upgrade pyproject.toml --constraint requirements-dev.txt --output-file deploy/requirements.txt
+
+clean: ## Remove the virtual environments and all build output.
+	rm -rf .venv .venv-* build dist
+
+# Former names.
+bounds: test-dependencies
+compose-test: test-compose
+judges: test-celery
+page: dashboard
+page-pictures: screenshots
+sim: simulate
+worker-chaos: chaos-workers
+
+.venv/ready: pyproject.toml requirements-dev.txt
+	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "raftq needs Python 3.11 or newer")'
+	$(PYTHON) -m venv .venv
+	$(PIP_INSTALL) --editable '.[dev]'
+	touch $@
+
+.venv/bin/raftq:
+	$(PYTHON) -m venv .venv
+	$(PIP_INSTALL) --editable .

@@ -1,4 +1,4 @@
-"""The README as the package's description: outside the repository, its links name their files."""
+"""Use the README as the package's description, with its relative links turned into file names."""
 
 import re
 from pathlib import Path

@@ -8,15 +8,16 @@ FROM ${BASE} AS build
 ARG PIP_NO_INDEX
 ARG PIP_FIND_LINKS
 WORKDIR /src
-# Wheels are made here because PySyncObj has none, and because the final image needs no pip then.
+# The wheels are built here because PySyncObj has none, and so that the final image needs no pip.
 COPY deploy/offline/wheels/ /offline/
-COPY pyproject.toml README.md hatch_build.py ./
+COPY pyproject.toml README.md hatch_build.py deploy/requirements.txt ./
 COPY cluster/raftq/ cluster/raftq/
 COPY storage/raftq/ storage/raftq/
 COPY client/raftq/ client/raftq/
 COPY client/startup/ client/startup/
 RUN python3 -m venv /tools \
-    && /tools/bin/pip wheel --no-cache-dir --use-pep517 --wheel-dir /wheels . \
+    && /tools/bin/pip wheel --no-cache-dir --use-pep517 --wheel-dir /wheels \
+        --constraint requirements.txt . \
     && python3 -m venv --without-pip /opt/raftq \
     && /tools/bin/pip --python /opt/raftq/bin/python install \
         --no-cache-dir --no-index --find-links /wheels raftq
@@ -25,8 +26,8 @@ FROM ${BASE}
 LABEL org.opencontainers.image.title="raftq" \
       org.opencontainers.image.description="A task queue that survives its own servers"
 COPY --from=build /opt/raftq /opt/raftq
-# The data folder is one level below the volume: a volume may hold things of its file system
-# (lost+found), and a node takes only an empty folder or its own.
+# The data directory is one level below the volume, because a volume may contain lost+found and a
+# new node requires an empty directory.
 RUN install --directory --owner=10001 --group=10001 --mode=0700 /var/lib/raftq /var/lib/raftq-started
 ENV PATH=/opt/raftq/bin:$PATH \
     PYTHONUNBUFFERED=1 \
@@ -34,9 +35,9 @@ ENV PATH=/opt/raftq/bin:$PATH \
     RAFTQ_DATA_DIR=/var/lib/raftq/node
 VOLUME ["/var/lib/raftq"]
 USER 10001:10001
-# Native protocol, HTTP, other nodes.
+# The native protocol, HTTP, and the peer port.
 EXPOSE 7601 7611 7621
-# raftqd hands leadership over, finishes its calls and ends within RAFTQ_DRAIN_TIMEOUT_MS.
+# raftqd transfers leadership, finishes its requests and exits within RAFTQ_DRAIN_TIMEOUT_MS.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=3 \
     CMD ["raftq", "node", "ready"]

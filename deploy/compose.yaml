@@ -6,6 +6,7 @@
 #     docker compose run --rm raftq cluster status
 #     docker compose --profile example up --detach       a worker and a producer, too
 #     docker compose --profile monitoring up --detach    Prometheus with rules and alerts, too
+#     docker compose --profile groups up --detach        a second Raft group, too
 
 x-image: &image
   image: ${RAFTQ_IMAGE:-raftq:latest}
@@ -166,6 +167,107 @@ services:
       - source: tokens
         target: tokens
 
+  # A second Raft group. It publishes no ports, because clients use the names that it advertises.
+  g1-n1:
+    <<: *node
+    profiles:
+      - groups
+    environment:
+      <<: *node-settings
+      RAFTQ_CLUSTER: &group-1 g1-n1=g1-n1:7621,g1-n2=g1-n2:7621,g1-n3=g1-n3:7621
+      RAFTQ_NODE_ID: g1-n1
+      RAFTQ_STARTED_FILE: /var/lib/raftq-started/g1-n1
+      RAFTQ_ADVERTISE_NATIVE: g1-n1:7601
+      RAFTQ_ADVERTISE_HTTP: g1-n1:7611
+    volumes:
+      - g1-n1:/var/lib/raftq
+      - started:/var/lib/raftq-started
+    secrets:
+      - source: ca
+        target: ca.crt
+      - source: g1-n1-certificate
+        target: node.crt
+      - source: g1-n1-key
+        target: node.key
+      - source: tokens
+        target: tokens
+
+  g1-n2:
+    <<: *node
+    profiles:
+      - groups
+    environment:
+      <<: *node-settings
+      RAFTQ_CLUSTER: *group-1
+      RAFTQ_NODE_ID: g1-n2
+      RAFTQ_STARTED_FILE: /var/lib/raftq-started/g1-n2
+      RAFTQ_ADVERTISE_NATIVE: g1-n2:7601
+      RAFTQ_ADVERTISE_HTTP: g1-n2:7611
+    volumes:
+      - g1-n2:/var/lib/raftq
+      - started:/var/lib/raftq-started
+    secrets:
+      - source: ca
+        target: ca.crt
+      - source: g1-n2-certificate
+        target: node.crt
+      - source: g1-n2-key
+        target: node.key
+      - source: tokens
+        target: tokens
+
+  g1-n3:
+    <<: *node
+    profiles:
+      - groups
+    environment:
+      <<: *node-settings
+      RAFTQ_CLUSTER: *group-1
+      RAFTQ_NODE_ID: g1-n3
+      RAFTQ_STARTED_FILE: /var/lib/raftq-started/g1-n3
+      RAFTQ_ADVERTISE_NATIVE: g1-n3:7601
+      RAFTQ_ADVERTISE_HTTP: g1-n3:7611
+    volumes:
+      - g1-n3:/var/lib/raftq
+      - started:/var/lib/raftq-started
+    secrets:
+      - source: ca
+        target: ca.crt
+      - source: g1-n3-certificate
+        target: node.crt
+      - source: g1-n3-key
+        target: node.key
+      - source: tokens
+        target: tokens
+
+  # The command is idempotent, but it also reopens a group that is draining.
+  add-group:
+    <<: *client
+    profiles:
+      - groups
+    command: ["raftq", "group", "add", "g1-n1:7601,g1-n2:7601,g1-n3:7601"]
+    restart: on-failure:5
+    environment:
+      <<: *client-settings
+    secrets:
+      - source: ca
+        target: ca.crt
+      - source: operator-token
+        target: token
+    depends_on:
+      n1:
+        condition: service_healthy
+      n2:
+        condition: service_healthy
+      n3:
+        condition: service_healthy
+      g1-n1:
+        condition: service_healthy
+      g1-n2:
+        condition: service_healthy
+      g1-n3:
+        condition: service_healthy
+
   # The command line, for people: docker compose run --rm raftq queue mail
   raftq:
     <<: *client
@@ -240,6 +342,18 @@ secrets:
     file: ./secrets/n3.crt
   n3-key:
     file: ./secrets/n3.key
+  g1-n1-certificate:
+    file: ./secrets/g1-n1.crt
+  g1-n1-key:
+    file: ./secrets/g1-n1.key
+  g1-n2-certificate:
+    file: ./secrets/g1-n2.crt
+  g1-n2-key:
+    file: ./secrets/g1-n2.key
+  g1-n3-certificate:
+    file: ./secrets/g1-n3.crt
+  g1-n3-key:
+    file: ./secrets/g1-n3.key
   tokens:
     file: ./secrets/tokens
   operator-token:
@@ -253,6 +367,9 @@ volumes:
   n1:
   n2:
   n3:
+  g1-n1:
+  g1-n2:
+  g1-n3:
   prometheus:
   # Who has started once: such a node does not begin again with an empty volume.
   started:

@@ -14,7 +14,7 @@ chmod 0700 "$folder"
 # An early `up` leaves empty folders in the place of files that are not there yet.
 find "$folder" -mindepth 1 -maxdepth 1 -type d -empty -delete
 
-for node in n1 n2 n3; do
+for node in n1 n2 n3 g1-n1 g1-n2 g1-n3; do
     [ -e "$folder/$node.key" ] || raftq certs new --out "$folder" --node "$node" >/dev/null
     chmod 0444 "$folder/$node.key"
 done

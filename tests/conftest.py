@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Settings and fixtures for all tests."""
 
 import gc
 
@@ -6,9 +6,12 @@ import pytest
 from hypothesis import settings
 from tests.support import forked_nodes
 
-# Half of the usual examples fit into the time of an ordinary run. A failure says how to repeat it.
-settings.register_profile("default", max_examples=50, print_blob=True, deadline=None)
-settings.register_profile("thorough", max_examples=2_000)
+# A normal run uses fixed seeds, so that a change fails only for its own faults. The thorough
+# profile of `make test-properties` explores new examples. A failure prints how to reproduce it.
+settings.register_profile(
+    "default", max_examples=50, print_blob=True, deadline=None, derandomize=True
+)
+settings.register_profile("thorough", max_examples=2_000, derandomize=False)
 settings.register_profile("quick", max_examples=20)
 
 STARTED_AS_INSTALLED = {"test_starting", "test_stopping", "test_upgrade", "test_rolling_restart"}
@@ -16,7 +19,7 @@ STARTED_AS_INSTALLED = {"test_starting", "test_stopping", "test_upgrade", "test_
 
 @pytest.fixture(scope="module", autouse=True)
 def _fork_nodes(request):
-    """Save the imports of each node, but for the tests of how a node starts and ends."""
+    """Fork nodes to save their import time, except in the tests of starting and stopping."""
     with pytest.MonkeyPatch.context() as patch:
         if request.path.stem not in STARTED_AS_INSTALLED:
             patch.setattr(forked_nodes.NodeProcess, "start", forked_nodes.start)
@@ -25,7 +28,7 @@ def _fork_nodes(request):
 
 @pytest.fixture(scope="module", autouse=True)
 def _collect_once():
-    """Look at what a file leaves behind once, and not in each collection of those that follow."""
+    """Collect each module's garbage once, and freeze the rest so that later collections skip it."""
     yield
     gc.collect()
     gc.freeze()
@@ -33,7 +36,7 @@ def _collect_once():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Look for no garbage among what is only being imported."""
+    """Disable the garbage collector while the test modules are imported."""
     gc.disable()
     try:
         return (yield)
@@ -43,5 +46,5 @@ def pytest_collection():
 
 
 def pytest_collection_modifyitems(items):
-    """Begin with the longest files; they use the cores while other tests wait."""
+    """Run the longest files first, so that they use the cores while other tests wait."""
     items.sort(key=lambda item: not item.nodeid.startswith("tests/simulation/"))

@@ -1,9 +1,9 @@
 #!/bin/sh
-# Install the Debian packages that some tests use, where that is possible; say what is missing.
+# Install the Debian packages that some tests use. Exit with status 1 if that is not possible.
 #
 #     tests/install-tools.sh [PACKAGE…]      all of them by default
 #
-# Without them the tests that need them are skipped and say so.
+# Without these packages, the tests that need them are skipped.
 set -eu
 
 packages=${*:-docker.io docker-compose mmdebstrap iproute2 util-linux prometheus shellcheck chromium}
@@ -15,8 +15,8 @@ done
 [ -n "$missing" ] || exit 0
 
 if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
-    echo "missing, and not installed because that needs root and apt-get:$missing" >&2
-    exit 0
+    echo "cannot install these packages without root and apt-get:$missing" >&2
+    exit 1
 fi
 export DEBIAN_FRONTEND=noninteractive
 apt-get update -qq

@@ -1,48 +1,45 @@
 """A task queue that survives its own servers.
 
-What most programs need is here: `from raftq import App, current`. The rest is in `raftq.worker`,
-`raftq.worker.errors` and `raftq.client`. Nothing of it is imported before it is asked for.
+Everything that an ordinary program needs is here, as in `from raftq import App, TaskFailed`. Each
+name is imported on first use. `raftq.client` has the low-level API for tasks of plain bytes.
 """
 
 from importlib import import_module
 from pkgutil import extend_path
 from typing import TYPE_CHECKING
 
+from raftq._aliases import install as _install_aliases
+
 if TYPE_CHECKING:
-    from raftq.worker import App as App
-    from raftq.worker import Context as Context
-    from raftq.worker import DoNotRetry as DoNotRetry
-    from raftq.worker import Hook as Hook
-    from raftq.worker import Job as Job
-    from raftq.worker import RetryLater as RetryLater
-    from raftq.worker import Secret as Secret
-    from raftq.worker import TimeLimitExceeded as TimeLimitExceeded
-    from raftq.worker import current as current
-    from raftq.worker import shared_task as shared_task
+    from raftq.app import *  # noqa: F403
 
     __version__: str
 
 __path__ = extend_path(__path__, __name__)
 if __spec__ is not None and len(__path__) > 1:
-    # In a clone the packages are in three folders, which only together are `raftq`. Tools that look
-    # for modules then must not take the folder of this file for all of it.
+    # In a checkout, `raftq` is spread over three directories. Tools that search for modules must
+    # not assume that this file's directory is the whole package.
     __spec__.has_location = False
 
+_install_aliases()
+
+# fmt: off
+# ruff: noqa: F405
 __all__ = [
-    "App",
-    "Context",
-    "DoNotRetry",
-    "Hook",
-    "Job",
-    "RetryLater",
-    "Secret",
-    "TimeLimitExceeded",
-    "current",
-    "shared_task",
+    "App", "ArgumentChangedWarning", "AsyncClient", "BatchItem", "BatchTask", "Chain", "Client",
+    "Conflict", "Context",
+    "DoNotRetry", "Draft", "FailedTask", "Failure", "Flow", "Forbidden", "ForgottenTask", "Group",
+    "Hook", "InvalidArguments", "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs",
+    "KeyTaken", "NoLeader", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge",
+    "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater",
+    "Secret", "Step", "Suspended", "Task", "TaskFailed", "TaskState", "TimeLimitExceeded",
+    "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload", "UnreadableResult",
+    "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
 ]
+# fmt: on
 
 
-if not TYPE_CHECKING:  # Type checkers would take any name for an attribute.
+if not TYPE_CHECKING:  # Type checkers would accept any attribute.
 
     def __getattr__(name: str) -> object:
         if name == "__version__":
@@ -50,7 +47,7 @@ if not TYPE_CHECKING:  # Type checkers would take any name for an attribute.
 
             return version("raftq")
         if name in __all__:
-            return getattr(import_module("raftq.worker"), name)
+            return getattr(import_module("raftq.app"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

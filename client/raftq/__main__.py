@@ -1,4 +1,4 @@
-"""`python -m raftq` is the command `raftq`."""
+"""Run the `raftq` command with `python -m raftq`."""
 
 from raftq.cli.main import main
 

@@ -1,7 +1,8 @@
-"""Teaches kombu `raftq://` when kombu is imported; it has no entry points for transports.
+"""Registers `raftq://` when kombu or Celery loads. kombu has no entry points for transports.
 
-`raftq-kombu.pth` runs this at each start of Python. So it imports nothing, and leaves when it has
-done its job. PYTEST_DONT_REWRITE: else pytest warns that a file of a plugin was imported before it.
+Every Python startup calls `install`: through `raftq-kombu.start` since Python 3.15 (PEP 829), and
+through `raftq-kombu.pth` before. This module therefore imports nothing, and uninstalls itself when
+done. PYTEST_DONT_REWRITE prevents pytest's warning about an already imported plugin file.
 """
 
 import sys
@@ -10,26 +11,56 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-TRANSPORT = "raftq.celery.transport:Transport"
+_unregistered = {
+    "kombu.transport": ("TRANSPORT_ALIASES", "raftq.celery.transport:Transport"),
+    "celery.app.backends": ("BACKEND_ALIASES", "raftq.celery.backend:Backend"),
+}
+"""By module: the name of its table of URL schemes, and our entry."""
+
+
+def install() -> None:
+    """Register the scheme in the modules that are loaded, and wait for the others. Idempotent."""
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)
+    for name in list(_unregistered):
+        if name in sys.modules:
+            _register(name, sys.modules[name])
+
+
+def _register(name: str, module: object) -> None:
+    if entry := _unregistered.pop(name, None):
+        getattr(module, entry[0], {}).setdefault("raftq", entry[1])
+    if not _unregistered:  # This makes a new list, because an import may be iterating over it.
+        sys.meta_path = [each for each in sys.meta_path if each is not _finder]
 
 
 class _Finder:
-    def find_spec(self, name: str, path: object = None, target: object = None) -> "Any":
-        """Find nothing but kombu's transports, as others would, and add ours when they load."""
-        if name != "kombu.transport":
+    def find_spec(self, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
+        """Wrap the module's loader. The finder stays, because the caller may not load it."""
+        if name not in _unregistered or self not in sys.meta_path:
             return None
-        from importlib.util import find_spec
-
-        sys.meta_path = [each for each in sys.meta_path if each is not self]
-        spec: Any = find_spec(name)
-        load = spec.loader.exec_module
-
-        def load_and_add(module: "Any") -> None:
-            load(module)
-            getattr(module, "TRANSPORT_ALIASES", {}).setdefault("raftq", TRANSPORT)
-
-        spec.loader.exec_module = load_and_add
-        return spec
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            spec: Any = hasattr(finder, "find_spec") and finder.find_spec(name, path, target)
+            if spec:
+                spec.loader = spec.loader and _Loader(spec.loader, name)
+                return spec
+        return None
 
 
-sys.meta_path.insert(0, _Finder())
+class _Loader:
+    """Wraps a loader instead of patching it, because one loader can serve a whole archive."""
+
+    def __init__(self, loader: "Any", name: str) -> None:
+        self._loader = loader
+        self._name = name
+
+    def __getattr__(self, name: str) -> "Any":
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: "Any") -> None:
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        _register(self._name, module)
+
+
+_finder = _Finder()

@@ -1,2 +1,3 @@
-# Tells pyright that this folder is a part of the package `raftq`, which client/raftq/__init__.py
-# puts together when it is imported. Not installed.
+# Makes pyright treat this directory as part of the `raftq` package, which client/raftq/__init__.py
+# assembles at import time. Pyright prefers this stub, so it repeats the exports. Not installed.
+from raftq.app import *  # noqa: F403

@@ -52,7 +52,7 @@ spec:
               app.kubernetes.io/name: raftq
       containers:
         - name: raftqd
-          image: raftq:0.1.0
+          image: raftq:0.2.0
           imagePullPolicy: IfNotPresent
           args: ["raftqd"]
           env:

@@ -1,20 +1,20 @@
 #!/bin/sh
-# Fill a folder with everything that the image's build takes from PyPI.
+# Download every package that the image's build needs from PyPI.
 #
-#     deploy/offline/fetch-wheels.sh [FOLDER] [PYTHON_VERSION]
+#     deploy/offline/fetch-wheels.sh [DIRECTORY] [PYTHON_VERSION]
 #
-# FOLDER is deploy/offline/wheels by default; PYTHON_VERSION is that of the base image, 3.11 by
+# DIRECTORY is deploy/offline/wheels by default; PYTHON_VERSION is that of the base image, 3.11 by
 # default. PIP names the pip to use (it must be 23 or newer).
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
-folder=${1:-$here/wheels}
+directory=${1:-$here/wheels}
 version=${2:-3.11}
 pip=${PIP:-pip3}
 
 requirements=$(mktemp)
 trap 'rm -f "$requirements"' EXIT
-# The project's own list, and what builds it; PySyncObj has no wheel and is fetched apart.
+# List the dependencies and the build tools. PySyncObj has no wheel, so it is fetched separately.
 python3 - "$here/../../pyproject.toml" >"$requirements" <<'PYTHON'
 import sys, tomllib
 
@@ -25,7 +25,7 @@ print("\n".join([*(each for each in wanted if not each.startswith("pysyncobj")),
 PYTHON
 pysyncobj=$(sed -n 's/^ *"\(pysyncobj==[^"]*\)",$/\1/p' "$here/../../pyproject.toml")
 
-"$pip" download --quiet --dest "$folder" --python-version "$version" \
-    --only-binary=:all: --requirement "$requirements"
-"$pip" download --quiet --dest "$folder" --no-deps --no-binary=pysyncobj "$pysyncobj"
-echo "fetched into $folder"
+"$pip" download --quiet --dest "$directory" --python-version "$version" \
+    --only-binary=:all: --requirement "$requirements" --constraint "$here/../requirements.txt"
+"$pip" download --quiet --dest "$directory" --no-deps --no-binary=pysyncobj "$pysyncobj"
+echo "fetched into $directory"

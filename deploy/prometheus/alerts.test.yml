@@ -30,10 +30,31 @@ tests:
       - {series: 'raftq_raft_log_entries{job="raftq", instance="n1"}', values: 50000x400}
       - {series: 'raftq_event_loop_lag_seconds{job="raftq", instance="n1"}', values: 0.001x400}
       - {series: 'raftq_schedule_overdue_seconds{job="raftq", instance="n1"}', values: 0.02x400}
+      - {series: 'raftq_state_mismatched_members{job="raftq", instance="n1"}', values: 0x400}
+      - {series: 'raftq_history_results_cut{job="raftq", instance="n1"}', values: 0x400}
+      - {series: 'raftq_history_unavailable{job="raftq", instance="n1"}', values: 0x400}
+      - {series: 'raftq_history_gaps{job="raftq", instance="n1"}', values: 0x400}
     promql_expr_test:
       - expr: count(ALERTS)
         eval_time: 30m
         exp_samples: []
+
+  - name: a diverged node pages once, although it has exited
+    interval: 5s
+    input_series:
+      - {series: 'raftq_state_mismatched_members{job="raftq", instance="n1"}', values: 0 0 1 1 0}
+      - {series: 'raftq_state_mismatched_members{job="raftq", instance="n2"}', values: 0 0 1 1 0}
+      - {series: 'raftq_state_mismatched_members{job="raftq", instance="n3"}', values: 0 0 stale}
+    alert_rule_test:
+      - alertname: RaftqReplicasDiverged
+        eval_time: 10s
+        exp_alerts:
+          - exp_labels: {job: raftq, severity: page}
+            exp_annotations:
+              summary: Nodes have different states at the same log index; run raftq doctor.
+      - alertname: RaftqReplicasDiverged
+        eval_time: 20s
+        exp_alerts: []
 
   - name: a disk that hangs
     interval: 5s
@@ -228,3 +249,91 @@ tests:
         eval_time: 2m
         exp_samples:
           - {labels: '{alertname="RaftqValuesNearlyFull"}', value: 1}
+
+  - name: problems with tasks fire once each, and a schedule's alert outlasts an election
+    interval: 1m
+    input_series:
+      - {series: 'raftq_failing_task{job="raftq", instance="n1", queue="mail", name="send"}', values: 1x9}
+      - {series: 'raftq_failing_task{job="raftq", instance="n2", queue="mail", name="send"}', values: 1x9}
+      - series: 'raftq_failing_schedule{job="raftq", instance="n1", queue="mail", schedule="digest"}'
+        values: 1x5 stale
+      - {series: 'raftq_no_worker{job="raftq", instance="n1", queue="pay"}', values: 1x9}
+      - {series: 'raftq_no_worker{job="raftq", instance="n1", queue="deploying"}', values: _x4 1x3 stale}
+    alert_rule_test:
+      - alertname: RaftqTaskFailing
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: raftq, queue: mail, name: send, severity: ticket}
+            exp_annotations: {summary: Many attempts of send in mail fail.}
+      - alertname: RaftqScheduleFailing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: raftq, queue: mail, schedule: digest, severity: ticket}
+            exp_annotations: {summary: The last run of the schedule digest did not succeed.}
+      - alertname: RaftqScheduleFailing
+        eval_time: 9m
+        exp_alerts: []
+      - alertname: RaftqNoWorker
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: raftq, queue: pay, severity: page}
+            exp_annotations: {summary: The queue pay has ready tasks and no worker.}
+
+  - name: problems of the history fire, except for a gap that a peer fills
+    interval: 1m
+    input_series:
+      - {series: 'raftq_history_results_cut{job="raftq", instance="n1"}', values: 1x40}
+      - {series: 'raftq_history_unavailable{job="raftq", instance="n2"}', values: 1x40}
+      - {series: 'raftq_history_gaps{job="raftq", instance="n2"}', values: 2x40}
+      - {series: 'raftq_history_gaps{job="raftq", instance="n3"}', values: 0x15 1x20 0x5}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="RaftqResultsCut", instance="n1"}', value: 1}
+          - {labels: '{alertname="RaftqHistoryUnavailable", instance="n2"}', value: 1}
+          - {labels: '{alertname="RaftqHistoryGaps", instance="n2"}', value: 1}
+
+  - name: groups are not compared with each other, and each needs a leader
+    interval: 5s
+    input_series:
+      - {series: 'up{job="raftq", instance="n1"}', values: 1x40}
+      - {series: 'up{job="raftq", instance="g1-n1", group="1"}', values: 1x40}
+      - {series: 'raftq_raft_is_leader{job="raftq", instance="n1"}', values: 1x40}
+      - {series: 'raftq_raft_is_leader{job="raftq", instance="g1-n1", group="1"}', values: 0x40}
+      - {series: 'raftq_raft_commit_index{job="raftq", instance="n1"}', values: 900000x40}
+      - {series: 'raftq_raft_applied_index{job="raftq", instance="n1"}', values: 900000x40}
+      - {series: 'raftq_raft_commit_index{job="raftq", instance="g1-n1", group="1"}', values: 7x40}
+      - {series: 'raftq_raft_applied_index{job="raftq", instance="g1-n1", group="1"}', values: 7x40}
+      - {series: 'raftq_queue_tasks{job="raftq", queue="mail", state="dead"}', values: 2x40}
+      - {series: 'raftq_queue_tasks{job="raftq", queue="mail", state="dead", group="1"}', values: 3x40}
+    alert_rule_test:
+      - alertname: RaftqNodeLags
+        eval_time: 3m
+        exp_alerts: []
+      - alertname: RaftqNoLeader
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: raftq, group: "1", severity: page}
+            exp_annotations: {summary: No node leads; no task is taken or given out.}
+      - alertname: RaftqDeadTasks
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: raftq, queue: mail, severity: ticket}
+            exp_annotations: {summary: 5 tasks of mail failed for good.}
+
+  - name: only a node of an extra group needs a label on its target
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftq", instance="n1"}', values: 1x9}
+      - {series: 'up{job="raftq", instance="g1-n1", group="1"}', values: 1x9}
+      - {series: 'up{job="raftq", instance="g2-n1"}', values: 1x9}
+      - {series: 'raftq_group_info{job="raftq", instance="n1", group="0"}', values: 1x9}
+      - {series: 'raftq_group_info{job="raftq", instance="g1-n1", group="1", exported_group="1"}', values: 1x9}
+      - {series: 'raftq_group_info{job="raftq", instance="g2-n1", group="2"}', values: 1x9}
+    alert_rule_test:
+      - alertname: RaftqGroupLabelMissing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: raftq, instance: g2-n1, group: "2", severity: ticket}
+            exp_annotations: {summary: The target g2-n1 needs the label group="2".}

@@ -1,13 +1,18 @@
-# What each alert means, and what to do: docs/operating/monitoring.md.
+# What each alert means, and what to do: docs/reference/metrics.md.
 #
 # Every range holds two samples and more at Prometheus' default scrape interval, a minute.
+#
+# Rules that count or compare nodes work per Raft group: give the targets of each extra group the
+# label `group`. The home group needs none.
 #
 # severity page: calls fail or will, wake somebody. severity ticket: look at it today.
 groups:
   - name: raftq-cluster
     rules:
       - alert: RaftqNoLeader
-        expr: count by (job) (up{job="raftq"}) unless on (job) (sum by (job) (raftq_raft_is_leader) > 0)
+        expr: >-
+          count by (job, group) (up{job="raftq"})
+          unless on (job, group) (sum by (job, group) (raftq_raft_is_leader) > 0)
         for: 10s
         labels:
           severity: page
@@ -34,15 +39,21 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }} reaches no majority of the nodes."
+      - alert: RaftqReplicasDiverged
+        expr: max by (job, group) (raftq_state_mismatched_members) > 0
+        labels:
+          severity: page
+        annotations:
+          summary: Nodes have different states at the same log index; run raftq doctor.
       - alert: RaftqLeaderChanges
-        expr: max by (job) (changes(raftq_raft_term[10m])) > 3
+        expr: max by (job, group) (changes(raftq_raft_term[10m])) > 3
         labels:
           severity: ticket
         annotations:
           summary: More than three elections in ten minutes.
       - alert: RaftqNodeLags
         expr: >-
-          max by (job) (raftq_raft_commit_index) - on (job) group_right ()
+          max by (job, group) (raftq_raft_commit_index) - on (job, group) group_right ()
           raftq_raft_applied_index > 10000
         for: 1m
         labels:
@@ -56,6 +67,13 @@ groups:
           severity: ticket
         annotations:
           summary: Nodes run different versions; an upgrade was not finished.
+      - alert: RaftqGroupLabelMissing
+        expr: raftq_group_info{group!="0"} unless on (job, instance, group) up
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: The target {{ $labels.instance }} needs the label group="{{ $labels.group }}".
 
   - name: raftq-node
     rules:
@@ -121,7 +139,7 @@ groups:
       - alert: RaftqSlowEnqueues
         expr: >-
           histogram_quantile(0.99,
-          sum by (job, le) (rate(raftq_request_duration_seconds_bucket{op="enqueue"}[5m]))) > 0.5
+          sum by (job, group, le) (rate(raftq_request_duration_seconds_bucket{op="enqueue"}[5m]))) > 0.5
         for: 5m
         labels:
           severity: ticket
@@ -132,8 +150,8 @@ groups:
     rules:
       - alert: RaftqNearlyFull
         expr: >-
-          max by (job) (raftq_tasks_live) > 4000000
-          or max by (job) (raftq_payload_bytes_live) > 13743895347
+          max by (job, group) (raftq_tasks_live) > 4000000
+          or max by (job, group) (raftq_payload_bytes_live) > 13743895347
         for: 1m
         labels:
           severity: page
@@ -148,22 +166,76 @@ groups:
           severity: ticket
         annotations:
           summary: Tasks wait in {{ $labels.queue }} and no worker has one.
+      - alert: RaftqBacklogNotInMetrics
+        expr: max by (job, group) (raftq_omitted_ready_tasks + raftq_omitted_dead_tasks) > 0
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $value }} ready or dead tasks are in queues that /metrics omits."
       - alert: RaftqValuesNearlyFull
-        expr: max by (job) (raftq_values_fullness) > 0.8
+        expr: max by (job, group) (raftq_values_fullness) > 0.8
         labels:
           severity: ticket
         annotations:
           summary: Values, like the results of Celery, will soon be refused.
       - alert: RaftqDeadTasks
-        expr: max by (job, queue) (raftq_queue_tasks{state="dead"}) > 0
+        expr: sum by (job, queue) (max by (job, group, queue) (raftq_queue_tasks{state="dead"})) > 0
         labels:
           severity: ticket
         annotations:
           summary: "{{ $value }} tasks of {{ $labels.queue }} failed for good."
       - alert: RaftqScheduleOverdue
-        expr: max by (job) (raftq_schedule_overdue_seconds) > 60
+        expr: max by (job, group) (raftq_schedule_overdue_seconds) > 60
         for: 15s
         labels:
           severity: page
         annotations:
           summary: The tick of a schedule was not fired for {{ $value }} s.
+
+  - name: raftq-tasks
+    rules:
+      - alert: RaftqTaskFailing
+        expr: max by (job, queue, name) (raftq_failing_task) == 1
+        for: 2m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Many attempts of {{ $labels.name }} in {{ $labels.queue }} fail."
+      - alert: RaftqScheduleFailing
+        # Only the leader reports the series. The range keeps the alert firing during an election.
+        expr: max by (job, queue, schedule) (max_over_time(raftq_failing_schedule[3m])) == 1
+        labels:
+          severity: ticket
+        annotations:
+          summary: The last run of the schedule {{ $labels.schedule }} did not succeed.
+      - alert: RaftqNoWorker
+        expr: max by (job, group, queue) (raftq_no_worker) == 1
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: The queue {{ $labels.queue }} has ready tasks and no worker.
+
+  - name: raftq-history
+    rules:
+      - alert: RaftqResultsCut
+        expr: raftq_history_results_cut == 1
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} removes results before their TTL ends."
+      - alert: RaftqHistoryUnavailable
+        expr: raftq_history_unavailable == 1
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its history."
+      - alert: RaftqHistoryGaps
+        expr: raftq_history_gaps > 0
+        for: 30m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The history of {{ $labels.instance }} has a gap that no peer has filled."

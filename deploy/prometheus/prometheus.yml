@@ -19,3 +19,6 @@ scrape_configs:
           - n1:7611
           - n2:7611
           - n3:7611
+# Each extra Raft group needs its number as a label. For the profile `groups`, enable these lines:
+#     - targets: ["g1-n1:7611", "g1-n2:7611", "g1-n3:7611"]
+#       labels: {group: "1"}

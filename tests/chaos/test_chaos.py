@@ -1,4 +1,4 @@
-"""A short chaos run on real processes: the promises hold, and a broken one is seen."""
+"""A short chaos run on real processes: the guarantees hold, and a violation is detected."""
 
 import json
 import os
@@ -11,6 +11,7 @@ from typing import Any, Final
 import pytest
 from tests.support.clusters import ENVIRONMENT, raftq, wait_until
 from tests.support.examples import variants
+from tests.support.manual import Page
 
 from raftq.selftest.chaos.faults import FAULTS, SHORT
 from raftq.selftest.chaos.harness.isolation import why_not_isolated
@@ -34,30 +35,51 @@ def chaos(*arguments: str) -> tuple[int, dict[str, Any]]:
 
 
 def skip_if_left_out(report: dict[str, Any]) -> None:
-    """Skip a test whose fault this machine cannot make, with the reason."""
+    """Skip a test whose fault this host does not support."""
     for name, reason in report["left_out"].items():
         pytest.skip(f"{name} {reason}")
 
 
-@pytest.mark.parametrize("fault", variants(*SHORT))
-def test_every_promise_holds_under(fault: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("fault", variants(*SHORT, "power-cut-compacted"))
+def test_guarantees_hold_under_fault(fault: str, tmp_path: Path) -> None:
     code, report = chaos("--fault", fault, "--keep", str(tmp_path))
     skip_if_left_out(report)
     (played,) = report["rounds"]
     assert (played["violations"], code) == ([], 0), f"evidence: {played['evidence']}"
     assert played["enqueued"] > 100, "there was load"
+    assert played["history_records"] > 100 and played["history_gaps"] == 0
 
 
-def test_workers_survive_their_tasks_and_what_is_done_to_them(tmp_path: Path) -> None:
-    # A worker that heard nobody for a while begins what it was given then, though others did it.
-    names = set(raftq("chaos", "--workers", "--list").out.split()) - {"freeze", "cut"}
-    chosen = [f"--fault={name}" for name in sorted(names)]
-    code, report = chaos("--workers", "--minutes=0.3", "--seed=1", f"--keep={tmp_path}", *chosen)
+@pytest.mark.variant
+def test_records_that_a_history_loses_silently_are_detected(tmp_path: Path) -> None:
+    code, report = chaos("--fault", "history-lies", "--keep", str(tmp_path))
+    assert (code, report["rounds"][0]["rules"]) == (1, ["history-missing"])
+
+
+def test_workers_survive_misbehaving_tasks_and_faults(tmp_path: Path) -> None:
+    code, report = chaos("--workers", "--minutes=0.3", "--seed=1", f"--keep={tmp_path}")
     assert (report["violations"], code) == ([], 0), f"evidence: {tmp_path}"
     assert report["tasks"] > 50, "there was load"
+    assert len(report["stories"]) == 4 and all(report["stories"].values())
 
 
-def test_disks_that_lie_are_caught_and_the_evidence_is_kept(tmp_path: Path) -> None:
+def test_workers_that_are_frozen_or_cut_off_start_no_finished_task(tmp_path: Path) -> None:
+    # The run above is too short to reach every fault. This one has only quick tasks, so a worker
+    # is always waiting for a grant when the fault starts.
+    chosen = ["--fault=freeze", "--fault=cut"]
+    code, report = chaos("--workers", "--minutes=0.35", "--seed=1", f"--keep={tmp_path}", *chosen)
+    assert (report["violations"], code) == ([], 0), f"evidence: {tmp_path}"
+    assert {"freeze", "cut"} <= set(report["faults"])
+
+
+def test_groups_continue_without_a_host_and_without_another_group(tmp_path: Path) -> None:
+    code, report = chaos("--groups", "--minutes=0.1", "--seed=1", f"--keep={tmp_path}")
+    assert (report["violations"], code) == ([], 0), f"evidence: {tmp_path}"
+    running_groups = [sum(rate > 0 for rate in each["rates"]) for each in report["phases"]]
+    assert running_groups == [3, 3, 3, 2]
+
+
+def test_lying_fsync_is_detected_and_evidence_is_kept(tmp_path: Path) -> None:
     code, report = chaos("--fault", "fsync-lies", "--keep", str(tmp_path))
     skip_if_left_out(report)
     (played,) = report["rounds"]
@@ -69,7 +91,7 @@ def test_disks_that_lie_are_caught_and_the_evidence_is_kept(tmp_path: Path) -> N
     assert list(evidence.glob("n1/data/journal/*.segment"))
 
 
-def test_without_namespaces_what_needs_them_is_left_out_with_the_reason() -> None:
+def test_faults_that_need_namespaces_are_skipped_with_a_reason() -> None:
     faults = ("partition-leader", "power-cut-all")
     ended = raftq("chaos", "--loopback", "--json", *(f"--fault={fault}" for fault in faults))
     report = json.loads(ended.out)
@@ -78,20 +100,20 @@ def test_without_namespaces_what_needs_them_is_left_out_with_the_reason() -> Non
     assert tuple(report["left_out"]) == faults
 
 
-def test_an_unknown_fault_is_refused_by_name() -> None:
+def test_unknown_fault_is_rejected_by_name() -> None:
     ended = raftq("chaos", "--fault", "kill-laeder")
     assert ended.code == 2 and "kill-laeder" in ended.err
 
 
 def test_every_fault_is_explained() -> None:
     listed = raftq("chaos", "--list").out
-    page = (Path(__file__).parents[2] / "docs" / "internals" / "chaos.md").read_text()
+    page = Page("development/chaos.md").text
     for name in (*FAULTS, *PLANTED_VIOLATIONS):
-        assert name in listed and f"{name}`" in page
+        assert name in listed and f"`{name}`" in page
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_a_run_that_is_stopped_leaves_no_process_and_no_mount(
+def test_stopped_run_leaves_no_process_or_mount(
     signal_number: signal.Signals, tmp_path: Path
 ) -> None:
     if (reason := why_not_isolated()) is not None:
@@ -111,18 +133,18 @@ def test_a_run_that_is_stopped_leaves_no_process_and_no_mount(
     assert str(tmp_path) not in Path("/proc/mounts").read_text()
     wait_until(lambda: str(tmp_path) not in loop_files())  # The kernel takes a moment.
     if signal_number is not signal.SIGKILL:
-        assert not list(tmp_path.iterdir()), "its folder"
+        assert not list(tmp_path.iterdir()), "its directory"
 
 
-def processes_of(folder: Path) -> list[int]:
-    """Return the processes that have a folder on their command line."""
+def processes_of(directory: Path) -> list[int]:
+    """Return the processes whose command line contains a directory."""
     found: list[int] = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
-            if bytes(folder) in path.read_bytes():
+            if bytes(directory) in path.read_bytes():
                 found.append(int(path.parent.name))
         except OSError:
-            continue  # It ended meanwhile.
+            continue  # It has exited.
     return found
 
 

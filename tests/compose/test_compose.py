@@ -1,7 +1,7 @@
-"""Compose on a real Docker engine: started, hurt under load, taken away.
+"""Runs the compose project on a real Docker engine, and injects faults under load.
 
-Not part of `make test`: `make compose-test` runs it, as root. Where no engine can run it is
-skipped with the reason.
+`make test-compose` runs these tests as root; `make test` does not. They are skipped if no engine
+can run.
 """
 
 from collections.abc import Callable, Generator
@@ -11,13 +11,13 @@ import pytest
 from tests.support.compose_project import NODES, ComposeProject, patiently
 from tests.support.docker_engine import CannotRun, DockerEngine
 
-from raftq.protocol.credentials import new_token
+from raftq.protocol.auth.credentials import new_token
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(900)]
 TASKS = 3_000
 PACE_MS = 8
-HURT_AFTER = 400
-"""Accepted tasks after which the load is disturbed."""
+FAULT_AFTER = 400
+"""The number of accepted tasks after which the fault is injected."""
 LOAD_SECONDS = 180.0
 NETWORK = "raftq_default"
 IMAGE = "raftq:latest"
@@ -36,7 +36,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Generator[DockerEngine]:
 
 @contextmanager
 def own_end(engine: DockerEngine) -> Generator[None]:
-    """End the engine, and prove that nothing of it is left."""
+    """Stop the engine, and check that it left nothing behind."""
     try:
         yield
     finally:
@@ -62,27 +62,28 @@ def whole(project: ComposeProject) -> ComposeProject:
 
 
 def counts(project: ComposeProject) -> dict[str, int]:
-    """Return the example queue's counts, with `enqueued`; there is no such queue to begin with."""
+    """Return the example queue's counts, including `enqueued`. The queue does not exist at
+    first."""
     for queue in project.raftq("queue", "list")["queues"]:
         if queue["queue"] == "checksums":
             return {**queue["counts"], "enqueued": queue["enqueued"]}
     return {"enqueued": 0, "done": 0}
 
 
-def under_load(project: ComposeProject, hurt: Callable[[], None]) -> None:
-    """Disturb the cluster while the example runs; then prove that nothing is lost or doubled."""
+def under_load(project: ComposeProject, inject_fault: Callable[[], None]) -> None:
+    """Inject a fault while the example runs, then check that no task is lost or duplicated."""
     before = counts(project)["enqueued"]
     project.engine.environment.update(TASKS=str(TASKS), PACE_MS=str(PACE_MS))
     project.compose("up", "--detach", "--scale", "worker=2", "worker", "producer")
     producer = project.container("producer")
-    patiently(lambda: counts(project)["enqueued"] >= before + HURT_AFTER, "load")
-    hurt()
-    assert counts(project)["enqueued"] < before + TASKS, "the load was over too early"
+    patiently(lambda: counts(project)["enqueued"] >= before + FAULT_AFTER, "load")
+    inject_fault()
+    assert counts(project)["enqueued"] < before + TASKS, "the load finished too early"
     code = project.engine.docker("wait", producer, timeout=LOAD_SECONDS)
-    said = project.engine.docker("logs", producer)
-    print(said)
-    assert code == "0", said
-    assert f"tasks {TASKS}, accepted {TASKS}, right {TASKS}, changed 0" in said
+    output = project.engine.docker("logs", producer)
+    print(output)
+    assert code == "0", output
+    assert f"tasks {TASKS}, accepted {TASKS}, right {TASKS}, changed 0" in output
     after = counts(project)
     assert after["enqueued"] == after["done"] == before + TASKS
     assert sum(after.values()) == 2 * after["done"], f"tasks in another state: {after}"
@@ -97,23 +98,23 @@ def test_up_gives_healthy_nodes_and_a_status_with_a_leader(whole: ComposeProject
     assert f"leader         {status['leader']}" in inside
 
 
-def test_nobody_is_let_in_without_token_or_tls(whole: ComposeProject) -> None:
+def test_clients_without_a_token_or_tls_are_rejected(whole: ComposeProject) -> None:
     forged = whole.secrets / "forged.token"
     forged.write_text(new_token())
     for token, ca in (("", "ca.crt"), ("forged.token", "ca.crt"), ("operator.token", "")):
-        refused = whole.try_raftq("queue", "list", "--timeout", "2s", token=token, ca=ca)
-        assert refused.returncode != 0 and not refused.stdout, (token, ca, refused)
+        rejected = whole.try_raftq("queue", "list", "--timeout", "2s", token=token, ca=ca)
+        assert rejected.returncode != 0 and not rejected.stdout, (token, ca, rejected)
     assert whole.try_raftq("queue", "list").returncode == 0
 
 
 def test_no_secret_reaches_a_log_or_an_environment(whole: ComposeProject) -> None:
-    said = whole.compose("logs") + "".join(whole.inspect(node, "{{json .}}") for node in NODES)
+    output = whole.compose("logs") + "".join(whole.inspect(node, "{{json .}}") for node in NODES)
     for name in ("operator", "example", "prometheus"):
-        assert (whole.secrets / f"{name}.token").read_text().strip() not in said
-    assert "PRIVATE KEY" not in said
+        assert (whole.secrets / f"{name}.token").read_text().strip() not in output
+    assert "PRIVATE KEY" not in output
 
 
-def test_a_node_runs_as_nobody_special_on_a_read_only_root(whole: ComposeProject) -> None:
+def test_a_node_runs_unprivileged_on_a_read_only_root(whole: ComposeProject) -> None:
     assert whole.inspect("n1", "{{.Config.User}}") == "10001:10001"
     assert whole.inspect("n1", "{{.HostConfig.ReadonlyRootfs}}") == "true"
     assert whole.inspect("n1", "{{.Config.StopSignal}}") == "SIGTERM"
@@ -129,11 +130,11 @@ def test_sigkill_of_the_leaders_container_loses_nothing_and_it_comes_back(
 ) -> None:
     def kill_leader() -> None:
         leader = whole.leader()
-        begun = whole.inspect(leader, "{{.State.StartedAt}}")
+        started_at = whole.inspect(leader, "{{.State.StartedAt}}")
         whole.kill(leader)
         patiently(lambda: whole.leader_now() not in (None, leader), "another leader")
         patiently(
-            lambda: whole.inspect(leader, "{{.State.StartedAt}}") != begun,
+            lambda: whole.inspect(leader, "{{.State.StartedAt}}") != started_at,
             "the restart policy",
         )
 

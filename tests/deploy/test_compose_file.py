@@ -1,4 +1,4 @@
-"""deploy/compose.yaml says what docs/operating/deploying.md promises."""
+"""deploy/compose.yaml matches docs/operating/deploying.md."""
 
 import re
 from pathlib import Path
@@ -12,12 +12,12 @@ from raftq.node.settings import SETTINGS
 COMPOSE = load_yaml(DEPLOY / "compose.yaml")
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
 NODES = ("n1", "n2", "n3")
-CLIENTS = ("raftq", "worker", "producer")
+GROUP_1 = ("g1-n1", "g1-n2", "g1-n3")
+CLIENTS = ("raftq", "worker", "producer", "add-group")
 CLIENT_VARIABLES = {"RAFTQ_ADDRESSES", "RAFTQ_TLS_CA", "RAFTQ_TOKEN_FILE"}
 
 
 def seconds(text: str) -> float:
-    """Return a compose duration, which must be whole seconds."""
     assert text.endswith("s")
     return float(text.removesuffix("s"))
 
@@ -49,28 +49,28 @@ def test_a_node_has_a_volume_and_ports_of_its_own(node: str) -> None:
     assert all(port.startswith("${RAFTQ_PUBLISH:-127.0.0.1}:") for port in published)
 
 
-@pytest.mark.parametrize("node", NODES)
+@pytest.mark.parametrize("node", [*NODES, *GROUP_1])
 def test_a_node_starts_secured_with_its_environment(node: str, tmp_path: Path) -> None:
     environment = {key: str(value) for key, value in SERVICES[node]["environment"].items()}
     config = started_with(environment, tmp_path)
-    assert config.node_id == node and set(config.cluster) == set(NODES)
+    assert config.node_id == node and tuple(config.cluster) == (NODES if node in NODES else GROUP_1)
     assert not config.insecure
     assert config.peer_tls_ca and config.client_tls_cert and config.tokens_file
-    assert config.facts == {"native": f"{node}:7601", "http": f"{node}:7611"}
+    assert config.advertised_addresses == {"native": f"{node}:7601", "http": f"{node}:7611"}
     known = {each.variable for each in SETTINGS} | CLIENT_VARIABLES
     assert set(environment) <= known
 
 
-@pytest.mark.parametrize("service", (*NODES, *CLIENTS))
-def test_every_secret_that_a_service_is_told_of_is_mounted(service: str) -> None:
-    told = {
+@pytest.mark.parametrize("service", (*NODES, *GROUP_1, *CLIENTS))
+def test_every_secret_that_a_service_refers_to_is_mounted(service: str) -> None:
+    referenced = {
         value for value in SERVICES[service]["environment"].values()
         if str(value).startswith("/run/secrets/")
     }  # fmt: skip
-    assert told == set(secret_files(service))
+    assert referenced == set(secret_files(service))
 
 
-@pytest.mark.parametrize("node", NODES)
+@pytest.mark.parametrize("node", [*NODES, *GROUP_1])
 def test_a_node_gets_its_own_key_and_no_other(node: str) -> None:
     files = secret_files(node)
     assert files["/run/secrets/node.key"] == f"./secrets/{node}.key"
@@ -86,8 +86,8 @@ def test_make_secrets_makes_every_file_that_compose_mounts() -> None:
     assert mounted == made
 
 
-@pytest.mark.parametrize("service", [*NODES, *CLIENTS, "secrets"])
-def test_a_container_has_no_rights_that_it_does_not_need(service: str) -> None:
+@pytest.mark.parametrize("service", [*NODES, *GROUP_1, *CLIENTS, "secrets"])
+def test_a_container_has_no_unnecessary_privileges(service: str) -> None:
     given = SERVICES[service]
     assert given["read_only"] is True
     assert given["cap_drop"] == ["ALL"]
@@ -99,6 +99,15 @@ def test_only_nodes_run_unless_a_profile_is_asked_for() -> None:
     assert {name for name, each in SERVICES.items() if "profiles" not in each} == set(NODES)
 
 
+def test_the_second_group_has_its_own_volumes_and_is_added_once_all_nodes_are_healthy() -> None:
+    job = SERVICES["add-group"]
+    assert job["command"] == ["raftq", "group", "add", ",".join(f"{x}:7601" for x in GROUP_1)]
+    assert job["depends_on"] == {x: {"condition": "service_healthy"} for x in (*NODES, *GROUP_1)}
+    for node in GROUP_1:
+        assert SERVICES[node]["profiles"] == job["profiles"]
+        assert SERVICES[node]["volumes"][0] == f"{node}:/var/lib/raftq"
+
+
 def test_the_example_program_is_where_compose_looks_for_it() -> None:
     for role in ("worker", "producer"):
         file, inside, _ = SERVICES[role]["volumes"][0].split(":")
@@ -107,4 +116,4 @@ def test_the_example_program_is_where_compose_looks_for_it() -> None:
 
 
 def test_docker_compose_accepts_the_file() -> None:
-    passes(installed("docker-compose"), "config", "--quiet", cwd=DEPLOY)
+    passes(installed("docker-compose"), "--profile=groups", "config", "--quiet", cwd=DEPLOY)

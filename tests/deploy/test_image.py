@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.support.deployment import DEPLOY, ROOT, beside_python, installed, load_yaml, passes
+from tests.support.deployment import DEPLOY, ROOT, installed, load_yaml, next_to_python, passes
 
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
 FINAL_STAGE = DOCKERFILE[DOCKERFILE.rindex("\nFROM ") :]
@@ -12,7 +12,7 @@ SCRIPTS = sorted([*DEPLOY.rglob("*.sh"), *(ROOT / "tests").glob("*.sh")])
 
 
 def test_hadolint_has_no_complaint() -> None:
-    passes(beside_python("hadolint"), str(DEPLOY / "Dockerfile"))
+    passes(next_to_python("hadolint"), str(DEPLOY / "Dockerfile"))
 
 
 def test_the_final_stage_downloads_nothing_and_has_no_pip() -> None:
@@ -21,7 +21,7 @@ def test_the_final_stage_downloads_nothing_and_has_no_pip() -> None:
     assert "--without-pip /opt/raftq" in DOCKERFILE
 
 
-def test_the_image_runs_as_a_number_and_stops_on_sigterm() -> None:
+def test_the_image_runs_as_a_numeric_user_and_stops_on_sigterm() -> None:
     assert re.search(r"^USER 10001:10001$", FINAL_STAGE, re.MULTILINE)
     assert re.search(r"^STOPSIGNAL SIGTERM$", FINAL_STAGE, re.MULTILINE)
     assert re.search(r'^VOLUME \["/var/lib/raftq"\]$', FINAL_STAGE, re.MULTILINE)
@@ -34,7 +34,7 @@ def test_the_default_base_is_the_one_that_compose_names() -> None:
     assert named == f"${{RAFTQ_BASE:-{base[0]}}}"
 
 
-def test_everything_that_the_build_copies_is_let_through_and_nothing_else() -> None:
+def test_dockerignore_allows_exactly_what_the_build_copies() -> None:
     copied = re.findall(r"^COPY (?!--from)(.*) \S+$", DOCKERFILE, re.MULTILINE)
     sources = {source.rstrip("/") for line in copied for source in line.split()}
     assert sources and all((ROOT / source).exists() for source in sources)

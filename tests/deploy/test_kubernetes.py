@@ -1,13 +1,16 @@
-"""deploy/kubernetes/: valid for the API, and set up as a quorum needs it."""
+"""The Kubernetes manifests are valid and preserve the quorum."""
 
+import json
 from pathlib import Path
 from typing import Any
 
+import yaml
 from tests.support.deployment import (
     DEPLOY,
     ROOT,
-    beside_python,
     load_manifests,
+    load_yaml,
+    next_to_python,
     passes,
     started_with,
 )
@@ -19,6 +22,8 @@ CONTAINER: dict[str, Any] = POD["containers"][0]
 LABELS = {"app.kubernetes.io/name": "raftq"}
 NODES = [f"raftq-{number}" for number in range(STATEFUL_SET["replicas"])]
 NAMESPACE = "tasks"
+GROUPS = DEPLOY / "kubernetes" / "groups"
+GROUP_1 = list(yaml.safe_load_all((GROUPS / "group-1.yaml").read_text()))
 
 
 def environment(pod: str) -> dict[str, str]:
@@ -28,7 +33,7 @@ def environment(pod: str) -> dict[str, str]:
     for each in CONTAINER["env"]:
         source = each.get("valueFrom")
         if source and source.get("configMapKeyRef", {}).get("optional"):
-            continue  # It is not there at the first start.
+            continue  # The file does not exist at the first start.
         value = fields[source["fieldRef"]["fieldPath"]] if source else each["value"]
         for name, known in found.items():
             value = value.replace(f"$({name})", known)
@@ -38,12 +43,34 @@ def environment(pod: str) -> dict[str, str]:
 
 def test_the_manifests_are_valid_for_the_api() -> None:
     files = [str(path) for path in sorted((DEPLOY / "kubernetes").glob("*.yaml"))]
-    said = passes(beside_python("kubernetes-validate"), "--strict", *files)
-    assert said.count("passed for resource") == len(MANIFESTS)
+    files += [str(path) for path in sorted(GROUPS.glob("*.yaml"))]
+    output = passes(next_to_python("kubernetes-validate"), "--strict", *files)
+    assert output.count("passed for resource") == len(MANIFESTS) + len(GROUP_1) + 1
+
+
+def test_an_extra_group_differs_from_the_home_group_only_in_its_names() -> None:
+    text = json.dumps(GROUP_1)
+    as_home = json.loads(text.replace("raftq-g1", "raftq"))
+    assert as_home == [MANIFESTS[each["kind"], each["metadata"]["name"]] for each in as_home]
+    assert len(as_home) == len(MANIFESTS) - 1, "only the Service for clients is missing"
+    for name in ('"raftq"', "raftq-nodes", "raftq-founded", "raftq-credentials", "raftq-0"):
+        assert name not in text, "no selector or resource may be shared with the home group"
+
+
+def test_the_job_adds_the_addresses_that_the_extra_group_advertises() -> None:
+    pod = load_yaml(GROUPS / "add-group-1.yaml")["spec"]["template"]["spec"]
+    (job,) = pod["containers"]
+    advertised = ",".join(environment(each)["RAFTQ_ADVERTISE_NATIVE"] for each in NODES)
+    words = [each.replace("$(NAMESPACE)", NAMESPACE) for each in job["args"]]
+    assert words == ["raftq", "group", "add", advertised.replace("raftq", "raftq-g1")]
+    assert (job["image"], job["securityContext"]) == (
+        CONTAINER["image"],
+        CONTAINER["securityContext"],
+    )
 
 
 def test_yamllint_has_no_complaint_about_any_yaml_file() -> None:
-    passes(beside_python("yamllint"), "-s", "-c", str(DEPLOY / "yamllint.yaml"), "deploy")
+    passes(next_to_python("yamllint"), "-s", "-c", str(DEPLOY / "yamllint.yaml"), "deploy")
 
 
 def test_nodes_start_together_and_find_each_other_before_they_are_ready() -> None:
@@ -54,7 +81,7 @@ def test_nodes_start_together_and_find_each_other_before_they_are_ready() -> Non
     assert "publishNotReadyAddresses" not in MANIFESTS[("Service", "raftq")]["spec"]
 
 
-def test_a_drained_machine_takes_one_node_at_a_time() -> None:
+def test_a_drain_evicts_one_node_at_a_time() -> None:
     budget = MANIFESTS[("PodDisruptionBudget", "raftq")]["spec"]
     assert budget["maxUnavailable"] == 1
     rules = POD["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
@@ -76,7 +103,7 @@ def test_every_pod_starts_secured_as_a_member_with_its_own_key(tmp_path: Path) -
         config = started_with(environment(pod), tmp_path)
         assert config.node_id == pod and list(config.cluster) == NODES
         assert config.cluster[pod] == (f"{pod}.{STATEFUL_SET['serviceName']}", 7621)
-        assert config.facts["native"] == f"{pod}.raftq-nodes.{NAMESPACE}.svc:7601"
+        assert config.advertised_addresses["native"] == f"{pod}.raftq-nodes.{NAMESPACE}.svc:7601"
         assert config.peer_tls_ca and config.client_tls_cert and config.tokens_file
         assert not config.insecure
         assert files[f"{pod}/node.key"] == f"{pod}.key"
@@ -94,7 +121,7 @@ def test_probes_ask_the_port_that_serves_http_and_liveness_needs_no_majority() -
         }  # fmt: skip
 
 
-def test_a_pod_has_time_to_hand_over_and_no_rights_that_it_does_not_need() -> None:
+def test_a_pod_has_time_to_hand_over_and_no_unnecessary_privileges() -> None:
     pause = int(CONTAINER["lifecycle"]["preStop"]["exec"]["command"][1])
     drain_seconds = 10
     assert POD["terminationGracePeriodSeconds"] >= pause + 2 * drain_seconds

@@ -1,4 +1,4 @@
-"""deploy/systemd/: accepted by systemd, hardened, and right about raftqd."""
+"""The systemd unit is valid and hardened, and matches the behaviour of raftqd."""
 
 import re
 import shutil
@@ -12,7 +12,7 @@ from raftq.node.settings import SETTINGS
 
 UNIT = DEPLOY / "systemd" / "raftqd@.service"
 EXPOSURE_MAX = 1.5
-"""Of 10, as systemd judges; 9.6 without any hardening."""
+"""systemd's exposure score out of 10. It is 9.6 without any hardening."""
 
 
 def setting(name: str) -> str:
@@ -31,19 +31,19 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 
 
 def test_the_unit_is_hardened() -> None:
-    said = passes(
+    output = passes(
         installed("systemd-analyze"), "security", "--offline=true", "--no-pager", str(UNIT)
     )
-    exposure = re.findall(r"Overall exposure level for .*: ([0-9.]+)", said)
-    assert exposure and float(exposure[0]) <= EXPOSURE_MAX, said
+    exposure = re.findall(r"Overall exposure level for .*: ([0-9.]+)", output)
+    assert exposure and float(exposure[0]) <= EXPOSURE_MAX, output
 
 
-def test_a_node_that_cannot_start_again_is_not_started_again() -> None:
+def test_a_node_with_a_permanent_error_is_not_restarted() -> None:
     assert setting("RestartPreventExitStatus") == f"{EXIT_SETTING} {EXIT_STORAGE} {EXIT_REMOVED}"
     assert setting("Restart") == "on-failure"
 
 
-def test_a_node_that_may_start_later_is_started_until_it_does() -> None:
+def test_a_node_with_a_temporary_error_is_restarted_until_it_starts() -> None:
     """systemd.unit(5): after StartLimitBurst starts in the interval a unit is not started again.
     systemd.service(5): SIGHUP is a clean end, which `on-failure` does not start again."""
     assert setting("StartLimitIntervalSec") == "0"
@@ -65,3 +65,15 @@ def test_every_flag_of_the_unit_and_every_key_of_the_example_exists() -> None:
     assert "insecure" not in example and {"peer_tls_ca", "tokens_file"} <= set(example)
     for key in ("cluster", "native", "http", "peer", "advertise_native", "advertise_http"):
         keys[key].parse(example[key])
+
+
+def test_a_member_of_an_extra_group_can_share_a_machine_with_one_of_the_home_group() -> None:
+    home, extra = (
+        tomllib.loads((DEPLOY / "systemd" / f"{node}.toml.example").read_text())
+        for node in ("n1", "g1-n1")
+    )
+    assert home.keys() == extra.keys()
+    for key in ("native", "http", "peer", "advertise_native", "advertise_http"):
+        host, port = home[key].split(":")
+        assert extra[key] == f"{host}:{int(port) + 100}"
+    assert extra["cluster"].startswith("g1-n1=raftq1.example.org:7721,")

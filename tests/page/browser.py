@@ -1,4 +1,4 @@
-"""Chromium, and a cluster with something of everything to look at."""
+"""Starts Chromium, and fills a cluster with sample data for every view."""
 
 import shutil
 from contextlib import contextmanager
@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from playwright.sync_api import sync_playwright
 
 from raftq.protocol.commands import FailItem
-from raftq.protocol.envelope import call_payload
 from raftq.protocol.options import WorkerDescription
+from raftq.protocol.wire.envelope import call_payload
 
 CHROMIUM = shutil.which("chromium")
 QUIET = ["--disable-gpu", "--disable-background-networking", "--disable-component-update"]
@@ -30,7 +30,7 @@ def announce(client, host="web1", version="1.4"):
     client.announce_worker("web1-4711", about)
 
 
-def furnish(client, dead=400):
+def populate_cluster(client, dead=400):
     calls = [
         call_payload("invoice", [n], {"month": "feb", "pin": "s3cret"}, ["pin"])
         for n in range(dead)
@@ -62,7 +62,6 @@ def furnish(client, dead=400):
         "dead",
         "workers",
         "topics",
-        "schedules",
         "cluster",
     ]
     views += [f"task?id={failed[1].uuid}", f"task?id={middle.uuid}"]

@@ -1,6 +1,6 @@
-"""What ten open pages cost a leader under load: `python -m tests.page.load`.
+"""Measure what ten open dashboards cost a busy leader: `python -m tests.page.load`.
 
-The pages' requests are made without a browser, which would take the cores from the nodes.
+The requests are sent without a browser, which would compete with the nodes for CPU.
 """
 
 import asyncio
@@ -12,21 +12,22 @@ from statistics import median
 from tests.peers.brokers import rate
 from tests.support.nodes import call
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import AsyncClient
+from raftq.local_cluster import LocalCluster
 
 ROUNDS = 15
 
 
 async def page(node, number):
-    """Half of them show the overview, half the list of tasks."""
+    """Simulate one dashboard. Half of them show the overview, and half the task list."""
     await asyncio.sleep(number / 10)
     _, live = await asyncio.open_connection(*node.http.split(":"))
     with closing(live):
-        live.write(b"GET /page/live HTTP/1.1\r\nHost: node\r\n\r\n")
-        asked = ("GET", "/page/curves") if number % 2 else ("POST", "/page/tasks", {})
+        live.write(b"GET /page/live HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        overview = ("/page/curves", "/v1/findings", "/v1/statistics")
         while True:
-            assert (await asyncio.to_thread(call, node, *asked)).status == 200
+            for path in overview if number % 2 else ("/v1/search",):
+                assert (await asyncio.to_thread(call, node, "GET", path)).status == 200
             await asyncio.sleep(3)
 
 
@@ -44,5 +45,5 @@ async def main(leader):
     print(f"of its rate, with ten pages: {median(kept):.1%} ({min(kept):.0%} to {max(kept):.0%})")
 
 
-with tempfile.TemporaryDirectory() as folder, LocalCluster(Path(folder)) as cluster:
+with tempfile.TemporaryDirectory() as directory, LocalCluster(Path(directory)) as cluster:
     asyncio.run(main(cluster.wait_leader()))

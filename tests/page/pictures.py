@@ -1,4 +1,4 @@
-"""Take the manual's pictures of the page into a folder; with --all, one of every view, too."""
+"""Save the manual's dashboard screenshots in a directory. `--all` adds one of every view."""
 
 import math
 import sys
@@ -6,33 +6,46 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.page.browser import announce, chromium, furnish
+from tests.page.browser import announce, chromium, populate_cluster
+from tests.page.incidents import populate_incidents
+from tests.support.history import payload
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import Client
+from raftq.local_cluster import LocalCluster
 from raftq.protocol.commands import AckItem
 
 with (
-    tempfile.TemporaryDirectory() as folder,
-    LocalCluster(Path(folder)) as cluster,
+    tempfile.TemporaryDirectory() as directory,
+    LocalCluster(Path(directory)) as cluster,
     Client(cluster.addresses) as client,
     chromium() as browser,
 ):
-    views = furnish(client).views
-    for step in range(100):
-        client.enqueue_many("thumbnails", [b""] * int(60 + 40 * math.sin(step / 8)))
+    views = populate_cluster(client).views
+    incidents = populate_incidents(client, schedule_runs=16)
+    for step in range(160):
+        count = int(60 + 40 * math.sin(step / 8))
+        client.enqueue_many("thumbnails", [payload("thumbnail", step)] * count)
         client.ack_many(
             [AckItem(x.token) for x in client.lease("thumbnails", worker="w", count=70)]
         )
         time.sleep(0.25)
-    shots = {"overview": (views[0], 1_440), "task": (views[-2], 1_440), "dead": ("dead", 390)}
+    shots = [
+        ("overview", "overview", 1_440, "light"),
+        ("task", incidents.views[-2], 1_440, "light"),
+        ("dead", "dead", 390, "dark"),
+    ]
     if "--all" in sys.argv:
-        shots |= {f"{w}-{n}": (view, w) for n, view in enumerate(views) for w in (390, 1_440)}
-    for name, (view, width) in shots.items():
+        shots += [
+            (f"{width}-{scheme}-{n:02}", view, width, scheme)
+            for n, view in enumerate([*views, *incidents.views])
+            for width in (390, 1_440)
+            for scheme in ("light", "dark")
+        ]
+    page = browser.new_page()
+    for name, view, width, scheme in shots:
         announce(client)
-        size, scheme = {"width": width, "height": 930}, "dark" if width < 700 else "light"
-        page = browser.new_page(viewport=size, color_scheme=scheme)
+        page.set_viewport_size({"width": width, "height": 600})
+        page.emulate_media(color_scheme=scheme)
         page.goto(f"http://{cluster.nodes[0].http}/#/{view}")
         page.wait_for_timeout(1_000)
-        page.screenshot(path=f"{sys.argv[1]}/dashboard-{name}.png")
-        page.close()
+        page.screenshot(path=f"{sys.argv[1]}/dashboard-{name}.png", full_page=True)

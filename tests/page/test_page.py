@@ -3,18 +3,26 @@
 import re
 
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
-from tests.page.browser import CHROMIUM, announce, chromium, furnish
+from tests.page.actions import (
+    check_fit_and_accessibility,
+    expect_text,
+    ignore_errors,
+    open_view,
+    press,
+    row,
+    sign_in,
+    signed_in,
+)
+from tests.page.browser import CHROMIUM, announce, chromium, populate_cluster
 from tests.support.clusters import raftq_inside, wait_until
 from tests.support.secured import SecuredCluster
 
 from raftq.client import Client
-from raftq.protocol.credentials import token_line
-from raftq.protocol.envelope import call_payload
+from raftq.protocol.auth.credentials import token_line
+from raftq.protocol.wire.envelope import call_payload
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh chromium")
-expect.set_options(timeout=20_000)
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
@@ -35,7 +43,7 @@ def client(cluster):
 
 @pytest.fixture(scope="module")
 def shop(client):
-    return furnish(client)
+    return populate_cluster(client)
 
 
 @pytest.fixture(scope="module")
@@ -46,43 +54,8 @@ def browser(shop):
 
 @pytest.fixture
 def page(browser, cluster):
-    page, asked = browser.new_page(ignore_https_errors=True), set()
-    page.errors = []
-    page.on("console", lambda said: said.type == "error" and page.errors.append(said.text))
-    page.on("pageerror", lambda error: page.errors.append(str(error)))
-    page.on("request", lambda request: asked.add(request.url.split("/")[2]))
-    page.goto(f"https://{cluster.wait_leader().http}/")
-    sign_in(page, cluster.token)
-    yield page
-    assert not page.errors and asked <= {node.http for node in cluster.nodes}
-    page.close()
-
-
-def sign_in(page, token):
-    page.get_by_label("Token").fill(token)
-    page.keyboard.press("Enter")
-    expect(page.get_by_role("navigation")).to_be_visible()
-
-
-def go(page, view):
-    page.goto(f"{page.url.partition('#')[0]}#/{view}")
-    page.wait_for_timeout(50)
-    expect(page.locator("h1")).to_be_visible()
-    expect(page.get_by_text("Reading…")).to_have_count(0)
-
-
-def sees(page, *texts):
-    for text in texts:
-        expect(page.locator("main")).to_contain_text(text)
-
-
-def press(where, *buttons):
-    for name in buttons:
-        where.get_by_role("button", name=name, exact=True).first.press("Enter")
-
-
-def row(page, text):
-    return page.get_by_role("row").filter(has_text=text)
+    with signed_in(browser, cluster) as page:
+        yield page
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1_440, "light"), (390, "dark")])
@@ -91,99 +64,96 @@ def test_every_view_fits_and_is_accessible(page, client, shop, width, scheme):
     page.emulate_media(color_scheme=scheme)
     for view in shop.views:
         announce(client)
-        go(page, view)
-        found = Axe().run(page)
-        assert not found.violations_count, f"{view}: {found.generate_report()}"
-        assert page.evaluate("document.documentElement.scrollWidth") <= width, view
+        check_fit_and_accessibility(page, view)
 
 
-def test_a_task_is_found_by_whatever_is_known_of_it(page, shop):
-    go(page, "tasks")
+def test_search_finds_a_task_by_any_attribute(page, shop):
+    open_view(page, "tasks")
     searches = {
         "USER77@": "send('user77@example.org')",
         "q4": "fetch()",
-        "web1-4711": "user1@",
+        "web1-4711 user1@": "user1@",
         "iban": "invoice(0, month='feb', pin=***)",
-        "s3cret": "No task matches",
+        "s3cret": "No matching tasks",
         str(shop.middle): "render()",
     }
     for text, found in searches.items():
         page.get_by_role("searchbox").fill(text)
-        with page.expect_response("**/page/tasks"):
+        with page.expect_response("**/v1/search?*"):
             page.keyboard.press("Enter")
-        sees(page, found)
+        expect_text(page, found)
         assert page.locator("tbody tr").count() <= 1
     page.get_by_role("link", name="render()").click()
-    expect(page.get_by_label("Parents")).to_contain_text("fetch()")
-    expect(page.get_by_label("Children")).to_contain_text("publish()")
-    go(page, shop.views[-2])
-    sees(page, "attempt 1 on web2-17", "attempt 2", "bank.charge(customer, total)")
+    expect(page.get_by_label("Parents")).to_contain_text("fetch")
+    expect(page.get_by_label("Children")).to_contain_text("publish")
+    open_view(page, shop.views[-2])
+    expect_text(page, "attempt 1 on web2-17", "attempt 2", "bank.charge(customer, total)")
 
 
-def test_tasks_are_mended_by_error_by_selection_and_alone(page, client, shop):
-    sees(page, "400 dead tasks")
-    page.get_by_role("link", name="See why").click()
-    press(row(page, "TimeoutError"), "Redrive")
-    sees(page, "399 tasks will be redriven")
+def test_bulk_actions_apply_by_error_by_selection_and_to_one_task(page, client, shop):
+    expect_text(page, "400 dead tasks")
+    page.get_by_role("link", name="View dead tasks").click()
+    press(row(page, "TimeoutError"), "Retry")
+    expect_text(page, "399 tasks will be retried")
     assert client.queue("billing").counts["dead"] == 400
     press(page, "Confirm")
-    sees(page, "399 tasks redriven")
+    expect_text(page, "399 tasks retried")
     press(row(page, "KeyError"), "Discard", "Confirm")
-    sees(page, "No task is dead")
+    expect_text(page, "No dead tasks")
 
-    go(page, "tasks?queue=billing")
+    open_view(page, "tasks?queue=billing")
     for number in (399, 397):
         row(page, f"invoice({number},").get_by_role("checkbox").check()
-    sees(page, "2 picked")
-    press(page, "Cancel", "Confirm")
+    expect_text(page, "2 selected")
+    press(page, "Cancel tasks", "Confirm")
     assert client.queue("billing").counts["ready"] == 399
     page.get_by_label("Type 2").fill("2")
     press(page, "Confirm")
     expect(row(page, "customer 397")).to_contain_text("cancelled")
     assert client.queue("billing").counts["ready"] == 397
 
-    go(page, f"task?id={shop.first}")
+    open_view(page, f"task?id={shop.first}")
     press(page, "Edit")
     page.get_by_label("Priority").fill("1")
     press(page, "Confirm")
-    sees(page, "Edit: done")
+    expect_text(page, "Edit: done")
     press(page, "Run now")
     expect(page.locator("h1")).to_contain_text("ready")
     assert client.task(shop.first).priority == 1
 
 
-def test_the_page_goes_on_with_another_node_when_the_leader_is_killed(page, cluster, client):
-    go(page, "queue?queue=mail")
-    leader, curves = cluster.wait_leader(), "fetch('page/curves').then(answer => answer.json())"
-    before = page.evaluate(curves)
+def test_the_dashboard_moves_to_another_node_when_the_leader_is_killed(page, cluster, client):
+    open_view(page, "queue?queue=mail")
+    leader, charts = cluster.wait_leader(), "fetch('page/curves').then(answer => answer.json())"
+    before = page.evaluate(charts)
     leader.kill()
     try:
         page.wait_for_url(lambda url: leader.http not in url and url.endswith("queue=mail"))
         client.enqueue_many("mail", [b""] * 1_000)
-        sees(page, "1,118")
-        assert abs(page.evaluate(curves)["at"][0] - before["at"][0]) < 5
-        go(page, "overview")
-        sees(page, f"{leader.id} cannot be reached", "away", "GiB")
+        expect_text(page, "1,118")
+        assert abs(page.evaluate(charts)["at"][0] - before["at"][0]) < 5
+        open_view(page, "overview")
+        expect_text(page, f"{leader.id} cannot be reached", "unreachable", "GiB")
     finally:
         leader.start()
         cluster.wait_ready()
-    page.errors[:] = [each for each in page.errors if "net::ERR" not in each]  # Of the dead node.
+    ignore_errors(page, "net::ERR|status of 503")  # Requests to the dead node or its election.
 
 
-def test_queues_schedules_and_nodes_are_steered(page, cluster, client):
-    go(page, "queues")
+def test_queues_schedules_and_nodes_can_be_managed(page, cluster, client):
+    open_view(page, "queues")
     for button, paused in (("Pause all", True), ("Resume all", False)):
         press(page, button, "Confirm")
-        sees(page, f"{button}: done")
+        expect_text(page, f"{button}: done")
         assert {each.settings.paused for each in client.queues()} == {paused}
-    go(page, "queue?queue=reports")
+    open_view(page, "queue?queue=reports")
     press(page, "Set limits")
-    page.get_by_label("Starts").fill("7")
-    page.wait_for_timeout(1_200)  # News must not take what was typed.
+    page.get_by_label("Rate limit").fill("7")
+    page.wait_for_timeout(1_200)  # A live update must not clear the input.
     press(page, "Confirm")
-    sees(page, "7 in 1")
+    expect_text(page, "7 per 1")
 
-    go(page, "topics")
+    open_view(page, "topics")
     press(page, "Bind a queue")
     page.get_by_label("Queue", exact=True).fill("billing")
     page.get_by_label("Pattern").fill("orders.#")
@@ -191,30 +161,30 @@ def test_queues_schedules_and_nodes_are_steered(page, cluster, client):
     expect(row(page, "orders.#")).to_be_visible()
     assert [each.key for each in client.bindings()] == ["billing orders.#"]
     press(page, "Unbind", "Confirm")
-    sees(page, "No queue listens")
+    expect_text(page, "No bindings")
 
-    go(page, "schedules")
+    open_view(page, "schedules")
     row(page, "year-end").locator("summary").click()
     expect(page.locator("details div")).to_have_count(5)
     press(row(page, "year-end"), "Pause")
-    sees(page, "paused")
+    expect_text(page, "paused")
     press(row(page, "year-end"), "Run now", "Confirm")
-    sees(page, "close_books()")
+    expect_text(page, "close_books()")
 
-    go(page, "cluster")
-    sees(page, "set_queue", "127.0.0.1")
+    open_view(page, "cluster")
+    expect_text(page, "set_queue", "127.0.0.1")
     with page.expect_download() as download:
         page.get_by_role("link", name="Take a backup").click()
     assert raftq_inside("backup", "verify", str(download.value.path())).code == 0
     leader = cluster.wait_leader()
-    press(page, "Lead", "Confirm")
+    press(page, "Make leader", "Confirm")
     wait_until(lambda: cluster.wait_leader() is not leader)
 
 
-def test_a_run_that_takes_far_longer_than_usual_stands_out(page, client):
+def test_an_unusually_long_attempt_is_highlighted(page, client):
     announce(client)
-    go(page, "workers")
-    sees(page, "shop:app 1.4", "1/16", re.compile("send .*usually"))
+    open_view(page, "workers")
+    expect_text(page, "shop:app 1.4", "1/16", re.compile("send .*average"))
 
 
 def test_markup_stays_text(page, client):
@@ -229,8 +199,8 @@ def test_markup_stays_text(page, client):
     announce(client, MARKUP, MARKUP)
     tasks = [f"task?id={each.uuid}" for each in (task, done)]
     for view in ["workers", "tasks", "dead", "queues", "cluster", f"queue?queue={MARKUP}", *tasks]:
-        go(page, view)
-        sees(page, "<img src=x")
+        open_view(page, view)
+        expect_text(page, "<img src=x")
         assert page.locator("img").count() == 0
     client.cancel(task.id)
 
@@ -242,19 +212,24 @@ def test_a_viewer_sees_its_queues_and_no_button_until_it_is_revoked(page, cluste
     (cookie,) = page.context.cookies()
     assert cookie["sameSite"] == "Strict" and cookie["secure"]
     for view in ("overview", "queues", "tasks", "dead", "schedules", "cluster", "workers"):
-        go(page, view)
+        open_view(page, view)
         assert not re.search("billing|reports|bank", page.content())
-        assert set(page.get_by_role("button").all_inner_texts()) <= {"Sign out", "Find"}
-    go(page, "cluster")
+        assert set(page.get_by_role("button").all_inner_texts()) <= {
+            "Sign out",
+            "Search",
+            "Refresh",
+            "Show more",
+        }
+    open_view(page, "cluster")
     cluster.tokens.write_text(cluster.tokens.read_text().replace("viewer", "# viewer"))
     expect(page.get_by_label("Token")).to_be_visible()
-    page.errors[:] = [each for each in page.errors if not re.search("net::ERR|401", each)]
+    ignore_errors(page, "net::ERR|401")
 
 
 def test_a_hundred_thousand_tasks_are_paged_and_sorted_by_the_node(page, client):
     for name in ["m"] * 50 + ["a"] + ["z"] * 49:
         client.enqueue_many("many", [call_payload(name, [], {})] * 1_000)
-    go(page, "tasks?queue=many&sort=name&page=19")
+    open_view(page, "tasks?queue=many&sort=name&page=19")
     expect(row(page, "a()")).to_have_count(50)
-    page.get_by_role("link", name="Next").click()
+    press(page, "Show more")
     expect(row(page, "m()")).to_have_count(50)

@@ -1,106 +1,121 @@
-"""`make bench-peers`: raftq beside its peers, rounds in turn; the method is in performance.md."""
+"""`make bench-peers`: compares raftq with its peers and updates docs/benchmarks.md.
+
+It also compares raftq with the floor and with another revision, and prints which targets are met.
+"""
 
 import argparse
-import json
 import os
 import re
-import subprocess
 import sys
 import tempfile
-from contextlib import ExitStack
-from importlib.metadata import version
+import time
+from contextlib import suppress
+from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from statistics import median
 
-from tests.peers import servers
+from tests.peers import baseline
+from tests.peers.plan import TABLES, Measurement, Plan
+from tests.peers.processes import NotMeasured, output_of
+from tests.peers.record import BASELINE, CURRENT, Record
+from tests.peers.tables import page_block
+from tests.peers.targets import targets_table
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import raise_keyboard_interrupts
 
-PAGE = Path("docs/internals/performance.md")
-SERVERS = {
-    "redis": servers.redis,
-    "redis-fsync": lambda folder: servers.redis(
-        folder, "--appendonly", "yes", "--appendfsync", "always"
-    ),
-    "nats-fsync": lambda folder: servers.nats(folder, fsync=True),
-    "nats": lambda folder: servers.nats(folder, fsync=False),
-    "rabbitmq": servers.rabbitmq,
-}
-TABLES = {
-    "frameworks": {
-        "raftq": "raftq",
-        "Dramatiq + Redis": "redis",
-        "Dramatiq + RabbitMQ": "rabbitmq",
-        "Celery + Redis": "redis",
-        "Celery + RabbitMQ": "rabbitmq",
-    },
-    "bridges": {"Celery + raftq": "raftq", "Celery + Redis, fsync": "redis-fsync"},
-    "brokers": {
-        "raftq": "raftq",
-        "NATS R3, fsync": "nats-fsync",
-        "NATS R3, its default": "nats",
-        "RabbitMQ quorum queue": "rabbitmq",
-    },
-}
-"""Module → column → server."""
+PAGE = Path("docs/benchmarks.md")
+BLOCK = "(?s)(?<=<!-- peers -->\n).*?(?=<!-- end of peers -->)"
 
 
-def one_round(module, column, addresses):
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        address = addresses.get(TABLES[module][column])
-        if (
-            TABLES[module][column] == "raftq"
-        ):  # Anew, so that its snapshots take no CPU from the next one's round.
-            address = stack.enter_context(LocalCluster(Path(folder))).addresses
-        if address is None:
-            raise servers.NotStarted("its server does not run")
-        peer = json.dumps([column.split()[0], address, addresses.get("redis"), folder])
-        command = [sys.executable, "-m", f"tests.peers.{module}"]
-        ended = subprocess.run(command, env=os.environ | {"PEER": peer}, capture_output=True)
-    if ended.returncode:
-        raise servers.NotStarted(ended.stderr.decode().splitlines()[-1])
-    return json.loads(ended.stdout)
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter
+    )
+    add = parser.add_argument
+    add("--rounds", type=int, default=3, help="how often the measurements are repeated")
+    add("--seconds", type=float, default=1.0, help="the duration of a timed loop")
+    add("--tasks", type=int, default=1_000_000, help="the backlog with which a node is rebuilt")
+    add("--minutes", type=float, default=12.5, help="start no measurement after this time")
+    add("--baseline", default="2cbff38", metavar="REVISION", help="the revision to compare with")
+    add("--no-baseline", action="store_true", help="skip the other revision")
+    add("--alone", action="store_true", help="skip the peers, and do not update the page")
+    add("--table", choices=TABLES, help="measure only this, and do not update the page")
+    add("--from", dest="source", type=Path, metavar="FILE", help="load a run instead of measuring")
+    return parser.parse_args()
 
 
-def table(rounds):
-    lines = [["", *rounds], ["---"] * (len(rounds) + 1)]
-    for row in next(iter(rounds.values()), [[]])[0]:
-        values = [median(each[row] for each in column) for column in rounds.values()]
-        lines.append([row, *(f"{value:,.{int(value < 50)}f}" for value in values)])
-    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
+def peer_versions() -> list[str]:
+    found = []
+    for name in ("Celery", "Dramatiq"):
+        with suppress(PackageNotFoundError):
+            found.append(f"{name} {version(name)}")
+    with suppress(OSError, NotMeasured):
+        found.append("NATS " + output_of("nats-server", "--version").split()[-1].lstrip("v"))
+    return found
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--alone", action="store_true", help="raftq only; the page stays as it is")
-    parser.add_argument("--table", choices=TABLES, help="this one only; the page stays as it is")
-    asked = parser.parse_args()
-    addresses, missing, tables = {}, {}, []
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        for name in () if asked.alone else SERVERS:
+def new_record(asked: argparse.Namespace) -> Record:
+    return Record(
+        {
+            "revision": output_of("git", "describe", "--always", "--dirty").strip(),
+            "baseline": None if asked.no_baseline else asked.baseline,
+            "rounds": asked.rounds,
+            "seconds": asked.seconds,
+            "tasks": asked.tasks,
+            "cores": os.cpu_count(),
+            "versions": peer_versions(),
+            "is_partial": bool(asked.alone or asked.table),
+        }
+    )
+
+
+def take(measurement: Measurement, record: Record) -> None:
+    began_at, outcome = time.monotonic(), "done"
+    try:
+        record.add(measurement.table, measurement.column, measurement.run())
+    except (NotMeasured, RuntimeError) as error:  # A cluster that fails raises RuntimeError.
+        record.problems[measurement.name] = str(error)
+        outcome = "FAILED"
+    seconds = time.monotonic() - began_at
+    record.durations.append((measurement.name, seconds))
+    print(f"{measurement.name}: {outcome} after {seconds:.1f} s", file=sys.stderr)
+
+
+def measure(asked: argparse.Namespace) -> Record:
+    deadline = time.monotonic() + 60 * asked.minutes
+    record, path = new_record(asked), Path("build", time.strftime("peers-%Y%m%d-%H%M%S.json"))
+    print(f"The figures are saved in {path}; --from prints them again.", file=sys.stderr)
+    with tempfile.TemporaryDirectory() as directory:
+        pythons = {CURRENT: sys.executable}
+        if not asked.no_baseline:
             try:
-                addresses[name] = stack.enter_context(SERVERS[name](Path(folder, name)))
-            except servers.NotStarted as error:
-                missing[name] = error
-        for module, columns in TABLES.items():
-            if asked.table not in (None, module):
+                pythons[BASELINE] = baseline.install(asked.baseline, Path(directory))
+            except NotMeasured as error:
+                sys.exit(f"cannot install {asked.baseline}; --no-baseline skips it: {error}")
+        for each in Plan(pythons, asked.rounds, asked.seconds, asked.tasks):
+            if asked.table not in (None, each.table) or (
+                asked.alone and each.column not in pythons
+            ):
                 continue
-            rounds = {}
-            for column in list(columns)[: 1 if asked.alone else None] * asked.rounds:
-                try:
-                    figures = one_round(module, column, addresses)
-                    rounds.setdefault(column, []).append(figures)
-                except servers.NotStarted as error:
-                    missing[column] = error
-            tables.append(table(rounds))
-    text = "\n".join(tables) + f"\nMedians of {asked.rounds} rounds on {os.cpu_count()} cores.\n"
-    text += "".join(f"Not measured, or not each time: {k} ({why}).\n" for k, why in missing.items())
-    print(text)
-    if not asked.alone and not asked.table:
-        text += f"Celery {version('celery')}, Dramatiq {version('dramatiq')}.\n"
-        block = "(?s)(?<=<!-- peers -->\n).*?(?=<!-- end of peers -->)"
-        PAGE.write_text(re.sub(block, lambda _: text, PAGE.read_text()))
+            if time.monotonic() < deadline:
+                take(each, record)
+            else:
+                record.problems.setdefault(each.name, f"--minutes {asked.minutes:g} had passed")
+            record.save(path)
+    return record
 
 
-main()
+def main() -> None:
+    asked = parse_arguments()
+    raise_keyboard_interrupts()  # The servers are then stopped on SIGTERM too.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # Every process would compile its modules.
+    record = Record.load(asked.source) if asked.source else measure(asked)
+    block = page_block(record)
+    print(block, targets_table(record), sep="\n")
+    for name, reason in record.problems.items():
+        print(f"Not measured in every round: {name} ({reason}).")
+    if not record.settings["is_partial"]:
+        PAGE.write_text(re.sub(BLOCK, lambda _: f"\n{block}\n", PAGE.read_text()))
+
+
+if __name__ == "__main__":
+    main()

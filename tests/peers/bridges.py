@@ -1,60 +1,67 @@
-"""One program of Celery, with its results where its tasks are; as a program it measures a round."""
+"""A Celery app whose broker is also its result backend.
+
+Running it with the argument `sends` or `drains` measures one round of that part.
+"""
 
 import json
-import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from celery import Celery
-from tests.peers.servers import process
+from tests.peers.measuring import Progress, Setup, latencies, time_calls
+from tests.peers.processes import process
 
-_, ADDRESS, _, FOLDER = json.loads(os.environ["PEER"])
-URL = ADDRESS if "://" in ADDRESS else f"raftq://{ADDRESS}"
-MARKS, MARK_EVERY, BACKLOG = Path(FOLDER) / "marks", 50, 2_000
+SETUP = Setup.from_environment()
+URL = SETUP.address if "://" in SETUP.address else f"raftq://{SETUP.address}"
+PROGRESS = Progress(Path(SETUP.directory), every=50)
+BACKLOG = max(int(1_500 * SETUP.seconds), 300)
 app = Celery(broker=URL, backend=URL)
 
 
 @app.task(name="small")
 def small(number):
-    if number % MARK_EVERY == 0:
-        with MARKS.open("a") as marks:
-            marks.write(f"{time.monotonic()}\n")
+    PROGRESS.record(number)
 
 
-def sent(threads, ignore_result):
+def fill(ignore_result):
     def send(number):
         small.apply_async([number], ignore_result=ignore_result)
 
     began = time.monotonic()
-    with ThreadPoolExecutor(threads) as pool:
+    with ThreadPoolExecutor(8) as pool:
         list(pool.map(send, range(BACKLOG)))
     return BACKLOG / (time.monotonic() - began)
 
 
-def drained(processes):
-    MARKS.write_text("")
+def drain(processes):
+    PROGRESS.reset()
     worker = ["celery", "-A", "tests.peers.bridges", "worker", "--concurrency", processes]
-    with process(Path(FOLDER), sys.executable, "-m", *worker):
-        ends_at = time.monotonic() + 120
-        while len(marks := MARKS.read_text().split()) < BACKLOG // MARK_EVERY:
-            assert time.monotonic() < ends_at, (Path(FOLDER) / "log").read_text()[-500:]
-            time.sleep(0.1)
+    with process(PROGRESS.directory, sys.executable, "-m", *worker):
+        rate = PROGRESS.wait_for_rate(BACKLOG)
     app.control.purge()
-    times = sorted(map(float, marks))[len(marks) // 5 :]
-    return MARK_EVERY * (len(times) - 1) / (times[-1] - times[0])
+    return rate
+
+
+def sends():
+    durations = time_calls(lambda: small.apply_async([1], ignore_result=True), 1.5 * SETUP.seconds)
+    return {
+        "sent by one thread /s": len(durations) / sum(durations),
+        **latencies("sent by one thread", durations),
+    }
+
+
+def drains():
+    fill(ignore_result=True)
+    figures = {
+        "drained by 2 processes /s": drain(2),
+        "sent by 8 threads, for results /s": fill(ignore_result=False),
+        "drained by 2 processes, with results /s": drain(2),
+    }
+    fill(ignore_result=False)
+    return figures | {"drained by 8 processes, with results /s": drain(8)}
 
 
 if __name__ == "__main__":
-    print(
-        json.dumps(
-            {
-                "sent by one thread /s": sent(1, True),
-                "drained by 2 processes /s": drained(2),
-                "sent by 8 threads, for results /s": sent(8, False),
-                "drained by 2 processes, with results /s": drained(2),
-                "drained by 8 processes, with results /s": sent(8, False) and drained(8),
-            }
-        )
-    )
+    print(json.dumps({"sends": sends, "drains": drains}[sys.argv[1]]()))

@@ -1,13 +1,16 @@
-"""The same calls to each replicated broker, at its leader. As a program it measures one round."""
+"""The same calls to the leader of each replicated broker. Running this measures one round."""
 
 import asyncio
 import json
 import os
 import time
 from contextlib import asynccontextmanager, suppress
-from statistics import median
 
-SECONDS = 1.5
+from tests.peers.measuring import Setup, latencies
+
+RATE = 200
+WARM_UP_CALLS = 40
+"""The first calls are not counted, because a fresh server still loads code and opens files."""
 
 
 @asynccontextmanager
@@ -38,7 +41,7 @@ async def nats(address, queue):
     from nats import connect
 
     async with await connect(address.split(",")) as first:
-        made = await first.jetstream().add_stream(name=queue, num_replicas=3, retention="workqueue")
+        made = await _add_stream(first.jetstream(timeout=1), queue)
     async with await connect(address.split(",")[int(made.cluster.leader[1:])]) as connection:
         stream = connection.jetstream(timeout=30)
 
@@ -49,6 +52,19 @@ async def nats(address, queue):
 
         yield _each(lambda payload: stream.publish(queue, payload)), consume
         await stream.delete_stream(queue)
+
+
+async def _add_stream(jetstream, name):
+    """Create a stream as soon as the servers, which have just started, have formed a cluster."""
+    from nats.errors import Error
+
+    async with asyncio.timeout(60):
+        while True:
+            with suppress(Error):
+                made = await jetstream.add_stream(name=name, num_replicas=3, retention="workqueue")
+                if made.cluster.leader:
+                    return made
+            await asyncio.sleep(0.1)
 
 
 @asynccontextmanager
@@ -76,12 +92,12 @@ def _each(send):
     return lambda all: send(all[0]) if len(all) == 1 else asyncio.gather(*map(send, all))
 
 
-async def rate(put, callers, size, batch=1):
+async def rate(put, callers, size, batch=1, seconds=1.5):
     payloads, began, sent = [os.urandom(size)] * batch, time.monotonic(), 0
 
     async def call():
         nonlocal sent
-        while time.monotonic() < began + SECONDS:
+        while time.monotonic() < began + seconds:
             await put(payloads)
             sent += batch
 
@@ -89,42 +105,49 @@ async def rate(put, callers, size, batch=1):
     return sent / (time.monotonic() - began)
 
 
-async def paced_ms(put):
+async def paced(put, seconds):
+    """Enqueue at a fixed rate, and return the duration of each call."""
     began, took = time.monotonic(), []
-    for number in range(int(200 * SECONDS)):
-        await asyncio.sleep(began + number / 200 - time.monotonic())
+    for number in range(WARM_UP_CALLS + int(RATE * seconds)):
+        await asyncio.sleep(began + number / RATE - time.monotonic())
         now = time.monotonic()
         await put([str(now).encode().ljust(256)])
         took.append(time.monotonic() - now)
-    return 1_000 * median(took)
+    return took
 
 
-async def delivery_ms(put, consume):
+async def delivered(put, consume, seconds):
+    """Enqueue at a fixed rate, and return the time until each delivery."""
     took = []
     consuming = asyncio.create_task(
         consume(lambda sent: took.append(time.monotonic() - float(sent)))
     )
-    await asyncio.sleep(0.5)
-    await paced_ms(put)
-    await asyncio.sleep(0.2)
+    await asyncio.sleep(0.3)
+    sent = len(await paced(put, seconds))
+    async with asyncio.timeout(30):
+        while len(took) < sent and not consuming.done():
+            await asyncio.sleep(0.05)
     consuming.cancel()
     with suppress(asyncio.CancelledError):
         await consuming
-    return 1_000 * median(took)
+    return took
 
 
-async def measure(kind, address):
-    broker = {"raftq": raftq, "NATS": nats, "RabbitMQ": rabbitmq}[kind]
-    async with broker(address, f"q{os.getpid()}") as (put, consume):
+async def measure(setup):
+    broker = {"raftq": raftq, "NATS": nats, "RabbitMQ": rabbitmq}[setup.kind]
+    seconds = setup.seconds
+    async with broker(setup.address, f"q{os.getpid()}") as (put, consume):
+        deliveries = await delivered(put, consume, 2 * seconds)  # A p99 needs enough calls.
+        enqueues = await paced(put, 2 * seconds)
         return {
-            "enqueue to delivery at 200/s, p50 ms": await delivery_ms(put, consume),
-            "enqueue at 200/s, p50 ms": await paced_ms(put),
-            "enqueue, one caller /s": await rate(put, 1, 256),
-            "enqueue, 128 callers /s": await rate(put, 128, 256),
-            "enqueue, 128 callers, 4 KiB /s": await rate(put, 128, 4_096),
-            "batches of 100, 4 KiB /s": await rate(put, 1, 4_096, 100),
+            **latencies("enqueue to delivery at 200/s", deliveries[WARM_UP_CALLS:]),
+            **latencies("enqueue at 200/s", enqueues[WARM_UP_CALLS:]),
+            "enqueue, one caller /s": await rate(put, 1, 256, seconds=seconds),
+            "enqueue, 128 callers /s": await rate(put, 128, 256, seconds=seconds),
+            "enqueue, 128 callers, 4 KiB /s": await rate(put, 128, 4_096, seconds=seconds),
+            "batches of 100, 4 KiB /s": await rate(put, 1, 4_096, 100, seconds=seconds),
         }
 
 
 if __name__ == "__main__":
-    print(json.dumps(asyncio.run(measure(*json.loads(os.environ["PEER"])[:2]))))
+    print(json.dumps(asyncio.run(measure(Setup.from_environment()))))

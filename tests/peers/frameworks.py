@@ -1,22 +1,23 @@
-"""The same two tasks in each framework. Workers import this; as a program it measures a round."""
+"""The same two tasks in each framework. Workers import this, and running it measures a round."""
 
 import json
-import os
 import sys
-import time
 from pathlib import Path
 
-from tests.peers.servers import process
+from tests.peers.measuring import Progress, Setup, time_calls
+from tests.peers.processes import process
 
-KIND, BROKER, RESULTS, FOLDER = json.loads(os.environ["PEER"])
-MODULE, MARKS = "tests.peers.frameworks", Path(FOLDER) / "marks"
-MARK_EVERY = 100
+SETUP = Setup.from_environment()
+KIND, BROKER, RESULTS = SETUP.kind, SETUP.address, SETUP.results
+MODULE, PROGRESS = "tests.peers.frameworks", Progress(Path(SETUP.directory), every=100)
+
+
+def scaled(thousands: int) -> int:
+    return 1_000 * max(round(thousands * SETUP.seconds), 1)
 
 
 def small(number: int) -> None:
-    if number % MARK_EVERY == 0:
-        with MARKS.open("a") as marks:
-            marks.write(f"{time.monotonic()}\n")
+    PROGRESS.record(number)
 
 
 def double(number: int) -> int:
@@ -28,7 +29,7 @@ if KIND == "raftq":
 
     app = App(BROKER)
     small, double = app.task(name="small")(small), app.task(name="double")(double)
-    WORKER, BACKLOG = ["raftq", "worker", MODULE, "--processes", 2], 40_000
+    WORKER, BACKLOG = ["raftq", "worker", MODULE, "--processes", 2], scaled(40)
 
     def fill():
         for begin in range(0, BACKLOG, 1_000):
@@ -43,7 +44,7 @@ elif KIND == "Celery":
     app = Celery(broker=BROKER, backend=RESULTS)
     small = app.task(name="small", ignore_result=True)(small)
     double = app.task(name="double")(double)
-    WORKER, BACKLOG = ["celery", "-A", MODULE, "worker", "--concurrency", 2], 3_000
+    WORKER, BACKLOG = ["celery", "-A", MODULE, "worker", "--concurrency", 2], scaled(3)
 
     def fill():
         for number in range(BACKLOG):
@@ -63,7 +64,7 @@ else:
     broker.add_middleware(Results(backend=RedisBackend(url=RESULTS)))
     dramatiq.set_broker(broker)
     small, double = dramatiq.actor(small), dramatiq.actor(double, store_results=True)
-    WORKER, BACKLOG = ["dramatiq", MODULE, "--processes", 2], 6_000
+    WORKER, BACKLOG = ["dramatiq", MODULE, "--processes", 2], scaled(6)
 
     def fill():
         for number in range(BACKLOG):
@@ -73,25 +74,19 @@ else:
         return double.send(number).get_result(block=True, timeout=30_000)
 
 
+def round_trip():
+    assert ask(21) == 42
+
+
 def measure():
-    MARKS.write_text("")
+    PROGRESS.reset()
     fill()
-    with process(Path(FOLDER), sys.executable, "-m", *WORKER):
-        ends_at = time.monotonic() + 120
-        while len(marks := MARKS.read_text().split()) < BACKLOG // MARK_EVERY:
-            assert time.monotonic() < ends_at, (Path(FOLDER) / "log").read_text()[-500:]
-            time.sleep(0.1)
-        times = sorted(map(float, marks))[len(marks) // 5 :]  # The processes start one by one.
-        ask(0)
-        began, calls = time.monotonic(), 0
-        while (took := time.monotonic() - began) < 2:
-            calls += 1
-            assert ask(calls) == 2 * calls
+    with process(PROGRESS.directory, sys.executable, "-m", *WORKER):
+        drained = PROGRESS.wait_for_rate(BACKLOG)
+        durations = time_calls(round_trip, SETUP.seconds)
     return {
-        "backlog of small tasks, drained /s": MARK_EVERY
-        * (len(times) - 1)
-        / (times[-1] - times[0]),
-        "one caller: enqueue, run, result /s": calls / took,
+        "backlog of small tasks, drained /s": drained,
+        "one caller: enqueue, run, result /s": len(durations) / sum(durations),
     }
 
 

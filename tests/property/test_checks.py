@@ -1,7 +1,7 @@
-"""The checks accept every correct execution and notice a machine that is broken.
+"""The history checks accept every correct execution and detect a broken state machine.
 
-The executions are random, but of the real machine behind a network that loses, repeats and delays
-calls and replies (see `tests/support/executions.py`).
+The executions are random. They use the real state machine behind a network that loses, duplicates
+and delays requests and replies (see `tests/support/executions.py`).
 """
 
 from collections.abc import Callable, Sequence
@@ -15,12 +15,12 @@ from tests.support.executions import Execution, Settings
 
 from raftq.core.commands import clock, enqueue, lease, settle, task_end
 from raftq.core.machine import Machine
-from raftq.core.queues.line import Line
+from raftq.core.queues.line import ReadyLine
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import Granted
-from raftq.core.state.remembered_answers import LeaseRequests
+from raftq.core.state.stored_responses import LeaseRequests
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import DONE, Task
+from raftq.core.tasks.task import DONE, TaskRecord
 from raftq.protocol.commands import AckItem, Lease
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import SettledTask, TaskStatus
@@ -41,16 +41,16 @@ WORLDS = st.builds(
 @given(st.integers(0, 2**32), WORLDS)
 def test_a_correct_execution_breaks_no_rule(seed: int, world: Settings) -> None:
     execution = Execution(seed, world).run()
-    found = check_all(execution.history, execution.facts, execution.bounds)
+    found = check_all(execution.history, execution.observations, execution.bounds)
     assert found == [], "\n".join(map(str, found[:3]))
 
 
 def test_the_checks_take_time_in_proportion_to_the_history() -> None:
     def seconds_per_call(duration_ms: float) -> float:
         execution = Execution(1, Settings(clients=10, duration_ms=duration_ms)).run()
-        begun_at = process_time()
-        check_all(execution.history, execution.facts, execution.bounds)
-        return (process_time() - begun_at) / len(execution.history)
+        started_at = process_time()
+        check_all(execution.history, execution.observations, execution.bounds)
+        return (process_time() - started_at) / len(execution.history)
 
     assert seconds_per_call(160_000) < 4 * seconds_per_call(10_000)
 
@@ -58,7 +58,7 @@ def test_the_checks_take_time_in_proportion_to_the_history() -> None:
 # ---------------------------------------------------------------- broken machines
 
 
-def _forget_acks(table: Table, item: AckItem) -> SettledTask:
+def _lose_acks(table: Table, item: AckItem) -> SettledTask:
     return SettledTask(DONE) if item.token % 11 == 0 else _ack(table, item)
 
 
@@ -67,7 +67,7 @@ def _accept_stale_acks(table: Table, item: AckItem) -> SettledTask:
     return settled if settled.state is not None else SettledTask(DONE)
 
 
-def _keep_other_results(table: Table, tasks: Sequence[Task], queue: ReadyQueue) -> None:
+def _keep_other_results(table: Table, tasks: Sequence[TaskRecord], queue: ReadyQueue) -> None:
     for task in tasks:
         task.result = b"other"
     _keep_outcomes(table, tasks, queue)
@@ -77,7 +77,9 @@ def _run_twice_as_fast(table: Table, lease_advance_ms: int, wall_at_ms: int) -> 
     _advance(table, 2 * lease_advance_ms, wall_at_ms)
 
 
-def _ignore_extensions(table: Table, task: Task, lease_ms: int, progress: bytes | None) -> None:
+def _ignore_extensions(
+    table: Table, task: TaskRecord, lease_ms: int, progress: bytes | None
+) -> None:
     """Answer as if the lease had been extended."""
 
 
@@ -96,7 +98,7 @@ def _last_in_first_out(
 ) -> None:
     assert not fair_key, "no task of these executions has one"
     line = self._line(priority)  # pyright: ignore[reportPrivateUsage]  # to break it
-    assert isinstance(line, Line)
+    assert isinstance(line, ReadyLine)
     returned = line.returned()
     waiting = list(line.waiting())
     for _ in (*returned, *waiting):
@@ -116,7 +118,7 @@ def _deny_what_waits(table: Table, command: Lease) -> Granted:
     return Granted([]) if len(command.request_id) % 3 == 0 else _lease(table, command)
 
 
-def _die_early(table: Table, task: Task) -> bool:
+def _die_early(table: Table, task: TaskRecord) -> bool:
     return True
 
 
@@ -125,7 +127,7 @@ _create_plain = enqueue._create_plain  # pyright: ignore[reportPrivateUsage]  # 
 _lease, _advance, _keep_outcomes = lease.lease, clock.advance, task_end.keep_outcomes
 
 BROKEN: dict[str, tuple[object, str, Callable[..., object], str]] = {
-    "acks forgotten": (settle, "_ack", _forget_acks, "resurrected"),
+    "acks forgotten": (settle, "_ack", _lose_acks, "resurrected"),
     "stale acks accepted": (settle, "_ack", _accept_stale_acks, "stale-accepted"),
     "other results": (task_end, "keep_outcomes", _keep_other_results, "wrong-result"),
     "lease time too fast": (clock, "advance", _run_twice_as_fast, "overlap"),
@@ -135,7 +137,7 @@ BROKEN: dict[str, tuple[object, str, Callable[..., object], str]] = {
     "last in, first out": (ReadyQueue, "push_back", _last_in_first_out, "fifo"),
     "requests forgotten": (LeaseRequests, "recall", _remember_no_request, "retry-mismatch"),
     "denies what waits": (lease, "lease", _deny_what_waits, "false-empty"),
-    "dead at once": (settle, "_is_spent", _die_early, "dead-early"),
+    "dead at once": (settle, "_is_out_of_attempts", _die_early, "dead-early"),
 }
 
 
@@ -144,7 +146,7 @@ def _rules_found(rule: str) -> set[str]:
     for seed in range(12):
         quiet = Settings(clients=2, loss=0, again=0, delay_ms=1, pauses=1)
         execution = Execution(seed, quiet if seed % 2 else Settings()).run()
-        all_found = check_all(execution.history, execution.facts, execution.bounds)
+        all_found = check_all(execution.history, execution.observations, execution.bounds)
         found |= {each.rule for each in all_found}
         if rule in found:
             break
@@ -152,19 +154,19 @@ def _rules_found(rule: str) -> set[str]:
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_a_broken_machine_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_state_machine_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, method, replacement, rule = BROKEN[name]
     monkeypatch.setattr(owner, method, replacement)
     assert rule in _rules_found(rule)
 
 
-def test_a_stale_read_is_noticed() -> None:
+def test_stale_read_is_detected() -> None:
     found: set[str] = set()
     for seed in range(12):
         execution = Execution(seed)
         execution.read_task = _first_shown(execution.machine)
         execution.run()
-        all_found = check_all(execution.history, execution.facts, execution.bounds)
+        all_found = check_all(execution.history, execution.observations, execution.bounds)
         found |= {each.rule for each in all_found}
     assert "stale-read" in found
 

@@ -1,4 +1,4 @@
-"""Every message survives its bytes, and no bytes raise anything but a request error."""
+"""Every message survives a round trip, and invalid bytes raise only request errors."""
 
 from typing import cast
 
@@ -8,16 +8,16 @@ from hypothesis import strategies as st
 from tests.support.message_strategies import messages_of
 
 from raftq.consensus.peers.messages import PeerMessage, decode_message, encode_frame
-from raftq.protocol import codec
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Command
-from raftq.protocol.entries import Entry, decode_entry
 from raftq.protocol.errors import RequestError
 from raftq.protocol.fields import TimeoutMs
 from raftq.protocol.operations import METHOD_OF
 from raftq.protocol.replies import HelloReply, Reply
-from raftq.protocol.requests import RequestReader, call_of, read_request
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.entries import Entry, decode_entry
+from raftq.protocol.wire.requests import RequestReader, call_of, read_request
 
 calls = messages_of(Call).map(lambda value: cast(Call, value))
 replies = messages_of(Reply).map(lambda value: cast(Reply, value))
@@ -27,7 +27,7 @@ timeouts_ms = messages_of(TimeoutMs).map(lambda value: cast(int, value))
 
 
 @given(calls)
-def test_a_call_survives_its_bytes(call: Call) -> None:
+def test_call_survives_a_round_trip(call: Call) -> None:
     assert codec.decode_call(codec.encode(call)) == call
 
 
@@ -41,12 +41,12 @@ def test_a_call_survives_the_native_protocol(timeout_ms: int, call: Call) -> Non
 
 
 @given(replies)
-def test_a_reply_survives_its_bytes(reply: Reply) -> None:
+def test_reply_survives_a_round_trip(reply: Reply) -> None:
     assert codec.decode_reply(codec.encode(reply)) == reply
 
 
 @given(entries)
-def test_an_entry_survives_its_bytes(entry: Entry) -> None:
+def test_entry_survives_a_round_trip(entry: Entry) -> None:
     ours = Entry(ENTRY_VERSION, entry.lease_advance_ms, entry.wall_at_ms, entry.commands)
     assert decode_entry(codec.encode(ours)) == ours
 

@@ -1,4 +1,4 @@
-"""Ticks of any cron expression, compared with a look at every minute."""
+"""The ticks of any cron expression, compared with a check of every minute."""
 
 from datetime import UTC, datetime, timedelta
 from itertools import islice, takewhile
@@ -48,8 +48,8 @@ _STARTS = st.builds(_near, st.sampled_from(_DAYS), st.integers(-3 * 1_440, 1_440
 
 
 def _matching_minutes(cron: str, zone: str, begin_ms: int, minutes: int) -> list[int]:
-    """Return each instant whose local time matches, by looking at every minute."""
-    # In UTC no clock moves: an instant matches there, if its local time is taken for UTC.
+    """Return every timestamp whose local time matches, by checking each minute."""
+    # UTC has no clock changes, so a local time can be matched by treating it as UTC.
     day_ms, end_ms = 86_400_000, begin_ms + minutes * 60_000
     ticks = Cron(cron, "UTC").after(begin_ms - day_ms)
     local = set(takewhile(lambda tick: tick <= end_ms + day_ms, ticks))
@@ -64,7 +64,7 @@ def _matching_minutes(cron: str, zone: str, begin_ms: int, minutes: int) -> list
 
 @settings(max_examples=examples(40), deadline=None)
 @given(_CRONS, _ZONES, _STARTS)
-def test_ticks_are_the_matching_minutes_but_for_what_is_documented(
+def test_ticks_are_the_matching_minutes_with_the_documented_exceptions(
     cron: str, zone: str, start: datetime
 ) -> None:
     begin_ms, minutes = int(start.timestamp() * 1_000), 2 * 1_440
@@ -113,7 +113,7 @@ _SATURDAY_MS = 1_774_656_000_000
 
 @settings(max_examples=examples(300), deadline=None)
 @given(st.lists(st.text("0123456789*,-/#LWlwAMONJ² ", max_size=6), min_size=5, max_size=5))
-def test_no_text_but_an_invalid_request_comes_of_it(fields: list[str]) -> None:
+def test_arbitrary_string_raises_only_invalid_request(fields: list[str]) -> None:
     text = " ".join(fields)
     try:
         ticks = list(islice(Cron(text, "Europe/Berlin").after(_SATURDAY_MS), 2))

@@ -1,4 +1,4 @@
-"""Who is taken next: shares between fair keys, and the bound of waiting under higher priority."""
+"""Fairness: the shares of fair keys, and the maximum wait behind higher priorities."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -26,13 +26,13 @@ def test_two_keys_with_backlog_start_within_one_stride_of_their_weights(
     play = Play()
     play.apply(SetQueue("a", QueueChanges(fair_weights={"x": first, "y": second})))
     play.apply(Enqueue("a", backlog(0, 400, "x")))
-    if is_later:  # One that comes later gets its share from then on, not what it missed.
+    if is_later:  # A key that joins later gets no credit for the time before.
         play.lease("a", count=count)
-    begun = len(play.starts)
+    start_count = len(play.starts)
     play.apply(Enqueue("a", backlog(1_000, 400, "y")))
     for _ in range(calls):
         play.lease("a", count=count)
-        ids = [int.from_bytes(lease.task_id) for _, lease in play.starts[begun:]]
+        ids = [int.from_bytes(lease.task_id) for _, lease in play.starts[start_count:]]
         of_y = sum(each >= 1_000 for each in ids)
         of_x = len(ids) - of_y
         assert abs(of_x / first - of_y / second) <= 1 / first + 1 / second + 1e-3
@@ -40,8 +40,10 @@ def test_two_keys_with_backlog_start_within_one_stride_of_their_weights(
 
 @settings(deadline=None, max_examples=examples(40))
 @given(weights, st.integers(2, 30), st.sampled_from(["0", "z"]))
-def test_a_key_that_comes_one_by_one_starves_nobody(weight: int, rounds: int, key: str) -> None:
-    """One task at a time, each enqueued when the one before was taken, is no way to the front."""
+def test_key_that_enqueues_one_task_at_a_time_starves_no_other(
+    weight: int, rounds: int, key: str
+) -> None:
+    """Enqueuing each task just after the previous one was leased does not jump the line."""
     play = Play()
     play.apply(SetQueue("a", QueueChanges(fair_weights={key: weight})))
     play.apply(Enqueue("a", backlog(0, 400, "x")), Enqueue("a", backlog(1_000, 1, key)))

@@ -72,7 +72,7 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule()
     def kill(self) -> None:
-        """Lose the process, but not what it gave to the kernel."""
+        """Kill the process. Data that was written to the kernel survives."""
         self.model.write_only()
         self.model.start()
 

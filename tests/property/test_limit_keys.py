@@ -1,4 +1,4 @@
-"""Limits of keys and queues: never more at a time, never faster, and nobody is forgotten."""
+"""Key and queue limits: concurrency and rate are never exceeded, and no task is stranded."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -17,7 +17,7 @@ wall_steps = st.sampled_from([0, 0, 1, 100, 333, 1_000])
 
 
 def users(play: Play, key: str) -> list[TaskStatus]:
-    """Return the tasks of a limit key that somebody runs, not only checks."""
+    """Return the running tasks of a limit key, excluding those leased from a check queue."""
     return [
         task
         for task in play.tasks()
@@ -51,7 +51,7 @@ def rates(draw: st.DrawFn) -> Rate:
 
 
 def check_rate(starts_at_ms: list[int], rate: Rate) -> None:
-    """Check every window of whole milliseconds: what was there at its begin, and what came."""
+    """Check that no window has more starts than its initial tokens plus its refill."""
     for first, begin_ms in enumerate(starts_at_ms):
         for last in range(first, len(starts_at_ms)):
             window_ms = starts_at_ms[last] - begin_ms + 1
@@ -81,7 +81,7 @@ def test_no_window_has_more_starts_than_the_rate_allows(
 
 @settings(deadline=None, max_examples=examples(40))
 @given(rates(), st.booleans(), st.integers(1, 12))
-def test_a_rate_is_used_up_by_whoever_asks_when_he_is_told(
+def test_worker_that_leases_when_notified_uses_the_whole_rate(
     rate: Rate, is_of_queue: bool, count: int
 ) -> None:
     """No start is later than the bucket makes it."""
@@ -103,8 +103,8 @@ def test_a_rate_is_used_up_by_whoever_asks_when_he_is_told(
     assert starts_at_ms == expected
 
 
-def check_nobody_is_forgotten(play: Play) -> None:
-    """Who waits at a key that has room, or will have a token, stands in a line or is woken."""
+def check_no_task_is_stranded(play: Play) -> None:
+    """If a key admits tasks, a waiting one is ready; if it will get a token, a timer is armed."""
     limits = {each.key: each for each in play.machine.settings().limits}
     tasks = play.tasks()
     for task in tasks:
@@ -130,8 +130,8 @@ def _is_parked(play: Play, task: TaskStatus) -> bool:
 
 @settings(deadline=None, max_examples=examples(80))
 @given(st.data())
-def test_no_parked_task_is_forgotten(data: st.DataObject) -> None:
-    play = Play(check=check_nobody_is_forgotten)
+def test_no_parked_task_is_stranded(data: st.DataObject) -> None:
+    play = Play(check=check_no_task_is_stranded)
     for _ in range(data.draw(st.integers(1, 30))):
         command = play.scene().command(data.draw(one))
         play.apply(command, wall_ms=data.draw(wall_steps))
@@ -162,7 +162,7 @@ def test_a_cap_holds_over_all_queues_and_all_of_it_is_used(cap: int, counts: lis
     st.lists(st.sampled_from(["cancel", "delay", "move", "expire"]), min_size=1, max_size=6),
     st.sampled_from(["release", "cap"]),
 )
-def test_a_task_that_leaves_the_line_gives_its_turn_to_the_next(ways: list[str], how: str) -> None:
+def test_task_that_leaves_the_line_unparks_the_next(ways: list[str], how: str) -> None:
     play = Play()
     play.apply(SetLimit("l", KeyLimit(concurrency=1)))
     options = TaskOptions(limit_key="l", expires_after_ms=1_000_000)

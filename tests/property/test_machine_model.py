@@ -1,4 +1,4 @@
-"""The queue machine against a slow, obvious model: any commands, times, damage and snapshots."""
+"""The state machine against a slow, obvious model, with any commands, times and snapshots."""
 
 from collections.abc import Sequence
 
@@ -13,24 +13,25 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,  # pyright: ignore[reportUnknownVariableType]
 )
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 from tests.support import command_strategies as some
 from tests.support.comparison import TIGHT, Pair, lay_out, restore_layout
 from tests.support.examples import examples
-from tests.support.machines import entry, task_id
-from tests.support.model import topics
+from tests.support.machines import effects_of, entry, task_id
+from tests.support.model import steps, topics
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import Cancel, Command, Enqueue, Lease
-from raftq.protocol.entries import EntryMark
 from raftq.protocol.fields import OnConflict, OnParentFailure
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.topics import Bind, Publish
+from raftq.protocol.values import SetValue
+from raftq.protocol.wire.entries import EntryIdempotencyKey
 
 
 def entries_of(theme: str) -> st.SearchStrategy[list[Command]]:
-    """Return entries whose tasks have to do with each other."""
+    """Return entries whose tasks are related to each other."""
     commands = some.commands_about(some.tasks_with(some.THEMES[theme]))
     return st.lists(commands, min_size=2, max_size=6)
 
@@ -40,6 +41,14 @@ _OFTEN = [some.OF_TOPICS[Bind], some.OF_TOPICS[Publish], some.commands] * 3
 THEMES["topics"] = st.lists(
     some.weighted(*some.OF_TOPICS.values(), *_OFTEN), min_size=2, max_size=6
 )
+_WITH_HISTORY = [
+    *some.OF_HISTORY.values(),
+    some.OF_TOPICS[SetValue],
+    some.deaths,
+    *[some.commands] * 5,
+]
+THEMES["history"] = st.lists(some.weighted(*_WITH_HISTORY), min_size=2, max_size=6)
+THEMES |= {name: st.lists(each, min_size=2, max_size=6) for name, each in some.DURABLE.items()}
 plain_entries = st.lists(
     st.one_of(some.plain_commands, some.plain_commands, some.founding), max_size=5
 )
@@ -50,7 +59,7 @@ wall_steps = st.sampled_from(
 
 
 def loaded(machine: Machine, which: int) -> Machine:
-    """Return a machine made from the dump of one; its own dump is the same."""
+    """Return a copy made by dump and load, and check that it dumps the same bytes."""
     lay_out(which)
     dumped = list(machine.dump())
     copy = Machine.load(dumped)
@@ -70,9 +79,11 @@ class Comparison(RuleBasedStateMachine):
         self.pair = Pair()
         self.theme = "everything"
 
-    @initialize(theme=st.sampled_from(list(THEMES)), drawn=st.lists(set_first, max_size=5))
+    @initialize(
+        theme=st.sampled_from([*some.DURABLE, *THEMES]), drawn=st.lists(set_first, max_size=5)
+    )
     def set_up(self, theme: str, drawn: list[Command]) -> None:
-        """Choose what the run is about, and begin with queues and keys that somebody has set."""
+        """Choose the focus of the run, and configure some queues and keys."""
         self.theme = theme
         self.pair.apply(drawn, 0, 0)
 
@@ -86,7 +97,7 @@ class Comparison(RuleBasedStateMachine):
         drawn: list[Command],
         lease_ms: int,
         wall_ms: int | str,
-        marks: Sequence[EntryMark] = (),
+        marks: Sequence[EntryIdempotencyKey] = (),
     ) -> None:
         """Apply an entry of commands with placeholders."""
         pair = self.pair
@@ -98,15 +109,15 @@ class Comparison(RuleBasedStateMachine):
 
     @rule(data=st.data(), lease_ms=lease_steps)
     def repeated_commands(self, data: st.DataObject, lease_ms: int) -> None:
-        """Apply commands with marks, of which there are few: most were there before."""
+        """Apply commands with idempotency keys from a small set, so that most are retries."""
         drawn = data.draw(THEMES[self.theme])
         places = data.draw(st.sets(st.integers(0, len(drawn) - 1), min_size=1))
-        marks = [EntryMark(place, *data.draw(some.marks)) for place in sorted(places)]
+        marks = [EntryIdempotencyKey(place, *data.draw(some.marks)) for place in sorted(places)]
         self.apply(drawn, lease_ms, 0, marks)
 
     @rule(data=st.data(), lease_ms=lease_steps)
     def more_commands(self, data: st.DataObject, lease_ms: int) -> None:
-        """Apply more of them: what is interesting needs many."""
+        """Apply more commands, because the interesting cases need many."""
         self.apply(data.draw(THEMES[self.theme]), lease_ms, 0)
 
     @rule(
@@ -126,7 +137,7 @@ class Comparison(RuleBasedStateMachine):
         cut=st.booleans(),
     )
     def damaged_entry(self, command: Command, position: int, damage: int, cut: bool) -> None:
-        """Damage an entry; if it is refused, nothing changes."""
+        """Corrupt an entry. If it is rejected, nothing changes."""
         whole = bytearray(entry(command, wall_at_ms=self.pair.wall_at_ms))
         position %= len(whole)
         if cut:
@@ -141,7 +152,7 @@ class Comparison(RuleBasedStateMachine):
         before = [(each.state_hash, each.content_hash()) for each in replicas]
         trial = [loaded(each, which) for which, each in enumerate(replicas)]
         first, second = (each.apply(bytes(whole), self.pair.index + 1) for each in trial)
-        assert astuple(first) == astuple(second) and first.errors == 0, first
+        assert effects_of(first) == effects_of(second) and first.errors == 0, first
         if first.rejected is None:  # The damage made another valid entry: leave it at that.
             assert decoded is not None
             return
@@ -163,15 +174,17 @@ class Comparison(RuleBasedStateMachine):
         assert first.content_hash() == second.content_hash()
 
     @invariant()
-    def readers_see_what_the_model_says(self) -> None:
+    def queries_match_the_model(self) -> None:
         machine, model = self.pair.replicas[0], self.pair.model
         for number in range(1, some.NUMBERS + 1):
             task = model.find(task_id(number))
             expected = None if task is None else model.status(task)
             found = machine.task(task_id(number))
             if found is not None:
-                found = replace(found, cause=None)  # The model does not look for it.
+                found = replace(found, cause=None)  # The model does not compute the cause.
             assert found == expected, f"task: the machine {found}, the model {expected}"
+            if task is not None:
+                assert machine.steps(task.new.id) == steps.listed(task)
             was_forgotten = machine.was_forgotten(task_id(number))
             assert was_forgotten == (task_id(number) in model.world.forgotten_ids)
         assert machine.queues() == [each.name for each in model.world.queues if not each.is_deleted]
@@ -194,15 +207,15 @@ class Comparison(RuleBasedStateMachine):
         assert due_at_ms is None or (armed_at_ms is not None and armed_at_ms <= due_at_ms)
 
     def teardown(self) -> None:
-        """Drain: every task that is left goes out in the order that the model says."""
+        """Lease all remaining tasks, and compare their order with the model's."""
         for turn in range(4 * self.pair.agrees):
             self.pair.apply([Lease(["a", "b"], 4, 1_000, "end", f"end-{turn}")], 0, 0)
 
 
-# Long entries are what finds things; a found example is made small before it is shown.
+# Long entries find the most bugs. Hypothesis shrinks a failing example before showing it.
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
-@pytest.mark.timeout(900)  # Making a found example small takes minutes.
-def test_the_machine_does_what_the_model_does(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.timeout(900)  # Shrinking a failing example takes minutes.
+def test_state_machine_matches_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in TIGHT.items():
         monkeypatch.setattr(limits, name, value)
     restore_layout(monkeypatch)
@@ -212,7 +225,7 @@ def test_the_machine_does_what_the_model_does(monkeypatch: pytest.MonkeyPatch) -
     )
 
 
-def test_a_task_that_is_replaced_by_its_own_child_is_forgotten_in_its_turn(
+def test_task_replaced_by_its_own_child_is_evicted_in_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name, value in TIGHT.items():
@@ -230,7 +243,7 @@ def test_a_task_that_is_replaced_by_its_own_child_is_forgotten_in_its_turn(
     pair.apply([Enqueue("a", [first, *others])], 0, 0)
     pair.apply([Enqueue("a", [NewTask(task_id(2), b"", options=child)])], 0, 0)
     pair.apply([Cancel([task_id(each)]) for each in (3, 2, 4)], 0, 0)
-    pair.apply([], 0, limits.RETRY_MEMORY_MS)  # One more is over than may be kept.
+    pair.apply([], 0, limits.RETRY_MEMORY_MS)  # One more task has finished than may be kept.
     known = [each for each in range(1, 5) if pair.model.find(task_id(each))]
     assert known == [each for each in range(1, 5) if pair.replicas[0].task(task_id(each))]
     assert known == [2, 3, 4]

@@ -1,4 +1,4 @@
-"""Order keys: one at a time, first in first out, and nobody else is held up."""
+"""Order keys: tasks run one at a time in FIFO order, without blocking other tasks."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -29,7 +29,7 @@ ends = st.sampled_from(["ack", "ack", "fail", "pause", "requeue", "delay", "cras
 
 
 def runs_of(play: Play) -> dict[str, int]:
-    """Return how many tasks of each order key somebody runs; to check a prepared one is no run."""
+    """Return the number of running tasks per order key, excluding those in a check queue."""
     runs: dict[str, int] = {}
     for task in play.tasks():
         options = task.options
@@ -53,7 +53,7 @@ def test_at_most_one_task_of_an_order_key_is_run(data: st.DataObject) -> None:
 
 
 def end_of(lease: LeasedTask, how: str) -> Command | None:
-    """Return the report that ends a lease; None lets it run out."""
+    """Return the command that settles a lease, or None to let it expire."""
     match how:
         case "ack":
             return Ack([AckItem(lease.token)])
@@ -91,7 +91,7 @@ def test_tasks_of_an_order_key_run_one_after_the_other_in_order(
         line = [each for each, own in zip(ids, order, strict=True) if own == key]
         started = [lease.task_id for _, lease in play.starts if lease.task_id in line]
         assert list(dict.fromkeys(started)) == line[: len(set(started))]
-        assert started == sorted(started), "one began before the one before it was over"
+        assert started == sorted(started), "a task started before its predecessor finished"
 
 
 @settings(deadline=None, max_examples=examples(50))

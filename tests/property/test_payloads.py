@@ -1,8 +1,8 @@
-"""Payloads on the disk against a machine that has them in memory.
+"""Payloads on disk, compared with a state machine that keeps them in memory.
 
-One node's log, snapshots and machine, through appends, commits, ends that are cut off, snapshots
-that take a while, snapshots of a leader, kills and power cuts. Every payload that a lease delivers
-is compared, with caches of every size.
+One node's log, snapshots and state go through appends, commits, truncations, slow snapshots,
+installed snapshots, kills and power cuts. Every payload that a lease delivers is compared, with
+caches of every size.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -41,7 +41,7 @@ NO_OP = bytes([1])
 
 
 class NoIdentity:
-    """A data folder of no cluster."""
+    """A data directory that belongs to no cluster."""
 
     cluster_id: str | None = None
 
@@ -65,7 +65,7 @@ class ForkingStore(SnapshotStore):
 
 
 class Child:
-    """A background whose job is done when the test says so."""
+    """A background job that finishes when the test triggers it."""
 
     def __init__(self, store: ForkingStore) -> None:
         self.store = store
@@ -119,14 +119,14 @@ class Node:
     def apply_through(self, index: int) -> None:
         """Apply what is committed, as after a restart."""
         while self.applied < index:
-            for each in self.log[self.applied + 1 - self.log.first_index :][:1]:
+            for each in self.log.entries(self.applied + 1, 1):
                 self.applied += 1
                 if each.command[0] == ENTRY_COMMAND:
                     self.state.apply(self.applied, each.command[1:])
 
 
 class PayloadMachine(RuleBasedStateMachine):
-    """Drives a node, and a machine in memory that gets the same committed entries."""
+    """Drives a node and an in-memory state machine that gets the same committed entries."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -193,14 +193,14 @@ class PayloadMachine(RuleBasedStateMachine):
 
     @rule(sizes=st.lists(st.integers(0, 90), min_size=1, max_size=3))
     def enqueue_what_is_cut_off_again(self, sizes: list[int]) -> None:
-        """Entries of a leader that is deposed before anybody else has them."""
+        """Append entries of a leader that is deposed before it replicates them."""
         log, count = self.node.log, len(sizes)
         for size in sizes:
             raw = entry(Enqueue("q", self._tasks([size])))
             log.add(bytes([ENTRY_COMMAND]) + raw, log.last_index + 1, TERM)
         if count % 2:
             self.node.sync()
-        log.deleteEntriesFrom(self.committed + 1 - log.first_index)
+        log.truncate_from(self.committed + 1)
 
     @rule(count=st.integers(1, 6))
     def lease(self, count: int) -> None:
@@ -228,8 +228,11 @@ class PayloadMachine(RuleBasedStateMachine):
         node, log = self.node, self.node.log
         if node.snapshotter.is_idle and node.applied - log.first_index >= 2:
             position = node.applied - log.first_index
-            self.cut_to = log[position - 1].index
-            node.snapshotter.begin(log[position], log[position - 1])
+            self.cut_to = log.entry_at(log.first_index + position - 1).index
+            node.snapshotter.begin(
+                log.entry_at(log.first_index + position),
+                log.entry_at(log.first_index + position - 1),
+            )
 
     @rule()
     def finish_snapshot(self) -> None:
@@ -239,7 +242,7 @@ class PayloadMachine(RuleBasedStateMachine):
         node.child.finish()
         for _ in range(100):
             if node.snapshotter.poll() == SNAPSHOT_WRITTEN:
-                node.log.deleteEntriesTo(self.cut_to - node.log.first_index)
+                node.log.compact_before(self.cut_to)
                 node.sync()
                 return
 
@@ -252,7 +255,7 @@ class PayloadMachine(RuleBasedStateMachine):
 
     @rule(sizes=st.lists(st.integers(0, 90), min_size=1, max_size=3))
     def install_snapshot(self, sizes: list[int]) -> None:
-        """Others went on without this node, whose leader sends it a snapshot."""
+        """Install a snapshot from the leader, as if the others had continued without this node."""
         node = self.node
         for index, size in enumerate(sizes, self.committed + 1):
             self.reference.apply(entry(Enqueue("q", self._tasks([size]))), index)
@@ -281,8 +284,8 @@ class PayloadMachine(RuleBasedStateMachine):
         if keep is not None:
             self.files = self.files.crash(keep)
         node = self.node = Node(self.files, self.segment_bytes)
-        if node.log.last_index > self.committed:  # An end that was cut off, not yet durably.
-            node.log.deleteEntriesFrom(self.committed + 1 - node.log.first_index)
+        if node.log.last_index > self.committed:  # A truncation was not yet durable.
+            node.log.truncate_from(self.committed + 1)
         node.apply_through(self.committed)
 
     @invariant()

@@ -1,4 +1,4 @@
-"""Old and new nodes apply the same entries: what a released version did with them is done for ever.
+"""Entries of a released version keep their effect forever, so that old and new nodes agree.
 
 The recordings are random histories of every command; see `tests/support/recorded_entries`.
 """
@@ -8,7 +8,7 @@ from typing import Final, get_args
 
 import msgpack
 import pytest
-from tests.support.command_strategies import OF_TOPICS
+from tests.support.command_strategies import OF_GROUPS, OF_HISTORY, OF_STEPS, OF_TOPICS
 from tests.support.recorded_entries import (
     FIXTURES,
     History,
@@ -20,12 +20,29 @@ from tests.support.recorded_entries import (
 from raftq.core.commands import settle
 from raftq.core.machine import Machine
 from raftq.core.state.table import Table
-from raftq.protocol.commands import Command, DeleteQueue, FoundCluster, RequeueItem, SetTimeBack
-from raftq.protocol.entries import Entry, decode_entry
+from raftq.protocol.commands import (
+    Command,
+    DeleteQueue,
+    FoundCluster,
+    RequeueItem,
+    SetTimeBack,
+    StepTime,
+    WorkerLease,
+)
 from raftq.protocol.replies import SettledTask
+from raftq.protocol.wire.entries import Entry, decode_entry
 
-SINCE: Final = {DeleteQueue: 4, SetTimeBack: 4, **dict.fromkeys(OF_TOPICS, 5)}
-"""The version of entries that brought a command."""
+SINCE: Final = {
+    DeleteQueue: 4,
+    SetTimeBack: 4,
+    StepTime: 6,
+    WorkerLease: 6,
+    **dict.fromkeys(OF_TOPICS, 5),
+    **dict.fromkeys(OF_HISTORY, 6),
+    **dict.fromkeys(OF_STEPS, 6),
+    **dict.fromkeys(OF_GROUPS, 6),
+}
+"""The entry version that introduced each command."""
 RECORDINGS: Final = sorted(FIXTURES.glob("entries_*.bin"))
 
 
@@ -39,7 +56,7 @@ def first_difference(history: History) -> Entry | str | None:
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.stem)
-def test_released_entries_do_what_they_did(
+def test_released_entries_keep_their_recorded_effect(
     recording: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_bounds_small(monkeypatch)
@@ -47,7 +64,7 @@ def test_released_entries_do_what_they_did(
         assert first_difference(history) is None
 
 
-def test_they_have_every_command() -> None:
+def test_recordings_cover_every_command() -> None:
     for recording in RECORDINGS:
         entries = [decode_entry(each.entry) for one in read(recording) for each in one.steps]
         kinds = {type(command) for entry in entries for command in entry.commands}
@@ -55,7 +72,7 @@ def test_they_have_every_command() -> None:
         assert set(get_args(Command)) - kinds <= {FoundCluster, *later}
 
 
-def test_another_way_would_be_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changed_behaviour_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     make_bounds_small(monkeypatch)
     requeue = settle.requeue
 
@@ -66,7 +83,7 @@ def test_another_way_would_be_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     assert any(first_difference(history) for history in read(RECORDINGS[0]))
 
 
-def test_the_hash_of_a_schedule_does_not_depend_on_options_that_it_has_not() -> None:
+def test_schedule_hash_does_not_depend_on_unused_options() -> None:
     schedule = {"queue": "q", "payload": b"", "every_ms": 1_000, "options": {"order_key": "k"}}
     machine = Machine()
     machine.apply(msgpack.packb([2, 0, 0, [[16, "s", schedule, 5]]]), 1)

@@ -1,4 +1,4 @@
-"""What a stopped node's files lead to is the state that the node had, whatever its log holds."""
+"""Replaying a stopped node's files gives the state that the node had, for any log."""
 
 from pathlib import Path
 from typing import Final, get_args
@@ -10,7 +10,7 @@ from tests.support.examples import examples
 from tests.support.play import Play
 
 from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
-from raftq.consensus.state_machine.offline import replay_folder
+from raftq.consensus.state_machine.offline import replay_directory
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
@@ -31,7 +31,7 @@ steps_ms = st.sampled_from([0, 0, 1, 400, 1_000, 5_000])
 
 
 class Node(Machine):
-    """A machine whose entries are in a log first, as those of a running node."""
+    """A state machine that logs its entries before applying them, as a running node does."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ def test_every_command_can_be_drawn() -> None:
 
 @settings(deadline=None, max_examples=examples(80))
 @given(st.data())
-def test_a_log_leads_where_the_node_was(data: st.DataObject) -> None:
+def test_replaying_the_log_reproduces_the_state(data: st.DataObject) -> None:
     node = Node()
     play = Play(node)
     play.apply(FoundCluster("old"))
@@ -78,7 +78,7 @@ def test_a_log_leads_where_the_node_was(data: st.DataObject) -> None:
         drawn = [data.draw(some.KINDS[kind])]
         play.apply_drawn(drawn, lease_ms=data.draw(steps_ms), wall_ms=data.draw(steps_ms))
 
-    state = replay_folder(node.files, DATA)
+    state = replay_directory(node.files, DATA)
     assert (state.index, state.term) == (play.index, TERM)
     check(state.machine, node)
     recover(node.files, new_identity("n1", {"n1": "n1:7621"}), state, BACKUP)

@@ -1,4 +1,4 @@
-"""Any argument comes back as it was or is refused by name; any reason is text that can be read."""
+"""Arguments round-trip or are rejected by name, and failure reasons are always readable."""
 
 from contextlib import suppress
 from typing import Any, cast
@@ -6,11 +6,11 @@ from typing import Any, cast
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftq.app.errors import InvalidArguments, UnreadablePayload
+from raftq.app.errors.remote_error import RemoteError
+from raftq.app.serialization.envelope import unpack
 from raftq.protocol import limits
 from raftq.worker import App
-from raftq.worker.errors import InvalidArguments, UnreadablePayload
-from raftq.worker.errors.remote_error import RemoteError
-from raftq.worker.serialising.envelope import unpack
 
 app = App()
 
@@ -47,7 +47,7 @@ values = st.recursive(
 
 
 def same(one: object, other: object) -> bool:
-    """Tell whether two values are equal, and of the same kind all the way down."""
+    """Return whether two values are equal and have the same types at every level."""
     if type(one) is not type(other):
         return False
     if isinstance(one, list) and isinstance(other, list):
@@ -59,23 +59,23 @@ def same(one: object, other: object) -> bool:
     return one == other
 
 
-@settings(deadline=None)  # A busy machine is no failure.
+@settings(deadline=None)  # A busy host must not fail the test.
 @given(value=values, rest=st.lists(values, max_size=2), more=st.dictionaries(keys, values))
-def test_an_argument_comes_back_as_it_was_or_is_refused_by_name(
+def test_argument_round_trips_or_is_rejected_by_name(
     value: object, rest: list[object], more: dict[Any, Any]
 ) -> None:
     try:
         payload = take.payload((value, *rest), {"more": more}, {})
-    except InvalidArguments as refused:
-        assert refused.argument in ("value", "rest", "more")
+    except InvalidArguments as rejection:
+        assert rejection.argument in ("value", "rest", "more")
         return
     args, kwargs = take.decode_arguments(payload)
     assert same(args, [value, *rest]) and same(kwargs, {"more": more})
 
 
-@settings(deadline=None)  # A busy machine is no failure.
+@settings(deadline=None)  # A busy host must not fail the test.
 @given(st.binary())
-def test_no_payload_is_more_than_unreadable(payload: bytes) -> None:
+def test_arbitrary_payload_is_at_worst_unreadable(payload: bytes) -> None:
     with suppress(UnreadablePayload):
         unpack(payload)
 
@@ -94,7 +94,7 @@ messages = st.lists(
 ).map("".join)
 
 
-@settings(deadline=None)  # A busy machine is no failure.
+@settings(deadline=None)  # A busy host must not fail the test.
 @given(messages, st.booleans())
 def test_a_reason_is_bounded_and_its_message_is_not_taken_for_a_traceback(
     message: str, has_traceback: bool
@@ -112,8 +112,8 @@ def words(text: str) -> str:
     return text.replace("\n", "")
 
 
-@settings(deadline=None)  # A busy machine is no failure.
+@settings(deadline=None)  # A busy host must not fail the test.
 @given(messages)
-def test_any_text_is_a_reason(text: str) -> None:
+def test_any_string_is_a_valid_reason(text: str) -> None:
     read = RemoteError.parse(text)
     assert read.message or read.type or not text

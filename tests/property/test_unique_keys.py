@@ -14,15 +14,15 @@ from raftq.protocol.replies import Enqueued, Rejected
 
 entries = st.lists(st.one_of(some.commands, some.enqueues), min_size=1, max_size=6)
 times_ms = st.sampled_from([0, 0, 400, 1_000])
-OVER = (TaskState.DONE, TaskState.DEAD, TaskState.CANCELLED, TaskState.EXPIRED)
+FINISHED_STATES = (TaskState.DONE, TaskState.DEAD, TaskState.CANCELLED, TaskState.EXPIRED)
 
 
 def check_one_live(play: Play) -> None:
-    """Check keys that are taken until the task is over; a time lets a second one in early."""
+    """Check the keys that are held until their task finishes. A timed key can expire earlier."""
     live = [
         task.options.unique_key
         for task in play.tasks()
-        if task.state not in OVER and task.options and not task.options.unique_ms
+        if task.state not in FINISHED_STATES and task.options and not task.options.unique_ms
     ]
     keys = [each for each in live if each is not None]
     assert len(keys) == len(set(keys))
@@ -43,7 +43,9 @@ def new(number: int, policy: OnConflict, unique_ms: int = 0) -> NewTask:
 
 @settings(deadline=None, max_examples=examples(40))
 @given(st.sampled_from(list(OnConflict)), st.sampled_from(["waiting", "leased", "over"]))
-def test_an_enqueue_of_a_taken_key_does_what_it_asked_for(policy: OnConflict, holder: str) -> None:
+def test_enqueue_with_a_held_key_follows_its_conflict_policy(
+    policy: OnConflict, holder: str
+) -> None:
     play = Play()
     play.apply(Enqueue("a", [new(1, OnConflict.REJECT)]))
     leases = play.lease("a") if holder != "waiting" else []
@@ -57,8 +59,12 @@ def test_an_enqueue_of_a_taken_key_does_what_it_asked_for(policy: OnConflict, ho
         assert play.state(task_id(1)) is expected
     elif policy is OnConflict.EXISTING:
         assert isinstance(reply, Enqueued)
-        (told,) = reply.tasks
-        assert (told.id, told.state, told.created) == (task_id(1), play.state(task_id(1)), False)
+        (enqueued,) = reply.tasks
+        assert (enqueued.id, enqueued.state, enqueued.created) == (
+            task_id(1),
+            play.state(task_id(1)),
+            False,
+        )
         assert play.machine.task(task_id(2)) is None
         assert play.machine.state_hash == hash_before
     else:
@@ -68,7 +74,7 @@ def test_an_enqueue_of_a_taken_key_does_what_it_asked_for(policy: OnConflict, ho
 
 @settings(deadline=None, max_examples=examples(40))
 @given(st.integers(1, 5_000), st.integers(0, 6_000), st.booleans())
-def test_a_key_taken_for_a_time_is_taken_exactly_so_long(
+def test_timed_key_is_held_for_exactly_its_duration(
     unique_ms: int, passed_ms: int, is_done: bool
 ) -> None:
     play = Play()
@@ -82,7 +88,7 @@ def test_a_key_taken_for_a_time_is_taken_exactly_so_long(
 
 @settings(deadline=None, max_examples=examples(40))
 @given(st.permutations(list(OnConflict)), st.integers(0, 3))
-def test_repeating_an_enqueue_answers_as_before(policies: list[OnConflict], times: int) -> None:
+def test_retried_enqueue_gets_the_same_response(policies: list[OnConflict], times: int) -> None:
     play = Play()
     enqueues = [
         Enqueue("a", [new(number, policy)]) for number, policy in enumerate(policies, start=1)

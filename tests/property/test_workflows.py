@@ -41,7 +41,7 @@ def join(parents: list[bytes], policy: OnParentFailure) -> NewTask:
 
 
 def settle(play: Play, lease: LeasedTask, how: str) -> None:
-    """End a run of a member; a lease that is left alone runs out with the next step of time."""
+    """End an attempt of a member. An unsettled lease expires when time next advances."""
     match how:
         case "ack":
             play.ack(lease, lease.task_id)
@@ -55,7 +55,7 @@ def settle(play: Play, lease: LeasedTask, how: str) -> None:
             play.apply(lease_ms=10_000)
 
 
-def redrive(play: Play) -> None:
+def retry_dead(play: Play) -> None:
     play.apply(Sweep(SweepAction.REDRIVE, TaskFilter()))
 
 
@@ -64,7 +64,7 @@ ends = st.sampled_from(["ack", "ack", "ack", "fail", "dead", "cancel", "run out"
 
 @settings(deadline=None, max_examples=examples(120))
 @given(st.integers(1, 6), policies, st.data())
-def test_a_join_fires_exactly_once_when_all_members_are_over(
+def test_join_fires_exactly_once_when_all_members_have_finished(
     count: int, policy: OnParentFailure, data: st.DataObject
 ) -> None:
     play = Play()
@@ -75,19 +75,18 @@ def test_a_join_fires_exactly_once_when_all_members_are_over(
         for lease in play.lease("a", count=data.draw(st.integers(1, 3))):
             settle(play, lease, data.draw(ends))
         if data.draw(st.booleans()):
-            redrive(play)
+            retry_dead(play)
         over = [play.state(each) for each in ids]
         check_join(play.state(JOIN), over, policy)
         for lease in play.lease("j"):
             play.ack(lease)
     assert [state for state, each in play.events if each == JOIN].count(TaskState.LEASED) <= 1
-    redrive(play)
+    retry_dead(play)
     play.drain()
     started = [lease for _, lease in play.starts if lease.task_id == JOIN]
     over = [play.state(each) for each in ids]
     if all(each is DONE for each in over) or policy is OnParentFailure.RUN:
-        was_cancelled = CANCELLED in (state for state, each in play.events if each == JOIN)
-        assert len(started) == (0 if was_cancelled else 1)
+        assert len(started) == 1
     assert len(started) <= 1
 
 
@@ -135,7 +134,7 @@ def test_no_task_of_a_graph_starts_before_those_it_depends_on_are_done(
 @given(
     st.lists(st.tuples(st.sets(st.integers(0, 9), max_size=4), policies), max_size=12), st.data()
 )
-def test_a_family_that_is_told_part_by_part_ends_as_one_that_is_told_at_once(
+def test_notifying_over_several_entries_has_the_same_result_as_in_one(
     graph: list[tuple[set[int], OnParentFailure]], data: st.DataObject
 ) -> None:
     tasks = [
@@ -186,7 +185,7 @@ def test_a_family_that_is_told_part_by_part_ends_as_one_that_is_told_at_once(
 
 
 def _do_what_is_due(play: Play) -> None:
-    """Apply entries until nothing is due: children to be told, parents to be forgotten."""
+    """Apply entries until no notifications or evictions are due."""
     for _ in range(1_000):
         if (play.machine.next_wall_due_at_ms() or 2**60) > play.wall_at_ms:
             break
@@ -213,11 +212,11 @@ def test_follow_ups_come_with_the_ack_or_not_at_all(
     hash_before = play.machine.state_hash
     item = AckItem(lease.token, b"result", [EnqueuePart("b", new)])
     (reply,) = play.apply(Ack([item]))
-    is_refused = has_unknown_parent and 1 <= strange <= count
+    is_rejected = has_unknown_parent and 1 <= strange <= count
     known = [play.machine.task(each.id) for each in new]
     status = play.machine.task(lease.task_id)
     assert status is not None
-    if is_refused:
+    if is_rejected:
         assert play.machine.state_hash == hash_before
         assert known == [None] * count and status.state is TaskState.LEASED
         assert play.ack(lease).state is DONE

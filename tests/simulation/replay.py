@@ -1,19 +1,20 @@
-"""Print everything of one run: its trace, and what clients and nodes saw, as bytes.
+"""Print the trace, history and node observations of one run.
 
-The last argument is how fast the machine's clocks run meanwhile: a run must not notice.
+The last argument sets the speed of the real clocks, which must not affect the run.
 """
 
 import sys
 import time
 
-from raftq.selftest.facts import dump_facts
 from raftq.selftest.history import dump_history
+from raftq.selftest.observations import dump_observations
 from raftq.selftest.simulation.harness.cluster import SimCluster, run_in
+from raftq.selftest.simulation.harness.installation import SimInstallation
 from raftq.selftest.simulation.scenarios import SCENARIOS
+from raftq.selftest.simulation.scenarios.groups import GroupScenario
 
 
 def main(scenario: str, seed: str, clock_rate: str) -> None:
-    """Run a scenario and print."""
     for name in ("time", "monotonic", "clock_gettime"):
         clock = getattr(time, name)
         setattr(time, name, lambda *which, clock=clock: clock(*which) * float(clock_rate))
@@ -22,10 +23,19 @@ def main(scenario: str, seed: str, clock_rate: str) -> None:
     def show(cluster: SimCluster) -> None:
         out = sys.stdout.buffer
         out.write("\n".join(cluster.world.trace).encode() + b"\n")
-        for line in (*dump_history(cluster.history), *dump_facts(cluster.observer.facts)):
+        for line in (
+            *dump_history(cluster.history),
+            *dump_observations(cluster.observer.observations),
+        ):
             out.write(line)
 
-    run_in(SimCluster(seed, known.plan), known.act, show)
+    if isinstance(known, GroupScenario):
+        installation = SimInstallation(seed, known.plan, nodes=3)
+        installation.run(known.act)
+        for cluster in installation.clusters:
+            show(cluster)
+    else:
+        run_in(SimCluster(seed, known.plan), known.act, show)
 
 
 if __name__ == "__main__":

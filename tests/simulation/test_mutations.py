@@ -1,7 +1,7 @@
-"""A safeguard that is taken away is missed: each mutation is caught in the seed that is named here.
+"""Each mutation is caught in the seed that is listed here.
 
-A change of production code shifts what happens in a seed, or takes away what a mutation replaces.
-Then its test fails, and says what to do.
+A change in production code can alter what a seed does, or remove what a mutation patches. The test
+then fails with instructions.
 """
 
 import os
@@ -13,10 +13,11 @@ from tests.support.examples import variants
 from tests.support.mutated import NAME_VARIABLE
 
 from raftq.selftest.simulation.mutations import MUTATIONS, UNSEEN
-from raftq.selftest.simulation.runner import Job, play
+from raftq.selftest.simulation.runner import RunSpec, play
 
 SEEDS: dict[str, tuple[str, int, int]] = {
     "one-folder": ("twins", 3, 0),
+    "replaced-directories": ("replaced-on-probation", 3, 0),
     "dismissal": ("readded", 5, 0),
     "hung-disk": ("hung-disk", 3, 0),
     "begin-to-lead": ("unable", 3, 0),
@@ -27,9 +28,9 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "follower-gate": ("blackout", 3, 0),
     "leader-gate": ("blackout", 3, 0),
     "snapshot-commit": ("divergence", 3, 0),
-    "snapshot-pause": ("slow-snapshots", 3, 2),
+    "snapshot-pause": ("slow-snapshots", 3, 0),
     "batch-size": ("calm", 3, 0),
-    "connection-epoch": ("stale-link", 5, 1),
+    "connection-epoch": ("stale-link", 5, 9),
     "pre-vote": ("rejoin", 3, 0),
     "stickiness": ("rejoin", 3, 2),
     "term-note": ("left-behind", 3, 0),
@@ -41,14 +42,15 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "lease-step-cap": ("short-freezes", 3, 0),
     "grace-period": ("steady", 3, 0),
     "cluster-time": ("clock-steps", 3, 1),
+    "expected-step": ("corrected-clocks", 3, 4),
     "clock-jump": ("time-server", 3, 0),
     "clock-quorum": ("unheard", 3, 0),
     "clock-round-trip": ("slow-links", 3, 0),
-    "carried-time": ("two-clocks", 3, 1),
+    "carried-time": ("two-clocks", 3, 15),
     "lease-backlog": ("silence", 3, 2),
-    "first-answers": ("flapping", 3, 3),
+    "first-answers": ("flapping", 3, 0),
     "retry-memory": ("large-results", 3, 0),
-    "wall-clock-max": ("crashes", 3, 3),
+    "wall-clock-max": ("clock-steps", 3, 13),
     "journal-sync": ("blackout", 3, 0),
     "journal-folder-sync": ("power-loss", 3, 0),
     "vote-sync": ("usurpers", 3, 0),
@@ -57,39 +59,39 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "snapshot-received-sync": ("received-power", 3, 0),
     "snapshot-folder-sync": ("lagging-power", 3, 0),
     "vote-file": ("crashes", 3, 0),
-    "page-cache": ("lost-pages", 3, 0),
+    "page-cache": ("lost-pages", 3, 7),
     "missing-snapshot": ("missing-files", 3, 1),
-    "missing-journal": ("missing-files", 3, 0),
+    "missing-journal": ("missing-files", 3, 2),
     "journal-reserve": ("no-room", 3, 1),
     "received-failure": ("received-error", 3, 3),
     "log-reconcile": ("mixed", 3, 0),
     "sync-failure": ("failed-sync", 3, 0),
-    "snapshot-cancel": ("slow-snapshots", 3, 17),
+    "snapshot-cancel": ("slow-snapshots", 3, 5),
     "snapshot-before-cut": ("lagging", 3, 0),
     "snapshot-damage": ("bit-rot", 3, 0),
-    "payload-checksums": ("rot-in-use", 3, 1),
+    "payload-checksums": ("rot-in-use", 3, 0),
     "payload-change-over": ("backlog", 3, 0),
     "payload-boundary": ("backlog", 3, 0),
-    "checksums": ("bit-rot", 3, 0),
+    "checksums": ("bit-rot", 3, 1),
     "torn-end": ("rot-in-majority", 3, 0),
     "lost-leadership": ("no-majority", 3, 1),
     "commit-timeout": ("no-majority", 3, 0),
     "lost-link": ("one-door", 3, 0),
     "client-outcome": ("no-majority", 3, 0),
-    "late-callers": ("takeovers", 3, 0),
+    "late-callers": ("takeovers", 3, 1),
     "client-ids": ("crashes", 3, 0),
     "enqueue-once": ("crashes", 3, 0),
     "lease-once": ("crashes", 3, 0),
-    "fencing": ("freezes", 3, 1),
+    "fencing": ("freezes", 3, 4),
     "apply-shell": ("calm", 3, 1),
     "whole-dump": ("lagging", 3, 0),
     "determinism": ("calm", 3, 0),
-    "members-one-at-a-time": ("hasty", 5, 2),
+    "members-one-at-a-time": ("hasty", 5, 4),
     "members-own-term": ("membership", 3, 0),
     "learners-count": ("learners-word", 3, 0),
-    "list-in-log": ("membership", 3, 4),
+    "list-in-log": ("membership", 3, 3),
     "probation": ("forgetful", 3, 0),
-    "farewell": ("membership", 3, 1),
+    "farewell": ("membership", 3, 3),
     "snapshot-members": ("membership", 3, 0),
     "order-key": ("task-model", 3, 0),
     "limit-key": ("task-model", 3, 1),
@@ -102,24 +104,66 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "values-dump": ("topics", 3, 1),
     "copy-payload": ("topics", 3, 1),
     "queue-use": ("topics", 3, 1),
+    "hash-comparison": ("diverged-state", 3, 0),
+    "divergence-marker": ("diverged-state", 3, 0),
+    "dispute-suspension": ("disputed-state", 3, 0),
+    "disputed-snapshot": ("disputed-state", 3, 0),
+    "used-keys": ("exhausted-limits", 3, 1),
+    "unnumbered-names": ("exhausted-limits", 3, 1),
+    "queue-workers": ("topics", 3, 1),
+    "queue-workers-unknown": ("topics", 3, 1),
+    "prefetch-task": ("prefetch", 3, 1),
+    "prefetch-queue": ("prefetch", 3, 1),
+    "crash-isolation": ("prefetch", 3, 0),
+    "resume": ("resuming", 3, 1),
+    "resume-join": ("resuming", 3, 1),
+    "resume-cancelled": ("resuming", 3, 1),
+    "step-once": ("durable-steps", 3, 1),
+    "step-children": ("durable-steps", 3, 1),
+    "step-fencing": ("durable-steps", 3, 1),
+    "steps-dump": ("durable-steps", 3, 1),
+    "steps-routing": ("durable-steps", 3, 1),
+    "early-signal": ("durable-steps", 3, 1),
+    "wait-once": ("durable-steps", 3, 1),
+    "debounce-max": ("debounce", 3, 1),
+    "debounce-running": ("debounce", 3, 1),
+    "debounce-overlap": ("debounce", 3, 1),
+    "batch-outcomes": ("batches", 3, 1),
+    "batch-split": ("batches", 3, 1),
     "tick-chain": ("schedules", 3, 1),
     "schedules-dump": ("schedules", 3, 0),
-    "replay-index": ("schedules", 3, 4),
+    "replay-index": ("schedules", 3, 2),
+    "read-only-queries": ("backlog", 3, 0),
+    "group-of-id": ("group-answers", 3, 0),
+    "group-after-unknown": ("group-answers", 3, 0),
+    "group-keys": ("group-hosts", 3, 0),
+    "group-turns": ("group-hosts", 3, 0),
+    "group-slots": ("group-hosts", 3, 0),
+    "group-lease-timeout": ("group-outage", 3, 0),
+    "group-avoidance": ("home-outage", 3, 0),
+    "group-isolation": ("group-suspect", 3, 1),
+    "group-pause": ("group-settings", 3, 0),
+    "group-revision": ("group-settings", 3, 2),
+    "group-joining": ("group-joins", 3, 0),
+    "group-retire-empty": ("group-retires", 3, 0),
+    "group-retire-closed": ("group-retires", 3, 0),
+    "group-tokens": ("group-hosts", 3, 0),
 }
 
 
 @pytest.mark.parametrize("mutation", variants(*SEEDS))
-def test_a_missing_safeguard_is_noticed(mutation: str) -> None:
-    report = play(Job(*SEEDS[mutation], mutation), first_only=True)
+def test_mutation_is_caught(mutation: str) -> None:
+    report = play(RunSpec(*SEEDS[mutation], mutation), first_only=True)
     hunt = f"`raftq sim --mutate {mutation}` finds another seed for SEEDS"
     assert not report.stale_patches, (
         f"{mutation} does not fit the code any more, or its seed does not reach it: "
-        f"{'; '.join(report.stale_patches)}. Mend the mutation; then {hunt}"
+        f"{'; '.join(report.stale_patches)}. Fix the mutation; then {hunt}"
     )
     assert report.rules, f"nothing notices that {MUTATIONS[mutation].summary}. {hunt}"
+    assert MUTATIONS[mutation].rule in ("", *report.rules), f"{report.violations}. {hunt}"
 
 
-def test_every_mutation_that_is_shown_has_a_seed() -> None:
+def test_every_simulated_mutation_has_a_seed() -> None:
     assert set(SEEDS) == {name for name, known in MUTATIONS.items() if not known.not_shown_because}
     assert not set(SEEDS) & set(UNSEEN)
 
@@ -128,7 +172,7 @@ NOT_IN_RUNS = {name: known for name, known in MUTATIONS.items() if known.not_sho
 
 
 @pytest.mark.parametrize("mutation", NOT_IN_RUNS)
-def test_a_missing_safeguard_that_no_run_shows_fails_a_unit_test(mutation: str) -> None:
+def test_mutation_that_no_simulation_reveals_fails_a_unit_test(mutation: str) -> None:
     command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.support.mutated"]
     run = subprocess.run(
         [*command, NOT_IN_RUNS[mutation].shown_by],

@@ -1,11 +1,11 @@
-"""Each scenario keeps all promises; `make test-variants` adds some dozens, `make sim` thousands."""
+"""No scenario violates a guarantee. `make test-variants` and `make simulate` run more seeds."""
 
 from typing import Final
 
 import pytest
 from tests.support.examples import variants
 
-from raftq.selftest.simulation.runner import Job, play
+from raftq.selftest.simulation.runner import RunSpec, play
 from raftq.selftest.simulation.scenarios import SCENARIOS
 
 CHEAP: Final = {
@@ -26,7 +26,7 @@ CHEAP: Final = {
     "schedules": 3,
     "events": 2,
 }
-"""How many seeds of the scenarios whose runs take least; of all others there is one."""
+"""The number of seeds for the fastest scenarios. The others get one."""
 
 FIVE_NODES: Final = {
     "stale-acks": 2,
@@ -42,17 +42,21 @@ FIVE_NODES: Final = {
 }
 
 ONLY_FIVE: Final = ("stale-acks", "stale-link")
-"""With three nodes nothing happens in these."""
+"""These scenarios need five nodes."""
 
 FOUND: Final = (
-    ("bad-disks", 3, 17),  # The mark behind a sync found the disk full, and nobody was told.
-    ("membership", 5, 1000),  # A removed node met one with an empty disk, and was never told.
-    ("takeovers", 3, 11),  # Leases that a caller had heard of were given back for a repetition.
-    ("takeovers", 3, 13),  # The same, of another leadership.
-    ("events", 3, 5),  # Another node was taken for one of another cluster, and events for lost.
-    ("clock-steps", 3, 7005),  # A new cluster began with the wrong one of two clocks.
-    ("membership", 3, 20008),  # A clock was heard late over a slow link, and a delay ended early.
-    ("heavy", 5, 0),  # Outcomes were pushed out by callers that the checks do not see.
+    ("bad-disks", 3, 17),  # A full disk at the sync marker went unreported.
+    ("membership", 5, 1000),  # A removed node met a wiped node and never learned of its removal.
+    ("takeovers", 3, 11),  # Leases that a client had received were requeued for a retry.
+    ("takeovers", 3, 13),  # The same, across a leader change.
+    ("events", 3, 5),  # A node was mistaken for another cluster's, and events for lost.
+    ("clock-steps", 3, 7005),  # A new cluster started with the wrong one of two clocks.
+    ("membership", 3, 20008),  # A clock reading arrived late, and a delay ended early.
+    ("heavy", 5, 0),  # Unrecorded clients caused outcomes to be evicted.
+    ("membership", 3, 930005),  # A single voter committed an entry whose sync had not finished.
+    ("twins", 3, 930003),  # The check did not wait for the old node to dial again.
+    ("freezes", 3, 930006),  # A deposed leader's discarded entry was checked for its time.
+    ("rot-in-use", 5, 940006),  # A damaged entry raised an unhandled error in the timer.
 )
 """Runs that once showed a bug in raftq, or in its simulator."""
 
@@ -70,18 +74,18 @@ FIVE: Final = runs(FIVE_NODES)
 
 
 @pytest.mark.parametrize(("scenario", "seed"), THREE)
-def test_three_nodes_keep_every_promise(scenario: str, seed: int) -> None:
-    report = play(Job(scenario, 3, seed))
+def test_three_nodes_have_no_violations(scenario: str, seed: int) -> None:
+    report = play(RunSpec(scenario, 3, seed))
     assert not report.rules, report.violations
 
 
 @pytest.mark.parametrize(("scenario", "seed"), FIVE)
-def test_five_nodes_keep_every_promise(scenario: str, seed: int) -> None:
-    report = play(Job(scenario, 5, seed))
+def test_five_nodes_have_no_violations(scenario: str, seed: int) -> None:
+    report = play(RunSpec(scenario, 5, seed))
     assert not report.rules, report.violations
 
 
 @pytest.mark.parametrize(("scenario", "nodes", "seed"), variants(*FOUND))
-def test_a_run_that_once_showed_a_bug_is_clean(scenario: str, nodes: int, seed: int) -> None:
-    report = play(Job(scenario, nodes, seed))
+def test_regression_seed_has_no_violations(scenario: str, nodes: int, seed: int) -> None:
+    report = play(RunSpec(scenario, nodes, seed))
     assert not report.rules, report.violations

@@ -1,4 +1,4 @@
-"""Applied entries with the events that a test wants, and who is told of them."""
+"""Builds applied entries with chosen events, for tests of subscriptions."""
 
 import asyncio
 
@@ -13,12 +13,10 @@ READY, LEASED, DONE = TaskState.READY, TaskState.LEASED, TaskState.DONE
 
 
 def numbered(*numbers: int) -> list[bytes]:
-    """Return task ids by number."""
     return [number.to_bytes(16) for number in numbers]
 
 
 def applied(index: int, *events: tuple[TaskState, str, list[bytes]]) -> Applied:
-    """Return what the entry of a log index did."""
     return Applied(
         index=index,
         wall_at_ms=1_000 * index,
@@ -27,12 +25,12 @@ def applied(index: int, *events: tuple[TaskState, str, list[bytes]]) -> Applied:
 
 
 def tell(bench: ServerBench, index: int, *numbers: int, queue: str = "q") -> None:
-    """Let an entry make tasks ready."""
+    """Apply an entry that makes tasks ready."""
     bench.server.service.on_applied(applied(index, (READY, queue, numbered(*numbers))))
 
 
 async def until_left(bench: ServerBench) -> None:
-    """Wait until nobody is subscribed."""
+    """Wait until there are no subscribers."""
     async with asyncio.timeout(LEFT_SECONDS):
         while len(bench.server.service.events):
             await asyncio.sleep(0.001)

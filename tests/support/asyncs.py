@@ -1,4 +1,4 @@
-"""Asynchronous test bodies: each runs in an event loop of its own, with a deadline."""
+"""Runs asynchronous tests, each in its own event loop and with a deadline."""
 
 import asyncio
 import functools
@@ -11,10 +11,7 @@ T = TypeVar("T")
 
 
 def asynchronous(body: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    """Make a coroutine function a test.
-
-    An exception that nobody retrieved, or that a callback raised, fails the test.
-    """
+    """Turn a coroutine function into a test, which any unhandled exception on the loop fails."""
 
     @functools.wraps(body)
     def test(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -33,28 +30,22 @@ def asynchronous(body: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, No
 
 
 def now() -> float:
-    """Return the time of the running loop."""
     return asyncio.get_running_loop().time()
 
 
 async def within(seconds: float, waiting: Awaitable[T]) -> T:
-    """Await something that must come in time."""
     async with asyncio.timeout(seconds):
         return await waiting
 
 
 async def turns(count: int = 5) -> None:
-    """Let everything that is ready now run, a few turns of the loop deep."""
+    """Run a few iterations of the event loop."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
 async def until(condition: Callable[[], object], seconds: float = 20.0) -> None:
-    """Wait until a condition holds.
-
-    Raises:
-        TimeoutError: It did not in time.
-    """
+    """Wait until a condition holds, or raise TimeoutError."""
     async with asyncio.timeout(seconds):
         while not condition():
             await asyncio.sleep(0.005)

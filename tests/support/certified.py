@@ -1,4 +1,4 @@
-"""Certificates for tests: good ones of one cluster, and every bad kind."""
+"""Valid and invalid certificates for tests."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -9,17 +9,17 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from raftq.cli.certificates import Identity, new_ca, new_node
+from raftq.cli.certificates import CertifiedKey, new_ca, new_node
 
 
 class Authority:
-    """A CA and the folder into which its certificates go."""
+    """A certificate authority, and the directory for its certificates."""
 
-    def __init__(self, folder: Path, age_days: int = 0) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        self.folder = folder
+    def __init__(self, directory: Path, age_days: int = 0) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self.directory = directory
         self.now = datetime.now(UTC) - timedelta(days=age_days)
-        self.ca = folder / "ca.crt"
+        self.ca = directory / "ca.crt"
         self._identity = new_ca(self.now)
         self.ca.write_bytes(self._identity.certificate)
 
@@ -55,16 +55,16 @@ class Authority:
         private = key.private_bytes(
             pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
-        return self._write(file, Identity(certificate.public_bytes(pem), private))
+        return self._write(file, CertifiedKey(certificate.public_bytes(pem), private))
 
-    def _write(self, file: str, identity: Identity) -> tuple[Path, Path]:
-        certificate, key = self.folder / f"{file}.crt", self.folder / f"{file}.key"
+    def _write(self, file: str, identity: CertifiedKey) -> tuple[Path, Path]:
+        certificate, key = self.directory / f"{file}.crt", self.directory / f"{file}.key"
         certificate.write_bytes(identity.certificate)
         key.write_bytes(identity.key)
         key.chmod(0o600)
         return certificate, key
 
 
-def expired(authority_folder: Path) -> Authority:
-    """Return an authority whose certificates of a month have expired, while it has not."""
-    return Authority(authority_folder, age_days=40)
+def expired(authority_directory: Path) -> Authority:
+    """Return a valid authority whose one-month certificates have expired."""
+    return Authority(authority_directory, age_days=40)

@@ -1,4 +1,4 @@
-"""Real clusters of node processes for tests, and programs of the command line."""
+"""Runs real node processes and the command line in tests."""
 
 import os
 import signal
@@ -10,15 +10,15 @@ from dataclasses import dataclass
 from io import BytesIO, TextIOWrapper
 
 from raftq.cli.commands import run
-from raftq.cli.local_cluster import free_ports, is_free
+from raftq.local_cluster import free_ports, is_free
 
 ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.startswith("RAFTQ_")}
-ENVIRONMENT["XDG_CONFIG_HOME"] = os.devnull  # Nobody's own raftq/config.toml is read.
+ENVIRONMENT["XDG_CONFIG_HOME"] = os.devnull  # Do not read the developer's own raftq/config.toml.
 
 
 @dataclass(frozen=True)
 class Ended:
-    """How a program ended."""
+    """The exit status and output of a program."""
 
     code: int
     out: str
@@ -26,7 +26,7 @@ class Ended:
 
 
 def raftq(*arguments: str, stdin: bytes = b"", **environment: str) -> Ended:
-    """Run `raftq` to its end."""
+    """Run `raftq` until it exits."""
     ended = subprocess.run(
         [sys.executable, "-m", "raftq.cli.main", *arguments],
         input=stdin,
@@ -39,7 +39,7 @@ def raftq(*arguments: str, stdin: bytes = b"", **environment: str) -> Ended:
 
 
 def raftq_inside(*arguments: str, stdin: bytes = b"", **environment: str) -> Ended:
-    """Run `raftq` in this process, which is much faster than in one of its own."""
+    """Run `raftq` in this process, which is much faster than starting a new one."""
     before = dict(os.environ), sys.stdin, sys.stdout, sys.stderr
     streams = [TextIOWrapper(BytesIO(each), encoding="utf-8") for each in (stdin, b"", b"")]
     try:
@@ -75,17 +75,13 @@ def start_raftq(*arguments: str, **environment: str) -> subprocess.Popen[str]:
         stderr=subprocess.PIPE,
         text=True,
         env=ENVIRONMENT | environment,
-        # A run in the background of a shell ignores SIGINT, and so would all that it starts.
+        # A background job of a shell ignores SIGINT, and its children would inherit that.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
 
 
 def wait_until(condition: Callable[[], object], seconds: float = 30.0) -> None:
-    """Wait until a condition holds.
-
-    Raises:
-        TimeoutError: It did not in time.
-    """
+    """Wait until a condition holds, or raise TimeoutError."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
@@ -94,7 +90,7 @@ def wait_until(condition: Callable[[], object], seconds: float = 30.0) -> None:
 
 
 def free_base_port() -> int:
-    """Return a base port for `raftq dev` whose node ports nobody uses at the moment."""
+    """Return a base port for `raftq dev` whose node ports are free."""
     steps = [tens + number for tens in (0, 10, 20) for number in (1, 2, 3)]
     while True:
         base = free_ports(1)[0]

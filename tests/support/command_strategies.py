@@ -1,15 +1,14 @@
-"""Hypothesis strategies for commands that meet: few ids, few keys, short times.
+"""Hypothesis strategies for commands that interact, because they share few ids and keys.
 
-`messages_of` makes any valid message; these make messages that have to do with each other. They
-are drawn with placeholders for tasks and tokens, which a `Scene` replaces by what there is: so the
-strategies are built once, and most commands find what they are about.
+Commands are drawn with placeholders for tasks and tokens, which a `Scene` replaces with existing
+ones. The strategies are therefore built only once, and most commands have an effect.
 """
 
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias, TypeVar
 
 from hypothesis import strategies as st
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 from tests.support.machines import START_AT_MS, task_id
 
 from raftq.protocol import limits
@@ -17,6 +16,7 @@ from raftq.protocol.commands import (
     Ack,
     AckItem,
     Cancel,
+    Checkpoint,
     Command,
     Confirm,
     DeleteQueue,
@@ -31,6 +31,9 @@ from raftq.protocol.commands import (
     FailItem,
     FireSchedule,
     FoundCluster,
+    GroupDeleteQueue,
+    GroupSetQueue,
+    GroupSweep,
     Lease,
     Requeue,
     RequeueItem,
@@ -39,7 +42,12 @@ from raftq.protocol.commands import (
     SetQuota,
     SetSchedule,
     SetTimeBack,
+    Signal,
+    StepTime,
+    Suspend,
+    SuspendItem,
     Sweep,
+    WorkerLease,
 )
 from raftq.protocol.fields import (
     BackoffKind,
@@ -49,24 +57,37 @@ from raftq.protocol.fields import (
     SweepAction,
     TaskState,
 )
+from raftq.protocol.groups import (
+    CopySettings,
+    GroupEntry,
+    GroupState,
+    JoinGroup,
+    PreferLeader,
+    PutGroup,
+    RetireGroup,
+    SpreadQueue,
+    SpreadSettings,
+)
+from raftq.protocol.history import AttemptReport, Erase, ReportAttempts, RetryTask
 from raftq.protocol.options import (
     Backoff,
     KeyLimit,
     NewTask,
     QueueChanges,
+    QueueSettings,
     Quota,
     Rate,
     Schedule,
     TaskFilter,
     TaskOptions,
 )
+from raftq.protocol.placement import in_group
 from raftq.protocol.topics import Bind, Publish, Unbind
-from raftq.protocol.values import AddToValue, DeleteValues, SetValue
+from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
 T = TypeVar("T")
 Strategy: TypeAlias = st.SearchStrategy[object]
 Kinds: TypeAlias = Mapping[type[Command], st.SearchStrategy[Command]]
-"""Commands by their types."""
 
 NUMBERS: Final = 16
 """Tasks have the ids of the numbers from 1 to this."""
@@ -97,8 +118,10 @@ def some(
 
 
 def weighted(*strategies: st.SearchStrategy[T]) -> st.SearchStrategy[T]:
-    """Return values of one of these, each as often as it is named (`one_of` drops what is named
-    twice, and mixes what it is nested in)."""
+    """Draw from each strategy in proportion to how often it is listed.
+
+    `one_of` cannot do this, because it removes duplicates and flattens nested choices.
+    """
     return st.sampled_from(strategies).flatmap(lambda chosen: chosen)
 
 
@@ -164,11 +187,10 @@ THEMES: Final[dict[str, st.SearchStrategy[TaskOptions]]] = {
     "names": some(TaskOptions, {"name": names}, **_ORDER),
     "everything": some(TaskOptions, **_EXPIRY, **_UNIQUE, **_PARENTS, **_PREPARED, **_ONE_EACH),
 }
-"""What tasks are told, so that those of one run have to do with each other."""
+"""Sets of options that make the tasks of one example interact."""
 
 
 def tasks_with(options: st.SearchStrategy[TaskOptions]) -> st.SearchStrategy[NewTask]:
-    """Return tasks with options, and some plain ones."""
     return st.builds(
         NewTask,
         id=_place_ids,
@@ -204,6 +226,12 @@ leases: st.SearchStrategy[Command] = st.builds(
     worker=st.sampled_from(["w1", "w2", "w3"]),
     request_id=st.integers(1, 30).map(str),
 )
+worker_leases: st.SearchStrategy[Command] = st.builds(
+    lambda lease, *more: WorkerLease(*astuple(lease), *more),
+    leases,
+    st.integers(0, 4),
+    st.booleans(),
+)
 _tokens = st.integers(1, _PLACES)
 _rarely = st.sampled_from([False, False, False, True])
 _errors = st.sampled_from(["x", "yy"])
@@ -232,7 +260,6 @@ def _enqueues(tasks: st.SearchStrategy[NewTask]) -> Kinds:
 
 
 def enqueues_of(tasks: st.SearchStrategy[NewTask]) -> st.SearchStrategy[Command]:
-    """Return enqueues, to one queue or to several."""
     kinds = _enqueues(tasks)
     return weighted(*[kinds[Enqueue]] * 4, kinds[EnqueueParts])
 
@@ -248,7 +275,7 @@ def _reports_with(tasks: st.SearchStrategy[NewTask]) -> Kinds:
 
 
 def reports_with(tasks: st.SearchStrategy[NewTask]) -> st.SearchStrategy[Command]:
-    """Return reports about leases, with tasks as follow-ups."""
+    """Return settlements whose follow-ups are drawn from `tasks`."""
     return st.one_of(*_reports_with(tasks).values())
 
 
@@ -316,6 +343,7 @@ queue_settings: st.SearchStrategy[Command] = st.builds(
         payload_bytes_max=st.sampled_from([None, None, None, 40]),
         enqueue_rate=st.one_of(st.none(), rates),
         expires_unused_ms=st.sampled_from([None, 1_000]),
+        history_ms=st.sampled_from([None, 0, 1_000]),
         fair_weights=st.dictionaries(fair_keys, st.integers(1, 3), max_size=3),
     ),
 )
@@ -366,7 +394,7 @@ fires: st.SearchStrategy[Command] = st.builds(
     st.one_of(st.none(), new_tasks, new_tasks, new_tasks),
     _newer,
 )
-"""Revision and tick are counted from those that the schedule has."""
+"""The revision and tick are offsets from the schedule's current ones."""
 settings: st.SearchStrategy[Command] = st.one_of(
     queue_settings, key_limits, quotas, schedule_settings, queue_deletions
 )
@@ -375,13 +403,12 @@ _setting = weighted(settings, settings, key_limits, fires)
 
 
 def commands_about(tasks: st.SearchStrategy[NewTask]) -> st.SearchStrategy[Command]:
-    """Return commands of every kind, of which the enqueues are of such tasks."""
+    """Return commands of every kind, which enqueue the given kind of tasks."""
     own, about = enqueues_of(tasks), reports_with(tasks)
-    return weighted(*[own] * 5, *[leases] * 4, *[about] * 4, _about_tasks, _setting)
+    return weighted(*[own] * 5, *[leases, worker_leases] * 2, *[about] * 4, _about_tasks, _setting)
 
 
 commands = commands_about(new_tasks)
-"""About tasks of all kinds."""
 plain_commands: st.SearchStrategy[Command] = st.one_of(plain_enqueues, leases, plain_reports)
 founding: st.SearchStrategy[Command] = st.builds(FoundCluster, st.sampled_from(["c1", "c2"]))
 _patterns = st.sampled_from(["#", "x.*", "x.y", "*.#.z"])
@@ -402,13 +429,142 @@ OF_TOPICS: Final[Kinds] = {
     AddToValue: st.builds(AddToValue, _keys, st.integers(-2, 2), _kept_ms, st.just(-1), st.just(8)),
     DeleteValues: st.builds(DeleteValues, st.lists(_keys, min_size=1, max_size=2)),
 }
+_attempt_reports = st.builds(AttemptReport, _place_ids, _tokens, queues, _errors)
+_step_names = st.sampled_from("stuv")
+OF_HISTORY: Final[Kinds] = {
+    ReportAttempts: st.builds(ReportAttempts, st.lists(_attempt_reports, min_size=1, max_size=2)),
+    Erase: st.builds(Erase, _place_ids),
+    RetryTask: st.builds(
+        RetryTask,
+        _place_ids,
+        st.sampled_from([None, None, b"", b"12", LONG, CALL]),
+        weighted(st.none(), st.none(), _step_names),
+    ),
+    SetResult: st.builds(SetResult, _keys, _kept_ms, st.sampled_from([b"", b"7"]), st.booleans()),
+    ReleaseResults: st.builds(ReleaseResults, st.sampled_from([0, 0, 4]), st.sampled_from([6, 99])),
+}
+
+# ---------------------------------------------------------------- durable work
+
+_signal_names = st.sampled_from(["yes", "yes", "no"])
+_TIMEOUTS: Final[dict[str, Strategy]] = {"timeout_ms": delays_ms, "until_ms": instants}
+_AWAITED: Final[dict[str, Strategy]] = {
+    "signals": st.lists(_signal_names, min_size=1, max_size=2),
+    "tasks": some_ids,
+}
+_suspend_items = st.one_of(
+    some(SuspendItem, {"token": _tokens, "name": _step_names, **awaited}, **optional)
+    for awaited, optional in (
+        ({"timeout_ms": delays_ms}, {}),
+        ({"signals": _AWAITED["signals"]}, _TIMEOUTS),
+        ({"tasks": _AWAITED["tasks"]}, _TIMEOUTS),
+        ({}, _TIMEOUTS | _AWAITED),
+    )
+)
+_children = st.builds(EnqueuePart, queues, st.lists(new_tasks, min_size=1, max_size=2))
+OF_STEPS: Final[Kinds] = {
+    Checkpoint: st.builds(
+        Checkpoint, _tokens, _step_names, payloads, st.lists(_children, max_size=1)
+    ),
+    Suspend: st.builds(Suspend, st.lists(_suspend_items, min_size=1, max_size=2)),
+    Signal: st.builds(Signal, _place_ids, _signal_names, st.sampled_from([b"", b"1", b"22"])),
+}
+_DEBOUNCE: Final[dict[str, Strategy]] = {
+    "debounce_key": st.sampled_from(["d1", "d1", "d2"]),
+    "debounce_max_ms": st.sampled_from([0, 300, 2_500]),
+}
+_debounced = some(TaskOptions, _DEBOUNCE, backoff=backoffs, **_EXPIRY, **_LIMIT, **_FAIR)
+_misused = some(TaskOptions, **_DEBOUNCE, **_ORDER, **_UNIQUE, **_PARENTS, **_PREPARED)
+_dependent = weighted(
+    some(TaskOptions, {"depends_on": _PARENTS["depends_on"]}),
+    some(TaskOptions, _PARENTS, result_ttl_ms=ttls_ms, **_EXPIRY, **_ORDER, **_LIMIT),
+    some(TaskOptions, _PARENTS, unique_key=unique_keys, confirm_within_ms=st.just(900)),
+    THEMES["everything"],
+)
+deaths = st.builds(lambda token: Fail([FailItem(token, "x", is_final=True)]), _tokens)
+_retries = weighted(OF_HISTORY[RetryTask], st.just(Sweep(SweepAction.REDRIVE, TaskFilter())))
+_step_leases = st.builds(
+    lambda count, request: WorkerLease([*QUEUES, "check"], count, 2_500, "w5", request, 0, True),
+    st.integers(1, 3),
+    st.integers(1, 1_000).map(str),
+)
+
+
+def _durable_commands(options, *often):
+    tasks = tasks_with(options)
+    rarely = weighted(*OF_STEPS.values(), OF_HISTORY[Erase], queue_deletions)
+    usual = [commands_about(tasks)] * 3
+    control = [_about_tasks, deaths, _retries, rarely]
+    return weighted(*usual, enqueues_of(tasks), _step_leases, _step_leases, *control, *often)
+
+
+DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
+    "steps": _durable_commands(
+        st.one_of(*THEMES.values()), _step_leases, OF_STEPS[Suspend], *[*OF_STEPS.values()] * 2
+    ),
+    "resuming": _durable_commands(_dependent, deaths, deaths, _retries),
+    "debounce": _durable_commands(
+        weighted(*[_debounced] * 5, _misused), enqueues_of(tasks_with(_debounced)), reports
+    ),
+}
+"""Commands of every kind, among which one durable feature is frequent."""
+mixes = st.sampled_from([commands, commands, *DURABLE.values()])
+"""The strategy from which one example draws all its commands."""
+
+# ---------------------------------------------------------------- groups
+
+_installations = st.sampled_from(["home", "home", "home", "other"])
+_LISTED: Final = GroupEntry(1, "g1", ["127.0.0.1:1"], GroupState.OPEN)
+_group_entries = st.builds(
+    lambda number, state: replace(_LISTED, number=number, cluster_id=f"g{number}", state=state),
+    st.sampled_from([1, 1, 2]),
+    st.sampled_from(list(GroupState)),
+)
+_spread_settings = st.builds(
+    SpreadSettings,
+    queues,
+    st.integers(0, 4),
+    some(QueueSettings, paused=_rarely, attempts_max=st.integers(1, 3), backoff=backoffs),
+    st.sampled_from([None, 0, 1_000]),
+)
+OF_GROUPS: Final[Kinds] = {
+    PutGroup: st.builds(
+        PutGroup, _installations, _group_entries, st.sampled_from([None, _LISTED]) | _group_entries
+    ),
+    JoinGroup: st.builds(JoinGroup, _installations, st.integers(1, 2)),
+    RetireGroup: st.just(RetireGroup()),
+    PreferLeader: st.builds(PreferLeader, st.sampled_from([None, "n1", "n2"])),
+    SpreadQueue: st.builds(SpreadQueue, _spread_settings),
+    CopySettings: st.builds(CopySettings, _spread_settings),
+    GroupSweep: sweeps.map(lambda sweep: GroupSweep(*astuple(sweep))),
+    GroupSetQueue: st.builds(
+        lambda change, revision_min: GroupSetQueue(*astuple(change), revision_min),
+        queue_settings,
+        st.sampled_from([0, 0, 5]),
+    ),
+    GroupDeleteQueue: st.builds(GroupDeleteQueue, queues),
+}
+_SHARED: Final = [SpreadQueue(SpreadSettings(name, 1)) for name in "ab"]
+roles = st.sampled_from([[PutGroup("home", _LISTED), *_SHARED], [JoinGroup("home", 1), *_SHARED]])
+"""The first entry of a home group with an extra group, or of that extra group."""
+_spreadable = weighted(*[some(TaskOptions, _FAIR, **_EXPIRY)] * 3, _dependent)
+in_groups = _durable_commands(_spreadable, *[weighted(*OF_GROUPS.values(), *OF_STEPS.values())] * 3)
+"""Commands of every kind, most of which an extra group accepts too."""
+
 KINDS: Final[Kinds] = {
+    **OF_GROUPS,
+    **OF_STEPS,
     **OF_TOPICS,
+    **OF_HISTORY,
     **_enqueues(new_tasks),
     **_reports_with(new_tasks),
     Lease: leases,
+    WorkerLease: worker_leases,
     FoundCluster: founding,
     SetTimeBack: st.builds(SetTimeBack, st.sampled_from([START_AT_MS - 700, START_AT_MS + 700])),
+    StepTime: st.builds(
+        StepTime, st.integers(START_AT_MS, START_AT_MS + 20_000), st.sampled_from([0, 60_000])
+    ),
     Cancel: cancels,
     Confirm: confirms,
     Edit: edits,
@@ -421,24 +577,17 @@ KINDS: Final[Kinds] = {
     DeleteSchedule: _delete_schedules,
     FireSchedule: fires,
 }
-"""Every command that there is."""
+"""A strategy for every type of command."""
 
 
 marks = st.tuples(st.integers(1, 5).map(task_id), st.sampled_from([0, 0, 1, 1_000, 6_000]))
-"""Ids and ages; ids are as long as those of tasks."""
+"""The ids and ages of idempotency keys. The ids have the same length as task ids."""
 
 # ---------------------------------------------------------------- what there is
 
 
 class Scene:
-    """Puts what there is for the placeholders of commands.
-
-    Args:
-        known: The ids of the tasks that exist.
-        tokens: Those of leases that are held.
-        newest_token: The greatest one that was granted.
-        schedules: Revision and next tick of each.
-    """
+    """Replaces the placeholders in commands with existing tasks, tokens and schedules."""
 
     def __init__(
         self,
@@ -446,19 +595,28 @@ class Scene:
         tokens: Sequence[int],
         newest_token: int,
         schedules: Mapping[str, tuple[int, int]],
+        groups: Sequence[int] = (),
     ) -> None:
+        """The ids of new tasks name each of `groups` in turn."""
+        self._groups = groups
         self._known = list(known)
         self._tokens = tokens
         self._newest_token = newest_token
         self._schedules = schedules
 
     def command(self, drawn: Command) -> Command:
-        """Return a command about what there is, mostly."""
         if not self._tokens and isinstance(drawn, Ack | Fail | Requeue | Extend):
             place = drawn.items[0].token
-            if place < _PLACES:  # Nothing is leased: that can be helped.
+            if place < _PLACES:  # Nothing is leased yet, so lease something instead.
                 return Lease(["a", "b", "c"], 1 + place % 4, 1_000, "w4", f"instead-{place}")
+        if not self._tokens and isinstance(drawn, Checkpoint | Suspend):
+            return WorkerLease([*QUEUES], 2, 2_500, "w4", f"after-{self._newest_token}", 0, True)
         match drawn:
+            case Checkpoint():
+                children = self._parts(drawn.follow_ups)
+                return replace(drawn, token=self._token(drawn.token), follow_ups=children)
+            case Suspend():
+                return Suspend([self._suspension(item) for item in drawn.items])
             case Enqueue():
                 return Enqueue(drawn.queue, self._tasks(drawn.tasks))
             case EnqueueParts():
@@ -479,28 +637,36 @@ class Scene:
                 return Cancel([self._id(each) for each in drawn.ids])
             case Confirm():
                 return Confirm([self._id(each) for each in drawn.ids])
-            case Edit():
+            case Edit() | Erase() | RetryTask() | Signal():
                 return replace(drawn, id=self._id(drawn.id))
             case FireSchedule():
                 return self._fire(drawn)
             case _:
                 return drawn
 
+    def _numbered(self, number: int) -> bytes:
+        if not self._groups:
+            return task_id(number)
+        return in_group(task_id(number), self._groups[number % len(self._groups)])
+
     def _id(self, place: bytes) -> bytes:
-        """Return the id of a task that exists; for the last place, of any."""
+        """Return the id of an existing task, or an arbitrary id for the last placeholder."""
         number = int.from_bytes(place)
         if not self._known or number == _PLACES - 1:
-            return task_id(number + 1)
+            return self._numbered(number + 1)
         return self._known[-1 - number % len(self._known)]
 
     def _token(self, place: int) -> int:
-        """Return a token that is held; for the last places, one that was, or never was."""
+        """Return a held token, or an ended or unknown one for the last placeholders."""
         if place == _PLACES or not self._tokens:
             return max(1, self._newest_token + (place - 4) // 2)
         return self._tokens[place % len(self._tokens)]
 
     def _ack(self, item: AckItem) -> AckItem:
         return AckItem(self._token(item.token), item.result, self._parts(item.follow_ups))
+
+    def _suspension(self, item: SuspendItem) -> SuspendItem:
+        return replace(item, token=self._token(item.token), tasks=[*map(self._id, item.tasks)])
 
     def _parts(self, parts: Sequence[EnqueuePart]) -> list[EnqueuePart]:
         return [EnqueuePart(part.queue, self._tasks(part.tasks)) for part in parts]
@@ -509,15 +675,17 @@ class Scene:
         return [self._task(new) for new in tasks]
 
     def _task(self, new: NewTask) -> NewTask:
-        """Return a task of a new id, mostly; what it depends on exists, or comes before it."""
+        """Return a task that usually has a new id, and whose parents exist or precede it."""
         options = new.options
         if options is not None and options.depends_on:
             parents = dict.fromkeys(self._id(each) for each in options.depends_on)
             new = replace(new, options=replace(options, depends_on=list(parents)))
         number = int.from_bytes(new.id)
-        free = [each for each in range(1, NUMBERS + 1) if task_id(each) not in self._known]
+        free = [
+            each for each in map(self._numbered, range(1, NUMBERS + 1)) if each not in self._known
+        ]
         if free and number < _PLACES - 1:
-            task_number = task_id(free[number % len(free)])
+            task_number = free[number % len(free)]
         else:
             task_number = self._id(task_id(max(0, number - 1)))
         self._known.append(task_number)

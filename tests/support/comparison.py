@@ -1,25 +1,26 @@
-"""Two replicas of the machine and the slow model, which get the same entries."""
+"""Applies the same entries to two state machines and the reference model."""
 
 from collections.abc import Sequence
 from typing import Final
 
 import pytest
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 from tests.support.command_strategies import Scene
-from tests.support.machines import START_AT_MS, entry
+from tests.support.machines import START_AT_MS, effects_of, entry
 from tests.support.slow_model import SlowModel
 
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
 from raftq.core.tasks import id_table, packed_rows
 from raftq.protocol.commands import Command
-from raftq.protocol.entries import EntryMark
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import CommandReply, QueueStatus, Rejected
+from raftq.protocol.wire.entries import EntryIdempotencyKey
 
 TIGHT: Final = {
     "ERRORS_KEPT_PER_TASK": 2,
     "QUEUES_MAX": 4,
+    "QUEUES_RESERVED": 1,
     "RESULTS_KEPT_MAX": 3,
     "RESULT_BYTES_KEPT_MAX": 12,
     "RETRY_MEMORY_MS": 1_000,
@@ -40,38 +41,43 @@ TIGHT: Final = {
     "SCHEDULES_MAX": 1,
     "ANSWERS_KEPT_MAX": 6,
     "ANSWER_MEMORY_MS": 5_000,
+    "STEPS_MAX": 3,
+    "STEP_BYTES_MAX": 22,
+    "SIGNALS_UNREAD_MAX": 2,
+    "STEP_CHILDREN_MAX": 3,
+    "CHILD_RESULT_BYTES_MAX": 5,
 }
 """Limits that a short run reaches."""
 
 
 def comparable(reply: CommandReply) -> CommandReply:
-    """Return a reply without the words that only people read."""
+    """Return a reply without its human-readable message."""
     if isinstance(reply, Rejected):
         return Rejected(reply.code, "", reply.retry_after_ms)
     return reply
 
 
 def lay_out(which: int) -> None:
-    """Have the next machine keep its tasks as in production, or so that little fills them.
+    """Choose the production memory layout for the next state machine, or a tiny one.
 
-    Chunks of rows then come and go, rows become objects in the middle of their wait, and the id
-    table grows and shrinks, all the time; nobody may notice.
+    With the tiny layout, chunks of rows are constantly created and freed, rows become objects, and
+    the id table is resized. None of that may be observable.
     """
-    # Final to everybody else; the test restores them.
+    # These are Final in production. The test restores them.
     setattr(packed_rows, "ROWS_PER_CHUNK", (1_024, 4)[which])  # noqa: B010
-    setattr(packed_rows, "THIN_ROWS", (64, 2)[which])  # noqa: B010
+    setattr(packed_rows, "SPARSE_ROWS", (64, 2)[which])  # noqa: B010
     setattr(id_table, "RECORDS_PER_BUCKET", (64, 1)[which])  # noqa: B010
 
 
 def restore_layout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """See to it that what `lay_out` sets is undone after a test."""
-    for name in ("ROWS_PER_CHUNK", "THIN_ROWS"):
+    """Undo the changes of `lay_out` after a test."""
+    for name in ("ROWS_PER_CHUNK", "SPARSE_ROWS"):
         monkeypatch.setattr(packed_rows, name, getattr(packed_rows, name))
     monkeypatch.setattr(id_table, "RECORDS_PER_BUCKET", id_table.RECORDS_PER_BUCKET)
 
 
 class Pair:
-    """Two replicas that keep their tasks in different ways, and the model."""
+    """Two replicas with different memory layouts, and the model."""
 
     def __init__(self) -> None:
         self.model = SlowModel()
@@ -82,14 +88,14 @@ class Pair:
         self.wall_at_ms = START_AT_MS
         self.index = 0
         self.agrees = True
-        """Whether the newest entry did to all what it should."""
+        """Whether the last entry had the expected effect on all three."""
 
     def apply(
         self,
         commands: list[Command],
         lease_ms: int,
         wall_ms: int,
-        marks: Sequence[EntryMark] = (),
+        marks: Sequence[EntryIdempotencyKey] = (),
     ) -> None:
         """Apply an entry to all, and compare what it did."""
         self.wall_at_ms += wall_ms
@@ -98,13 +104,13 @@ class Pair:
         before, hash_before = self.model.fingerprint(), self.replicas[0].state_hash
         raw = entry(*commands, lease_ms=lease_ms, wall_at_ms=self.wall_at_ms, marks=marks)
         applied, other = (replica.apply(raw, self.index) for replica in self.replicas)
-        assert astuple(applied) == astuple(other), f"replicas: {applied}, {other}"
+        assert effects_of(applied) == effects_of(other), f"replicas: {applied}, {other}"
         expected = self.model.apply(lease_ms, self.wall_at_ms, commands, self.index, marks)
         assert applied.rejected is None and applied.errors == 0, applied
         for replica in self.replicas:
             replies = [replica.answer(reply) for reply in applied.replies]
-            told = [comparable(reply) for reply in replies]
-            assert told == expected, f"replies: the machine {told}, the model {expected}"
+            actual = [comparable(reply) for reply in replies]
+            assert actual == expected, f"replies: the machine {actual}, the model {expected}"
         events = _events(applied)
         world = self.model.world
         assert events == world.events, f"events: the machine {events}, the model {world.events}"
@@ -115,7 +121,6 @@ class Pair:
         self.agrees = True
 
     def scene(self) -> Scene:
-        """Return what there is for commands to be about."""
         world = self.model.world
         return Scene(
             [each.new.id for each in world.tasks],
@@ -125,10 +130,9 @@ class Pair:
         )
 
     def queue_seen(self, name: str) -> QueueStatus:
-        """Return what a reader of a queue is told, but for the age of its first task."""
+        """Return a queue's status without the age of its first task."""
         return replace(self.replicas[0].queue(name), oldest_ready_at_ms=None)
 
 
 def _events(applied: Applied) -> list[tuple[TaskState, str, bytes]]:
-    """Return the events of an entry one by one."""
     return [(event.state, event.queue, each) for event in applied.events for each in event.ids]

@@ -1,4 +1,4 @@
-"""The project of deploy/compose.yaml on an engine: built, started, watched."""
+"""Builds, starts and inspects the project in deploy/compose.yaml."""
 
 import json
 import os
@@ -25,12 +25,12 @@ _HOST_ADDRESSES: Final = "127.0.0.1:7601,127.0.0.1:7602,127.0.0.1:7603"
 
 
 def patiently(condition: Callable[[], bool], what: str) -> None:
-    """Wait for a condition that a process must be started for, without keeping a core busy."""
+    """Poll slowly for a condition whose check starts a process."""
     wait_until(condition, what, _WAIT_SECONDS, _PAUSE_SECONDS)
 
 
 def fetch_base() -> Path:
-    """Return a base image's file system; made once, and kept until `make clean`."""
+    """Return a base image's file system, which is cached until `make clean`."""
     base = _CACHE / "base.tar"
     if not base.exists():
         _CACHE.mkdir(parents=True, exist_ok=True)
@@ -41,7 +41,8 @@ def fetch_base() -> Path:
 
 
 def fetch_wheels() -> Path:
-    """Return a folder with what the build takes from PyPI; fetched again when the list changed."""
+    """Return a directory with the build's wheels, which are fetched again if the list has
+    changed."""
     wheels = _CACHE / "wheels"
     stamp = _CACHE / "pyproject.toml"
     wanted = (ROOT / "pyproject.toml").read_text()
@@ -64,16 +65,11 @@ def _script(name: str, *arguments: str) -> None:
 
 
 class ComposeProject:
-    """A copy of the repository's deployment files, on an engine.
+    """A copy of the repository's deployment files in `directory`, on a running engine."""
 
-    Args:
-        engine: A running engine.
-        folder: Where the copy goes.
-    """
-
-    def __init__(self, engine: DockerEngine, folder: Path) -> None:
+    def __init__(self, engine: DockerEngine, directory: Path) -> None:
         self.engine = engine
-        self._folder = folder
+        self._directory = directory
         engine.environment.update(
             RAFTQ_BASE=BASE, PIP_NO_INDEX="1", PIP_FIND_LINKS="/offline", COMPOSE_ANSI="never"
         )
@@ -82,37 +78,35 @@ class ComposeProject:
         """Import the base and build the image."""
         ignored = shutil.ignore_patterns("__pycache__", "wheels")
         for path in _COPIED:
-            shutil.copytree(ROOT / path, self._folder / path, ignore=ignored)
+            shutil.copytree(ROOT / path, self._directory / path, ignore=ignored)
         for name in ("pyproject.toml", "hatch_build.py", "README.md", ".dockerignore"):
-            shutil.copy(ROOT / name, self._folder / name)
-        shutil.copytree(fetch_wheels(), self._folder / "deploy" / "offline" / "wheels")
+            shutil.copy(ROOT / name, self._directory / name)
+        shutil.copytree(fetch_wheels(), self._directory / "deploy" / "offline" / "wheels")
         self.engine.docker("import", str(fetch_base()), BASE, timeout=_BUILD_SECONDS)
         self.compose("build", timeout=_BUILD_SECONDS)
         self.compose("run", "--rm", "secrets")
 
     @property
     def secrets(self) -> Path:
-        """The folder that the documented step fills."""
-        return self._folder / "deploy" / "secrets"
+        """The directory that the documented setup step fills."""
+        return self._directory / "deploy" / "secrets"
 
     def compose(self, *arguments: str, timeout: float = 120.0) -> str:
         """Run docker-compose and return its output."""
-        return self.engine.run(["docker-compose", *arguments], self._folder / "deploy", timeout)
+        return self.engine.run(["docker-compose", *arguments], self._directory / "deploy", timeout)
 
     def container(self, service: str) -> str:
-        """Return a service's container id."""
         return self.compose("ps", "--quiet", service)
 
     def inspect(self, service: str, template: str) -> str:
-        """Return a fact about a service's container."""
         return self.engine.docker("inspect", "--format", template, self.container(service))
 
     def is_healthy(self, service: str) -> bool:
-        """Tell what the health check says; False also while it has said nothing yet."""
+        """Return whether the health check has passed."""
         return self.inspect(service, "{{.State.Health.Status}}") == "healthy"
 
     def wait_healthy(self) -> None:
-        """Wait until every node is healthy; what they logged last is printed if one is not."""
+        """Wait until every node is healthy; print the last log lines if one is not."""
         try:
             for node in NODES:
                 patiently(partial(self.is_healthy, node), f"{node} healthy")
@@ -129,7 +123,7 @@ class ComposeProject:
     def try_raftq(
         self, *arguments: str, token: str = "operator.token", ca: str = "ca.crt"
     ) -> subprocess.CompletedProcess[str]:
-        """Run the command line outside with these files of the secrets; empty: without."""
+        """Run the command line outside the containers with these secret files, or none if empty."""
         command = [str(Path(sys.executable).with_name("raftq")), *arguments]
         command += ["--address", _HOST_ADDRESSES, "--json"]
         environment = dict(self.engine.environment)
@@ -143,7 +137,7 @@ class ComposeProject:
         )  # fmt: skip
 
     def leader(self) -> str:
-        """Return the node that leads; it is an error if there is none for long."""
+        """Wait for a leader and return it."""
         leader = None
 
         def is_there() -> bool:
@@ -155,14 +149,13 @@ class ComposeProject:
         return str(leader)
 
     def leader_now(self) -> str | None:
-        """Return the node that leads at the moment, as one that answers sees it."""
         done = self.try_raftq("cluster", "status")
         return json.loads(done.stdout)["leader"] if done.stdout else None
 
     def kill(self, service: str) -> None:
-        """SIGKILL to a container's first process.
+        """Send SIGKILL to a container's first process.
 
-        `docker kill` would count as a wish to stop, after which no restart policy acts.
+        `docker kill` would count as a deliberate stop, which disables the restart policy.
         """
         pid = self.inspect(service, "{{.State.Pid}}")
         subprocess.run(["kill", "-KILL", pid], check=True)

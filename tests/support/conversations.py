@@ -1,11 +1,11 @@
-"""Conversations with a node: each request, and the answer that programs build on.
+"""Records requests to a node with the responses that programs rely on.
 
-A file in `tests/fixtures/contract` holds requests (`> …`) and, below each, its answer. The test
-puts the same requests to the node of today. `python -m tests.support.conversations` writes the
-answers anew: what then differs in git is what programs will notice.
+Each file in `tests/fixtures/contract` has requests (`> …`) with their responses below. The test
+replays the requests. `python -m tests.support.conversations` rewrites the responses, so the git
+diff shows what programs will notice.
 
-Masked is what differs from run to run: instants, addresses, hashes, and numbers of log entries. The
-OpenAPI document is broken into lines, so that a difference can be read.
+Timestamps, addresses, hashes and log indexes are masked. The OpenAPI document is split into lines
+so that a diff is readable.
 """
 
 import ast
@@ -20,9 +20,9 @@ import msgpack
 from tests.support.clusters import wait_until
 from tests.support.nodes import call
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 
-FOLDER: Final = Path(__file__).parents[1] / "fixtures" / "contract"
+DIRECTORY: Final = Path(__file__).parents[1] / "fixtures" / "contract"
 _MASKS: Final = (
     (re.compile(r"\b1[6-9]\d{11}\b"), "<instant>"),
     (re.compile(r"(True\]\], )\d{6,}\]"), r"\1<bytes>]"),
@@ -36,6 +36,7 @@ _MASKS: Final = (
     (re.compile(r'("(?:lag_ms|lease_left_ms)":)\d+'), r"\1<ms>"),
     (re.compile(r'("(?:state_hash|cluster_id)":)"\w+"'), r"\1<hash>"),
     (re.compile(r'("version":)"[^"]+"'), r"\1<version>"),
+    (re.compile(r"'\d+\.\d+\.\d+'"), "<version>"),
     (re.compile(r"'[0-9a-f]{16,32}'"), "<hash>"),
     (re.compile(r'(\},|\],)(?="(?:/|get|put|post|patch|delete|\w+Answer|\w+Body))'), r"\1\n"),
 )
@@ -48,7 +49,7 @@ def _masked(text: str) -> str:
 
 
 def ask_http(node: NodeProcess) -> Callable[[str], str]:
-    """Return who answers `POST /path {"json": …}`, and `POST /path Name:value {…}`."""
+    """Return a function that sends `POST /path {"json": …}` or `POST /path Name:value {…}`."""
 
     def answer(request: str) -> str:
         method, path, *rest = request.split(" ", 2)
@@ -66,7 +67,7 @@ def ask_http(node: NodeProcess) -> Callable[[str], str]:
 
 
 def ask_native(sock: socket.socket) -> Callable[[str], str]:
-    """Return who answers `method [timeout_ms, field, …]`, with the values as Python writes them."""
+    """Return a function that sends `method [timeout_ms, field, …]`, given as Python literals."""
     answers = msgpack.Unpacker(raw=False, strict_map_key=False)
     ids = iter(range(1_000))
 
@@ -84,25 +85,23 @@ def ask_native(sock: socket.socket) -> Callable[[str], str]:
 
 
 def requests_of(name: str) -> list[str]:
-    """Return the requests of a conversation."""
-    lines = (FOLDER / name).read_text().splitlines()
+    lines = (DIRECTORY / name).read_text().splitlines()
     return [line.removeprefix("> ") for line in lines if line.startswith("> ")]
 
 
 def converse(requests: list[str], ask: Callable[[str], str]) -> str:
-    """Return a conversation as it is kept."""
     return "\n".join(f"> {request}\n{ask(request)}\n" for request in requests)
 
 
 def conversations() -> dict[str, str]:
     """Return every conversation, with the answers of a new node."""
     found = dict[str, str]()
-    with tempfile.TemporaryDirectory() as folder:
-        with LocalCluster(Path(folder) / "http", size=1) as cluster:
+    with tempfile.TemporaryDirectory() as directory:
+        with LocalCluster(Path(directory) / "http", size=1) as cluster:
             found["http.txt"] = converse(requests_of("http.txt"), ask_http(cluster.wait_leader()))
-        with LocalCluster(Path(folder) / "native", size=1) as cluster:
-            # Answers tell log indexes, and the list of members follows the founding by a timer.
-            wait_until(lambda: cluster.nodes[0].view()["applied_index"] >= 4)
+        with LocalCluster(Path(directory) / "native", size=1) as cluster:
+            # Responses contain log indexes, and a timer appends the member list after the founding.
+            wait_until(lambda: cluster.nodes[0].view()["applied_index"] >= 5)
             host, _, port = cluster.wait_leader().native.rpartition(":")
             with socket.create_connection((host, int(port)), 30) as sock:
                 found["native.txt"] = converse(requests_of("native.txt"), ask_native(sock))
@@ -111,4 +110,4 @@ def conversations() -> dict[str, str]:
 
 if __name__ == "__main__":
     for name, text in conversations().items():
-        (FOLDER / name).write_text(text)
+        (DIRECTORY / name).write_text(text)

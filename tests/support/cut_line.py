@@ -1,21 +1,18 @@
-"""A line to a node that breaks in place of an answer: the call was done, and nobody can know."""
+"""A proxy that breaks the connection instead of forwarding a response, so the outcome is
+unknown."""
 
 import asyncio
 from types import TracebackType
 from typing import Final, cast
 
-from raftq.protocol import codec
+from raftq.protocol.wire import codec
 
 _FIRST_CALL_ID: Final = 2
 """The first request is the hello."""
 
 
 class CutLine:
-    """Passes everything on to a node but the answers to calls; use it in `async with`.
-
-    Args:
-        node: The node's native address.
-    """
+    """Forwards everything except responses to calls. Use it in `async with`."""
 
     def __init__(self, node: str) -> None:
         self._host, _, port = node.rpartition(":")
@@ -42,7 +39,6 @@ class CutLine:
 
     @property
     def address(self) -> str:
-        """Where clients connect."""
         assert self._server is not None
         host, port = self._server.sockets[0].getsockname()
         return f"{host}:{port}"

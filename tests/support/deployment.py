@@ -1,4 +1,4 @@
-"""Reading deploy/, and running the tools that judge it."""
+"""Reads the files in deploy/ and runs their linters."""
 
 import shutil
 import subprocess
@@ -39,13 +39,13 @@ def installed(program: str) -> str:
     return path
 
 
-def beside_python(program: str) -> str:
+def next_to_python(program: str) -> str:
     """Return the path of a tool that comes with the dev dependencies."""
     return str(Path(sys.executable).with_name(program))
 
 
 def passes(*command: str, cwd: Path = ROOT, environment: Mapping[str, str] | None = None) -> str:
-    """Run a judging tool, which must have no complaint; return what it printed."""
+    """Run a linter, assert that it passes, and return its output."""
     done = subprocess.run(
         command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=60.0
     )
@@ -54,10 +54,8 @@ def passes(*command: str, cwd: Path = ROOT, environment: Mapping[str, str] | Non
 
 
 def started_with(environment: Mapping[str, str], secrets: Path) -> NodeConfig:
-    """Return how a node would understand an environment whose files are all there.
-
-    It refuses unknown values, and addresses beyond this machine without credentials.
-    """
+    """Return the configuration that a node would parse from an environment whose files all
+    exist."""
     given = dict(environment)
     for name, value in environment.items():
         if value.startswith("/run/"):

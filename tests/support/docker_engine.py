@@ -1,7 +1,6 @@
-"""A Docker engine in a network namespace of its own: it cannot reach out, and leaves nothing.
+"""A Docker engine in its own network namespace, which cannot reach out and leaves nothing behind.
 
-Owns the namespace, the daemon and their folder. The host's engine, firewall and images are never
-touched.
+The host's engine, firewall and images are never touched.
 """
 
 import os
@@ -21,41 +20,33 @@ _POLL_SECONDS: Final = 0.1
 
 
 class CannotRun(Exception):
-    """No engine can run on this machine; the text says why."""
+    """No engine can run on this machine. The message explains why."""
 
 
 class DockerEngine:
-    """A running engine. Use it in `with`.
+    """A running engine that stores its data in a temporary `directory`. Use it in `with`."""
 
-    Args:
-        folder: A new folder for images and containers; removed at the end.
-    """
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._namespace = f"raftq-{uuid4().hex[:8]}"
-        self._log = folder / "dockerd.log"
+        self._log = directory / "dockerd.log"
         self._daemon: subprocess.Popen[bytes] | None = None
         self.environment: Final = {
             **{name: value for name, value in os.environ.items() if not name.startswith("RAFTQ_")},
-            "DOCKER_HOST": f"unix://{folder / 'docker.sock'}",
-            # The legacy builder needs nothing beside the engine.
+            "DOCKER_HOST": f"unix://{directory / 'docker.sock'}",
+            # The legacy builder needs nothing except the engine.
             "DOCKER_BUILDKIT": "0",
             "COMPOSE_DOCKER_CLI_BUILD": "0",
         }
 
     def __enter__(self) -> "DockerEngine":
-        """Start the engine.
-
-        Raises:
-            CannotRun: Something that it needs is missing here.
-        """
+        """Start the engine, or raise CannotRun."""
         missing = [program for program in _PROGRAMS if shutil.which(program) is None]
         if missing:
             raise CannotRun(f"not installed: {', '.join(missing)} (tests/install-tools.sh)")
         if os.geteuid() != 0:
             raise CannotRun("a Docker engine and a network namespace need root")
-        self._folder.mkdir(parents=True)
+        self._directory.mkdir(parents=True)
         try:
             self._start()
         except BaseException:
@@ -96,11 +87,11 @@ class DockerEngine:
             "--exec-root": "exec",
             "--pidfile": "dockerd.pid",
         }
-        arguments = [f"{name}={self._folder / path}" for name, path in options.items()]
+        arguments = [f"{name}={self._directory / path}" for name, path in options.items()]
         daemon = self.inside("dockerd", *arguments, f"--host={self.environment['DOCKER_HOST']}")
         with self._log.open("wb") as log:
             self._daemon = subprocess.Popen(
-                # If the tests are killed, their engine stops its containers and ends, too.
+                # If the tests are killed, the engine stops its containers and exits too.
                 ["setpriv", "--pdeathsig", "TERM", *daemon],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -131,28 +122,30 @@ class DockerEngine:
             subprocess.run(["umount", "--lazy", mount], capture_output=True)
         if Path("/var/run/netns", self._namespace).exists():
             subprocess.run(["ip", "netns", "del", self._namespace], capture_output=True)
-        shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self._directory, ignore_errors=True)
 
     def mounts(self) -> list[str]:
-        """Return the mounts below the engine's folder, innermost first."""
+        """Return the mounts below the engine's directory, innermost first."""
         table = Path("/proc/self/mountinfo").read_text().splitlines()
         points = [line.split()[4] for line in table]
-        return [each for each in reversed(points) if each.startswith(f"{self._folder}/")]
+        return [each for each in reversed(points) if each.startswith(f"{self._directory}/")]
 
     def leftovers(self) -> list[str]:
-        """Return what is still there after the end."""
+        """Return whatever remains after the engine has stopped."""
         found = [f"mount {each}" for each in self.mounts()]
         found += [f"namespace {self._namespace}"] * Path("/var/run/netns", self._namespace).exists()
-        return found + [f"folder {self._folder}"] * self._folder.exists() + self._processes()
+        return (
+            found + [f"directory {self._directory}"] * self._directory.exists() + self._processes()
+        )
 
     def _processes(self) -> list[str]:
-        """Return processes whose command line names the engine's folder."""
+        """Return the processes whose command line contains the engine's directory."""
         found: list[str] = []
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             try:
                 command = path.read_bytes().replace(b"\0", b" ").decode(errors="replace")
             except OSError:
                 continue
-            if str(self._folder) in command and int(path.parent.name) != os.getpid():
+            if str(self._directory) in command and int(path.parent.name) != os.getpid():
                 found.append(f"process {path.parent.name}: {command}")
         return found

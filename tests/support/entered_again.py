@@ -1,4 +1,4 @@
-"""Code that is entered again in the middle of itself, as signal handlers and `__del__` do."""
+"""Re-enters code between any two bytecodes, as signal handlers and `__del__` methods can."""
 
 import faulthandler
 import sys
@@ -13,18 +13,9 @@ _SECONDS = 60.0
 def enter_again(
     call: Callable[[], object], within: Callable[[], object], modules: tuple[str, ...]
 ) -> int:
-    """Call something again and again, each time with another call before one of its bytecodes.
+    """Run `call` repeatedly, each time interrupting it with `within` at the next bytecode.
 
-    Args:
-        call: What is entered.
-        within: What is called in the middle of it.
-        modules: Whose bytecodes count.
-
-    Returns:
-        How many there are.
-
-    Raises:
-        AssertionError: Something waits for ever.
+    Only bytecodes in `modules` count. Return their number; raise AssertionError on a deadlock.
     """
     count, problems = 0, list[BaseException]()
 
@@ -50,7 +41,7 @@ def enter_again(
 def _interrupted(
     call: Callable[[], object], within: Callable[[], object], modules: tuple[str, ...], at: int
 ) -> bool:
-    """Make a call with another one before its bytecode of a number; false if it has fewer."""
+    """Run a call with an interruption before the given bytecode; return False if it has fewer."""
     passed = 0
 
     def trace(frame: FrameType, event: str, _: Any) -> Any:

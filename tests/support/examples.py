@@ -1,18 +1,17 @@
-"""How many examples a property test tries.
+"""Scales the number of examples of the property tests.
 
-Each test names the number that fits into the time of an ordinary run; a profile multiplies all of
-them: `pytest tests/property --hypothesis-profile=thorough`.
+Each test specifies the number that fits into a normal run, and a profile multiplies all of them:
+`pytest tests/property --hypothesis-profile=thorough`.
 """
 
 import pytest
 from hypothesis import settings
 
 _USUAL = 100
-"""Examples of Hypothesis itself where nobody says otherwise."""
+"""The default number of examples in Hypothesis."""
 
 
 def examples(usual: int) -> int:
-    """Return how many examples a test tries that usually tries so many."""
     return max(1, usual * settings().max_examples // _USUAL)
 
 

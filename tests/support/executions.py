@@ -1,10 +1,10 @@
-"""Random executions of a correct cluster: the real machine, a log, and an unfriendly network.
+"""Random executions of a correct cluster: the real state machine behind an unreliable network.
 
-The fault model: a call is sent once or several times; each copy is lost, or applied after a delay
-of any length (also after the call was answered or given up); each reply is lost or late. There are
-pauses in which nothing is applied and lease time stands still, with a grace period after them.
-The wall clock of the leader of the day is off by up to `WALL_ERROR_MS`. Some workers die with
-their leases, some settle late, twice, in two ways, or with a lease that was superseded.
+Each call is sent one or more times. Each copy is lost or applied after an arbitrary delay, even
+after the caller has given up, and each reply is lost or late. During outages nothing is applied and
+lease time stops, and a grace period follows. The leader's wall clock is off by up to
+`WALL_ERROR_MS`. Some workers die while they hold leases, and some settle late, twice, in two ways,
+or with a superseded lease.
 """
 
 import heapq
@@ -16,7 +16,6 @@ from typing import Final
 from google_crc32c import value as crc32c
 
 from raftq.core.machine import Machine
-from raftq.protocol import codec
 from raftq.protocol.calls import Call, LeaseCall, QueueCall, TaskCall
 from raftq.protocol.commands import (
     Ack,
@@ -31,14 +30,15 @@ from raftq.protocol.commands import (
     RequeueItem,
     Settlement,
 )
-from raftq.protocol.entries import Entry
 from raftq.protocol.errors import CommitTimeout, NoLeader, UnknownTask, error_from_code
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import CommandReply, Leased, LeasedTask, Rejected, Reply, TaskStatus
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.entries import Entry
 from raftq.selftest.checks import Bounds
-from raftq.selftest.facts import AppliedEntry, ClusterFacts, LeaderSeen, LeaseExpired
-from raftq.selftest.history import History, Operation
+from raftq.selftest.history import History, RecordedCall
+from raftq.selftest.observations import AppliedEntry, ClusterObservations, LeaderSeen, LeaseExpired
 
 WALL_ERROR_MS: Final = 300
 _GRACE_MS: Final = 500.0
@@ -47,7 +47,7 @@ _QUEUES: Final[tuple[str, ...]] = ("mail", "bulk")
 
 @dataclass(slots=True)
 class Settings:
-    """How unfriendly the world is."""
+    """The rates of faults."""
 
     clients: int = 6
     duration_ms: float = 20_000.0
@@ -59,15 +59,13 @@ class Settings:
 
 @dataclass(slots=True)
 class _Running:
-    """A call on its way."""
-
-    operation: Operation
+    operation: RecordedCall
     copies_left: int
     was_applied: bool = False
 
 
 class Execution:
-    """One random run; `history`, `facts` and `bounds` are what the checks get."""
+    """One random execution, which produces the inputs of the checks."""
 
     def __init__(self, seed: int, settings: Settings | None = None) -> None:
         self.random = Random(seed)
@@ -75,9 +73,9 @@ class Execution:
         self.now_ms = 0.0
         self.machine = Machine()
         self.read_task: Callable[[bytes], TaskStatus | None] = self.machine.task
-        """How a read finds a task; a test may put a broken way here."""
+        """Looks up a task for a read. A test can replace it with a faulty function."""
         self.history = History(lambda: self.now_ms)
-        self.facts = ClusterFacts()
+        self.observations = ClusterObservations()
         self.bounds = Bounds(wall_error_ms=2 * WALL_ERROR_MS, call_life_ms=20_000)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = 0
@@ -102,7 +100,7 @@ class Execution:
         while self._events:
             self.now_ms, _, action = heapq.heappop(self._events)
             action()
-        self.facts.keep_machine("n1", self._index, self.machine)
+        self.observations.keep_machine("n1", self._index, self.machine)
         return self
 
     # ------------------------------------------------------------ the world
@@ -115,7 +113,7 @@ class Execution:
         self._at(self.now_ms + delay_ms, action)
 
     def _delay(self) -> float:
-        """Mostly short; sometimes a copy is stuck for seconds."""
+        """Return a delay that is usually short, but sometimes lasts seconds."""
         if self.random.random() < 0.03:
             return self.random.uniform(0, 5_000)
         return self.random.expovariate(1 / self.settings.delay_ms)
@@ -126,7 +124,7 @@ class Execution:
 
     def _elect(self) -> None:
         self._term += 1
-        self.facts.events.append(LeaderSeen(self.now_ms, f"n{self._term % 3}", self._term))
+        self.observations.events.append(LeaderSeen(self.now_ms, f"n{self._term % 3}", self._term))
         self._lease_from_ms = self.now_ms + _GRACE_MS
         self._wall_error_ms = self.random.randint(-WALL_ERROR_MS, WALL_ERROR_MS)
 
@@ -148,7 +146,7 @@ class Execution:
                 self.machine.state_hash,
                 self._term,
             )
-            self.facts.events.append(entry)
+            self.observations.events.append(entry)
         self._note_expirations()
         replies = [self.machine.answer(reply) for reply in applied.replies]
         for reply in replies:
@@ -167,7 +165,7 @@ class Execution:
                 continue
             del self._leased[token]
             if status.crashes > crashes:
-                self.facts.events.append(LeaseExpired(self.now_ms, "n1", task_id, token))
+                self.observations.events.append(LeaseExpired(self.now_ms, "n1", task_id, token))
 
     # ------------------------------------------------------------ one call
 
@@ -204,8 +202,8 @@ class Execution:
             self._answer(running, lambda: self.history.fail(running.operation, failure))
             return
         if isinstance(reply, Rejected):
-            refusal = error_from_code(reply.code, reply.message, {})
-            self._answer(running, lambda: self.history.fail(running.operation, refusal))
+            rejection = error_from_code(reply.code, reply.message, {})
+            self._answer(running, lambda: self.history.fail(running.operation, rejection))
         else:
             self._answer(running, lambda: self._succeed(running.operation, reply))
 
@@ -230,7 +228,7 @@ class Execution:
             self.history.fail(operation, CommitTimeout("no answer"))
         self._next(operation.client)
 
-    def _succeed(self, operation: Operation, reply: Reply) -> None:
+    def _succeed(self, operation: RecordedCall, reply: Reply) -> None:
         self.history.ok(operation, reply)
         if isinstance(reply, Leased):
             self._held.setdefault(operation.client, []).extend(reply.leases)

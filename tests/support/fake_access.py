@@ -1,4 +1,4 @@
-"""A cluster for Apps in a few lines: tasks in a dict, whose ends are told by the test."""
+"""A minimal fake cluster for Apps, in which the test decides when and how tasks finish."""
 
 import asyncio
 import time
@@ -14,7 +14,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.protocol.calls import Call, ResultCall, SchedulesCall, TaskCall
 from raftq.protocol.commands import Cancel, Confirm, Enqueue, EnqueueParts, SetSchedule
 from raftq.protocol.errors import RaftqError, UnknownTask
-from raftq.protocol.fields import OVER, TaskState
+from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.options import NewTask, Schedule
 from raftq.protocol.replies import (
     Done,
@@ -32,31 +32,29 @@ _LOOK_SECONDS = 0.005
 
 
 class FakeAccess:
-    """Takes the place of an App's connections: `app.access = FakeAccess()`."""
+    """Replaces an App's connections: `app.access = FakeAccess()`."""
 
     is_live = True
 
     def __init__(self) -> None:
         self.tasks: dict[bytes, tuple[str, NewTask]] = {}
-        """Queue and task by id."""
         self.statuses: dict[bytes, TaskStatus] = {}
         self.enqueues: list[Enqueue] = []
-        """What was enqueued, queue by queue."""
         self.calls = 0
         self.asked: list[bytes] = []
-        """The task of each look at a task, in order; a wait looks every few milliseconds."""
+        """The task of each status read, in order. A wait polls every few milliseconds."""
         self.waits: list[int] = []
-        """How long each wait for a result was to be, in ms."""
+        """The timeout of each wait for a result, in milliseconds."""
         self.waiting_most = 0
-        """The most waits at a time."""
+        """The peak number of concurrent waits."""
         self._waiting = 0
         self.controls: list[Call] = []
         """Calls that cancel, confirm or schedule."""
         self.schedules: dict[str, Schedule] = {}
         self.on_schedule: Callable[[str, Schedule], None] = lambda name, schedule: None
-        """Called before one is set; what it raises, the caller hears."""
+        """Called before a schedule is set. Its exception propagates to the caller."""
         self.enqueue: Callable[[str, NewTask], EnqueuedTask] = self._enqueue
-        """What comes of each new task."""
+        """Decides the outcome of each new task."""
         self.problems: list[RaftqError] = []
         """Raised by the next calls, one each."""
         self.on_asked: Callable[[bytes], None] = lambda task_id: None
@@ -68,30 +66,26 @@ class FakeAccess:
     # ------------------------------------------------------------ what an App asks for
 
     def new_id(self) -> bytes:
-        """Return a new task id."""
         return self._client.new_id()
 
     def run(self, call: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine."""
         return asyncio.run(call(self._client))
 
     async def client(self) -> AsyncClient:
-        """Return the client."""
         return self._client
 
     def leave(self) -> None:
-        """There is nothing to close."""
+        pass
 
     def close(self) -> None:
-        """There is nothing to close."""
+        pass
 
     async def aclose(self) -> None:
-        """There is nothing to close."""
+        pass
 
     # ------------------------------------------------------------ what its client asks for
 
     async def execute(self, call: Call) -> object:
-        """Execute a call."""
         await asyncio.sleep(0)
         self.calls += 1
         if self.problems:
@@ -134,12 +128,12 @@ class FakeAccess:
         return self.statuses[task_id]
 
     async def _wait(self, task_id: bytes, seconds: float) -> TaskStatus:
-        """Look again and again until the task is over or the wait is."""
+        """Poll until the task has finished or the wait times out."""
         deadline = time.monotonic() + seconds
         self._waiting += 1
         self.waiting_most = max(self.waiting_most, self._waiting)
         try:
-            while (status := self._look(task_id)).state not in OVER:
+            while (status := self._look(task_id)).state not in FINISHED_STATES:
                 if time.monotonic() >= deadline:
                     break
                 await asyncio.sleep(_LOOK_SECONDS)
@@ -160,21 +154,19 @@ class FakeAccess:
 
     @staticmethod
     def uuid(task_id: bytes) -> UUID:
-        """Return an id as Apps have it."""
         return UUID(bytes=task_id)
 
     def tell(self, id: UUID, progress: bytes) -> None:
-        """Let a run tell how far it is."""
+        """Set a task's progress."""
         self.statuses[id.bytes] = msgspec.structs.replace(
             self.statuses[id.bytes], progress=progress
         )
 
     def payload(self, id: UUID) -> bytes:
-        """Return what was enqueued under an id."""
         return self.tasks[id.bytes][1].payload
 
     def end(self, id: UUID, state: TaskState, result: bytes | None = None, *reasons: str) -> None:
-        """Let a task end."""
+        """Finish a task."""
         self.statuses[id.bytes] = msgspec.structs.replace(
             self.statuses[id.bytes],
             state=state,
@@ -185,8 +177,6 @@ class FakeAccess:
 
 
 class _Calls:
-    """What the client is made over."""
-
     is_closed = False
     is_connected = True
 

@@ -1,7 +1,7 @@
-"""Scripted nodes: they speak the native protocol and do what a test tells them.
+"""Scripted nodes that speak the native protocol.
 
-A `FakeNode` answers every call with success unless its `script` says otherwise: the first action
-in it is used for the next call, and so on. `fallback` is used when the script is empty.
+A `FakeNode` uses the next action in its `script` for each call. When the script is empty it uses
+`fallback`, which returns success by default.
 """
 
 import asyncio
@@ -16,7 +16,6 @@ from typing import TypeAlias, TypeVar
 import msgspec
 from tests.support.skipped_waits import SkippingLoop
 
-from raftq.protocol import codec
 from raftq.protocol.calls import (
     AddMember,
     AnnounceWorker,
@@ -78,15 +77,14 @@ from raftq.protocol.replies import (
     TaskStatus,
     Why,
 )
-from raftq.protocol.requests import Request, RequestReader, call_of, read_request
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.requests import Request, RequestReader, call_of, read_request
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Received:
-    """One call as it came."""
-
     method: str
     timeout_ms: int
     call: Call
@@ -104,18 +102,17 @@ class Break:
 
 @dataclass(frozen=True)
 class Raw:
-    """Send these bytes in the place of an answer."""
+    """Send these bytes instead of a response."""
 
     data: bytes
 
 
 Action: TypeAlias = Reply | RaftqError | Silent | Break | Raw | list[object]
-"""What to do with a call; a list is the result field of a response, whatever is in it."""
+"""What to do with a call. A list is sent unchecked as the result of the response."""
 Script: TypeAlias = Action | Callable[[Received], Action | Awaitable[Action]]
 
 
 def success(received: Received) -> Reply:
-    """Return a plausible good answer."""
     match received.call:
         case LeaseCall():
             return Leased([])
@@ -149,7 +146,7 @@ def success(received: Received) -> Reply:
 
 
 def _found(call: ReadCall) -> Reply:
-    """Answer a read of a cluster in which nothing happens."""
+    """Respond to a query as an empty cluster would."""
     match call:
         case TaskCall(task_id=task_id) | ResultCall(task_id=task_id):
             return task_status(task_id)
@@ -184,17 +181,17 @@ class FakeNode:
     script: deque[Script] = field(default_factory=deque[Script])
     fallback: Script = success
     hello: Script | None = None
-    """None: greet as the cluster says."""
+    """None sends the cluster's normal greeting."""
     received: list[Received] = field(default_factory=list[Received])
     hellos: int = 0
     connections: int = 0
     port: int = 0
     host: str = "127.0.0.1"
     name: str = ""
-    """Under which the node advertises itself, if not by its host."""
+    """The host name that the node advertises, if it differs from its address."""
     tls: ssl.SSLContext | None = None
     tokens: list[object] = field(default_factory=list[object])
-    """What each hello had after version and name."""
+    """The fields of each hello after the version and the name."""
     _cluster: "FakeCluster | None" = None
     _server: asyncio.Server | None = None
     _writers: set[asyncio.StreamWriter] = field(default_factory=set[asyncio.StreamWriter])
@@ -202,16 +199,14 @@ class FakeNode:
 
     @property
     def address(self) -> str:
-        """host:port."""
         return f"{self.name or self.host}:{self.port}"
 
     @property
     def calls(self) -> list[Call]:
-        """The calls as they came."""
         return [each.call for each in self.received]
 
     async def start(self, cluster: "FakeCluster") -> None:
-        """Listen; on the same port again after `stop`."""
+        """Start listening, on the same port as before if it was stopped."""
         self._cluster = cluster
         self._server = await asyncio.start_server(
             self._on_connected, self.host, self.port, ssl=self.tls
@@ -237,7 +232,6 @@ class FakeNode:
 
     @property
     def is_connected(self) -> bool:
-        """Whether any client is."""
         return bool(self._writers)
 
     def send(self, data: bytes) -> None:
@@ -250,9 +244,9 @@ class FakeNode:
         self.send(codec.encode([2, method, params]))
 
     def _on_connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Take a connection over at once: a task that is cancelled before it has begun would not.
+        """Take over a connection synchronously, because a task can be cancelled before it starts.
 
-        A transport that nobody closes is found by the garbage collector, in a later test.
+        The garbage collector would report an unclosed transport in a later test.
         """
         if self._server is None:
             writer.transport.abort()
@@ -292,7 +286,7 @@ class FakeNode:
         now = asyncio.get_running_loop().time()
         received = Received(name, timeout_ms, call, now, call_id)
         self.received.append(received)
-        # A worker announces itself beside its work, at no fixed point of it.
+        # A worker announces itself concurrently, at no fixed point in the script.
         is_aside = isinstance(call, AnnounceWorker)
         step = self.script.popleft() if self.script and not is_aside else self.fallback
         task = asyncio.create_task(_answer(step, received, writer))
@@ -301,9 +295,9 @@ class FakeNode:
 
 
 async def _close(server: asyncio.Server) -> None:
-    """Close a server, but first let connections that are just being accepted become transports.
+    """Close a server after the connections that are being accepted have become transports.
 
-    Without a server asyncio cannot make one, and forgets the socket that it has accepted.
+    Without the server, asyncio cannot create a transport and leaks the accepted socket.
     """
     loop = asyncio.get_running_loop()
     for each in server.sockets:
@@ -334,7 +328,7 @@ def _perform(action: Action, call_id: int, writer: asyncio.StreamWriter) -> None
 
 
 class FakeCluster:
-    """Several scripted nodes that tell the same about each other. Use it in `async with`."""
+    """Several scripted nodes that report the same membership. Use it in `async with`."""
 
     def __init__(self, size: int = 3, leader: str | None = "n1") -> None:
         self.nodes = [FakeNode(f"n{number}") for number in range(1, size + 1)]
@@ -361,26 +355,21 @@ class FakeCluster:
 
     @property
     def addresses(self) -> str:
-        """Every address, as clients take them."""
         return ",".join(node.address for node in self.nodes)
 
     @property
     def calls(self) -> list[Call]:
-        """The calls of all nodes."""
         return [call for node in self.nodes for call in node.calls]
 
     def greeting(self, node_id: str) -> HelloReply:
-        """Return what a node answers to hello."""
         nodes = [NodeStatus(node.id, node.address, "", "", "follower", True) for node in self.nodes]
         return HelloReply(1, node_id, "c", self.leader, nodes)
 
 
 def run(main: Callable[[], Awaitable[T]], *, skips_waits: bool = True) -> T:
-    """Run a test's coroutine; what was logged as an error by the loop fails it.
+    """Run a test's coroutine, and fail if the loop logs an error.
 
-    Args:
-        main: The test.
-        skips_waits: Whether only the loop's clock waits for timers; see `SkippingLoop`.
+    With `skips_waits`, timers take no real time; see `SkippingLoop`.
     """
     problems: list[dict[str, object]] = []
 
@@ -399,7 +388,7 @@ def run(main: Callable[[], Awaitable[T]], *, skips_waits: bool = True) -> T:
 
 
 def run_in_real_time(main):
-    """Run a test that talks to other processes, whose clocks skip nothing."""
+    """Run a test that talks to other processes, and therefore needs real time."""
     return run(main, skips_waits=False)
 
 
@@ -416,5 +405,5 @@ def slowly(
 
 
 def enqueued_ids(cluster: FakeCluster) -> list[bytes]:
-    """Return the id of the first task of each enqueue that arrived, tries and all."""
+    """Return the id of the first task of every enqueue that arrived, including retries."""
     return [call.tasks[0].id for call in cluster.calls if isinstance(call, Enqueue)]

@@ -1,7 +1,7 @@
-"""A fake of `raftq.consensus.contract.Replica` on the real queue machine.
+"""A fake `raftq.consensus.contract.Replica` with the real state machine.
 
-It commits by itself in the next turn of the loop, or, while `is_holding`, when a test says so. All
-commands of one turn share an entry, as the contract promises. Nothing else is replicated.
+It commits in the next event-loop iteration, or on request while `is_holding` is set. The commands
+of one iteration share an entry, as in the real replica.
 """
 
 import asyncio
@@ -12,22 +12,18 @@ from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Command
-from raftq.protocol.entries import EntryMark, encode_entry
 from raftq.protocol.errors import LeadershipLost, NoLeader, NotLeader, RaftqError
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import Rejected, Reply
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
 
 Forward = Callable[[Call, float], Awaitable[Reply]]
 _WALL_AT_MS = 1_700_000_000_000
 
 
 class FakeReplica:
-    """One member of a group whose other members agree with everything.
-
-    Args:
-        is_leader: Whether it leads at first.
-    """
+    """One member of a group whose other members accept everything."""
 
     def __init__(self, is_leader: bool = True) -> None:
         self._machine = Machine()
@@ -37,7 +33,7 @@ class FakeReplica:
         self._index = 0
         self._listener: ReplicaListener | None = None
         self._handler: CallHandler | None = None
-        self._waiting: list[tuple[Command, Mark | None, asyncio.Future[Reply]]] = []
+        self._waiting: list[tuple[Command, IdempotencyKey | None, asyncio.Future[Reply]]] = []
         self.base_index = 0
         self.wall_ms = _WALL_AT_MS
         self.lag_ms: int | None = None
@@ -46,8 +42,8 @@ class FakeReplica:
         self.propose_error: RaftqError | None = None
         self.on_forward: Forward = _no_leader
         self.forwarded: list[Call] = []
-        self.marks: list[Mark | None] = []
-        """Of the forwarded calls."""
+        self.marks: list[IdempotencyKey | None] = []
+        """The idempotency keys of the forwarded calls."""
         self.entries: list[list[Command]] = []
         """The commands of each entry, in order."""
         self.barriers = 0
@@ -86,7 +82,7 @@ class FakeReplica:
         )
 
     def propose(
-        self, command: Command, deadline: float, mark: Mark | None = None
+        self, command: Command, deadline: float, mark: IdempotencyKey | None = None
     ) -> "asyncio.Future[Reply]":
         if self.propose_error is not None:
             raise self.propose_error
@@ -105,11 +101,13 @@ class FakeReplica:
         if self.barrier_error is not None:
             raise self.barrier_error
 
+    is_between_entries = True
+
     async def between_entries(self) -> None:
         pass
 
     def forward(
-        self, call: Call, deadline: float, mark: Mark | None = None
+        self, call: Call, deadline: float, mark: IdempotencyKey | None = None
     ) -> "asyncio.Future[Reply]":
         self.forwarded.append(call)
         self.marks.append(mark)
@@ -133,27 +131,25 @@ class FakeReplica:
 
     @property
     def handler(self) -> Forward:
-        """Who executes calls that other nodes forward here."""
+        """Executes the calls that other nodes forward here."""
         handler = self._handler
         assert handler is not None
         return lambda call, deadline: handler(call, deadline, None)
 
     @property
     def proposed(self) -> int:
-        """Commands that wait to be committed."""
         return len(self._waiting)
 
     @property
     def commands(self) -> list[Command]:
-        """Every committed command."""
         return [command for entry in self.entries for command in entry]
 
     def commit(self) -> None:
-        """Commit what waits, as one entry, and resolve its callers."""
+        """Commit the waiting commands as one entry, and resolve their futures."""
         waiting, self._waiting = self._waiting, []
         live = [each for each in waiting if not each[2].done()]
         marks = [
-            EntryMark(place, mark.id, mark.age_ms)
+            EntryIdempotencyKey(place, mark.id, mark.age_ms, mark.is_caller_key)
             for place, (_, mark, _) in enumerate(live)
             if mark is not None
         ]
@@ -170,9 +166,9 @@ class FakeReplica:
         self,
         commands: list[Command],
         lease_advance_ms: int = 0,
-        marks: Sequence[EntryMark] = (),
+        marks: Sequence[EntryIdempotencyKey] = (),
     ) -> Applied:
-        """Apply an entry, as if it came from wherever."""
+        """Apply an entry as if another node had proposed it."""
         self._index += 1
         self.entries.append(commands)
         self.wall_ms += 1
@@ -184,7 +180,7 @@ class FakeReplica:
         return applied
 
     def install(self, *entries: list[Command]) -> None:
-        """Come to the state after some entries by a snapshot: nobody is told of them."""
+        """Skip ahead as a snapshot would, without notifying the listener of the entries."""
         listener, self._listener = self._listener, None
         for commands in entries:
             self.apply(commands)
@@ -192,7 +188,7 @@ class FakeReplica:
         self.base_index = self._index
 
     def lead(self, is_leader: bool) -> None:
-        """Gain or lose leadership; what waits to be committed is lost with it."""
+        """Gain or lose leadership. Losing it drops the uncommitted commands."""
         self._is_leader = is_leader
         self._leader = "n1" if is_leader else "n2"
         self._term += 1

@@ -1,6 +1,6 @@
-"""Nodes that are forked from a process which has imported them: imports are 80 % of a start.
+"""Forks nodes from a process that has already imported them, which saves 80% of their start time.
 
-They are real processes, but share one seed of `hash`. See `tests/conftest.py` for who uses them.
+They are real processes, but share one `hash` seed. `tests/conftest.py` enables this.
 """
 
 import gc
@@ -11,9 +11,9 @@ import subprocess
 import sys
 from contextlib import suppress
 
-from raftq.cli.local_cluster import NODE_PROGRAM, NodeProcess
+from raftq.local_cluster import NODE_PROGRAM, NodeProcess
 
-_start_anew = NodeProcess.start
+_start_fresh = NodeProcess.start
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(["raftq.node.main", __name__])
 
@@ -25,11 +25,11 @@ def start(node):
         node.log.touch()
         node.process = ForkedNode(command[len(plain) :], node.environment(), node.log)
     else:
-        _start_anew(node)
+        _start_fresh(node)
 
 
 class ForkedNode:
-    """As much of a `Popen` as is asked of a node's process."""
+    """The subset of `Popen` that `NodeProcess` uses."""
 
     def __init__(self, *arguments):
         self._process = _context.Process(target=_be_node, args=arguments, daemon=True)

@@ -9,15 +9,11 @@ _FIRST_FLIGHT: Final = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(5
 
 
 class Refused(AssertionError):
-    """One side did not accept the other; the text says why."""
+    """One side rejected the other. The message explains why."""
 
 
 def shake_hands(accepting: ssl.SSLContext, dialling: ssl.SSLContext, host: str | None) -> str:
-    """Run a handshake in memory, to its end on both sides, and return the version spoken.
-
-    Raises:
-        Refused: A side refused.
-    """
+    """Run a handshake in memory and return the TLS version, or raise if a side rejects it."""
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = accepting.wrap_bio(up, down, server_side=True)
     client = dialling.wrap_bio(down, up, server_hostname=host)
@@ -36,7 +32,7 @@ def shake_hands(accepting: ssl.SSLContext, dialling: ssl.SSLContext, host: str |
 
 
 async def drip_until_cut_off(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Send a handshake byte by byte until the other side has had enough."""
+    """Send a handshake byte by byte until the other side closes the connection."""
     ended = asyncio.create_task(reader.read())
     async with asyncio.timeout(10.0):
         for byte in _FIRST_FLIGHT:

@@ -1,4 +1,4 @@
-"""An App whose task takes the interpreter's lock and keeps it, as a broken extension does."""
+"""An App whose task holds the GIL, as a broken extension does."""
 
 import ctypes
 from pathlib import Path
@@ -10,7 +10,7 @@ app = App()
 
 @app.task
 def hold_the_lock(mark: str) -> None:
-    """Sleep in C, once, without giving the lock away."""
+    """Sleep once in C without releasing the GIL."""
     path = Path(mark)
     if not path.exists():
         path.touch()

@@ -1,4 +1,4 @@
-"""Histories written by hand, one line a call."""
+"""Builds hand-written histories with one line for each call."""
 
 from collections.abc import Sequence
 
@@ -28,8 +28,8 @@ from raftq.protocol.replies import (
     TaskStatus,
 )
 from raftq.selftest.checks import Bounds, check_all
-from raftq.selftest.facts import ClusterFacts
-from raftq.selftest.history import Operation, Outcome
+from raftq.selftest.history import Outcome, RecordedCall
+from raftq.selftest.observations import ClusterObservations
 
 A, B, C = b"a" * 16, b"b" * 16, b"c" * 16
 READY, LEASED = TaskState.READY, TaskState.LEASED
@@ -37,10 +37,10 @@ DONE, DEAD, SCHEDULED = TaskState.DONE, TaskState.DEAD, TaskState.SCHEDULED
 
 
 def rules(
-    script: "Script", facts: ClusterFacts | None = None, bounds: Bounds | None = None
+    script: "Script", observations: ClusterObservations | None = None, bounds: Bounds | None = None
 ) -> set[str]:
     """Return the rules that a history breaks."""
-    return {each.rule for each in check_all(script.operations, facts, bounds)}
+    return {each.rule for each in check_all(script.operations, observations, bounds)}
 
 
 def granted(
@@ -51,7 +51,6 @@ def granted(
     queue: str = "q",
     payload: bytes = b"p",
 ) -> LeasedTask:
-    """Return a lease as a reply has it."""
     return LeasedTask(task_id, queue, token, attempt, payload, lease_ms)
 
 
@@ -65,7 +64,6 @@ def status(
     result: bytes | None = None,
     priority: int = 5,
 ) -> TaskStatus:
-    """Return a task as a read shows it."""
     return TaskStatus(
         task_id,
         "q",
@@ -85,10 +83,10 @@ def status(
 
 
 class Script:
-    """A history; each method adds a call invoked at `at` that ended one millisecond later."""
+    """A history. Each method adds a call that starts at `at` and takes one millisecond."""
 
     def __init__(self) -> None:
-        self.operations: list[Operation] = []
+        self.operations: list[RecordedCall] = []
         self.took_ms = 1.0
 
     def call(
@@ -100,10 +98,10 @@ class Script:
         code: str = "",
         outcome: Outcome | None = None,
         client: str = "c",
-    ) -> Operation:
+    ) -> RecordedCall:
         """Add any call; without a reply or a code its outcome is unknown."""
         known = Outcome.OK if reply is not None else Outcome.REFUSED if code else Outcome.UNKNOWN
-        operation = Operation(
+        operation = RecordedCall(
             client,
             len(self.operations),
             call,
@@ -116,13 +114,13 @@ class Script:
         self.operations.append(operation)
         return operation
 
-    def replace(self, place: int, newest: Operation) -> None:
-        """Put the call that was added last in the place of an earlier one."""
+    def replace(self, place: int, newest: RecordedCall) -> None:
+        """Replace an earlier call with the last one."""
         self.operations[place] = newest
         self.operations.pop()
 
-    def insert(self, place: int, newest: Operation) -> None:
-        """Put the call that was added last before an earlier one."""
+    def insert(self, place: int, newest: RecordedCall) -> None:
+        """Move the last call before an earlier one."""
         self.operations.pop()
         self.operations.insert(place, newest)
 
@@ -139,8 +137,8 @@ class Script:
         state: TaskState | None = None,
         lost: bool = False,
         code: str = "",
-    ) -> Operation:
-        """Add an enqueue that was acknowledged, or lost, or refused with a code."""
+    ) -> RecordedCall:
+        """Add an enqueue that was acknowledged, lost, or rejected with a code."""
         call = Enqueue(
             queue, [NewTask(id_, payload, priority, delay_ms, attempts_max) for id_ in ids]
         )
@@ -159,7 +157,7 @@ class Script:
         is_repeat: bool = False,
         lost: bool = False,
         wait_ms: int = 0,
-    ) -> Operation:
+    ) -> RecordedCall:
         """Add a lease call and what it got."""
         request = f"r{len(self.operations)}" if request is None else request
         call = LeaseCall(list(queues), max(len(leases), 1), lease_ms, worker, request, wait_ms)
@@ -173,20 +171,18 @@ class Script:
         *,
         accepted: bool = True,
         lost: bool = False,
-    ) -> Operation:
-        """Add an ack."""
+    ) -> RecordedCall:
         return self._settle(at, Ack([AckItem(token, result)]), accepted and DONE, lost)
 
     def fail(
         self, at: float, token: int, state: TaskState | None = READY, *, lost: bool = False
-    ) -> Operation:
-        """Add a fail; without a state it is refused."""
+    ) -> RecordedCall:
+        """Add a fail, which is rejected if it has no state."""
         return self._settle(at, Fail([FailItem(token, "no")]), state or False, lost)
 
     def requeue(
         self, at: float, token: int, delay_ms: int = 0, *, accepted: bool = True, lost: bool = False
-    ) -> Operation:
-        """Add a requeue."""
+    ) -> RecordedCall:
         state = accepted and (SCHEDULED if delay_ms else READY)
         return self._settle(at, Requeue([RequeueItem(token, delay_ms)]), state, lost)
 
@@ -198,16 +194,15 @@ class Script:
         *,
         accepted: bool = True,
         lost: bool = False,
-    ) -> Operation:
-        """Add an extension."""
+    ) -> RecordedCall:
         return self._settle(at, Extend([ExtendItem(token, lease_ms)]), accepted and LEASED, lost)
 
-    def _settle(self, at: float, call: Call, state: TaskState | bool, lost: bool) -> Operation:
+    def _settle(self, at: float, call: Call, state: TaskState | bool, lost: bool) -> RecordedCall:
         settled = SettledTask(state) if isinstance(state, TaskState) else None
         reply = Settled([settled or SettledTask(None, "lease_lost")])
         return self.call(at, call, None if lost else reply)
 
-    def read(self, at: float, found: TaskStatus | bytes, *, is_stale: bool = False) -> Operation:
+    def read(self, at: float, found: TaskStatus | bytes, *, is_stale: bool = False) -> RecordedCall:
         """Add a read of a task; an id alone is a task that was not found."""
         consistency = Consistency.STALE if is_stale else Consistency.LINEARIZABLE
         if isinstance(found, bytes):
@@ -216,7 +211,7 @@ class Script:
 
     def count(
         self, at: float, enqueued: int, done: int = 0, waiting: int | None = None
-    ) -> Operation:
+    ) -> RecordedCall:
         """Add a read of the counts of the queue `q`."""
         counts = {"done": done, "ready": enqueued - done if waiting is None else waiting}
         return self.call(at, QueueCall("q"), QueueStatus("q", enqueued, counts))

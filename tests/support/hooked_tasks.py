@@ -1,4 +1,4 @@
-"""An App whose hook opens a model in each process, unless it is told to break."""
+"""An App whose hook opens a model in each process, or fails on request."""
 
 import os
 from collections.abc import AsyncGenerator, Generator
@@ -11,11 +11,10 @@ opened: list[str] = []
 
 
 class Model(Hook):
-    """Opens a model; `HOOK_MARK` is told when it is closed."""
+    """Opens a model, and records in `HOOK_MARK` when it is closed."""
 
     @contextmanager
     def working(self, place: str) -> Generator[None]:
-        """Open it, or break."""
         if "HOOK_BREAKS" in os.environ:
             raise OSError("no such model")
         opened.append(place)
@@ -28,7 +27,6 @@ class Pool(Hook):
 
     @asynccontextmanager
     async def working(self, place: str) -> AsyncGenerator[None]:
-        """Open it."""
         opened.append(f"pool in {place}")
         yield
 

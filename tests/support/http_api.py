@@ -7,7 +7,7 @@ from urllib.parse import quote
 from tests.support.json_schema import check
 from tests.support.nodes import Answer, call, new_queue
 
-from raftq.cli.local_cluster import NodeProcess
+from raftq.local_cluster import NodeProcess
 
 HOUR_MS = 3_600_000
 
@@ -45,7 +45,7 @@ class Api:
         return [each["id"] for each in answer["tasks"]]
 
     def lease(self, queue: str | None = None, **fields: object) -> list[dict[str, Any]]:
-        # So long that none runs out: other tests look at the state of the same cluster.
+        # The lease is long enough never to expire, because other tests share this cluster.
         body = {"worker": "w1", "lease_ms": 12 * HOUR_MS, **fields}
         path = "/v1/queues/{queue}/leases"
         found: list[dict[str, Any]] = self("POST", path, body, queue=queue or self.queue)["leases"]

@@ -1,7 +1,6 @@
-"""The examples of a page about HTTP: curl commands, each followed by the answer to the last one.
+"""Runs the curl examples of a page and compares the responses with the documented ones.
 
-They run as they stand, up to what differs from run to run: ids, addresses, hashes, instants and
-numbers that grow with what was done before.
+Ids, addresses, hashes, timestamps and counters may differ.
 """
 
 import json
@@ -13,7 +12,7 @@ from urllib.parse import urlsplit
 
 from tests.support.nodes import Answer, call
 
-from raftq.cli.local_cluster import NodeProcess
+from raftq.local_cluster import NodeProcess
 
 _VOLATILE: Final = {
     "token", "term", "commit_index", "applied_index", "index", "sequence", "next_after", "until",
@@ -68,7 +67,7 @@ def check_examples(page: Path, node: NodeProcess) -> None:
 
 
 def _run(node: NodeProcess, command: str, variables: dict[str, str]) -> Answer:
-    """Run a curl command of a page, as far as the pages use curl."""
+    """Run a curl command, supporting only the options that the pages use."""
     for name, value in variables.items():
         command = command.replace(f"${name}", value)
     words = shlex.split(command)
@@ -92,21 +91,21 @@ def _remember(answer: Answer, variables: dict[str, str]) -> None:
         variables["TOKEN"] = str(body["leases"][0]["token"])
 
 
-def same(found: object, told: object, field: str = "") -> None:
-    """Compare an answer with a page, up to what differs from run to run."""
-    assert type(found) is type(told), (field, found, told)
+def same(found: object, documented: object, field: str = "") -> None:
+    """Compare a response with the page, ignoring the values that vary between runs."""
+    assert type(found) is type(documented), (field, found, documented)
     if isinstance(found, dict):
-        fields, expected = cast("dict[str, Any]", found), cast("dict[str, Any]", told)
+        fields, expected = cast("dict[str, Any]", found), cast("dict[str, Any]", documented)
         assert list(fields) == list(expected)
         for name in fields:
             same(fields[name], expected[name], name)
     elif isinstance(found, list):
-        items, expected_items = cast("list[object]", found), cast("list[object]", told)
-        assert len(items) == len(expected_items), (field, found, told)
+        items, expected_items = cast("list[object]", found), cast("list[object]", documented)
+        assert len(items) == len(expected_items), (field, found, documented)
         for item, expected_item in zip(items, expected_items, strict=True):
             same(item, expected_item, field)
-    elif isinstance(found, str) and isinstance(told, str):
-        kinds = [kind for kind in (_UUID, _HEX, _ADDRESS) if kind.match(told)]
-        assert kinds[0].match(found) if kinds else found == told, (field, found, told)
+    elif isinstance(found, str) and isinstance(documented, str):
+        kinds = [kind for kind in (_UUID, _HEX, _ADDRESS) if kind.match(documented)]
+        assert kinds[0].match(found) if kinds else found == documented, (field, found, documented)
     elif field not in {*_VOLATILE, "disk_free_bytes"} and not field.endswith("_at_ms"):
-        assert found == told, field
+        assert found == documented, field

@@ -9,7 +9,7 @@ from uuid import UUID
 _KNOWN = {
     "$ref", "title", "description", "type", "properties", "required", "additionalProperties",
     "items", "anyOf", "enum", "format", "contentEncoding", "minimum", "maximum", "pattern",
-    "default", "minItems", "maxItems", "minLength", "maxLength",
+    "x-default", "minItems", "maxItems", "minLength", "maxLength",
 }  # fmt: skip
 _TYPES: dict[str, tuple[type, ...]] = {
     "object": (dict,),
@@ -42,7 +42,7 @@ def check(value: object, schema: Mapping[str, Any], document: Mapping[str, Any])
         _check_object(cast("dict[str, object]", value), schema, document)
     elif isinstance(value, list):
         for item in cast("list[object]", value):
-            check(item, schema["items"], document)
+            check(item, schema["items"] if schema else {}, document)
     elif isinstance(value, str):
         _check_text(value, schema)
     elif isinstance(value, int):
@@ -72,6 +72,7 @@ def _check_object(
             check(item, properties[name], document)
         else:
             rest = schema.get("additionalProperties") if schema else {}  # {} is any value.
+            rest = {} if rest is True else rest
             assert isinstance(rest, dict), f"{name} is not declared"
             check(item, cast("dict[str, Any]", rest), document)
 

@@ -1,4 +1,4 @@
-"""Callers that keep calling while nodes stop, and keep what they heard."""
+"""Clients that keep calling while nodes stop, and record the responses."""
 
 import asyncio
 import http.client
@@ -11,8 +11,8 @@ from uuid import uuid4
 
 from tests.support.nodes import call, wait_until
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.client import AsyncClient
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 _PAUSE_SECONDS = 0.003
 _WARM = 20
@@ -20,8 +20,8 @@ _WARM = 20
 
 
 @dataclass
-class Heard:
-    """What callers heard; `failures` are calls that a user would have seen fail."""
+class Responses:
+    """The responses of one client. `failures` are the calls that a user would have seen fail."""
 
     enqueued: list[str] = field(default_factory=list[str])
     failures: list[str] = field(default_factory=list[str])
@@ -29,10 +29,10 @@ class Heard:
 
 
 class HttpCaller(threading.Thread):
-    """Enqueues over one HTTP connection after another, first at its own node.
+    """Enqueues over HTTP, starting at its own node.
 
-    It goes to the next node when a connection is refused, and opens a new one when it is told
-    that a connection ends: what every client does. Everything else is a failure.
+    Like any client, it moves to the next node if it cannot connect, and reconnects when the node
+    closes the connection. Anything else is a failure.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class HttpCaller(threading.Thread):
         self._queue = queue
         self._is_polling = is_polling
         self._connection: http.client.HTTPConnection | None = None
-        self.heard = Heard()
+        self.responses = Responses()
         self.is_stopped = threading.Event()
 
     def run(self) -> None:
@@ -52,7 +52,7 @@ class HttpCaller(threading.Thread):
             try:
                 self._poll() if self._is_polling else self._enqueue()
             except (OSError, http.client.HTTPException) as error:
-                self.heard.failures.append(f"{self.name}: {error!r}")
+                self.responses.failures.append(f"{self.name}: {error!r}")
                 self._close()
         self._close()
 
@@ -66,17 +66,17 @@ class HttpCaller(threading.Thread):
         body = {"tasks": [{"id": task_id, "payload": "x"}]}
         status, answer = self._post(f"/v1/queues/{self._queue}/tasks", body)
         if status == 201:
-            self.heard.enqueued.append(task_id)
+            self.responses.enqueued.append(task_id)
         else:
-            self.heard.failures.append(f"{self.name}: {status} {answer!r}")
+            self.responses.failures.append(f"{self.name}: {status} {answer!r}")
 
     def _poll(self) -> None:
         body = {"worker": "poller", "wait_ms": 20_000}
         status, answer = self._post(f"/v1/queues/{self._queue}-empty/leases", body)
         if status == 200:
-            self.heard.empty_polls += 1
+            self.responses.empty_polls += 1
         else:
-            self.heard.failures.append(f"{self.name}: {status} {answer!r}")
+            self.responses.failures.append(f"{self.name}: {status} {answer!r}")
 
     def _post(self, path: str, body: object) -> tuple[int, bytes]:
         connection = self._connected()
@@ -98,7 +98,7 @@ class HttpCaller(threading.Thread):
                     continue
                 self._connection = connection
                 return connection
-            raise OSError("every node refused")
+            raise OSError("no node accepted a connection")
         return self._connection
 
 
@@ -110,7 +110,7 @@ class NativeCaller(threading.Thread):
         others = [node.native for node in cluster.nodes if node is not own]
         self._addresses = [own.native, *others]
         self._queue = queue
-        self.heard = Heard()
+        self.responses = Responses()
         self.is_stopped = threading.Event()
 
     def run(self) -> None:
@@ -126,9 +126,9 @@ class NativeCaller(threading.Thread):
             try:
                 await client.enqueue(self._queue, b"x", id=task_id)
             except Exception as error:
-                self.heard.failures.append(f"{self.name}: {error!r}")
+                self.responses.failures.append(f"{self.name}: {error!r}")
             else:
-                self.heard.enqueued.append(str(task_id))
+                self.responses.enqueued.append(str(task_id))
             await asyncio.sleep(_PAUSE_SECONDS)
 
 
@@ -155,17 +155,17 @@ def load(cluster: LocalCluster, queue: str) -> Generator[list[Caller]]:
         for caller in [*callers, *pollers]:
             caller.join(30.0)
             assert not caller.is_alive()
-    failures = [text for caller in [*callers, *pollers] for text in caller.heard.failures]
+    failures = [text for caller in [*callers, *pollers] for text in caller.responses.failures]
     assert failures == []
 
 
 def progress(callers: list[Caller]) -> None:
     """Wait until each caller has made further calls."""
-    goals = [len(caller.heard.enqueued) + _WARM for caller in callers]
+    goals = [len(caller.responses.enqueued) + _WARM for caller in callers]
 
     def reached() -> bool:
         return all(
-            len(caller.heard.enqueued) >= goal or caller.heard.failures
+            len(caller.responses.enqueued) >= goal or caller.responses.failures
             for caller, goal in zip(callers, goals, strict=True)
         )
 
@@ -173,7 +173,7 @@ def progress(callers: list[Caller]) -> None:
 
 
 def check_enqueued(cluster: LocalCluster, queue: str, callers: list[Caller]) -> None:
-    """Every acknowledged task is there, once."""
-    acknowledged = {id_ for caller in callers for id_ in caller.heard.enqueued}
+    """Check that every acknowledged task exists exactly once."""
+    acknowledged = {id_ for caller in callers for id_ in caller.responses.enqueued}
     counts = call(cluster.wait_leader(), "GET", f"/v1/queues/{queue}").json
     assert counts["counts"]["ready"] == counts["enqueued"] == len(acknowledged)

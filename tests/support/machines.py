@@ -1,9 +1,12 @@
-"""A queue machine driven by hand; every step goes through the bytes of a real log entry."""
+"""Drives a state machine directly, encoding every step as a real log entry."""
 
 from collections.abc import Sequence
 
+from msgspec.structs import astuple, replace
+
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
+from raftq.core.tasks.task import LeaseRecord, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
@@ -18,40 +21,55 @@ from raftq.protocol.commands import (
     Requeue,
     RequeueItem,
 )
-from raftq.protocol.entries import EntryMark, encode_entry
 from raftq.protocol.fields import TaskState
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import CommandReply, Enqueued, Leased, LeasedTask, Settled, SettledTask
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
 
 LEASE_MS = 10_000
 START_AT_MS = 1_700_000_000_000
 
 
 def task_id(number: int) -> bytes:
-    """Return a task id that shows a number."""
     return number.to_bytes(16, "big")
 
 
 def entry(
-    *commands: Command, lease_ms: int = 0, wall_at_ms: int = 0, marks: Sequence[EntryMark] = ()
+    *commands: Command,
+    lease_ms: int = 0,
+    wall_at_ms: int = 0,
+    marks: Sequence[EntryIdempotencyKey] = (),
 ) -> bytes:
-    """Return the bytes of a log entry."""
     return encode_entry(ENTRY_VERSION, lease_ms, wall_at_ms, commands, marks)
 
 
-class Driver:
-    """Applies commands to a machine and keeps the leader's wall clock.
+def effects_of(applied: Applied) -> object:
+    """Return what an entry did in a form that can be compared. Records have no equality."""
 
-    Every refusal of an entry, every internal error and every broken invariant fails the test.
+    def comparable(value):
+        if isinstance(value, TaskRecord):
+            return value.sequence
+        if isinstance(value, LeaseRecord):
+            return astuple(value)
+        return [*map(comparable, value)] if isinstance(value, tuple | list) else value
+
+    history = comparable([applied.outcomes, applied.history_events])
+    return astuple(replace(applied, outcomes=(), history_events=())), history
+
+
+class Driver:
+    """Applies commands to a state machine and keeps the leader's wall clock.
+
+    A rejected entry, an internal error or a broken invariant fails the test.
     """
 
     def __init__(self, machine: Machine | None = None) -> None:
         self.machine = Machine() if machine is None else machine
         self.wall_at_ms = max(START_AT_MS, self.machine.wall_now_ms)
         self.index = 0
-        """Of all its entries, so that what one does can be compared with what several do."""
+        """All entries share this index, so that one entry can be compared with several."""
         self.checks_invariants = True
         self._requests = 0
         self.apply()  # The first entry sets the wall time, so that hashes can be compared.
@@ -59,7 +77,7 @@ class Driver:
     # ------------------------------------------------------------ entries
 
     def apply(
-        self, *commands: Command, lease_ms: int = 0, marks: Sequence[EntryMark] = ()
+        self, *commands: Command, lease_ms: int = 0, marks: Sequence[EntryIdempotencyKey] = ()
     ) -> Applied:
         raw = entry(*commands, lease_ms=lease_ms, wall_at_ms=self.wall_at_ms, marks=marks)
         applied = self.machine.apply(raw, self.index)
@@ -68,8 +86,8 @@ class Driver:
             self.machine.check_invariants()
         return applied
 
-    def one(self, command: Command, mark: Mark | None = None) -> CommandReply:
-        marks = [] if mark is None else [EntryMark(0, mark.id, mark.age_ms)]
+    def one(self, command: Command, mark: IdempotencyKey | None = None) -> CommandReply:
+        marks = [] if mark is None else [EntryIdempotencyKey(0, mark.id, mark.age_ms)]
         (reply,) = self.apply(command, marks=marks).replies
         return self.machine.answer(reply)
 
@@ -86,7 +104,7 @@ class Driver:
         return self.apply()
 
     def forget(self) -> Applied:
-        """Let both clocks pass until nothing is known any more of what is over."""
+        """Advance both clocks until all finished tasks and their tombstones are evicted."""
         self.wall_at_ms += limits.RESULT_RETENTION_MS
         return self.pass_lease_ms(limits.TOMBSTONE_MS)
 
@@ -128,7 +146,7 @@ class Driver:
         return self.request(f"own-{self._requests}", count, lease_ms=lease_ms).leases
 
     def lease_numbers(self, count: int = 1) -> list[int]:
-        """Lease and return the numbers of the tasks, in the order given out."""
+        """Lease tasks and return their numbers in order."""
         return [int.from_bytes(lease.task_id, "big") for lease in self.lease(count)]
 
     def _settle(self, command: Command) -> SettledTask:
@@ -164,5 +182,5 @@ class Driver:
         return None if status is None else status.state
 
     def hashes(self) -> tuple[str, str]:
-        """Return both hashes: of the changes, and of the content."""
+        """Return the state hash and the content hash."""
         return self.machine.state_hash, self.machine.content_hash()

@@ -39,7 +39,7 @@ def _values(info: inspect.Type) -> st.SearchStrategy[object]:
 
 
 def _field(field: inspect.Field) -> st.SearchStrategy[object]:
-    """Return values of a field; one that may be left out has a default that is none."""
+    """Return values of a field, without the default that marks it as omitted."""
     has_default = (field.default, field.default_factory) != (msgspec.NODEFAULT, msgspec.NODEFAULT)
     if field.required or has_default:
         return _values(field.type)

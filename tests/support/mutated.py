@@ -13,6 +13,5 @@ NAME_VARIABLE = "RAFTQ_MUTATION"
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Generator[None, None, None]:
-    """Run a test under the mutation."""
     with mutated(os.environ[NAME_VARIABLE]):
         return (yield)

@@ -1,4 +1,4 @@
-"""Networks as people have them, on loopback: slow names, long lines, addresses without answer."""
+"""Imitates real networks on loopback: slow DNS, high latency and unresponsive addresses."""
 
 import asyncio
 import errno
@@ -6,7 +6,7 @@ import socket
 from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 
-from raftq.protocol import connecting
+from raftq.common import connecting
 
 SECOND_NAME_SERVER_SECONDS = 5.0
 """resolv.conf(5), `timeout`: when the resolver asks the next name server, by default."""
@@ -14,14 +14,14 @@ BLACK_HOLE = "127.0.0.66"
 
 
 class NameServer:
-    """Answers for every name, after some seconds of the loop's clock."""
+    """Resolves every name after a delay on the loop's clock."""
 
     def __init__(self, monkeypatch, *addresses, seconds=0.0):
         self.addresses, self.seconds = addresses, seconds
         self._real = socket.getaddrinfo
         monkeypatch.setattr(socket, "getaddrinfo", self._answer)
-        monkeypatch.setattr(connecting, "_kept", {})
-        monkeypatch.setattr(connecting, "_asked", {})
+        monkeypatch.setattr(connecting, "_cache", {})
+        monkeypatch.setattr(connecting, "_lookups", {})
         monkeypatch.setattr(connecting, "threading", SimpleNamespace(Thread=self._thread))
         clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
         monkeypatch.setattr(connecting, "time", clock)
@@ -38,7 +38,7 @@ class NameServer:
 
 
 def delay_connects(monkeypatch, seconds=0.0):
-    """Let TCP's handshake take a while, and for ever at BLACK_HOLE; return what is tried."""
+    """Delay TCP handshakes, forever for BLACK_HOLE, and return the attempted addresses."""
     real, tried = asyncio.SelectorEventLoop.sock_connect, []
 
     async def sock_connect(loop, sock, address):
@@ -51,7 +51,7 @@ def delay_connects(monkeypatch, seconds=0.0):
 
 
 def disable_ipv6(monkeypatch):
-    """socket(2): a kernel without an address family says EAFNOSUPPORT."""
+    """Raise EAFNOSUPPORT for IPv6, as a kernel without it does; see socket(2)."""
     real = socket.socket.__init__
 
     def init(self, family=-1, *rest, **more):
@@ -64,7 +64,7 @@ def disable_ipv6(monkeypatch):
 
 @asynccontextmanager
 async def long_line(port, round_trip):
-    """Yield a port that leads to another, half a round trip later in each direction."""
+    """Yield a port that forwards to another with half a round trip of delay in each direction."""
     loop, writers, tasks = asyncio.get_running_loop(), [], []
 
     def deliver(writer, data):

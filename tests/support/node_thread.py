@@ -1,4 +1,4 @@
-"""A scripted node beside blocking code."""
+"""Runs a scripted node for tests of blocking code."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""Talking to real nodes: HTTP without a library between, and waiting for the cluster."""
+"""Helpers that talk to real nodes over plain HTTP and wait for a cluster."""
 
 import http.client
 import itertools
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 from uuid import uuid4
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 WAIT_SECONDS = 20.0
 _numbers = itertools.count(1)
@@ -94,11 +94,18 @@ def wait_until(
     seconds: float = WAIT_SECONDS,
     pause_seconds: float = 0.01,
 ) -> None:
-    """Wait for a condition, looked at after each pause; fail with words at the deadline."""
+    """Poll a condition until it holds, and fail with a description at the deadline."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"waited {seconds} s in vain for {what}"
         time.sleep(pause_seconds)
+
+
+def gauge(node: NodeProcess, name: str) -> float:
+    """Return the value of a metric that has no labels."""
+    lines = call(node, "GET", "/metrics").body.decode().splitlines()
+    (value,) = (line.split()[1] for line in lines if line.startswith(f"{name} "))
+    return float(value)
 
 
 def follower_of(cluster: LocalCluster) -> NodeProcess:
@@ -123,7 +130,7 @@ def state_hash(cluster: LocalCluster) -> str:
 
 
 def heal(cluster: LocalCluster) -> None:
-    """Let all nodes serve again, whatever a test did to them."""
+    """Restart and resume all nodes, whatever a test did to them."""
     for node in cluster.nodes:
         if node.is_running:
             node.send(signal.SIGCONT)

@@ -1,4 +1,4 @@
-"""Clusters that are saved, lost and made again, and what was acknowledged in them."""
+"""Helpers for backing up and restoring clusters under load."""
 
 import json
 import threading
@@ -10,9 +10,9 @@ from uuid import UUID
 from tests.support.clusters import Ended, raftq, raftq_inside
 from tests.support.load import HttpCaller
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.client import AckItem, Client
 from raftq.core.machine import Machine
+from raftq.local_cluster import LocalCluster, NodeProcess
 from raftq.node.verify import load_backup
 from raftq.storage.backups import BackupMeta
 from raftq.storage.files import RealFiles
@@ -21,14 +21,14 @@ QUEUE = "saved"
 
 
 class Load:
-    """Callers at every node, and what they were promised so far."""
+    """Clients on every node, with the tasks that have been acknowledged to them."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._callers = [HttpCaller(cluster, node, QUEUE) for node in cluster.nodes]
 
     @property
     def acknowledged(self) -> set[UUID]:
-        return {UUID(id_) for caller in self._callers for id_ in list(caller.heard.enqueued)}
+        return {UUID(id_) for caller in self._callers for id_ in list(caller.responses.enqueued)}
 
     def start(self) -> None:
         for caller in self._callers:
@@ -61,8 +61,8 @@ def back_up(file: Path, cluster: LocalCluster, *options: str) -> dict[str, objec
 def parsed(ended: Ended) -> dict[str, object]:
     """Return what a command printed as JSON; it must have succeeded."""
     assert ended.code == 0, ended.err
-    facts: dict[str, object] = json.loads(ended.out)
-    return facts
+    report: dict[str, object] = json.loads(ended.out)
+    return report
 
 
 def content(file: Path) -> tuple[BackupMeta, Machine]:
@@ -71,14 +71,14 @@ def content(file: Path) -> tuple[BackupMeta, Machine]:
 
 
 def holds(machine: Machine, ids: set[UUID]) -> bool:
-    """Tell whether a machine knows all of these tasks."""
+    """Return whether a state machine contains all of these tasks."""
     return all(machine.task(id_.bytes) is not None for id_ in ids)
 
 
-def restored(file: Path, folder: Path, **settings: str) -> LocalCluster:
+def restored(file: Path, directory: Path, **settings: str) -> LocalCluster:
     """Restore a backup into a cluster of three nodes, not started."""
-    cluster = LocalCluster(folder, settings=settings)
-    nodes = {node.id: node.folder for node in cluster.nodes}
+    cluster = LocalCluster(directory, settings=settings)
+    nodes = {node.id: node.directory for node in cluster.nodes}
     parsed(raftq("restore", str(file), *members_option(cluster), *node_options(nodes), "--json"))
     return cluster
 
@@ -87,12 +87,12 @@ def members_option(cluster: LocalCluster) -> tuple[str, str]:
     return "--cluster", ",".join(f"{node.id}={node.peer}" for node in cluster.nodes)
 
 
-def node_options(folders: Mapping[str, Path]) -> list[str]:
-    return [f"--node={node}={folder}" for node, folder in folders.items()]
+def node_options(directories: Mapping[str, Path]) -> list[str]:
+    return [f"--node={node}={directory}" for node, directory in directories.items()]
 
 
 def views_of(cluster: LocalCluster) -> list[dict[str, object]]:
-    """Return what each running node says of itself."""
+    """Return each running node's view of the cluster."""
     views = [node.view() for node in cluster.nodes if node.is_running]
     assert None not in views
     return [view for view in views if view is not None]

@@ -1,14 +1,14 @@
-"""A machine and what was seen of it: who was started when, and what became of whom."""
+"""A state machine with a record of its leases and events."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from tests.support.command_strategies import Scene
-from tests.support.machines import START_AT_MS, entry
+from tests.support.machines import START_AT_MS
 
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
-from raftq.protocol.commands import Ack, AckItem, Command, Lease
+from raftq.protocol.commands import Ack, AckItem, Command, Lease, WorkerLease
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import (
@@ -19,6 +19,8 @@ from raftq.protocol.replies import (
     SettledTask,
     TaskStatus,
 )
+from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire.entries import encode_entry
 
 ALL = TaskFilter()
 LEASE_MS = 10_000
@@ -26,28 +28,24 @@ LEASE_MS = 10_000
 
 @dataclass
 class Play:
-    """Applies entries; what is answered and what happened is kept.
-
-    Args:
-        machine: What gets the entries.
-        check: Called after each entry.
-    """
+    """Applies entries, records their effects, and calls `check` after each one."""
 
     machine: Machine = field(default_factory=Machine)
     check: Callable[["Play"], None] = lambda play: None
     wall_at_ms: int = START_AT_MS
+    version: int = ENTRY_VERSION
     index: int = 0
     calls: int = 0
     events: list[tuple[TaskState, bytes]] = field(default_factory=list[tuple[TaskState, bytes]])
-    """All that became of tasks, in order."""
+    """Every state change of a task, in order."""
     starts: list[tuple[int, LeasedTask]] = field(default_factory=list[tuple[int, LeasedTask]])
-    """When, in wall time, which lease was granted."""
+    """Each granted lease with its wall time."""
 
     def apply(self, *commands: Command, lease_ms: int = 0, wall_ms: int = 0) -> list[CommandReply]:
         """Apply an entry and return the replies to its commands."""
         self.wall_at_ms += wall_ms
         self.index += 1
-        raw = entry(*commands, lease_ms=lease_ms, wall_at_ms=self.wall_at_ms)
+        raw = encode_entry(self.version, lease_ms, self.wall_at_ms, commands)
         applied = self.machine.apply(raw, self.index)
         assert applied.rejected is None and applied.errors == 0, applied
         self._note(applied)
@@ -63,7 +61,6 @@ class Play:
             self.events += [(event.state, each) for each in event.ids]
 
     def one(self, command: Command) -> CommandReply:
-        """Apply an entry of one command."""
         (reply,) = self.apply(command)
         return reply
 
@@ -75,14 +72,14 @@ class Play:
         return reply.leases
 
     def ack(self, lease: LeasedTask, result: bytes | None = None) -> SettledTask:
-        """Record a task as done."""
         reply = self.one(Ack([AckItem(lease.token, result)]))
         assert isinstance(reply, Settled), reply
         return reply.items[0]
 
     def scene(self) -> Scene:
-        """Return what there is for commands to be about."""
-        tasks = self.tasks()
+        tasks, groups = self.tasks(), self.machine.groups
+        # One in eight ids names a group that should not receive it.
+        named = [*[groups.number] * 7, int(not groups.number)] if groups.installation else []
         return Scene(
             [each.id for each in tasks],
             [each.token for each in tasks if each.token and each.worker is not None],
@@ -91,6 +88,7 @@ class Play:
                 each.name: (each.revision, each.next_at_ms or 0)
                 for each in self.machine.schedule_list().schedules
             },
+            named,
         )
 
     def apply_drawn(
@@ -106,15 +104,16 @@ class Play:
         return self.machine.tasks_page(wanted, 0, 1_000).tasks
 
     def state(self, task_id: bytes) -> TaskState:
-        """Return the state of a task that is known."""
         status = self.machine.task(task_id)
         assert status is not None
         return status.state
 
     def drain(self) -> None:
-        """Run all that can be run to its end, letting time pass where something waits for it."""
+        """Run every runnable task to completion, advancing time when something waits for it."""
         for _ in range(300):
-            leases = self.lease(*self.machine.queues()[:32], count=100) if self.has_queues else []
+            self.calls += 1
+            queues, request = self.machine.queues()[:32] or ["a"], f"call-{self.calls}"
+            leases = self.one(WorkerLease(queues, 100, LEASE_MS, "w", request, 0, True)).leases
             for lease in leases:
                 self.ack(lease)
             if leases:
@@ -124,11 +123,6 @@ class Play:
                 return
             self.apply(wall_ms=max(0, due_at_ms - self.wall_at_ms))
         raise AssertionError("it never ends")
-
-    @property
-    def has_queues(self) -> bool:
-        """Tell whether there is anything to lease from."""
-        return bool(self.machine.queues())
 
 
 def _is_waiting(task: TaskStatus) -> bool:

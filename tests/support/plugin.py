@@ -1,4 +1,4 @@
-"""Runs of pytest with raftq's plugin, also where an older installation does not register it."""
+"""Runs pytest with raftq's plugin, even if an older installation does not register it."""
 
 import os
 import signal
@@ -12,15 +12,15 @@ _IS_REGISTERED = any(each.value == PLUGIN for each in entry_points(group="pytest
 ARGUMENTS = () if _IS_REGISTERED else ("-p", PLUGIN)
 
 
-def start_pytest(folder: Path, *arguments: str) -> "subprocess.Popen[str]":
-    """Start pytest in a folder; the caller ends it."""
+def start_pytest(directory: Path, *arguments: str) -> "subprocess.Popen[str]":
+    """Start pytest in a directory. The caller must stop it."""
     return subprocess.Popen(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *ARGUMENTS, *arguments],
-        cwd=folder,
-        env={**os.environ, "PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": "1"},
+        cwd=directory,
+        env={**os.environ, "PYTHONPATH": str(directory), "PYTHONDONTWRITEBYTECODE": "1"},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        # A run in the background of a shell ignores SIGINT, and so would all that it starts.
+        # A background job of a shell ignores SIGINT, and its children would inherit that.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
     )

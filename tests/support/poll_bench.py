@@ -10,7 +10,7 @@ from raftq.consensus.contract import ReplicaView
 from raftq.core.state.effects import Applied
 from raftq.protocol.calls import Call, LeaseCall
 from raftq.protocol.commands import Command, Enqueue, Lease
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Leased, Reply
 from raftq.server.lease_waiters import LeaseWaiters
@@ -19,13 +19,13 @@ SOON: Final = 5.0
 
 
 class Bench:
-    """Waiters on a fake replica, whose listener they are."""
+    """Lease waiters on a fake replica."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self.replica = FakeReplica()
         self.waiters = LeaseWaiters(self.replica)
-        self.replica.attach(self, self._refuse)
+        self.replica.attach(self, self._reject)
         self._tasks = 0
         self._requests = 0
 
@@ -37,8 +37,10 @@ class Bench:
 
     def on_schedules_due(self) -> None: ...
 
-    async def _refuse(self, call: Call, deadline: float, _mark: Mark | None = None) -> Reply:
-        raise AssertionError("nobody forwards here")
+    async def _reject(
+        self, call: Call, deadline: float, _mark: IdempotencyKey | None = None
+    ) -> Reply:
+        raise AssertionError("no call should be forwarded here")
 
     def enqueue(
         self,

@@ -30,7 +30,7 @@ def sync(log: RaftLog) -> None:
 
 
 class RecordingRaft:
-    """PySyncObj as the guard sees it: settable facts, recorded orders."""
+    """A fake engine with settable state that records its calls."""
 
     def __init__(self) -> None:
         self.term = 5
@@ -40,13 +40,13 @@ class RecordingRaft:
         self.heartbeats: list[tuple[str, int, int]] = []
         self.next_indexes: list[tuple[str, int]] = []
         self.touched: list[str] = []
-        self.snapshots_forgotten = 0
+        self.snapshots_discarded = 0
         self.has_room = True
 
     def deliver(self, peer: str, message: RaftMessage) -> None:
         self.delivered.append(message)
 
-    def heartbeat(self, peer: str, term: int, commit_index: int) -> None:
+    def follow_leader(self, peer: str, term: int, commit_index: int) -> None:
         self.heartbeats.append((peer, term, commit_index))
 
     def set_next_index(self, peer: str, next_index: int) -> None:
@@ -55,15 +55,15 @@ class RecordingRaft:
     def may_receive(self) -> bool:
         return self.has_room
 
-    def forget_snapshot(self) -> None:
-        self.snapshots_forgotten += 1
+    def discard_snapshot(self) -> None:
+        self.snapshots_discarded += 1
 
-    def touch(self, peer: str) -> None:
+    def record_contact(self, peer: str) -> None:
         self.touched.append(peer)
 
 
 class RecordingWire:
-    """Where the guard's messages leave."""
+    """Records the messages that the guard sends."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[str, RaftMessage]] = []

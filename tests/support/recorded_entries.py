@@ -1,9 +1,8 @@
-"""Histories of log entries, with what applying them came to.
+"""Records random histories of log entries together with their effects.
 
-`python -m tests.support.recorded_entries` writes them, once for a version of entries, by the
-program that is released with it. From then on every later program must do the same with them,
-because old and new nodes apply the same entries while a cluster is upgraded. A recording that
-exists is never written again.
+The release that introduces an entry version records them once with `python -m
+tests.support.recorded_entries`. Every later version must produce the same effects, because old and
+new nodes apply the same entries during an upgrade. A recording is never rewritten.
 """
 
 import zlib
@@ -22,8 +21,9 @@ from tests.support.play import Play
 
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire import codec
 
 FIXTURES: Final = Path(__file__).parents[1] / "fixtures"
 _HISTORIES: Final = 150
@@ -37,47 +37,42 @@ _SMALL: Final = {
     "CHILDREN_PER_ENTRY_MAX": 2,
     "PARKED_PER_COMMAND_MAX": 2,
 }
-"""Bounds that a short history meets."""
+"""Limits that are low enough for a short history to reach."""
 
 
 class Step(Struct, array_like=True):
-    """One entry, and a checksum of what it came to."""
+    """One entry, and a checksum of its effects."""
 
     entry: bytes
     outcome: int
 
 
 class History(Struct, array_like=True):
-    """Entries from the first on."""
-
     steps: list[Step]
     content_hash: str
-    """Of the state in the end."""
+    """The content hash of the final state."""
 
 
 def path_of(version: int) -> Path:
-    """Return where the recording of a version of entries is."""
     return FIXTURES / f"entries_{version}.bin"
 
 
 def read(path: Path) -> list[History]:
-    """Return a recording."""
     return msgspec.msgpack.decode(zlib.decompress(path.read_bytes()), type=list[History])
 
 
 def make_bounds_small(patch: pytest.MonkeyPatch) -> None:
-    """Let short histories meet what bounds a machine's memory."""
     for name, value in _SMALL.items():
         patch.setattr(limits, name, value)
 
 
 def outcome_of(machine: Machine, applied: Applied) -> int:
-    """Return a checksum of all that an entry did and told."""
+    """Return a checksum of an entry's replies and effects."""
     assert applied.rejected is None and applied.errors == 0, applied
     replies = [codec.encode(_as_recorded(machine.answer(reply))) for reply in applied.replies]
     events = [(event.state, event.queue, event.ids) for event in applied.events]
-    told = [machine.state_hash, replies, events, applied.ready, applied.finished]
-    return crc32c(codec.encode(told))
+    effects = [machine.state_hash, replies, events, applied.ready, applied.finished]
+    return crc32c(codec.encode(effects))
 
 
 def _as_recorded(reply):
@@ -91,16 +86,20 @@ def _as_recorded(reply):
 def record() -> list[History]:
     """Play random histories with the machine of this program."""
     recorded: list[History] = []
-    entries = st.lists(some.commands, min_size=1, max_size=5)
+    any_kind = some.weighted(*some.KINDS.values())
     steps_ms = st.sampled_from([0, 0, 0, 1, 400, 1_000, 5_000])
 
     @settings(deadline=None, max_examples=_HISTORIES, derandomize=True, database=None)
     @given(st.data())
     def play_one(data: st.DataObject) -> None:
         play, steps = Play(), list[Step]()
+        role = data.draw(some.weighted(*[st.just([])] * 4, some.roles))
+        usual = some.in_groups if role else data.draw(some.mixes)
+        entries = st.lists(some.weighted(usual, usual, any_kind), min_size=1, max_size=5)
         for _ in range(_ENTRIES):
             scene = play.scene()
-            commands = [scene.command(each) for each in data.draw(entries)]
+            drawn = role if role and not steps else data.draw(entries)
+            commands = [scene.command(each) for each in drawn]
             play.wall_at_ms += data.draw(steps_ms)
             raw = entry(*commands, lease_ms=data.draw(steps_ms), wall_at_ms=play.wall_at_ms)
             applied = play.machine.apply(raw, len(steps) + 1)

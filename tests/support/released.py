@@ -1,6 +1,6 @@
-"""The released version beside the present one: its program, run by this Python.
+"""Runs a released version of raftq alongside the current one.
 
-It is taken out of the repository's own history, and shares the installed dependencies.
+It is extracted from the git history and shares the installed dependencies.
 """
 
 import io
@@ -16,25 +16,26 @@ from typing import Final
 
 import pytest
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 COMMIT: Final = "32d3526"
+SECOND_COMMIT: Final = "2cbff38"
 _REPOSITORY: Final = Path(__file__).parents[2]
 _SOURCES: Final = ("cluster", "storage", "client")
 _ALONE: Final = "-S"
-"""Without `site`, which would put the present version on the path."""
+"""This disables `site`, which would put the current version on the path."""
 
 
 @dataclass(frozen=True)
 class Release:
-    """A version that is unpacked in a folder."""
+    """A version that is unpacked in a directory."""
 
-    folder: Path
+    directory: Path
 
     @property
     def environment(self) -> Mapping[str, str]:
-        """What Python must be told to import this version, and nothing of another."""
-        paths = [str(self.folder / each) for each in _SOURCES]
+        """The environment in which Python imports only this version."""
+        paths = [str(self.directory / each) for each in _SOURCES]
         return {"PYTHONPATH": os.pathsep.join([*paths, sysconfig.get_path("purelib")])}
 
     def start(self, program: Path, *arguments: str) -> subprocess.Popen[str]:
@@ -48,18 +49,18 @@ class Release:
         )
 
 
-def unpack(folder: Path) -> Release:
+def unpack(directory: Path, commit: str = COMMIT) -> Release:
     """Unpack the released version; skips the test where the repository has no such history."""
     archive = subprocess.run(
-        ["git", "-C", str(_REPOSITORY), "archive", "--format=tar", COMMIT, *_SOURCES],
+        ["git", "-C", str(_REPOSITORY), "archive", "--format=tar", commit, *_SOURCES],
         capture_output=True,
         check=False,
     )
     if archive.returncode:
-        pytest.skip(f"no commit {COMMIT} in the history here: {archive.stderr.decode().strip()}")
+        pytest.skip(f"no commit {commit} in the history here: {archive.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder)
-    return Release(folder)
+        files.extractall(directory)
+    return Release(directory)
 
 
 class UpgradableNode(NodeProcess):
@@ -71,21 +72,18 @@ class UpgradableNode(NodeProcess):
 
     @property
     def is_old(self) -> bool:
-        """Whether it runs the released version."""
         return self._release is not None
 
     def upgrade(self) -> None:
-        """Stop it, as an operator does, and start the present version on what it left."""
+        """Stop the node, and start the current version on its data directory."""
         assert self.stop() == 0, self.last_words()
         self._release = None
         self.start()
 
     def command(self) -> list[str]:
-        """Return the command line of the process."""
         python, *arguments = super().command()
         return [python, _ALONE, *arguments] if self.is_old else [python, *arguments]
 
     def environment(self) -> dict[str, str]:
-        """Return the environment of the process."""
         known = super().environment()
         return known if self._release is None else {**known, **self._release.environment}

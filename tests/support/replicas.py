@@ -4,17 +4,17 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from raftq.cli.local_cluster import free_ports
 from raftq.consensus.contract import ReplicaView
 from raftq.consensus.open_replica import open_replica
 from raftq.consensus.raft.elector import ElectionTimes
 from raftq.consensus.replica import RaftReplica
-from raftq.consensus.replica_parts import ReplicaConfig
+from raftq.consensus.replica_config import ReplicaConfig
 from raftq.core.state.effects import Applied
+from raftq.local_cluster import free_ports
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Command
 from raftq.protocol.errors import OutcomeUnknown, UnavailableError
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import CommandReply, Reply
 from raftq.storage.data_dir import DataDir
 from raftq.storage.files import RealFiles
@@ -24,7 +24,9 @@ WAIT_SECONDS = 10.0
 
 
 class Recorder:
-    """A listener that remembers."""
+    """A listener that records its events."""
+
+    has_waiters = False
 
     def __init__(self) -> None:
         self.applied = 0
@@ -45,7 +47,7 @@ class Member:
     def __init__(self, group: "Group", node: str) -> None:
         self.group = group
         self.node = node
-        self.folder = group.folder / node
+        self.directory = group.directory / node
         self.replica: RaftReplica | None = None
         self.recorder = Recorder()
         self._close: Callable[[], None] | None = None
@@ -60,7 +62,7 @@ class Member:
         files = RealFiles()
         addresses = {node: f"127.0.0.1:{port}" for node, port in self.group.ports.items()}
         self._data_dir = DataDir.open(
-            self.folder, node_id=self.node, members=addresses, is_joining=joins
+            self.directory, node_id=self.node, members=addresses, is_joining=joins
         )
         config = ReplicaConfig(
             self.node,
@@ -81,7 +83,9 @@ class Member:
         self.replica.attach(self.recorder, self._execute)
         await self.replica.start()
 
-    async def _execute(self, call: Call, deadline: float, _mark: Mark | None = None) -> Reply:
+    async def _execute(
+        self, call: Call, deadline: float, _mark: IdempotencyKey | None = None
+    ) -> Reply:
         assert isinstance(call, Command)
         return await self.running.propose(call, deadline)
 
@@ -92,15 +96,15 @@ class Member:
         await replica.stop()
         assert self._close is not None and self._data_dir is not None
         self._close()
-        replica.parts.log.journal.close()
+        replica.log.journal.close()
         self._data_dir.close()
 
 
 class Group:
     """Members of one cluster."""
 
-    def __init__(self, folder: Path, size: int = 3, **settings: int) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, size: int = 3, **settings: int) -> None:
+        self.directory = directory
         self.settings = settings
         names = [f"n{number + 1}" for number in range(size)]
         self.ports = dict(zip(names, free_ports(size), strict=True))
@@ -133,14 +137,16 @@ class Group:
         await until(agreed, "one leader that all know")
         return found[0]
 
-    async def propose(self, command: Command, seconds: float = WAIT_SECONDS) -> CommandReply:
-        """Propose on whoever leads, again and again, as a client with stable ids would."""
+    async def propose(
+        self, command: Command, seconds: float = WAIT_SECONDS, mark: IdempotencyKey | None = None
+    ) -> CommandReply:
+        """Propose on the current leader and retry, as a client with stable ids would."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         while True:
             for replica in self.running:
                 try:
-                    return await replica.propose(command, min(deadline, loop.time() + 1))
+                    return await replica.propose(command, min(deadline, loop.time() + 1), mark)
                 except (UnavailableError, OutcomeUnknown):
                     if loop.time() > deadline:
                         raise
@@ -158,7 +164,7 @@ class Group:
 
 
 async def until(condition: Callable[[], bool], what: str, seconds: float = WAIT_SECONDS) -> None:
-    """Wait for a condition; fail with words at the deadline."""
+    """Wait for a condition, and fail with a description at the deadline."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     while not condition():
@@ -167,12 +173,12 @@ async def until(condition: Callable[[], bool], what: str, seconds: float = WAIT_
 
 
 def run_group(
-    folder: Path, body: Callable[[Group], Awaitable[None]], size: int = 3, **settings: int
+    directory: Path, body: Callable[[Group], Awaitable[None]], size: int = 3, **settings: int
 ) -> None:
     """Run a test body against a started group and stop it afterwards."""
 
     async def main() -> None:
-        group = Group(folder, size, **settings)
+        group = Group(directory, size, **settings)
         try:
             await group.start()
             await body(group)

@@ -1,4 +1,4 @@
-"""A run's moving parts, in the open."""
+"""A fake of the executor's side of a running task."""
 
 from collections.abc import Sequence
 from uuid import UUID
@@ -7,7 +7,7 @@ from raftq.protocol.options import NewTask
 
 
 class Control:
-    """What a context can ask of its executor; each attribute shows what was asked."""
+    """Records what a task's context requests from its executor."""
 
     def __init__(self, deadline: float | None = None) -> None:
         self.deadline = deadline
@@ -18,17 +18,13 @@ class Control:
         self.follow_ups: list[tuple[str, NewTask]] = []
 
     def extend(self, seconds: float) -> None:
-        """Move the deadline."""
         self.deadline = seconds
 
     def tell(self, progress: bytes) -> None:
-        """Take note of the progress."""
         self.told.append(progress)
 
     def wait_for(self, ids: Sequence[UUID]) -> None:
-        """Take note of what is waited for."""
         self.waits.append(list(ids))
 
     def follow_up(self, tasks: Sequence[tuple[str, NewTask]]) -> None:
-        """Take note of what is to follow."""
         self.follow_ups += tasks

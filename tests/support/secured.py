@@ -1,4 +1,4 @@
-"""A cluster of real nodes with certificates and tokens, made by the commands that users have."""
+"""A real cluster with certificates and tokens that were created by the documented commands."""
 
 import json
 import os
@@ -7,16 +7,16 @@ from pathlib import Path
 
 from tests.support.clusters import raftq_inside
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.cli.readiness import http_connection
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 NAME = "app"
 
 
-def make_certificates(folder: Path, *nodes: str) -> None:
+def make_certificates(directory: Path, *nodes: str) -> None:
     """Run `raftq certs new`."""
     words = [word for node in nodes for word in ("--node", node)]
-    made = raftq_inside("certs", "new", "--out", str(folder), *words)
+    made = raftq_inside("certs", "new", "--out", str(directory), *words)
     assert made.code == 0, made.err
 
 
@@ -34,7 +34,7 @@ def replace(path: Path, text: str) -> None:
 
 
 class SecuredNode(NodeProcess):
-    """A node that asks for certificates and tokens, and is asked with them."""
+    """A node that requires certificates and tokens."""
 
     def __init__(self, cluster: "SecuredCluster", number: int) -> None:
         super().__init__(cluster, number)
@@ -50,7 +50,6 @@ class SecuredNode(NodeProcess):
         }
 
     def environment(self) -> dict[str, str]:
-        """Return the environment of the process: its secrets are files that it names."""
         return super().environment() | {name: str(path) for name, path in self.files.items()}
 
     def get(self, path: str, token: str | None = None) -> tuple[int, bytes] | None:
@@ -70,15 +69,17 @@ class SecuredNode(NodeProcess):
 class SecuredCluster(LocalCluster):
     """Three nodes with everything that docs/operating/security.md advises."""
 
-    def __init__(self, folder: Path, settings: dict[str, str] | None = None) -> None:
-        super().__init__(folder, settings=settings)
-        self.certs = folder / "certs"
+    def __init__(
+        self, directory: Path, settings: dict[str, str] | None = None, size: int = 3
+    ) -> None:
+        super().__init__(directory, size, settings=settings)
+        self.certs = directory / "certs"
         self.ca = self.certs / "ca.crt"
-        self.tokens = folder / "tokens"
+        self.tokens = directory / "tokens"
         make_certificates(self.certs, "n1", "n2", "n3")
         self.token, line = make_token()
         self.tokens.write_text(line + "\n")
-        self.secured = [SecuredNode(self, number) for number in (1, 2, 3)]
+        self.secured = [SecuredNode(self, number) for number in range(1, size + 1)]
         self.nodes[:] = self.secured
 
     @property

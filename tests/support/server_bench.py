@@ -15,7 +15,7 @@ from tests.support.replicas import free_ports
 from raftq.node.listeners import Server
 from raftq.protocol.replies import ClusterStatus
 from raftq.server.authentication import Access
-from raftq.server.http.listener import HttpPatience
+from raftq.server.http.listener import HttpTimeouts
 from raftq.server.native.connection import NativeTimeouts
 
 ANSWER_SECONDS = 10.0
@@ -73,7 +73,7 @@ class ServerBench:
 
     def __init__(
         self,
-        patience: HttpPatience | None = None,
+        http_timeouts: HttpTimeouts | None = None,
         native_timeouts: NativeTimeouts | None = None,
         access: Access | None = None,
     ) -> None:
@@ -87,7 +87,7 @@ class ServerBench:
             lambda: next(numbers).to_bytes(16),
             Random(1),
             "0.0.0",
-            patience,
+            http_timeouts,
             native_timeouts,
             access,
         )
@@ -131,12 +131,12 @@ class ServerBench:
 
 @asynccontextmanager
 async def serving(
-    patience: HttpPatience | None = None,
+    http_timeouts: HttpTimeouts | None = None,
     native_timeouts: NativeTimeouts | None = None,
     access: Access | None = None,
 ) -> AsyncGenerator[ServerBench]:
     """Run a server for the length of a block."""
-    bench = ServerBench(patience, native_timeouts, access)
+    bench = ServerBench(http_timeouts, native_timeouts, access)
     bench.server.start_native(("127.0.0.1", bench.native_port))
     bench.server.start_http(("127.0.0.1", bench.http_port))
     try:
@@ -146,7 +146,7 @@ async def serving(
 
 
 def refusal(message: Any, code: str) -> str:
-    """Check that a message refuses the whole stream, and return its words."""
+    """Check that a message rejects the whole stream, and return its text."""
     kind, call_id, error, result = message
     assert (kind, call_id, result) == (1, None, None)
     assert error[0] == code, error
@@ -154,7 +154,7 @@ def refusal(message: Any, code: str) -> str:
 
 
 def error_of(answer: Any, call_id: int, code: str) -> str:
-    """Check that an answer refuses one call, and return its words."""
+    """Check that a response rejects one call, and return its text."""
     kind, answered_id, error, result = answer
     assert (kind, answered_id, result) == (1, call_id, None), answer
     assert error[0] == code, error

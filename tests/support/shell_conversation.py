@@ -1,12 +1,11 @@
-"""What each command of `raftq` prints with `--json`: a conversation with a new cluster.
+"""Records what each `raftq` command prints with `--json` against a new cluster.
 
-`tests/fixtures/contract/shell.txt` holds commands (`> …`) and, below each, its line of JSON. The
-test puts the same commands to a cluster of today; docs/reference/cli.md has the lines as examples.
-`python -m tests.support.shell_conversation` writes them anew: what then differs in git is what
-programs will notice.
+`tests/fixtures/contract/shell.txt` has commands (`> …`) with their output below. The test replays
+them, and docs/reference/cli.md uses them as examples. `python -m tests.support.shell_conversation`
+rewrites the output, so the git diff shows what programs will notice.
 
-What differs from run to run, as instants and hashes do, stands there as a value that is always the
-same. `< …` after a command is its input, in base64; `FOLDER` is a new folder.
+Timestamps and hashes are replaced by constants. `< …` after a command is its input in base64, and
+`FOLDER` stands for a new directory.
 """
 
 import base64
@@ -19,7 +18,7 @@ from typing import Any, Final, cast
 
 from tests.support.clusters import Ended, free_base_port, raftq, raftq_inside, start_raftq
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster
 
 FILE: Final = Path(__file__).parents[1] / "fixtures" / "contract" / "shell.txt"
 _MASKS: Final = (
@@ -41,11 +40,10 @@ _MASKS: Final = (
     (r"/\S*raftq-dev-\w+", "/tmp/raftq-dev-x"),
 )
 _PROGRAMS: Final = ("backup verify", "restore", "recover", "inspect")
-"""These commands run others, which print."""
+"""These commands execute other programs, which print the output."""
 
 
 def commands() -> list[str]:
-    """Return the commands of the conversation."""
     lines = FILE.read_text().splitlines()
     return [line.removeprefix("> ") for line in lines if line.startswith("> ")]
 
@@ -65,17 +63,17 @@ def shortened(value: Any) -> Any:
     return value
 
 
-def printed(command: str, cluster: LocalCluster, folder: str) -> str:
+def printed(command: str, cluster: LocalCluster, directory: str) -> str:
     """Return what a command prints with `--json`, and its exit code unless that is 0."""
     words, _, given = command.partition(" < ")
-    arguments = [*shlex.split(words.replace("FOLDER", folder)), "--json"]
+    arguments = [*shlex.split(words.replace("FOLDER", directory)), "--json"]
     if words.startswith("dev"):
         ended = _dev(*arguments, "--base-port", str(free_base_port()))
     else:
         run = raftq if words.startswith(_PROGRAMS) else raftq_inside
         node = {"RAFTQ_ADDRESSES": cluster.addresses, "RAFTQ_HTTP": cluster.nodes[0].http}
         ended = run(*arguments, stdin=base64.b64decode(given), **node)
-    text = ended.out.strip().replace(folder, "FOLDER")
+    text = ended.out.strip().replace(directory, "FOLDER")
     for pattern, mask in _MASKS:
         text = re.sub(pattern, mask, text)
     return text if ended.code == 0 else f"{text}\nexit code {ended.code}".strip()
@@ -92,12 +90,12 @@ def _dev(*arguments: str) -> Ended:
 
 
 def conversation() -> str:
-    """Return the conversation as it is kept, with what the commands of today print."""
+    """Return the recording with the current output of each command."""
     with (
-        tempfile.TemporaryDirectory() as folder,
-        LocalCluster(Path(folder) / "nodes", 1) as cluster,
+        tempfile.TemporaryDirectory() as directory,
+        LocalCluster(Path(directory) / "nodes", 1) as cluster,
     ):
-        return "\n".join(f"> {each}\n{printed(each, cluster, folder)}\n" for each in commands())
+        return "\n".join(f"> {each}\n{printed(each, cluster, directory)}\n" for each in commands())
 
 
 if __name__ == "__main__":

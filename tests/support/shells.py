@@ -14,7 +14,7 @@ from uuid import uuid4
 
 from tests.support.clusters import ENVIRONMENT, Ended, raftq_inside
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster
 
 
 class Shell:
@@ -42,7 +42,8 @@ class Shell:
         return ended.out
 
     def refused(self, *arguments: str, code: int) -> str:
-        """Return what a command says when it ends with this code and prints nothing."""
+        """Check that a command fails with this status and no output, and return its error
+        message."""
         ended = self(*arguments)
         assert (ended.code, ended.out) == (code, "")
         return ended.err
@@ -64,7 +65,6 @@ class Shell:
         return task_id
 
     def state(self, task_id: str) -> str:
-        """Return a task's state."""
         return str(self.json("status", task_id)["state"])
 
 
@@ -96,11 +96,8 @@ class Terminal:
         os.close(self._primary)
 
     def expect(self, text: str, seconds: float = 30.0) -> str:
-        """Read until a text is shown that was not read before; return what was read.
-
-        Raises:
-            TimeoutError: It was not shown in time.
-        """
+        """Read until a new occurrence of a text appears and return the output, or raise
+        TimeoutError."""
         deadline = time.monotonic() + seconds
         found = ""
         while text not in found:
@@ -122,23 +119,17 @@ class Terminal:
         return piece
 
     def type(self, text: str) -> None:
-        """Type something."""
         os.write(self._primary, text.encode())
 
     def interrupt(self) -> None:
-        """Ctrl-C."""
         self.process.send_signal(signal.SIGINT)
 
     def wait(self, seconds: float = 30.0) -> int:
-        """Read to the end, and return the exit code.
-
-        Raises:
-            TimeoutError: It does not end.
-        """
+        """Read until the program exits and return its status, or raise TimeoutError."""
         deadline = time.monotonic() + seconds
         while True:
             ready, _, _ = select.select([self._primary], [], [], deadline - time.monotonic())
             if not ready:
-                raise TimeoutError(f"it goes on: {self.output!r}")
+                raise TimeoutError(f"it is still running: {self.output!r}")
             if not self._read():
                 return self.process.wait()

@@ -1,7 +1,7 @@
-"""An event loop whose clock leaps over the times in which nothing happens.
+"""An event loop whose clock skips idle time.
 
-For tests with timers, and with sockets of which both ends are in the same loop. What other
-processes do, and threads that the loop did not start, takes no time on this clock.
+It suits tests with timers, and with sockets whose two ends are on the same loop. Other processes
+and unrelated threads take no time on this clock.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from concurrent.futures import Executor
 from typing import Any, Final, TypeVar
 
 _MOMENT_SECONDS: Final = 0.002
-"""Bytes on their way over loopback arrive within it."""
+"""Data on loopback arrives within this time."""
 T = TypeVar("T")
 
 
@@ -36,13 +36,11 @@ class SkippingLoop(asyncio.SelectorEventLoop):
         super().__init__(self._waits)
 
     def time(self) -> float:
-        """Return the seconds that seem to have passed."""
         return super().time() + self._waits.skipped_seconds
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> "asyncio.Future[T]":
-        """Wait for threads as any loop does."""
         running = super().run_in_executor(executor, func, *args)
         self._waits.running_threads += 1
         running.add_done_callback(self._on_thread_done)

@@ -1,9 +1,7 @@
-"""The queue machine once more, slow and obvious: lists and linear scans.
+"""A slow and obvious reference model of the state machine, made of lists and linear scans.
 
-Written from docs/concepts, not from the code: no index, no heap, no packed row. What is ready is
-found by looking at every task, and what goes out first by sorting. The only things taken from
-elsewhere are the messages and the limits. The rules are in `tests/support/model`; here is what an
-entry does, and what time does.
+It was written from the manual instead of the code, and shares only the messages and limits with
+it. The rules are in `tests/support/model`; this module applies entries and advances time.
 """
 
 from collections.abc import Sequence
@@ -12,18 +10,19 @@ from typing import assert_never
 from tests.support.model import (
     control,
     enqueues,
-    first_answers,
     leases,
     limit_keys,
     queries,
+    records,
     schedules,
     settle,
+    steps,
+    stored_responses,
     topics,
 )
 from tests.support.model.moves import (
-    depends,
+    notify_children,
     pass_gates,
-    tell_children,
 )
 from tests.support.model.world import SCHEDULED, WAITING, SlowTask, World
 
@@ -51,20 +50,22 @@ from raftq.protocol.commands import (
     SetSchedule,
     Sweep,
 )
-from raftq.protocol.entries import EntryMark
 from raftq.protocol.replies import (
     CommandReply,
     Founded,
+    Leased,
     QueueStatus,
     ScheduleList,
     Settings,
     Settled,
     TaskStatus,
 )
+from raftq.protocol.steps import Recorded
+from raftq.protocol.wire.entries import EntryIdempotencyKey
 
 
 class SlowModel:
-    """What a machine should be and answer."""
+    """Computes the expected state and replies."""
 
     def __init__(self) -> None:
         self.world = World()
@@ -75,7 +76,7 @@ class SlowModel:
         wall_at_ms: int,
         commands: list[Command],
         index: int = 0,
-        marks: Sequence[EntryMark] = (),
+        marks: Sequence[EntryIdempotencyKey] = (),
     ) -> list[CommandReply]:
         """Apply an entry; what it did is in the world's `ready`, `finished` and `events`."""
         world = self.world
@@ -83,30 +84,32 @@ class SlowModel:
         world.ready, world.finished, world.events = [], [], []
         _pass_time(world, lease_advance_ms, wall_at_ms)
         marked = {mark.place: mark for mark in marks}
-        return [
+        replies = [
             self._once(command, marked[place]) if place in marked else self._whole(command)
             for place, command in enumerate(commands)
         ]
+        steps.notify_watchers(world)
+        return replies
 
-    def _once(self, command: Command, mark: EntryMark) -> CommandReply:
-        """Execute a command with a mark if it was not done."""
-        known = first_answers.of_mark(self.world, mark)
+    def _once(self, command: Command, mark: EntryIdempotencyKey) -> CommandReply:
+        """Execute a command with an idempotency key, unless it was already executed."""
+        known = stored_responses.of_mark(self.world, mark)
         if known is not None:
             return known
         reply = self._whole(command)
-        if not isinstance(command, Lease | FoundCluster):
-            first_answers.keep(self.world, mark.id, reply)
+        if not isinstance(reply, Leased | Founded | Recorded):
+            stored_responses.keep(self.world, mark.id, reply)
         return reply
 
     def _whole(self, command: Command) -> CommandReply:
         reply = self._execute(command)
-        tell_children(self.world)
+        notify_children(self.world)
         return reply
 
     def _execute(self, command: Command) -> CommandReply:
         world = self.world
-        if type(command) in topics.RULES:
-            return topics.RULES[type(command)](world, command)
+        if rule := (topics.RULES | records.RULES | steps.RULES).get(type(command)):
+            return rule(world, command)
         match command:
             case Enqueue():
                 return enqueues.enqueue(world, [EnqueuePart(command.queue, command.tasks)])
@@ -172,15 +175,13 @@ class SlowModel:
     # ------------------------------------------------------------ looking
 
     def find(self, task_id: bytes) -> SlowTask | None:
-        """Return the task of an id."""
         return self.world.find(task_id)
 
     def status(self, task: SlowTask) -> TaskStatus:
-        """Return what a reader should be told."""
         return queries.status(self.world, task)
 
     def queue_status(self, queue: str) -> QueueStatus:
-        """Return what a reader should be told, but for the age of the first task."""
+        """Return the expected queue status, without the age of the first task."""
         return queries.queue_status(self.world, queue)
 
     def ready_count(self, queue: str) -> int:
@@ -188,11 +189,9 @@ class SlowModel:
         return leases.leasable(self.world, queue)
 
     def settings(self) -> Settings:
-        """Return what a reader should be told."""
         return queries.settings(self.world)
 
     def schedule_list(self) -> ScheduleList:
-        """Return what a reader should be told."""
         return queries.schedule_list(self.world)
 
     def next_lease_deadline_ms(self) -> int | None:
@@ -211,8 +210,10 @@ class SlowModel:
         )
 
     def fingerprint(self) -> str:
-        """Return everything but the clocks, the buckets and what is remembered of lease calls, as
-        text: the state hash must change with it and only with it."""
+        """Return the state as text, without the clocks, token buckets and stored lease requests.
+
+        The state hash must change exactly when this does.
+        """
         world = self.world
         return repr(
             (
@@ -254,13 +255,14 @@ def _pass_time(world: World, lease_advance_ms: int, wall_at_ms: int) -> None:
             pass_gates(world, task, 1)
     limit_keys.tokens_came(world, before_ms)
     world.uniques = [each for each in world.uniques if not 0 < each.until_ms <= world.wall_now_ms]
-    tell_children(world)
+    notify_children(world)
     _forget_outcomes(world)
     _drop_tombstones(world)
+    _evict_deleted_queues(world)
     oldest_ms = world.lease_now_ms - limits.WORKER_FORGOTTEN_AFTER_MS
     active = {each.worker for each in world.requests if each.at_ms > oldest_ms}
     world.requests = [each for each in world.requests if each.worker in active]
-    first_answers.pass_time(world)
+    stored_responses.pass_time(world)
     topics.pass_time(world)
 
 
@@ -290,7 +292,7 @@ def _end_waits(world: World) -> None:
 
 
 def forgotten_at_ms(task: SlowTask) -> int:
-    """Return when the outcome of a task is forgotten."""
+    """Return when a task's outcome is evicted."""
     return task.finished_at_ms + task.keep_ms
 
 
@@ -301,9 +303,9 @@ def _forget_outcomes(world: World) -> None:
         others = [each for each in kept if each.keep_ms != limits.RESULT_RETENTION_MS]
         others.sort(key=lambda each: (forgotten_at_ms(each), each.number))
         if others and forgotten_at_ms(others[0]) <= world.wall_now_ms:
-            _forget(world, others[0])
+            records.evict(world, others[0])
         elif kept and _is_too_much(world, kept, oldest := [*usual, *others][0]):
-            _forget(world, oldest)
+            records.evict(world, oldest)
         else:
             return
 
@@ -316,29 +318,25 @@ def _is_too_much(world: World, kept: list[SlowTask], oldest: SlowTask) -> bool:
         for each in kept
     )
     age_ms = world.wall_now_ms - oldest.finished_at_ms
-    is_over = len(kept) > limits.RESULTS_KEPT_MAX and age_ms >= limits.RETRY_MEMORY_MS
+    is_excess = len(kept) > limits.RESULTS_KEPT_MAX and age_ms >= limits.RETRY_MEMORY_MS
     is_old = forgotten_at_ms(oldest) <= world.wall_now_ms
-    return is_old or is_over or kept_bytes > limits.RESULT_BYTES_KEPT_MAX
+    return is_old or is_excess or kept_bytes > limits.RESULT_BYTES_KEPT_MAX
 
 
-def _forget(world: World, task: SlowTask) -> None:
-    """Forget a task, or, while a child may still read its outcome, only stop counting it."""
-    world.outcomes.remove(task)
-    if any(depends(each, task.new.id) for each in world.tasks):
-        return
-    world.tasks.remove(task)
-    queue = world.queue(task.queue)
-    assert task.state is not None
-    queue.forgotten.append(task.state)
-    world.forgotten_ids.append(task.new.id)
-    task.home_queue = None  # Only where it ended and where it was enqueued is remembered.
-    world.tombstones.append(task)
+def _evict_deleted_queues(world: World) -> None:
+    """Evict the deleted queues that no task and no tombstone refers to."""
+    named = {name for x in [*world.tasks, *world.tombstones] for name in (x.queue, x.first_queue)}
+    named |= {name for x in world.tasks for name in (x.home_queue, x.options.check_queue)}
+    kept = [each for each in world.queues if not each.is_deleted or each.name in named]
+    if len(kept) < len(world.queues):
+        world.queues = kept
+        world.step()
 
 
 def _drop_tombstones(world: World) -> None:
-    """Drop the tombstones that were held for long enough, or are too many and not too young."""
+    """Drop the tombstones that have expired, or that exceed the limit and are old enough."""
     while world.tombstones:
-        age_ms = world.lease_now_ms - world.tombstones[0].over_since_ms
+        age_ms = world.lease_now_ms - world.tombstones[0].retained_since_ms
         is_one_too_many = len(world.tombstones) > limits.TOMBSTONES_KEPT_MAX
         if age_ms < (limits.TOMBSTONE_MS_MIN if is_one_too_many else limits.TOMBSTONE_MS):
             return

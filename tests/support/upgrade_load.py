@@ -1,7 +1,7 @@
-"""Producers and workers that go on whatever becomes of the nodes; a program for any version.
+"""Producers and a worker that run on any version and keep going through node failures.
 
-`python upgrade_load.py ADDRESS …` works until its input ends, and prints what it saw as JSON. Every
-answer is compared with what it must be.
+`python upgrade_load.py ADDRESS …` runs until its input closes, checks every response, and prints a
+JSON report.
 """
 
 import asyncio
@@ -23,11 +23,7 @@ _RESULT_SECONDS = 30.0
 
 
 class Load:
-    """Some producers, and one worker.
-
-    Args:
-        addresses: Of all nodes.
-    """
+    """Several producers and one worker."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self._addresses = addresses
@@ -82,7 +78,7 @@ async def _expect_result(client: AsyncClient, id_: bytes, payload: bytes) -> Non
     ends_at = time.monotonic() + _RESULT_SECONDS
     status = await client.result(id_, wait=_RESULT_SECONDS)
     while status.finished_at_ms is None and time.monotonic() < ends_at:
-        # A node that stops does not let its callers wait.
+        # A node that is stopping ends long polls early.
         status = await client.result(id_, wait=ends_at - time.monotonic())
     assert (status.state, status.result) == ("done", payload[::-1]), status
 
@@ -127,7 +123,7 @@ async def _settings(client: AsyncClient, name: str) -> None:
 
 
 async def _main(addresses: Sequence[str]) -> None:
-    logging.disable(logging.WARNING)  # Some runs fail, as they should.
+    logging.disable(logging.WARNING)  # Some attempts fail on purpose.
     load = Load(addresses)
     await load.run()
     print(json.dumps({"done": load.done, "failures": load.failures}))

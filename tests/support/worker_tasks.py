@@ -1,4 +1,4 @@
-"""An App whose tasks behave in every way, for the tests of workers."""
+"""An App with tasks of every kind of behaviour, for the tests of workers."""
 
 import asyncio
 import functools
@@ -23,19 +23,16 @@ app = App()
 
 @app.task
 async def echo(value: int) -> int:
-    """Return what is given."""
     return value
 
 
 @app.task
 def echo_in_thread(value: int) -> int:
-    """Return what is given."""
     return value
 
 
 @app.task(execution="process")
 def echo_in_process(value: int) -> int:
-    """Return what is given."""
     return value
 
 
@@ -45,55 +42,47 @@ def _fail(text: str) -> None:
 
 @app.task
 async def fail(text: str) -> None:
-    """Raise."""
     _fail(text)
 
 
 @app.task
 def fail_in_thread(text: str) -> None:
-    """Raise."""
     _fail(text)
 
 
 @app.task(execution="process")
 def fail_in_process(text: str) -> None:
-    """Raise."""
     _fail(text)
 
 
 @app.task
 async def unstorable(size: int) -> object:
-    """Return what no cluster keeps: a lock, or that many bytes."""
+    """Return something that cannot be stored: a lock, or `size` bytes."""
     return bytes(size) or threading.Lock()
 
 
 @app.task
 def unstorable_in_thread(size: int) -> object:
-    """Do the same."""
     return bytes(size) or threading.Lock()
 
 
 @app.task(execution="process")
 def unstorable_in_process(size: int) -> object:
-    """Do the same."""
     return bytes(size) or threading.Lock()
 
 
 @app.task(fail_on=KeyError)
 async def refuse() -> None:
-    """Raise what no other attempt mends."""
     raise KeyError("unknown")
 
 
 @app.task(fail_on=KeyError)
 def refuse_in_thread() -> None:
-    """Raise what no other attempt mends."""
     raise KeyError("unknown")
 
 
 @app.task(fail_on=KeyError, execution="process")
 def refuse_in_process() -> None:
-    """Raise what no other attempt mends."""
     raise KeyError("unknown")
 
 
@@ -102,7 +91,7 @@ def refuse_in_process() -> None:
 
 @app.task
 async def wait(mark: str = "") -> None:
-    """Wait for ever, and leave a mark when cancelled."""
+    """Wait forever, and create a marker when cancelled."""
     try:
         await asyncio.Event().wait()
     finally:
@@ -170,7 +159,7 @@ def part_in_process(answer: str) -> str:
 
 @app.task
 def clean_up_in_thread() -> None:
-    """Take for ever to clean up after the time limit."""
+    """Never finish cleaning up after the time limit."""
     try:
         time.sleep(0.3)
     except TimeLimitExceeded:
@@ -187,13 +176,13 @@ async def block() -> None:
 
 @app.task
 async def block_in_c(seconds: float) -> None:
-    """Block the loop with a call that does not look up."""
+    """Block the loop with an uninterruptible C call."""
     time.sleep(seconds)
 
 
 @app.task
 def spin_in_thread(mark: str = "") -> None:
-    """Compute for ever, and leave a mark when interrupted."""
+    """Compute forever, and create a marker when interrupted."""
     try:
         while True:
             try:
@@ -206,14 +195,14 @@ def spin_in_thread(mark: str = "") -> None:
 
 @app.task
 def sleep_in_thread(seconds: float, mark: str = "") -> None:
-    """Wait in a call that does not look up."""
+    """Block in an uninterruptible C call."""
     _mark(mark, "began")
     time.sleep(seconds)
 
 
 @app.task(execution="process")
 def spin_in_process(mark: str = "") -> None:
-    """Compute for ever, and leave a mark when interrupted."""
+    """Compute forever, and create a marker when interrupted."""
     _mark(mark, "began")
     try:
         while True:
@@ -231,7 +220,7 @@ def sleep_in_process(seconds: float, mark: str = "") -> None:
 
 @app.task(execution="process")
 def ignore_in_process() -> None:
-    """Ignore every request to end."""
+    """Ignore every request to stop."""
     while True:
         try:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -256,35 +245,32 @@ def _wait_for_another(mark: str) -> None:
 
 @app.task
 async def wait_for_another(mark: str) -> None:
-    """Wait for a task that leaves a mark."""
     await asyncio.to_thread(_wait_for_another, mark)
 
 
 @app.task
 def wait_for_another_in_thread(mark: str) -> None:
-    """Wait for a task that leaves a mark."""
     _wait_for_another(mark)
 
 
 @app.task(execution="process")
 def wait_for_another_in_process(mark: str) -> None:
-    """Wait for a task that leaves a mark."""
     _wait_for_another(mark)
 
 
 @app.task
 async def exit_in_a_part() -> None:
-    """Await a coroutine that calls sys.exit, beside another."""
+    """Await a coroutine that calls sys.exit, concurrently with another."""
     await asyncio.gather(asyncio.sleep(0), _exit())
 
 
 async def _exit() -> None:
-    sys.exit("this part cannot go on")
+    sys.exit("this part cannot continue")
 
 
 @app.task
 def wait_in_thread(seconds: float) -> None:
-    """Wait again and again, a little each time."""
+    """Sleep repeatedly for short intervals."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         threading.Event().wait(0.02)
@@ -300,7 +286,7 @@ def wait_for_an_answer() -> None:
 
 @app.task(execution="process")
 def extend_when_ended_in_process() -> None:
-    """Ask for more time when it is over, and hang."""
+    """Request more time after the limit has passed, then hang."""
     try:
         time.sleep(60)
     finally:
@@ -319,7 +305,7 @@ def _traced(function: Callable[..., Any]) -> Callable[..., Any]:
 @app.task
 @_traced
 async def wait_decorated(mark: str = "") -> None:
-    """Wait for ever in a coroutine that a `def` returned, and leave a mark when cancelled."""
+    """Wait forever in a coroutine that a `def` returned, and create a marker when cancelled."""
     _mark(mark, f"began-{threading.current_thread().name}")
     try:
         await asyncio.Event().wait()
@@ -329,7 +315,7 @@ async def wait_decorated(mark: str = "") -> None:
 
 # ---------------------------------------------------------------- programs
 
-# A shell with a program of its own; neither ends by SIGTERM if `deaf` is "trap '' TERM;".
+# A shell with a child. With `deaf` set to "trap '' TERM;", both ignore SIGTERM.
 _SHELL = "{deaf} sleep 30 & echo $! >> {mark}; echo $$ >> {mark}; wait; sleep 30"
 
 
@@ -348,7 +334,7 @@ def call_from_thread(mark: str, deaf: str = "") -> None:
 
 @app.task(execution="process")
 def call_from_process(mark: str, deaf: str = "") -> None:
-    """Wait for a shell in a call that no signal ends."""
+    """Wait for a shell in a call that no signal interrupts."""
     os.system(_SHELL.format(mark=mark, deaf=deaf))
 
 
@@ -365,7 +351,6 @@ async def extend_and_wait(first: float, then: float) -> str:
 
 @app.task
 def extend_in_thread(first: float, then: float) -> str:
-    """Ask for more time, and take some of it."""
     current().extend(first)
     time.sleep(then)
     return "done"
@@ -373,7 +358,6 @@ def extend_in_thread(first: float, then: float) -> str:
 
 @app.task(execution="process")
 def extend_in_process(first: float, then: float) -> str:
-    """Ask for more time, and take some of it."""
     current().extend(first)
     time.sleep(then)
     return "done"
@@ -381,21 +365,19 @@ def extend_in_process(first: float, then: float) -> str:
 
 @app.task(execution="process")
 def facts_in_process() -> list[str]:
-    """Return what the context says, and the process."""
+    """Return the context's details and the process id."""
     run = current()
     return [str(run.task_id), run.name, run.queue, str(run.attempt), str(run.token)]
 
 
 @app.task
 def facts_in_thread() -> list[str]:
-    """Return what the context says."""
     run = current()
     return [str(run.task_id), run.name, run.queue, str(run.attempt), str(run.token)]
 
 
 @app.task
 async def facts() -> list[str]:
-    """Return what the context says."""
     run = current()
     return [str(run.task_id), run.name, run.queue, str(run.attempt), str(run.token)]
 
@@ -421,19 +403,19 @@ _kept: list[bytes] = []
 
 @app.task(execution="process")
 def exit_at_once(code: int) -> None:
-    """End the process without a word."""
+    """Exit the process immediately."""
     os._exit(code)
 
 
 @app.task(execution="process")
 def kill_itself() -> None:
-    """Be killed, as by a system that ran out of memory."""
+    """Die by SIGKILL, as under the OOM killer."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 @app.task(execution="process")
 def kill_itself_and_leave_a_child() -> None:
-    """Be killed while something that was forked lives on and holds the same files."""
+    """Die while a forked child survives and holds the same files."""
     if os.fork() == 0:
         time.sleep(20)
         os._exit(0)
@@ -460,7 +442,7 @@ def end_helpers_in_process() -> list[int | None]:
 
 @app.task(execution="process")
 def leave_politely() -> None:
-    """Call sys.exit, which is an exception like others."""
+    """Call sys.exit, which raises an ordinary exception."""
     sys.exit(3)
 
 
@@ -468,3 +450,12 @@ def _mark(path: str, word: str) -> None:
     if path:
         with Path(path).open("a") as file:
             file.write(f"{word}\n")
+
+
+@app.task
+def use_fork_server(marker: str) -> None:
+    helper = multiprocessing.get_context("forkserver").Process(target=time.sleep, args=(60,))
+    helper.start()
+    Path(marker).write_text(f"{helper.pid}\n")
+    while True:
+        time.sleep(0.01)

@@ -1,5 +1,6 @@
-"""No files import each other in a ring, and no folders: each can be read, and moved, alone."""
+"""The product has no import cycles, and no two of its classes share a name."""
 
+import ast
 import tomllib
 from collections import defaultdict
 from graphlib import CycleError, TopologicalSorter
@@ -8,19 +9,22 @@ from pathlib import Path
 import grimp
 import pytest
 
-SETTINGS = tomllib.loads(Path("pyproject.toml").read_text())
+ROOT = Path(__file__).parents[2]
+SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGES: list[str] = SETTINGS["tool"]["importlinter"]["root_packages"]
+SOURCE_ROOTS = ("client", "cluster", "storage")
 
 
 @pytest.fixture(scope="module")
-def graph() -> grimp.ImportGraph:
-    found = grimp.build_graph(*PACKAGES, exclude_type_checking_imports=True, cache_dir=None)
-    found.remove_module("raftq.cli.main")  # Where the command begins: it leads to all others.
-    return found
+def imports() -> dict[str, set[str]]:
+    """The direct imports of every module, including those under `TYPE_CHECKING`."""
+    graph = grimp.build_graph(*PACKAGES, exclude_type_checking_imports=False, cache_dir=None)
+    graph.remove_module("raftq.cli.main")  # The entry point imports its own subpackages.
+    return {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
 
 
-def ring_of(imports: dict[str, set[str]]) -> str:
-    """Return names that import each other in a ring, nothing if there is none."""
+def find_cycle(imports: dict[str, set[str]]) -> str:
+    """Return a cycle as "a -> b -> a", or an empty string if there is none."""
     try:
         TopologicalSorter(imports).prepare()
     except CycleError as error:
@@ -28,23 +32,37 @@ def ring_of(imports: dict[str, set[str]]) -> str:
     return ""
 
 
-@pytest.mark.parametrize("package", PACKAGES)
-def test_no_files_and_no_folders_import_each_other(graph: grimp.ImportGraph, package: str) -> None:
-    def folder(module: str) -> str:
-        return module if graph.find_children(module) else module.rpartition(".")[0]
-
-    files: defaultdict[str, set[str]] = defaultdict(set)
-    folders: defaultdict[str, set[str]] = defaultdict(set)
-    for module in {package} | graph.find_descendants(package):
-        for imported in graph.find_modules_directly_imported_by(module):
-            files[module].add(imported)
-            if folder(module) != folder(imported):
-                folders[folder(module)].add(folder(imported))
-    assert not ring_of(files)
-    assert not ring_of(folders)
+def test_modules_have_no_import_cycle(imports: dict[str, set[str]]) -> None:
+    assert not find_cycle(imports)
 
 
-def test_a_ring_is_found() -> None:
-    ring = ring_of({"b": {"c"}, "c": {"d"}, "d": {"b"}, "a": {"b"}})
-    assert ring in ("b -> c -> d -> b", "c -> d -> b -> c", "d -> b -> c -> d")
-    assert not ring_of({"a": {"b", "c"}, "b": {"c"}})
+def test_directories_have_no_import_cycle(imports: dict[str, set[str]]) -> None:
+    packages = {module.rpartition(".")[0] for module in imports} | set(PACKAGES)
+
+    def directory(module: str) -> str:
+        return module if module in packages else module.rpartition(".")[0]
+
+    directories: defaultdict[str, set[str]] = defaultdict(set)
+    for module, imported in imports.items():
+        directories[directory(module)] |= set(map(directory, imported)) - {directory(module)}
+    assert not find_cycle(directories)
+
+
+def test_cycle_is_found() -> None:
+    cycle = find_cycle({"b": {"c"}, "c": {"d"}, "d": {"b"}, "a": {"b"}})
+    assert cycle in ("b -> c -> d -> b", "c -> d -> b -> c", "d -> b -> c -> d")
+    assert not find_cycle({"a": {"b", "c"}, "b": {"c"}})
+
+
+def test_public_classes_have_distinct_names() -> None:
+    """Names that are private to a module may repeat. `raftq.selftest` is not the product."""
+    files: defaultdict[str, list[str]] = defaultdict(list)
+    for root in SOURCE_ROOTS:
+        for path in sorted((ROOT / root / "raftq").rglob("*.py")):
+            if path.is_relative_to(ROOT / root / "raftq" / "selftest"):
+                continue
+            for node in ast.parse(path.read_text()).body:
+                if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                    files[node.name].append(str(path.relative_to(ROOT)))
+    assert len(files) > 100
+    assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}

@@ -1,8 +1,11 @@
-"""The generated pages of docs/reference say what the code does."""
+"""The generated pages of docs/reference are up to date."""
+
+import re
 
 import pytest
 import typer
-from tests.tidy.reference import FOLDER, pages
+from tests.tidy.http_reference import NOTES
+from tests.tidy.reference import DIRECTORY, pages, readable
 
 from raftq.cli.commands import build
 from raftq.protocol.errors import ERRORS_BY_CODE
@@ -10,13 +13,13 @@ from raftq.protocol.errors import ERRORS_BY_CODE
 
 @pytest.mark.parametrize("name", sorted(pages()))
 def test_a_generated_page_is_up_to_date(name: str) -> None:
-    written = (FOLDER / name).read_text()
+    written = (DIRECTORY / name).read_text()
     assert written == pages()[name], "stale: run `python -m tests.tidy.reference`"
 
 
 def test_pages_do_not_depend_on_when_and_where_they_are_made() -> None:
     assert pages() == pages()
-    assert "/home/" not in str(pages()) and "shell-" not in pages()["cli.md"]
+    assert "/home/" not in str(pages()) and not re.search(r"shell-\d", pages()["cli.md"])
 
 
 def test_every_error_and_command_is_explained() -> None:
@@ -24,3 +27,21 @@ def test_every_error_and_command_is_explained() -> None:
     assert all(f"`{code}`" in text for code in ERRORS_BY_CODE)
     commands = typer.main.get_command(build()).commands
     assert all(f"## raftq {name}" in pages()["cli.md"] for name in commands)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "shown"),
+    [
+        ("PAYLOAD_BYTES_MAX", 15 * 2**20, "15 MiB"),
+        ("RESULT_RETENTION_MS", 3_600_000, "1 hour"),
+        ("HTTP_IDLE_TIMEOUT_MS", 620_000, "620 seconds"),
+        ("QUEUES_MAX", 100_000, "100,000"),
+    ],
+)
+def test_a_limit_is_shown_in_its_largest_exact_unit(name: str, value: int, shown: str) -> None:
+    assert readable(name, value) == shown
+
+
+def test_every_note_belongs_to_an_existing_route() -> None:
+    text = " ".join(pages()["http-api.md"].split())
+    assert [route for route, note in NOTES.items() if note not in text] == []

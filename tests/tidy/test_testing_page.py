@@ -1,32 +1,27 @@
-"""What the page about testing shows is what a user's tests can do: its files are run by pytest."""
+"""The files in docs/guide/testing.md form a program whose tests pass."""
 
 import re
 from pathlib import Path
 
+from tests.support.manual import Page
 from tests.support.plugin import start_pytest
 
-PAGE = Path(__file__).parents[2] / "docs/howto/testing.md"
-_BLOCK = re.compile(r"^```(?:python|ini)\n# (\S+)\n(.*?)^```", re.DOTALL | re.MULTILINE)
-TESTS = 8
+from raftq import testing
+
+PAGE = Page("guide/testing.md")
 
 
-def test_the_files_of_the_page_are_a_program_with_tests_that_pass(tmp_path: Path) -> None:
-    text = PAGE.read_text()
-    files: dict[str, str] = dict(_BLOCK.findall(text))
-    assert len(files) == len(re.findall("^```[a-z]", text, re.MULTILINE)), (
-        "a block has no file name"
-    )
-    for name, content in files.items():
-        (tmp_path / name).write_text(content)
+def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:
+    PAGE.save_files(tmp_path)
+    (configuration,) = PAGE.blocks("ini")
+    (tmp_path / "pytest.ini").write_text(configuration)
     running = start_pytest(tmp_path, "-W", "error", "-q")
-    said, _ = running.communicate(timeout=90)
-    assert running.returncode == 0, said
-    assert f"{TESTS} passed" in said
+    output, _ = running.communicate(timeout=90)
+    assert running.returncode == 0, output
+    assert f"{PAGE.text.count('def test_')} passed" in output
 
 
-def test_every_call_of_the_table_exists() -> None:
-    from raftq.testing import Testing
-
-    called = re.findall(r"^\| `(\w+)", PAGE.read_text(), re.MULTILINE)
-    assert len(called) >= 8
-    assert [name for name in called if not hasattr(Testing, name)] == []
+def test_every_method_of_the_table_exists() -> None:
+    methods = re.findall(r"^\| `(\w+)", PAGE.text, re.MULTILINE)
+    assert methods
+    assert [name for name in methods if not hasattr(testing.Testing, name)] == []

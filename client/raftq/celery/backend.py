@@ -1,32 +1,78 @@
-"""Celery's results as values of the cluster; who waits for one is woken when it is written."""
+"""Celery's result backend, on the cluster's key-value store."""
 
+import logging
+import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, NoReturn
 
 from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
+from kombu.utils.encoding import bytes_to_str
+from kombu.utils.functional import retry_over_time
+from vine import barrier
 
+from raftq.celery.backend_settings import warn_about_ignored
+from raftq.celery.callbacks import PendingCallbacks, by_task_id
 from raftq.celery.chords import Chord
 from raftq.client import PayloadTooLarge, UnavailableError
+from raftq.client.arguments.times import seconds
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.outages import OUTAGE, until_done
 from raftq.client.methods.values import FoundValues
+from raftq.client.transport.dialling import is_cluster_unreachable
+from raftq.protocol import limits
+
+_log = logging.getLogger(__name__)
 
 
 class Backend(KeyValueStoreBackend):
-    """Implements what Celery documents for its key/value backends."""
+    """The result backend for `result_backend = "raftq://…"`, with native chords and joins.
+
+    A caller that waits for a result is woken as soon as the result is written. Settings that apply
+    only to Redis cause one warning each.
+
+    Args:
+        url: The cluster URL, as for `Transport`. Defaults to `RAFTQ_ADDRESSES`.
+        options: The options of Celery's `KeyValueStoreBackend`, such as `expires`.
+    """
 
     key_t = str
     supports_autoexpire = supports_native_join = True
+    supports_result_compression = supports_failure_expires = True
+    connection_errors = OUTAGE
+    retry_policy: dict[str, Any]
 
     def __init__(self, url: str | None = None, **options: Any) -> None:
-        super().__init__(url=url, **options)
+        super().__init__(url=url, **{"expires_type": _seconds, **options})
         self.cluster = ClusterUrl.parse(url or "")
         self.thread_safe = True
+        conf = self.app.conf
+        warn_about_ignored(conf, options)
+        self.failure_expires = self.expires
+        if conf.get("result_failure_expires") is not None:
+            self.failure_expires = self.prepare_expires(conf["result_failure_expires"], _seconds)
+        transport_options = conf.get("result_backend_transport_options") or {}
+        self.is_chord_ordered = transport_options.get("result_chord_ordered", True)
+        self._has_retry_policy = "retry_policy" in transport_options
+        self.retry_policy = {**self.retry_policy, **(transport_options.get("retry_policy") or {})}
+        self._callbacks = PendingCallbacks(self)
+
+    @property
+    def is_async(self) -> Any:
+        """Celery runs the callbacks of a group only if this is true."""
+        return True
+
+    @property
+    def client(self) -> NoReturn:
+        raise AttributeError(
+            "the raftq result backend has no Redis client; "
+            "use its methods get, mget, set, delete, incr and expire"
+        )
 
     def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
         return super().__reduce__(args, {"url": self.url, "expires": self.expires})
@@ -37,23 +83,91 @@ class Backend(KeyValueStoreBackend):
     def exception_safe_to_retry(self, exc: Exception) -> Any:
         return isinstance(exc, OUTAGE)
 
+    def ensure(self, fun: Callable[..., Any], args: Iterable[Any], **policy: Any) -> Any:
+        """Call a function, and retry it during an outage according to the `retry_policy`."""
+        policy = {**self.retry_policy, **policy}
+        on_error = partial(self.on_connection_error, policy.get("max_retries"))
+        return retry_over_time(fun, self.connection_errors, tuple(args), {}, on_error, **policy)
+
+    def on_connection_error(
+        self, max_retries: int | None, exc: Exception, intervals: Iterator[float], retries: int
+    ) -> float:
+        _log.warning(
+            "waiting for the raftq cluster (retry %s of %s): %s", retries, max_retries, exc
+        )
+        return next(intervals)
+
+    def _write(self, call: Callable[[], Any], **policy: Any) -> Any:
+        """Retry a write only if there is a policy, so that a producer fails soon by default."""
+        return self.ensure(call, (), **policy) if policy or self._has_retry_policy else call()
+
+    def _write_outcome(self, call: Callable[[], Any]) -> Any:
+        """Retry a worker's write indefinitely by default, because its work would be lost."""
+        return self.ensure(call, ()) if self._has_retry_policy else until_done(call)
+
+    def _name(self, key: str | bytes) -> str:
+        return self.cluster.name(bytes_to_str(key))
+
     def get(self, key: str) -> Any:
         return self.mget([key])[0]
 
     def mget(self, keys: Iterable[str]) -> Any:
-        names = [self.cluster.name(key) for key in keys]
+        names = [self._name(key) for key in keys]
         return list(map(self.cluster.client.values(names).get, names))
 
-    def set(self, key: str, value: str | bytes, if_absent: bool = False) -> Any:
-        stored = value.encode() if isinstance(value, str) else value
-        name, ttl = self.cluster.name(key), self.expires or None
+    def set(
+        self,
+        key: str,
+        value: str | bytes,
+        if_absent: bool | float | None = False,
+        expires: float | None = None,
+        **retry_policy: Any,
+    ) -> Any:
+        """Store a value for `expires` seconds, which defaults to `result_expires`."""
+        if not isinstance(if_absent, bool):  # On Redis, the third argument is `expires`.
+            if_absent, expires = False, if_absent
+        expires = self.expires if expires is None else self.prepare_expires(expires, _seconds)
+        return self._write(partial(self._set, key, value, expires, if_absent), **retry_policy)
+
+    def _set(
+        self,
+        key: str,
+        value: Any,
+        expires: float | None,
+        if_absent: bool = False,
+        *,
+        is_result: bool = False,
+    ) -> bool:
+        stored = str(value).encode() if isinstance(value, str | int | float) else value
+        name, ttl = self._name(key), expires or None
+        write = self.cluster.client.set_result if is_result else self.cluster.client.set_value
         try:
-            return self.cluster.client.set_value(name, stored, ttl=ttl, if_absent=if_absent)
-        except PayloadTooLarge as error:  # Of this error Celery makes the task's failure.
+            return write(name, stored, ttl=ttl, if_absent=if_absent)
+        except PayloadTooLarge as error:  # Celery records an EncodeError as the task's failure.
             raise EncodeError(str(error)) from None
 
     def delete(self, key: str) -> None:
-        self.cluster.client.delete_values(self.cluster.name(key))
+        self.cluster.client.delete_values(self._name(key))
+
+    def incr(self, key: str) -> Any:
+        """Increment a counter, and keep it for `result_expires` from now."""
+        return self.cluster.client.add_to_value(self._name(key), 1, ttl=self.expires or None)
+
+    def expire(self, key: str, value: Any) -> Any:
+        """Expire a key in `value` seconds, and return whether it exists.
+
+        This is atomic only for a counter. Any other value is read and written again.
+        """
+        stored, ttl = self.get(key), seconds(value)
+        if stored is None:
+            return False
+        if ttl <= 0:
+            self.delete(key)
+        elif stored.isdigit() and not stored.startswith(b"0") and len(stored) < 16:
+            self.cluster.client.add_to_value(self._name(key), 0, ttl=ttl)
+        else:
+            self._set(key, stored, ttl)
+        return True
 
     def _store_result(
         self,
@@ -64,13 +178,54 @@ class Backend(KeyValueStoreBackend):
         request: Any = None,
         **_: Any,
     ) -> Any:
-        # Celery reads first, so as never to replace a success; most results are a task's first.
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": task_id}
-        if until_done(partial(self.set, self.get_key_for_task(task_id), self.encode(meta), True)):
-            return result
-        return until_done(
-            partial(super()._store_result, task_id, result, state, traceback, request)
-        )
+        expires = self.failure_expires if state == states.FAILURE else self.expires
+        key = self.get_key_for_task(task_id)
+        write = partial(self._set, key, self.encode(meta), expires, is_result=True)
+        delivery: Any = getattr(request, "delivery_info", None) or {}
+        is_first_run = delivery.get("redelivered") is False and state != states.REVOKED
+
+        def has_succeeded() -> bool:
+            current: Any = self._get_task_meta_for(task_id)
+            return bool(current["status"] == states.SUCCESS)
+
+        def store() -> None:
+            # Celery reads before it writes, so that it never overwrites a success. Most results are
+            # the first of their task, so a conditional write saves that read. It does not see a
+            # success that has moved to disk, which a redelivery or a late revoke may follow.
+            if not is_first_run and has_succeeded():
+                return
+            if not write(if_absent=True) and not has_succeeded():
+                write()
+
+        if self.always_retry and self.max_retries < inf:  # Celery counts the retries.
+            self._write(store)
+        else:
+            self._write_outcome(store)
+        return result
+
+    def add_pending_result(self, result: Any, weak: bool | None = None, **_: Any) -> Any:
+        # `then()` passes `weak`, and `get()` does not. Celery does not pass the callback, which is
+        # the only way to distinguish a user's call from the one that a group makes for each member.
+        if weak is not None:
+            callback = sys._getframe(1).f_locals.get("callback")  # pyright: ignore[reportPrivateUsage]
+            self._callbacks.add(result, weak=weak, is_for_group=isinstance(callback, barrier))
+        return result
+
+    def add_pending_results(self, results: Iterable[Any], weak: bool = False) -> list[Any]:
+        return [self.add_pending_result(each, weak) for each in results]
+
+    def remove_pending_result(self, result: Any) -> Any:
+        self._callbacks.remove(result)
+        return result
+
+    def iter_native(self, result: Any, *arguments: Any, **options: Any) -> Any:
+        members = by_task_id(result.results or [])
+        for task_id, meta in super().iter_native(result, *arguments, **options):
+            if isinstance(meta, dict):  # A nested group yields its members instead.
+                for member in members[task_id]:
+                    self._callbacks.complete(member, meta)
+            yield task_id, meta
 
     def wait_for_pending(
         self, result: Any, callback: Any = None, propagate: bool = True, **options: Any
@@ -87,40 +242,72 @@ class Backend(KeyValueStoreBackend):
         interval: float = 0.5,
         **options: Any,
     ) -> Iterator[tuple[str, Any]]:
-        left = {self.cluster.name(self.get_key_for_task(each)): each for each in task_ids}
+        left = {self._name(self.get_key_for_task(each)): each for each in task_ids}
+        with_callbacks = {
+            self._name(self.get_key_for_task(task_id)): results
+            for task_id, results in by_task_id(self._callbacks.unwatched()).items()
+        }
         ends_at, after = time.monotonic() + (inf if timeout is None else timeout), 0
-        turns = options.get("max_iterations") or inf
-        while left and (turns := turns - 1) >= 0:
-            wait = max(min(ends_at - time.monotonic(), interval or 0.5, 60), 0)
-            found = self._written(list(left), after, wait, ends_at)
-            after = max(found.index, after)
-            if options.get("on_interval"):  # It raises a parent's error, which goes first.
+        iterations = options.get("max_iterations") or inf
+        ready_states: Any = options.get("READY_STATES", states.READY_STATES)
+        wait = None
+        while left and (iterations := iterations - 1) >= 0:
+            found = self._written(list(left | with_callbacks), after, wait, ends_at)
+            after = found.index or after
+            if options.get("on_interval"):  # This raises a parent's error, which takes precedence.
                 options["on_interval"]()
+            finished: list[tuple[str, Any]] = []
             for name, stored in found.items():
                 meta: Any = self.decode_result(stored)
-                if options.get("on_message"):
+                if name in left and options.get("on_message"):
                     options["on_message"](meta)
-                if meta["status"] in options.get("READY_STATES", states.READY_STATES):
-                    yield left.pop(name), meta
+                if meta["status"] in states.READY_STATES:
+                    for result in with_callbacks.pop(name, ()):
+                        self._callbacks.complete(result, meta)
+                if name in left and meta["status"] in ready_states:
+                    finished.append((left.pop(name), meta))
+            yield from finished
             if left and time.monotonic() >= ends_at:
                 raise exceptions.TimeoutError("The operation timed out.")
+            wait = max(min(ends_at - time.monotonic(), interval or 0.5, 60), 0)
 
-    def _written(self, names: list[str], after: int, wait: float, ends_at: float) -> FoundValues:
+    def _written(
+        self, names: list[str], after: int, wait: float | None, ends_at: float
+    ) -> FoundValues:
+        """Poll once. The first poll has no `wait`.
+
+        If it reaches no node, a caller without a deadline receives the error, because a wrong
+        address would block it forever.
+        """
         timeout = min(max(ends_at - time.monotonic(), 1), 30)
         try:
-            return self.cluster.client.values(names, after=after, wait=wait, timeout=timeout)
-        except UnavailableError:  # Who waits for a result waits for the cluster, too.
-            return FoundValues()
+            return self.cluster.client.values(names, after=after, wait=wait or 0, timeout=timeout)
+        except UnavailableError as error:
+            may_fail = wait is None and ends_at == inf and not self.always_retry
+            if may_fail and is_cluster_unreachable(error):
+                raise
+            return FoundValues()  # Keep waiting for the result during an outage.
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
-        Chord(self, header_result_args[0]).keep_shape(header_result_args[1])
+        self._write(partial(Chord(self, header_result_args[0]).store_shape, header_result_args[1]))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        Chord(self, group_id).set_size(chord_size)
+        self._write(partial(Chord(self, group_id).set_size, chord_size))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         Chord(self, chord_id).add_member()
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:
-            until_done(partial(Chord(self, request.group).end_member, request, state, result))
+            chord = Chord(self, request.group)
+            self._write_outcome(partial(chord.finish_member, request, state, result))
+
+
+def _seconds(value: Any) -> float:
+    """Convert an expiry setting, which is a string if it comes from the environment.
+
+    An expiry beyond the cluster's limit of ten years becomes 0, which means never.
+    """
+    with suppress(ValueError):
+        value = float(value)
+    return 0 if seconds(value) * 1_000 > limits.DELAY_MS_MAX else seconds(value)

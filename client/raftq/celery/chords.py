@@ -1,6 +1,6 @@
-"""Chords: each member that ends writes a numbered value, and who finds all of them calls the body.
+"""Chords: each member stores its outcome, and the member that finds all of them calls the body.
 
-Members are told apart by their ids, so one that ran twice, or died in between, does no harm.
+Outcomes are deduplicated by task id and position, so a member that runs twice does no harm.
 """
 
 import logging
@@ -15,20 +15,23 @@ from kombu.exceptions import OperationalError
 
 from raftq.client import Client, RaftqError
 from raftq.client.consuming.outages import until_done
+from raftq.protocol import limits
 
 _log = logging.getLogger(__name__)
 _KEPT_SECONDS_MIN = 7 * 86_400
-"""Its values go at its end, so they can wait far longer than results do."""
+"""A chord deletes its keys when it finishes, so their TTL can be much longer than a result's."""
 
 
 class Chord:
-    """The values of one chord, for a result backend."""
+    """The state of one chord in the key-value store."""
 
     def __init__(self, backend: Any, group_id: str) -> None:
         self._backend = backend
         self._id = group_id
         self._client: Client = backend.cluster.client
-        self._ttl = max(backend.chord_expires, _KEPT_SECONDS_MIN) if backend.chord_expires else None
+        expires = getattr(backend, "chord_expires", backend.expires)  # It is new in Celery 5.7.
+        is_limited = expires and expires * 1_000 <= limits.DELAY_MS_MAX
+        self._ttl = max(expires, _KEPT_SECONDS_MIN) if is_limited else None
 
     def _key(self, part: object) -> str:
         return f"{self._backend.cluster.name(self._backend.get_key_for_chord(self._id))}.{part}"
@@ -36,28 +39,28 @@ class Chord:
     def _set(self, part: object, value: object, if_absent: bool = False) -> bool:
         stored = self._backend.encode(value)
         stored = stored.encode() if isinstance(stored, str) else stored
-        ttl = "1h" if part == "caller" else self._ttl  # That one stays behind.
+        ttl = "1h" if part == "caller" else self._ttl  # The "caller" key outlives the chord.
         return self._client.set_value(self._key(part), stored, ttl=ttl, if_absent=if_absent)
 
     def _get(self, *parts: object) -> list[Any]:
         found = self._client.values([self._key(each) for each in parts])
         return [self._backend.decode(each) for each in found.values()]
 
-    def keep_shape(self, members: Any) -> None:
-        """Remember how results are nested; a generator must not be run ahead for that."""
+    def store_shape(self, members: Any) -> None:
+        """Store how the results are nested. A generator is skipped, because this would consume
+        it."""
         if type(members) in (list, tuple) and any(isinstance(x, GroupResult) for x in members):
             self._set("shape", self._backend.app.GroupResult(self._id, members).as_tuple())
 
     def set_size(self, size: int) -> None:
-        """Say how many members there are, before the last one is sent."""
+        """Store the number of members. This happens before the last member is sent."""
         self._client.delete_values(self._key("caller"))
         self._client.set_value(self._key("size"), b"%d" % size, ttl=self._ttl)
 
     def add_member(self) -> None:
-        """Wait for one more."""
         self._client.add_to_value(self._key("added"), 1, ttl=self._ttl)
 
-    def end_member(self, request: Any, state: str, result: Any) -> None:
+    def finish_member(self, request: Any, state: str, result: Any) -> None:
         """Record the outcome of a member, and call the body if it is the last."""
         number = self._client.add_to_value(self._key("ended"), 1, ttl=self._ttl)
         stored = self._backend.encode_result(result, state)
@@ -67,11 +70,13 @@ class Chord:
         size, added, ended = (int(counts.get(key, 0)) for key in keys)
         if not size or ended < size + added:
             return
-        members = {each[0]: each for each in self._get(*range(1, ended + 1))}
+        members = {(each[0], each[1]): each for each in self._get(*range(1, ended + 1))}
         if len(members) < size + added:
             return
-        # Who died as the caller, and runs again, is the caller again.
-        if self._set("caller", request.id, if_absent=True) or self._get("caller") == [request.id]:
+        # If the member that calls the body crashes, its next attempt calls the body again.
+        is_id_shared = sum(task_id == request.id for task_id, _ in members) > 1
+        caller = f"{request.id}:{request.group_index}" if is_id_shared else request.id
+        if self._set("caller", caller, if_absent=True) or self._get("caller") == [caller]:
             self._call_body(request, list(members.values()))
             keys += map(self._key, ["shape", *range(1, ended + 1)])
             until_done(partial(self._client.delete_values, keys))
@@ -83,10 +88,12 @@ class Chord:
             body.delay(self._nested(shapes[0]) if shapes else self._flat(members))
         except Exception as error:
             if isinstance(error, OperationalError) and isinstance(error.__cause__, RaftqError):
-                raise error.__cause__ from None  # The body was not sent; the backend tries again.
+                raise error.__cause__ from None  # The body was not sent, so the backend retries.
             _log.exception("Chord %r raised: %r", self._id, error)
-            told = error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")
-            self._backend.chord_error_from_stack(body, told)
+            chord_error = (
+                error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")
+            )
+            self._backend.chord_error_from_stack(body, chord_error)
 
     def _nested(self, shape: Any) -> Any:
         app = self._backend.app
@@ -94,7 +101,8 @@ class Chord:
             return result_from_tuple(shape, app).get(timeout=app.conf.result_chord_join_timeout)
 
     def _flat(self, members: list[Any]) -> list[Any]:
-        members.sort(key=lambda each: inf if each[1] is None else each[1])
+        if self._backend.is_chord_ordered:
+            members.sort(key=lambda each: inf if each[1] is None else each[1])
         for task_id, _, state, result in members:
             if state in states.PROPAGATE_STATES:
                 error = self._backend.exception_to_python(result)

@@ -1,25 +1,49 @@
-"""A kombu connection: its channels share the client of the process, and one way to be woken."""
+"""The kombu transport. Its channels share the process's client and one wake-up socket."""
 
-import os
 import socket
 import sys
 import time
 from contextlib import suppress
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass, replace
+from importlib import metadata
+from typing import Any, Final
 
 from kombu.transport import virtual
 
 from raftq.celery.channel import Channel
+from raftq.celery.options import TransportOptions, warn_of_connection_options
+from raftq.celery.per_process import PerProcess
+from raftq.celery.publisher import MessagePublisher
+from raftq.celery.queues import DeclaredQueues
+from raftq.celery.routing import Router
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.outages import OUTAGE
-from raftq.client.consuming.temporary_queue import TemporaryQueue, drop_queue
-from raftq.protocol.errors import RaftqError
-from raftq.protocol.topics import Binding
+
+_DELIVERIES_PER_ITERATION: Final = 200
+
+
+@dataclass
+class _Wakeup:
+    """The sockets with which the client's thread wakes the thread that delivers messages."""
+
+    reader: socket.socket
+    writer: socket.socket
+    hub: Any = None
+
+    @classmethod
+    def open(cls) -> "_Wakeup":
+        reader, writer = socket.socketpair()
+        writer.setblocking(False)
+        return cls(reader, writer)
 
 
 class Transport(virtual.Transport):
-    """What `raftq://` stands for."""
+    """The kombu transport for `broker_url = "raftq://…"`.
+
+    The URL is `raftq://:TOKEN@n1:7601,n2:7601/PREFIX?tls_ca=FILE&timeout=30s&lease=30s`. Every part
+    is optional. The addresses, token and CA default to the environment, and the durations to 30
+    seconds. The prefix separates the queues and keys of programs that share a cluster.
+    """
 
     Channel = Channel
     can_parse_url = True
@@ -32,73 +56,98 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
         url = ClusterUrl.parse(";".join(client.alt or [client.hostname]))
-        self.url = replace(url, token=url.token or client.password or "")
-        # Of what `inspect stats` tells, Celery hides only the password.
+        warn_of_connection_options(client)
+        self.options = TransportOptions.parse(client.transport_options)
+        self.url = self.options.prefixed(replace(url, token=url.token or client.password or ""))
+        # In the output of `inspect stats`, Celery hides only the password.
         client.hostname, client.password = (
             url.without_token(client.hostname),
             self.url.token or None,
         )
-        self.temporary: dict[str, TemporaryQueue] = {}
-        self.exclusive: set[str] = set()
-        self.bindings: dict[str, dict[str, Binding]] = {}
-        self.declared: dict[str, dict[str, Any]] = {}
-        self._hub: Any = None
-        for step in ("Mingle", "Gossip"):  # They run on brokers that they know by name.
+        client.alt = [url.without_token(each) for each in client.alt]
+        router = Router(self.url)
+        self.queues = DeclaredQueues(self.url, router)
+        self.publisher = MessagePublisher(self.url, self.options, router, self.queues)
+        self._wakeup = PerProcess(_Wakeup.open)
+        self._turn = 0
+        for step in ("Mingle", "Gossip"):  # These steps run only on a fixed list of transports.
             if module := sys.modules.get(f"celery.worker.consumer.{step.lower()}"):
                 getattr(module, step).compatible_transports.add(self.driver_type)
+        self.framework = "kombu"
+        if "celery.worker.consumer" in sys.modules:
+            from raftq.celery.outcomes import observe_requests  # It needs Celery.
+
+            observe_requests()
+            self.framework = "celery"
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        """Return the URL for people to read."""
+        """Return the URL for display."""
         token = self.url.token and f":{self.url.token if include_password else mask}@"
         return self.url.without_token(uri).replace("//", f"//{token}", 1)
 
+    def driver_version(self) -> Any:
+        try:
+            return metadata.version("raftq")
+        except metadata.PackageNotFoundError:
+            return super().driver_version()
+
     def establish_connection(self) -> Any:
-        """Raise if no node answers."""
+        """Raise an error if no node responds."""
         self.url.client.cluster()
-        self._process = os.getpid()
-        self._woken, self._waking = socket.socketpair()
-        self._waking.setblocking(False)
+        self._wakeup = PerProcess(_Wakeup.open)
+        self._wakeup.get()
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
-        """Give back what is unacknowledged; a forked child leaves all to its parent."""
+        """Requeue unacknowledged messages. A forked child leaves its parent's messages alone."""
         super().close_connection(connection)
-        while self.temporary:
-            self.temporary.popitem()[1].release()
-        if self._process == os.getpid():
-            if self._hub is not None and self._hub.poller is not None:
-                self._hub.remove(self._woken)
-            with suppress(RaftqError):  # Then they expire.
-                for name in self.exclusive:
-                    drop_queue(self.url.client, name)
-        self._woken.close()
-        self._waking.close()
+        self.queues.close()
+        self.unregister_from_event_loop(connection, None)
+        for wakeup in self._wakeup.all():
+            wakeup.reader.close()
+            wakeup.writer.close()
 
     def wake(self) -> None:
-        """Have messages delivered; for any thread."""
+        """Trigger the delivery of messages. Thread-safe."""
         with suppress(OSError):
-            self._waking.send(b"!")
+            self._wakeup.get().writer.send(b"!")
 
     def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
-        """Deliver the messages that are here, or wait for one."""
+        """Deliver one message, or wait for one. Callers count the calls to count messages."""
         ends_at = time.monotonic() + (timeout or 0)
-        while not self._deliver_all():
-            self._woken.settimeout(
-                None if timeout is None else max(ends_at - time.monotonic(), 1e-6)
-            )
-            self._woken.recv(4096)
+        reader = self._wakeup.get().reader
+        while not self._deliver_one():
+            reader.settimeout(None if timeout is None else max(ends_at - time.monotonic(), 1e-6))
+            reader.recv(4096)
+
+    def _deliver_one(self) -> bool:
+        channels = list(self.channels)
+        for _ in channels:
+            self._turn += 1
+            if channels[self._turn % len(channels)].deliver():
+                return True
+        return False
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        """Have a worker's loop deliver messages."""
-        self._hub = loop
-        loop.add_reader(self._woken, self._on_woken)
+        """Deliver messages from a worker's event loop."""
+        wakeup = self._wakeup.get()
+        wakeup.hub = loop
+        loop.add_reader(wakeup.reader, self._on_woken)
         self.wake()
 
-    def _on_woken(self) -> None:
-        self._woken.setblocking(False)
-        with suppress(BlockingIOError):
-            self._woken.recv(4096)
-        self._deliver_all()
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        wakeup = self._wakeup.get()
+        if wakeup.hub is not None and wakeup.hub.poller is not None:
+            wakeup.hub.remove(wakeup.reader)
+        wakeup.hub = None
 
-    def _deliver_all(self) -> bool:
-        return any([channel.deliver() for channel in list(self.channels)])
+    def _on_woken(self) -> None:
+        reader = self._wakeup.get().reader
+        reader.setblocking(False)
+        with suppress(BlockingIOError):
+            reader.recv(4096)
+        # Subscriptions go first, so that a revoke overtakes its task after a worker was busy.
+        channels: Any = self.channels
+        for channel in sorted(list[Channel](channels), key=lambda each: not each.has_subscription):
+            if all(channel.deliver() for _ in range(_DELIVERIES_PER_ITERATION)):
+                self.wake()

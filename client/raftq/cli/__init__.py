@@ -1,6 +1,4 @@
-"""`raftq`, the command line: producers, workers and operators at a shell.
+"""The `raftq` command line, built on `raftq.client` and Typer.
 
-Built on `raftq.client` with typer (commands, help, completion). Data
-goes to stdout, words to stderr; `--json` on every command. The broker itself is only started as a
-process of its own.
+Data goes to stdout and messages go to stderr. The broker only ever runs in a separate process.
 """

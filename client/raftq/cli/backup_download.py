@@ -1,7 +1,7 @@
-"""Fetching one backup: bytes to `FILE.new`, synced, verified, renamed; all of it again if it fails.
+"""Download a backup to `FILE.new`, then sync, verify and rename it.
 
-Nothing is ever resumed: a backup is of one moment, and another node, or the same one later, has
-another.
+A failed download restarts from the beginning. It cannot be resumed, because each request returns
+the state at a different log index.
 """
 
 import errno
@@ -25,59 +25,61 @@ from raftq.protocol import limits
 from raftq.protocol.errors import RaftqError, UnavailableError, error_from_code
 
 Choice: TypeAlias = list[str]
-"""HTTP addresses of nodes, in the order in which they should be asked."""
+"""The HTTP addresses of the nodes to try, in order."""
 _PIECE_BYTES: Final = 256 * 1024
-_SILENCE_SECONDS: Final = 30.0
+_READ_TIMEOUT_SECONDS: Final = 30.0
 _PAUSE_SECONDS: Final = 0.2
 _BARRIER_SECONDS: Final = 10.0
-_FACTS: Final = ("index", "state_hash", "cluster_id", "node", "taken_at_ms")
+_METADATA_FIELDS: Final = ("index", "state_hash", "cluster_id", "node", "taken_at_ms")
 
 
 class _TryAgain(Exception):
-    """This attempt came to nothing; another may do better."""
+    """This download failed, but another one may succeed."""
 
 
 def download(
-    file: Path, choose: Callable[[], Choice], consistency: str, timeout: float, address: str = ""
+    file: Path,
+    choose: Callable[[], Choice],
+    consistency: str,
+    timeout: float,
+    address: str = "",
+    complete: Callable[[dict[str, object]], dict[str, object]] = lambda _: {},
 ) -> dict[str, object]:
-    """Fetch a backup and return what it says of itself; ends the command if that fails.
+    """Download a backup and return its metadata, or exit with an error.
 
-    Args:
-        file: Where it goes.
-        choose: Returns the nodes to ask, anew for each round.
-        consistency: As in the HTTP API.
-        timeout: Seconds for all of it.
-        address: What the command says about where the cluster is.
+    `choose` is called before each round of attempts. `timeout` limits all rounds together, in
+    seconds. `address` is the value of `--address`, which determines the credentials. `complete`
+    receives the metadata before the file gets its final name, and returns more of it.
     """
     temporary = file.with_name(file.name + ".new")
     try:
-        with open(temporary, "ab", opener=_private) as target:
+        with open(temporary, "ab", opener=open_private) as target:
             try:
                 fcntl.flock(target, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                output.say(f"raftq: another backup to {file} is being taken")
+                output.notify(f"raftq: another backup to {file} is being taken")
                 raise typer.Exit(output.EXIT_FAILED) from None
             try:
-                facts = _try_until(
+                metadata = _try_until(
                     target.fileno(), temporary, choose, consistency, timeout, address
                 )
-                facts = {"file": str(file), **facts}
+                metadata = {"file": str(file), **metadata, **complete(metadata)}
                 os.replace(temporary, file)
             except BaseException:
                 temporary.unlink(missing_ok=True)
                 raise
-        _sync_folder(file.parent)
-        return facts
+        _sync_directory(file.parent)
+        return metadata
     except OSError as error:
-        output.say(f"raftq: {file} cannot be written: {error}")
+        output.notify(f"raftq: {file} cannot be written: {error}")
         raise typer.Exit(output.EXIT_FAILED) from None
     except KeyboardInterrupt:
-        output.say("interrupted; nothing was kept")
+        output.notify("interrupted; nothing was kept")
         raise typer.Exit(output.EXIT_INTERRUPTED) from None
 
 
-def _private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)  # It holds every payload.
+def open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)  # A backup contains every payload.
 
 
 def _try_until(
@@ -94,7 +96,7 @@ def _try_until(
     except RaftqError as error:
         output.fail(error)
     while True:
-        last = "no node that can be reached tells its HTTP address"
+        last = "no reachable node reports an HTTP address"
         for http in choose():
             try:
                 return _attempt(target, temporary, http, consistency, deadline, credentials)
@@ -103,7 +105,7 @@ def _try_until(
             except RaftqError as error:
                 output.fail(error)
         if time.monotonic() + _PAUSE_SECONDS >= deadline:
-            output.fail(UnavailableError(f"no backup could be taken in time; at last {last}"))
+            output.fail(UnavailableError(f"no backup could be taken in time; last error: {last}"))
         time.sleep(_PAUSE_SECONDS)
 
 
@@ -115,23 +117,18 @@ def _attempt(
     deadline: float,
     credentials: tuple[str | None, str | None],
 ) -> dict[str, object]:
-    """Fetch and verify a backup of one node.
-
-    Raises:
-        _TryAgain: It did not work out.
-        RaftqError: It never will.
-    """
+    """Download and verify a backup from one node. A `RaftqError` means that retrying is futile."""
     left = deadline - time.monotonic()
     if left <= 0:
         raise _TryAgain("there was no time left")
     token, tls_ca = credentials
     try:
-        connection = http_connection(http, min(_SILENCE_SECONDS, left), tls_ca)
+        connection = http_connection(http, min(_READ_TIMEOUT_SECONDS, left), tls_ca)
     except (ValueError, HTTPException) as error:
         raise _TryAgain(str(error)) from None
     try:
-        answer = _ask(connection, consistency, min(_BARRIER_SECONDS, left), token)
-        received = _receive(answer, target, deadline)
+        response = _request(connection, consistency, min(_BARRIER_SECONDS, left), token)
+        received = _receive(response, target, deadline)
     except (HTTPException, ConnectionError, TimeoutError, OSError) as error:
         if isinstance(error, _DiskError):
             raise
@@ -139,44 +136,47 @@ def _attempt(
     finally:
         connection.close()
     os.fsync(target)
-    return {"bytes": received, **_verified(temporary)}
+    metadata = {"bytes": received, **_verified(temporary)}
+    if extra := response.getheader("Raftq-Extra-Groups"):
+        metadata["extra_groups"] = [int(each) for each in extra.split(",")]
+    return metadata
 
 
 class _DiskError(OSError):
-    """The file could not be written; no other node will help."""
+    """The file could not be written, so trying another node will not help."""
 
 
-def _ask(
-    connection: HTTPConnection, consistency: str, patience: float, token: str | None
+def _request(
+    connection: HTTPConnection, consistency: str, timeout: float, token: str | None
 ) -> HTTPResponse:
-    query = f"consistency={consistency}&timeout_ms={max(int(patience * 1_000), 1)}"
+    query = f"consistency={consistency}&timeout_ms={max(int(timeout * 1_000), 1)}"
     headers = {} if token is None else {"Authorization": f"Bearer {token}"}
     connection.request("GET", f"/v1/backup?{query}", headers=headers)
-    answer = connection.getresponse()
-    if answer.status != 200:
-        raise _refusal(answer)
-    return answer
+    response = connection.getresponse()
+    if response.status != 200:
+        raise _response_error(response)
+    return response
 
 
-def _refusal(answer: HTTPResponse) -> Exception:
-    """Return the error of a problem document."""
-    body = answer.read(65_536)
+def _response_error(response: HTTPResponse) -> Exception:
+    """Convert an HTTP problem document into an exception."""
+    body = response.read(65_536)
     try:
         problem = cast("dict[str, object]", json.loads(body))
         error = error_from_code(str(problem["code"]), str(problem["detail"]), {})
     except (ValueError, LookupError, TypeError):
-        return _TryAgain(f"HTTP status {answer.status}")
-    is_final = 400 <= answer.status < 500 and not isinstance(error, UnavailableError)
+        return _TryAgain(f"HTTP status {response.status}")
+    is_final = 400 <= response.status < 500 and not isinstance(error, UnavailableError)
     return error if is_final else _TryAgain(f"{error.code}: {error.message}")
 
 
-def _receive(answer: HTTPResponse, target: int, deadline: float) -> int:
-    """Write what comes, and return how much it was."""
+def _receive(response: HTTPResponse, target: int, deadline: float) -> int:
+    """Write the response body to the file and return its size."""
     os.ftruncate(target, 0)
     received = 0
-    while piece := answer.read(_PIECE_BYTES):
+    while piece := response.read(_PIECE_BYTES):
         try:
-            _spare_reserve(target, len(piece))
+            check_reserve(target, len(piece))
             rest = memoryview(piece)
             while rest:
                 rest = rest[os.write(target, rest) :]
@@ -184,37 +184,33 @@ def _receive(answer: HTTPResponse, target: int, deadline: float) -> int:
             raise _DiskError(error.errno, error.strerror) from error
         received += len(piece)
         if time.monotonic() > deadline:
-            raise TimeoutError("it took too long")
+            raise TimeoutError("the download timed out")
     return received
 
 
-def _spare_reserve(target: int, size: int) -> None:
-    """Leave the last bytes of the disk to a node that may have its data folder there.
-
-    Raises:
-        OSError: There would be fewer than its journal needs.
-    """
+def check_reserve(target: int, size: int) -> None:
+    """Raise OSError if the write would use the journal reserve of a node on the same disk."""
     disk = os.fstatvfs(target)
     if disk.f_bavail * disk.f_frsize - size < limits.JOURNAL_RESERVE_BYTES:
         left = limits.JOURNAL_RESERVE_BYTES // limits.MIB
-        raise OSError(errno.ENOSPC, f"the last {left} MiB of a disk are left to the nodes on it")
+        raise OSError(errno.ENOSPC, f"the last {left} MiB of a disk are reserved for nodes")
 
 
 def _verified(path: Path) -> dict[str, object]:
-    """Return what a backup says of itself, every record and its end having been checked."""
+    """Check every record and the trailer of a backup, and return its metadata."""
     command = [sys.executable, "-m", "raftq.storage.inspect", "--json", "--", str(path)]
     done = subprocess.run(command, capture_output=True, check=False)
     try:
         (report,) = cast("list[dict[str, dict[str, object]]]", json.loads(done.stdout))
         if done.returncode == 0 and str(report["kind"]) == "backup":
-            return {name: report["facts"][name] for name in _FACTS}
+            return {name: report["facts"][name] for name in _METADATA_FIELDS}
     except (ValueError, LookupError):
         pass
-    raise _TryAgain("what came is no whole backup")
+    raise _TryAgain("the response is not a complete backup")
 
 
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+def _sync_directory(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:

@@ -1,4 +1,4 @@
-"""How far a change of many tasks has come: a bar on a terminal, and a word if it is cut short."""
+"""The progress bar of a bulk action."""
 
 import sys
 from collections.abc import Callable, Generator
@@ -11,33 +11,47 @@ _BAR_WIDTH: Final = 20
 _TASKS_WITHOUT_BAR: Final = 1_000
 
 
-@contextmanager
-def progress(total: int, done: str) -> Generator[Callable[[int], None]]:
-    """Give a block what it calls with the number of tasks that it has changed so far.
+class ProgressBar:
+    """A bar on stderr, which appears only on a terminal and for many tasks."""
 
-    Args:
-        total: How many were counted before.
-        done: What they are then, like `cancelled`.
-    """
-    changed = 0
+    def __init__(self, total: int, done: str) -> None:
+        self._total = total
+        self._done = done
 
-    def show(text: str) -> None:
-        if sys.stderr.isatty() and total > _TASKS_WITHOUT_BAR:
+    def show(self, count: int) -> None:
+        if count < self._total:
+            bar = "#" * (_BAR_WIDTH * count // self._total)
+            self._replace(f"[{bar:<{_BAR_WIDTH}}] {count:,} of {self._total:,} {self._done}")
+
+    def clear(self) -> None:
+        self._replace("")
+
+    def _replace(self, text: str) -> None:
+        if sys.stderr.isatty() and self._total > _TASKS_WITHOUT_BAR:
             print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 
-    def tell(tasks: int) -> None:
+
+@contextmanager
+def progress(total: int, done: str) -> Generator[Callable[[int], None]]:
+    """Yield a callback that takes the number of tasks changed so far.
+
+    `done` is the past participle to display, such as "cancelled". If the block is interrupted, a
+    message reports how far it got.
+    """
+    changed = 0
+    bar = ProgressBar(total, done)
+
+    def update(tasks: int) -> None:
         nonlocal changed
         changed = tasks
-        if tasks < total:
-            bar = "#" * (_BAR_WIDTH * tasks // total)
-            show(f"[{bar:<{_BAR_WIDTH}}] {tasks:,} of {total:,} {done}")
+        bar.show(tasks)
 
     try:
-        yield tell
+        yield update
     except BaseException:
-        show("")
+        bar.clear()
         if changed:
             left = max(total - changed, 0)
-            output.say(f"at least {output.counted(changed, 'task')} {done}, about {left:,} left")
+            output.notify(f"at least {output.counted(changed, 'task')} {done}, about {left:,} left")
         raise
-    show("")
+    bar.clear()

@@ -1,8 +1,8 @@
-"""The words of `raftq call` as the arguments of a function."""
+"""Convert the arguments of `raftq call` into the arguments of a task function."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias, cast
 
 import msgspec
 
@@ -10,17 +10,31 @@ from raftq.cli import usage
 from raftq.protocol.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from raftq.worker.tasks.arguments import Arguments, Parameter
+    from raftq.app.tasks.arguments import Arguments, Parameter
+
+
+class Parsed(NamedTuple):
+    """An argument from a JSON document. Unlike a word, it is never reinterpreted as a string."""
+
+    value: object
+
+
+Given: TypeAlias = str | Parsed
+
+
+def with_line(
+    args: Sequence[str], kwargs: Mapping[str, str], value: object
+) -> tuple[Sequence[Given], Mapping[str, Given]]:
+    """Add a line's arguments: an object has keyword arguments, and an array positional ones."""
+    if isinstance(value, dict):
+        named = cast("dict[str, object]", value)
+        return args, {**kwargs, **{name: Parsed(each) for name, each in named.items()}}
+    values = cast("list[object]", value) if isinstance(value, list) else [value]
+    return [*args, *map(Parsed, values)], kwargs
 
 
 def split_words(words: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-    """Return the positional words, and those of `--name value` and `--name=value`.
-
-    A name without a value is true.
-
-    Raises:
-        InvalidRequest: A name is given twice.
-    """
+    """Split into positional and `--name value` arguments. A name without a value is true."""
     args: list[str] = []
     kwargs: dict[str, str] = {}
     left = list(words)
@@ -34,13 +48,15 @@ def split_words(words: Sequence[str]) -> tuple[list[str], dict[str, str]]:
             value = left.pop(0) if left and not left[0].startswith("--") else "true"
         name = option[2:].replace("-", "_")
         if name in kwargs:
-            raise InvalidRequest(f"{option} is given twice; a list is written like '[1, 2]'")
+            raise InvalidRequest(f"{option} is given twice; write a list as '[1, 2]'")
         kwargs[name] = value
     return args, kwargs
 
 
-def json_or_text(word: str) -> object:
-    """Return the value of a word that is JSON, and any other as it is."""
+def json_or_text(word: Given) -> object:
+    """Parse an argument as JSON, or return it as a string if it is not valid JSON."""
+    if isinstance(word, Parsed):
+        return word.value
     try:
         return msgspec.json.decode(word)
     except (msgspec.DecodeError, UnicodeError):
@@ -48,12 +64,13 @@ def json_or_text(word: str) -> object:
 
 
 def as_annotated(
-    arguments: "Arguments", args: Sequence[str], kwargs: dict[str, str]
+    arguments: "Arguments", args: Sequence[Given], kwargs: Mapping[str, Given]
 ) -> tuple[tuple[object, ...], dict[str, object]]:
-    """Return words as the values that a function's annotations ask for.
+    """Convert arguments to the types in the function's annotations.
 
     Raises:
-        InvalidRequest: They do not fit its parameters, or an option may be meant for either.
+        InvalidRequest: They do not fit the signature, or an option belongs to both the command and
+            the function.
     """
     unset = set(list(arguments.names)[len(args) :]) - set(kwargs)
     typed = usage.ARGUMENTS.get()
@@ -62,7 +79,7 @@ def as_annotated(
         if option.startswith("--") and option[2:].replace("-", "_") in unset:
             raise InvalidRequest(
                 f"both `raftq call` and the task have {option}; write the command's options "
-                "before a `--`, and the task's behind it"
+                "before a `--`, and the task's after it"
             )
     arguments.named(args, kwargs)
     return (
@@ -71,8 +88,8 @@ def as_annotated(
     )
 
 
-def _value(parameter: "Parameter", word: str) -> object:
-    for meant in (json_or_text(word), word):
-        with suppress(Exception):  # Whatever a serializer raises, it means no.
-            return parameter.from_json(meant)
-    return json_or_text(word)  # The App refuses it, in its own words.
+def _value(parameter: "Parameter", word: Given) -> object:
+    for candidate in [word.value] if isinstance(word, Parsed) else [json_or_text(word), word]:
+        with suppress(Exception):  # Any serializer error means that the value does not fit.
+            return parameter.from_json(candidate)
+    return json_or_text(word)  # The App rejects it later with a better message.

@@ -1,7 +1,7 @@
-"""Makes the certificates of a cluster: a CA of its own, and one certificate for each node.
+"""Create a cluster's CA and the certificates of its nodes.
 
-Keys are on the curve P-256, which every TLS library takes. A node's certificate serves both ends
-of a link between nodes, and clients, who check the host names in it.
+Keys use the P-256 curve, which every TLS library supports. A node's certificate is valid for both
+ends of a peer connection, and for clients, which check its host names.
 """
 
 import re
@@ -16,32 +16,31 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftq.protocol.credentials import node_uri
+from raftq.protocol.auth.credentials import node_uri
 
 CA_DAYS: Final = 3_650
-_CLOCKS_DIFFER: Final = timedelta(minutes=5)
-"""Valid from before now: the clocks of the nodes need not agree to the second."""
+_CLOCK_SKEW: Final = timedelta(minutes=5)
+"""Certificates are backdated by this much to tolerate clock skew."""
 _COMMON_NAME_CHARACTERS_MAX: Final = 64
 _DNS_NAME: Final = re.compile(r"(?=.{1,253}\Z)[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?"
                               r"(\.[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?)*\Z")  # fmt: skip
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
-"""In every certificate, so that a health check on the node's own machine can verify it."""
+"""Included in every certificate, so that a local health check can verify it."""
 
 
 class BadCertificate(ValueError):
-    """What was given cannot become or sign a certificate; the text says why."""
+    """The input cannot be used to create or sign a certificate."""
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class CertifiedKey:
     """A certificate and its private key, in PEM."""
 
     certificate: bytes
     key: bytes
 
 
-def new_ca(now: datetime) -> Identity:
-    """Return a new certificate authority for one cluster."""
+def new_ca(now: datetime) -> CertifiedKey:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "raftq cluster CA")])
     usage = _usage(key_cert_sign=True, crl_sign=True)
@@ -52,21 +51,18 @@ def new_ca(now: datetime) -> Identity:
         .add_extension(_key_id(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    return _identity(certificate, key)
+    return _to_pem(certificate, key)
 
 
-def new_node(ca: Identity, node: str, hosts: Sequence[str], days: int, now: datetime) -> Identity:
-    """Return the certificate of a node, signed by the cluster's CA.
+def new_node(
+    ca: CertifiedKey, node: str, hosts: Sequence[str], days: int, now: datetime
+) -> CertifiedKey:
+    """Return a node's certificate, valid for `days` but never for longer than the CA.
 
-    Args:
-        ca: See `new_ca`.
-        node: Its id.
-        hosts: Names and addresses at which clients reach it, besides this machine's own.
-        days: How long it is valid, from now; never longer than the CA.
-        now: With a time zone.
+    `hosts` are the names and addresses that clients use, in addition to localhost.
 
     Raises:
-        BadCertificate: A host is neither a name nor an address, or the CA cannot sign.
+        BadCertificate: A host is invalid, or the CA cannot sign.
     """
     authority, ca_key = _read_ca(ca, now)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -85,18 +81,22 @@ def new_node(ca: Identity, node: str, hosts: Sequence[str], days: int, now: date
         )
         .sign(ca_key, hashes.SHA256())
     )
-    return _identity(certificate, key)
+    return _to_pem(certificate, key)
 
 
-def _read_ca(ca: Identity, now: datetime) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    """Return the CA's certificate and key, if they belong together and may still sign."""
+def _read_ca(
+    ca: CertifiedKey, now: datetime
+) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    """Return the CA's certificate and key, after checking that they match and have not expired."""
     try:
         certificate = x509.load_pem_x509_certificate(ca.certificate)
         key = serialization.load_pem_private_key(ca.key, password=None)
     except (ValueError, TypeError) as error:
         raise BadCertificate(f"the CA cannot be read: {error}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise BadCertificate("the CA's key is not on an elliptic curve; it is none of raftq's")
+        raise BadCertificate(
+            "the CA's key is not on an elliptic curve; use a CA from `raftq certs`"
+        )
     if certificate.public_key() != key.public_key():
         raise BadCertificate("the CA's certificate and its key do not belong together")
     if certificate.not_valid_after_utc <= now:
@@ -117,13 +117,13 @@ def _builder(
         .issuer_name(issuer)
         .public_key(public_key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _CLOCKS_DIFFER)
+        .not_valid_before(now - _CLOCK_SKEW)
         .not_valid_after(until)
     )
 
 
 def _names(node: str, hosts: Sequence[str]) -> list[x509.GeneralName]:
-    """Return the id as a URI, and each host as what it is."""
+    """Return the subject alternative names: the node id as a URI, and each host."""
     named = [node] if _DNS_NAME.match(node) else []
     found: list[x509.GeneralName] = [x509.UniformResourceIdentifier(node_uri(node))]
     for host in dict.fromkeys([*named, *hosts, *_LOCAL_HOSTS]):
@@ -147,10 +147,10 @@ def _key_id(public_key: ec.EllipticCurvePublicKey) -> x509.SubjectKeyIdentifier:
     return x509.SubjectKeyIdentifier.from_public_key(public_key)
 
 
-def _identity(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Identity:
+def _to_pem(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> CertifiedKey:
     private = key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
-    return Identity(certificate.public_bytes(serialization.Encoding.PEM), private)
+    return CertifiedKey(certificate.public_bytes(serialization.Encoding.PEM), private)

@@ -1,19 +1,18 @@
-"""The configuration file of `raftq`: where the cluster is, and what it is shown.
+"""Read the connection settings of the command line.
 
-`raftq.toml` in the current folder, else `raftq/config.toml` in the user's folder of settings; the
-first one that exists counts, alone. Options go before the environment, and that before the file.
-Only the command line reads it: a program with an App in it is told by its code or its environment,
-wherever it is started.
+The configuration file is `./raftq.toml` or, if that does not exist, `raftq/config.toml` in the
+user's configuration directory. Options override the environment, which overrides the file. Only the
+command line reads the file, so that an App behaves the same in any working directory.
 """
 
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, cast
 
-from raftq.cli.config_place import find
+from raftq.cli.config_location import find
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.client.transport.credentials import (
     DEFAULT_ADDRESSES,
@@ -23,26 +22,27 @@ from raftq.client.transport.credentials import (
     TOKEN_VARIABLE,
     client_credentials,
 )
-from raftq.client.transport.endpoints import parse_addresses
+from raftq.client.transport.urls import parse_url
+from raftq.common.text_files import NotUtf8, decode_text, read_settings
 from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.text_files import NotUtf8, decode_text, read_settings
 
 ADDRESSES_VARIABLE: Final = "RAFTQ_ADDRESSES"
 KEYS: Final = {
-    "addresses": 'Any nodes: `"host:port,host:port"`, or a list of `"host:port"`.',
+    "addresses": 'Any nodes: `"host:port,host:port"`, a list of `"host:port"`, or a URL such as '
+    '`"raftq://:TOKEN@host:port"`.',
     "token_file": "A file with the token that `raftq token new` printed.",
     "tls_ca": 'A file with the CA that signed the nodes\' certificates, or `"system"`; turns TLS '
     "on.",
-    "app": 'The App of `raftq call`, like `"mail:app"`.',
+    "app": 'The App of `raftq call`, such as `"mail:app"`.',
 }
-"""Every key, and what it means."""
+"""The description of each key, for the reference."""
 _FILE_BYTES_MAX: Final = 65_536
 _SECRETS: Final = ("token", "password", "secret")
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
-    """A value, and who said so."""
+class SourcedValue:
+    """The value of a setting and the place where it was set."""
 
     value: str | None
     origin: str
@@ -50,18 +50,18 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class ClientSettings:
-    """How a cluster is reached. The token itself is read, and never shown."""
+    """The settings for connecting to a cluster. They never display the token."""
 
-    addresses: Setting
-    token_file: Setting
-    tls_ca: Setting
+    addresses: SourcedValue
+    token_file: SourcedValue
+    tls_ca: SourcedValue
+    url_token: str = field(default="", repr=False)
+    """The token of the cluster URL, if no other token overrides it."""
 
     def credentials(self, environment: Mapping[str, str]) -> tuple[str | None, str | None]:
-        """Return (token, tls_ca) for a client.
-
-        Raises:
-            InvalidRequest: The token's file cannot be read.
-        """
+        """Return (token, tls_ca). Raises InvalidRequest if the token file cannot be read."""
+        if self.url_token:
+            return self.url_token, self.tls_ca.value
         if self.token_file.origin in (TOKEN_VARIABLE, TOKEN_FILE_VARIABLE):
             return client_credentials(environment)[0], self.tls_ca.value
         if self.token_file.value is None:
@@ -75,35 +75,45 @@ class ClientSettings:
 
 
 def client_settings(option: str, environment: Mapping[str, str]) -> ClientSettings:
-    """Return what counts, and where it comes from.
+    """Resolve the settings from `--address` (`option`), the environment and the file.
 
-    A token and a CA belong to a cluster. Those of a file that names addresses count for these
-    addresses only: a command that is sent elsewhere does not take the token along.
-
-    Args:
-        option: What `--address` says; empty if nothing.
-        environment: Of the process.
+    A token and a CA belong to one cluster. If the file lists addresses, its token and CA apply only
+    to them, so a command that is sent elsewhere does not leak the token. The token and CA of a URL
+    override other settings from the same source or a weaker one.
 
     Raises:
-        InvalidRequest: The file is not as it must be; the text names file, line and key.
+        InvalidRequest: The URL or the file is malformed. The message names the source.
     """
     path = find(environment)
-    told = {} if path is None else read(path)
+    from_file = {} if path is None else read(path)
     where = str(path)
     given = option or environment.get(ADDRESSES_VARIABLE, "")
     if given:
         origin = ADDRESSES_VARIABLE if given == environment.get(ADDRESSES_VARIABLE) else "--address"
-        addresses = Setting(given, origin)
-        told = {} if "addresses" in told else told
-    elif "addresses" in told:
-        addresses = Setting(told["addresses"], where)
+        addresses = SourcedValue(given, origin)
+        from_file = {} if "addresses" in from_file else from_file
+    elif "addresses" in from_file:
+        addresses = SourcedValue(from_file["addresses"], where)
     else:
-        addresses = Setting(DEFAULT_ADDRESSES, "default")
-    return ClientSettings(
-        addresses,
-        _token_file(told, where, environment),
-        _chosen(told.get("tls_ca"), where, environment, TLS_CA_VARIABLE),
-    )
+        addresses = SourcedValue(DEFAULT_ADDRESSES, "default")
+    try:
+        url = parse_url(addresses.value or "")
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{addresses.origin}: {error.message}") from None
+    if url.token or url.options or url.prefix:
+        addresses = SourcedValue(",".join(url.hosts), addresses.origin)
+    in_url = f"the URL in {addresses.origin}"
+    token_file, url_token = _token_file(from_file, where, environment), ""
+    if url.token and (given or token_file.origin not in (TOKEN_VARIABLE, TOKEN_FILE_VARIABLE)):
+        token_file, url_token = SourcedValue(None, in_url), url.token
+    tls_ca = _chosen(from_file.get("tls_ca"), where, environment, TLS_CA_VARIABLE)
+    if url.tls_ca and given:
+        tls_ca = SourcedValue(url.tls_ca, in_url)
+    elif url.tls_ca and path is not None and tls_ca.origin != TLS_CA_VARIABLE:
+        tls_ca = SourcedValue(
+            url.tls_ca if url.tls_ca == SYSTEM_CA else _resolve(path, url.tls_ca), in_url
+        )
+    return ClientSettings(addresses, token_file, tls_ca, url_token)
 
 
 def app_of(environment: Mapping[str, str]) -> str | None:
@@ -112,27 +122,24 @@ def app_of(environment: Mapping[str, str]) -> str | None:
     return environment.get("RAFTQ_APP") or (read(path).get("app") if path else None)
 
 
-def _token_file(told: Mapping[str, str], where: str, environment: Mapping[str, str]) -> Setting:
+def _token_file(
+    from_file: Mapping[str, str], where: str, environment: Mapping[str, str]
+) -> SourcedValue:
     if environment.get(TOKEN_VARIABLE, "").strip():
-        return Setting(None, TOKEN_VARIABLE)
-    return _chosen(told.get("token_file"), where, environment, TOKEN_FILE_VARIABLE)
+        return SourcedValue(None, TOKEN_VARIABLE)
+    return _chosen(from_file.get("token_file"), where, environment, TOKEN_FILE_VARIABLE)
 
 
-def _chosen(told: str | None, where: str, environment: Mapping[str, str], variable: str) -> Setting:
+def _chosen(
+    from_file: str | None, where: str, environment: Mapping[str, str], variable: str
+) -> SourcedValue:
     if environment.get(variable):
-        return Setting(environment[variable], variable)
-    return Setting(None, "default") if told is None else Setting(told, where)
-
-
-# ---------------------------------------------------------------- the file
+        return SourcedValue(environment[variable], variable)
+    return SourcedValue(None, "default") if from_file is None else SourcedValue(from_file, where)
 
 
 def read(path: Path) -> dict[str, str]:
-    """Return the values of a file, by key; paths in it count from the file's folder.
-
-    Raises:
-        InvalidRequest: It cannot be read, is no TOML, or has a wrong key or value.
-    """
+    """Read and validate a file. Paths in it are relative to the file's directory."""
     try:
         with path.open("rb") as file:
             text = decode_text(file.read(_FILE_BYTES_MAX))
@@ -141,7 +148,7 @@ def read(path: Path) -> dict[str, str]:
         reason = error.strerror if isinstance(error, OSError) else error
         raise InvalidRequest(f"{path} cannot be read: {reason}") from None
     except ValueError as error:
-        raise InvalidRequest(f"{path} is no TOML: {error}") from None
+        raise InvalidRequest(f"{path} is not valid TOML: {error}") from None
     return {key: _checked(key, value, path, text) for key, value in values.items()}
 
 
@@ -149,33 +156,42 @@ def _checked(key: str, value: object, path: Path, text: str) -> str:
     where = f"{path}, line {_line(key, text)}"
     if key not in KEYS:
         raise InvalidRequest(f"{where}: {_unknown(key)}")
+    shown = repr(value)
     if key == "addresses" and isinstance(value, list):
         listed = cast("list[object]", value)
         if all(isinstance(each, str) for each in listed):
             value = ",".join(map(str, listed))
+            shown = repr(value)
     if not isinstance(value, str) or not value.strip():
-        kind = "text, or a list of texts" if key == "addresses" else "text"
-        raise InvalidRequest(f"{where}: {key} is {value!r}; it must be {kind}")
+        kind = "a string or a list of strings" if key == "addresses" else "a string"
+        if not isinstance(value, str) and re.search("['\"]", shown):  # A string may be a token.
+            shown = "a list or a table"
+        raise InvalidRequest(f"{where}: {key} is {shown}; it must be {kind}")
     if key == "addresses":
         try:
-            parse_addresses(value)
+            parse_url(value).addresses()
         except InvalidRequest as error:
             raise InvalidRequest(f"{where}: addresses: {error.message}") from None
         return value
     if key == "app" or (key == "tls_ca" and value == SYSTEM_CA):
         return value
-    return os.path.normpath(path.parent / Path(value).expanduser())
+    return _resolve(path, value)
+
+
+def _resolve(path: Path, name: str) -> str:
+    """Resolve a file name relative to the directory of the configuration file."""
+    return os.path.normpath(path.parent / Path(name).expanduser())
 
 
 def _unknown(key: str) -> str:
     if key in _SECRETS:
-        return f"there is no key {key!r}: a secret stands in a file of its own, named by token_file"
+        return f"there is no key {key!r}: put the token in its own file and set token_file"
     known = ", ".join(KEYS)
-    return f"there is no key {key!r}{did_you_mean(key, KEYS)}; there are {known}"
+    return f"there is no key {key!r}{did_you_mean(key, KEYS)}; expected one of {known}"
 
 
 def _line(key: str, text: str) -> int:
-    """Return the number of the line that sets a key; tomllib does not tell."""
+    """Return the number of the line that sets a key, which tomllib does not report."""
     pattern = re.compile(rf"\s*\[*\s*[\"']?{re.escape(key)}\b")
     lines = text.splitlines()
     return next((number for number, line in enumerate(lines, 1) if pattern.match(line)), 1)

@@ -1,12 +1,13 @@
-"""Commands that change many tasks: the options that choose them, and what is asked and said.
+"""Options, confirmation and output for commands that change many tasks.
 
-Chosen by a filter, the tasks are counted first, and the command asks before it does anything.
-Chosen by their ids, each task is judged on its own.
+With a filter, the command counts the matching tasks and asks for confirmation first. With ids, each
+task succeeds or fails independently.
 """
 
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Annotated, Any, Final, TypeAlias, cast
 from uuid import UUID
 
@@ -14,7 +15,16 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.bulk_progress import progress
-from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes, with_options
+from raftq.cli.descendants import Effect
+from raftq.cli.options import (
+    Addresses,
+    AsJson,
+    Timeout,
+    connected,
+    given_bytes,
+    option,
+    with_options,
+)
 from raftq.cli.suggestions import explain_unknown, read_id, require_queue
 from raftq.cli.times import read_past
 from raftq.client import (
@@ -25,21 +35,20 @@ from raftq.client import (
     TaskState,
     UnknownTask,
 )
+from raftq.common.text_files import NotUtf8, content_lines, decode_text
 from raftq.protocol import limits
-from raftq.protocol.text_files import NotUtf8, content_lines, decode_text
 from raftq.protocol.vocabulary import states_of
 
 BulkAction: TypeAlias = Callable[[AsyncClient, bool], Coroutine[Any, Any, int]]
-"""Does it, or, with True, counts the tasks; returns how many."""
+"""Changes the tasks, or only counts them if passed True. Returns their number."""
+RETRYING: Final = "retrying"
 _ADVICE: Final[output.Advice] = {
-    "outcome_unknown": "a part of it may be done: repeat the command, and it does the rest"
+    "outcome_unknown": "some tasks may have been changed: repeat the command to change the rest"
 }
 
 
 @dataclass(frozen=True, slots=True)
 class BulkOptions:
-    """How a command was asked to do it."""
-
     address: str
     timeout: str
     dry_run: bool
@@ -57,70 +66,80 @@ _BULK_OPTIONS: Final[dict[str, tuple[Any, object]]] = {
     "timeout": (Timeout, "10s"),
     "as_json": (AsJson, False),
 }
-"""Field of `BulkOptions` → its option and default."""
 
 
 def with_bulk_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options of those that change many tasks; its parameter is
-    `options`."""
-    return with_options(command, "options", _BULK_OPTIONS, lambda told: BulkOptions(**told))
+    """Add the common bulk options to a command, which receives them as `options`."""
+    return with_options(command, "options", _BULK_OPTIONS, lambda values: BulkOptions(**values))
 
 
-def change_many(done: str, act: BulkAction, options: BulkOptions, queue: str | None = None) -> None:
-    """Run a command that changes many tasks.
+def change_many(
+    done: str,
+    act: BulkAction,
+    options: BulkOptions,
+    queue: str | None = None,
+    descendants: tuple[Effect, FilterKeywords] | None = None,
+) -> None:
+    """Count the matching tasks, ask for confirmation and run the bulk action.
 
-    Args:
-        done: What they are then, like `cancelled`.
-        act: Does it.
-        options: How it was asked for.
-        queue: Whose tasks they are, if all are of one; it must exist.
+    `done` is the past participle to display, such as "cancelled". If `queue` is given, it must
+    exist. `descendants` has the action's effect on those of dead tasks, and the action's filter.
     """
+    effect, where = descendants or (None, FilterKeywords())
 
-    async def count(client: AsyncClient) -> int:
+    async def count(client: AsyncClient) -> tuple[int, int]:
         found = await act(client, True)
         if not found and queue is not None:
             await require_queue(client, queue)
-        return found
+        return found, await effect.affected(client, where) if effect and found else 0
 
-    total = connected(options.address, options.timeout, count)
+    total, affected = connected(options.address, options.timeout, count)
+    also = (effect, affected) if effect and affected else None
     if options.dry_run:
-        _tell(total, f"would be {done}", options)
+        print_total(total, f"would be {done}", options, also)
         return
     if total and not options.yes:
-        _confirm(total, done)
+        _confirm(total, f"{done}, and {also[0].text(affected)}" if also else done)
+    elif also and not options.as_json:
+        output.notify(also[0].text(affected))
 
     async def change(client: AsyncClient) -> int:
         with progress(total, done) as client.on_swept:
             return await act(client, False)
 
     tasks = connected(options.address, options.timeout, change, advice=_ADVICE) if total else 0
-    _tell(tasks, done, options)
+    print_total(tasks, done, options, also)
 
 
-def _tell(tasks: int, what: str, options: BulkOptions) -> None:
+def print_total(
+    tasks: int, what: str, options: BulkOptions, also: tuple[Effect, int] | None
+) -> None:
     if options.as_json:
-        output.print_json({"tasks": tasks, "dry_run": options.dry_run})
+        more = {also[0].value: also[1]} if also else {}
+        output.print_json({"tasks": tasks, "dry_run": options.dry_run, **more})
+    elif also and options.dry_run:
+        print(f"{output.counted(tasks, 'task')} {what}, and {also[0].text(also[1], 'would')}")
     else:
         print(f"{output.counted(tasks, 'task')} {what}")
 
 
 def _confirm(tasks: int, done: str) -> None:
-    """Ask on the terminal; end the command if the answer is no, or nobody can be asked."""
+    """Ask for confirmation. Exit if the answer is no or stdin is not a terminal."""
     question = f"{output.counted(tasks, 'task')} will be {done}"
     if not sys.stdin.isatty():
-        output.say(f"raftq: {question}: say --yes to do it, or --dry-run to count only")
+        output.notify(f"raftq: {question}: pass --yes to confirm, or --dry-run to only count them")
         raise typer.Exit(output.EXIT_USAGE)
-    if not typer.confirm(f"{question}. Go on?", err=True):
-        output.say("nothing was done")
+    if not typer.confirm(f"{question}. Continue?", err=True):
+        output.notify("nothing was done")
         raise typer.Exit(output.EXIT_FAILED)
 
 
 def move_action(to_queue: str, create: bool, where: FilterKeywords) -> BulkAction:
-    """Return what moves tasks; the queue that they go to must exist, or be wanted new."""
+    """Return an action that moves tasks. The destination must exist unless `create` is set."""
 
     async def act(client: AsyncClient, dry_run: bool) -> int:
         if not create:
-            advice = "--create makes a new one of that name"
+            advice = "--create creates it"
             await require_queue(client, to_queue, advice=advice)
         return await client.move(to_queue, dry_run=dry_run, **where)
 
@@ -128,121 +147,119 @@ def move_action(to_queue: str, create: bool, where: FilterKeywords) -> BulkActio
 
 
 _FILTER_OPTIONS: Final[dict[str, Any]] = {
-    "queue": Annotated[
-        str | None, typer.Option("--queue", "-q", metavar="NAME", help="Of this queue.")
-    ],
-    "name": Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="Of this name, or function.")
-    ],
+    "queue": Annotated[str | None, option("NAME", "Only tasks in this queue.", "--queue", "-q")],
+    "name": Annotated[str | None, option("NAME", "Only tasks with this name.", "--name")],
     "states": Annotated[
         list[str] | None,
-        typer.Option(
+        option(
+            "STATE",
+            f"Only these states, separated by commas: {', '.join(TaskState)}.",
             "--state",
             "-s",
-            metavar="STATE",
-            help=f"In any of these states, between commas: {', '.join(TaskState)}.",
         ),
     ],
     "error_contains": Annotated[
-        str | None,
-        typer.Option("--error", metavar="TEXT", help="With this text in the newest error."),
+        str | None, option("TEXT", "Only tasks whose last error contains this.", "--error")
     ],
     "enqueued_before": Annotated[
         str | None,
-        typer.Option(
+        option(
+            "WHEN",
+            "Only tasks enqueued before this: an age such as 1h, or a timestamp.",
             "--before",
-            metavar="WHEN",
-            help="Enqueued longer ago than this, like 1h, or before 2026-12-24T18:00.",
         ),
     ],
     "enqueued_after": Annotated[
-        str | None,
-        typer.Option(
-            "--after", metavar="WHEN", help="Enqueued within this time, or after an instant."
-        ),
+        str | None, option("WHEN", "Only tasks enqueued after this age or timestamp.", "--after")
     ],
     "priority": Annotated[
-        int | None,
-        typer.Option(
-            "--priority", metavar="N", min=0, max=limits.PRIORITY_MAX, help="Of this priority."
-        ),
+        int | None, option("N", "Only this priority.", "--priority", min=0, max=limits.PRIORITY_MAX)
     ],
-    "unique_key": Annotated[
-        str | None, typer.Option("--unique-key", metavar="KEY", help="With this key.")
-    ],
-    "order_key": Annotated[
-        str | None, typer.Option("--order-key", metavar="KEY", help="With this key.")
-    ],
-    "limit_key": Annotated[
-        str | None, typer.Option("--limit-key", metavar="KEY", help="With this key.")
-    ],
-    "fair_key": Annotated[
-        str | None, typer.Option("--fair-key", metavar="KEY", help="With this key.")
-    ],
+    "unique_key": Annotated[str | None, option("KEY", "Only tasks with this key.", "--unique-key")],
+    "order_key": Annotated[str | None, option("KEY", "Only tasks with this key.", "--order-key")],
+    "limit_key": Annotated[str | None, option("KEY", "Only tasks with this key.", "--limit-key")],
+    "fair_key": Annotated[str | None, option("KEY", "Only tasks with this key.", "--fair-key")],
 }
-"""Keyword of a filter → its option."""
 
 
-def with_filter_options(*without: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Give a command the options that choose tasks; its parameter `where` gets what they say.
+def with_filter_options(
+    *without: str, allows_retrying: bool = False
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Add the filter options, except `without`, to a command, which receives them as `where`.
 
-    Args:
-        without: Keywords for which it has something else.
+    With `allows_retrying`, the states may include "retrying", which the command must handle.
     """
-    chosen = {
-        name: (option, None) for name, option in _FILTER_OPTIONS.items() if name not in without
-    }
-    return lambda command: with_options(command, "where", chosen, _keywords)
+    chosen = {name: (spec, None) for name, spec in _FILTER_OPTIONS.items() if name not in without}
+    return lambda command: with_options(
+        command, "where", chosen, partial(_keywords, allows_retrying)
+    )
 
 
-def _keywords(told: dict[str, Any]) -> FilterKeywords:
-    given = {name: value for name, value in told.items() if value not in (None, [])}
-    with output.errors_in_words():
+def _keywords(allows_retrying: bool, values: dict[str, Any]) -> FilterKeywords:
+    given = {name: value for name, value in values.items() if value not in (None, [])}
+    with output.exit_on_error():
         if "states" in given:
-            given["states"] = states_of(given["states"])
+            words = [word.strip() for each in given["states"] for word in each.split(",")]
+            if allows_retrying and RETRYING in words:
+                given["states"] = [RETRYING, *states_of([x for x in words if x != RETRYING])]
+            else:
+                given["states"] = states_of(given["states"])
         for name in ("enqueued_before", "enqueued_after"):
             if name in given:
                 given[name] = read_past(given[name])
     return cast(FilterKeywords, given)
 
 
-TaskAction: TypeAlias = Callable[[AsyncClient, UUID], Coroutine[Any, Any, TaskState]]
-Outcome: TypeAlias = tuple[UUID, TaskState | RaftqError]
+TaskAction: TypeAlias = Callable[[AsyncClient, UUID], Coroutine[Any, Any, str]]
+Outcome: TypeAlias = tuple[UUID, str | RaftqError]
 
 
 def change_each(
-    texts: Sequence[str], act: TaskAction, address: str, timeout: str, as_json: bool
+    texts: Sequence[str],
+    act: TaskAction,
+    address: str,
+    timeout: str,
+    as_json: bool,
+    effect: Effect | None = None,
 ) -> None:
-    """Do something with each task, and print its state or what refused it.
+    """Apply an action to each task, and print its new state or the error.
 
-    All ids are read first: of a mistyped one, nothing is done to any task. The exit code is that
-    of the first task that was refused.
+    All ids are parsed first, so a malformed id changes no task. The exit status is that of the
+    first error. With `effect`, the descendants that it applies to are counted first.
     """
-    words = _ids_of_stdin() if list(texts) == ["-"] else texts
+    words = given_ids(texts)
+    more: dict[str, int] = {}
 
     async def body(client: AsyncClient) -> list[Outcome]:
         ids = [await read_id(client, text) for text in words]
-        return [(id, await _judged(client, id, act)) for id in ids]
+        if effect and (affected := await effect.affected(client, ids)):
+            more[effect.value] = affected
+            if not as_json:
+                output.notify(effect.text(affected))
+        return [(id, await _try_action(client, id, act)) for id in ids]
 
     outcomes = connected(address, timeout, body)
-    refused = [outcome for _, outcome in outcomes if isinstance(outcome, RaftqError)]
+    errors = [outcome for _, outcome in outcomes if isinstance(outcome, RaftqError)]
     if as_json:
-        output.print_json({"tasks": [_facts(*each) for each in outcomes]})
+        output.print_json({"tasks": [_outcome_json(*each) for each in outcomes], **more})
     else:
         for id, outcome in outcomes:
-            _say(id, outcome, alone=len(outcomes) == 1)
-    if refused:
-        raise typer.Exit(output.exit_code(refused[0]))
+            _print_outcome(id, outcome, alone=len(outcomes) == 1)
+    if errors:
+        raise typer.Exit(output.exit_code(errors[0]))
 
 
-def _ids_of_stdin() -> list[str]:
+def given_ids(texts: Sequence[str]) -> Sequence[str]:
+    """Return the ids of the command line or, for `-`, those of stdin."""
+    if list(texts) != ["-"]:
+        return texts
     try:
         return [line for _, line in content_lines(decode_text(given_bytes("-")))]
     except NotUtf8 as error:
-        output.refuse(f"the list of tasks cannot be read: {error}")
+        output.abort(f"the list of tasks cannot be read: {error}")
 
 
-async def _judged(client: AsyncClient, id: UUID, act: TaskAction) -> TaskState | RaftqError:
+async def _try_action(client: AsyncClient, id: UUID, act: TaskAction) -> str | RaftqError:
     try:
         return await act(client, id)
     except UnknownTask as error:
@@ -251,16 +268,16 @@ async def _judged(client: AsyncClient, id: UUID, act: TaskAction) -> TaskState |
         return error
 
 
-def _facts(id: UUID, outcome: TaskState | RaftqError) -> dict[str, object]:
+def _outcome_json(id: UUID, outcome: str | RaftqError) -> dict[str, object]:
     if isinstance(outcome, RaftqError):
         return {"id": str(id), "state": outcome.facts.get("state"), "error": outcome.code}
     return {"id": str(id), "state": outcome, "error": None}
 
 
-def _say(id: UUID, outcome: TaskState | RaftqError, *, alone: bool) -> None:
+def _print_outcome(id: UUID, outcome: str | RaftqError, *, alone: bool) -> None:
     name = "" if alone else f"{id} "
     if isinstance(outcome, RaftqError):
         name = "" if str(id) in outcome.message else name
-        output.say(f"raftq: {name}{output.error_sentence(outcome)}")
+        output.notify(f"raftq: {name}{output.error_sentence(outcome)}")
     else:
         print(f"{name}{outcome}")

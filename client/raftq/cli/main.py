@@ -1,7 +1,7 @@
-"""The command `raftq`: starts what was asked for, and imports nothing else.
+"""The entry point of `raftq`.
 
-`raftq node ready` runs every few seconds in a container, so its plain form does without the
-command line's library; every other form, help included, goes through `raftq.cli.commands`.
+`raftq node ready` runs every few seconds in a container, so its simple forms avoid importing Typer.
+Everything else goes through `raftq.cli.commands`.
 """
 
 import os
@@ -13,10 +13,9 @@ _EXIT_INTERRUPTED: Final = 130
 
 
 def main() -> None:
-    """Run the command line."""
     try:
         _start(sys.argv[1:])
-    except KeyboardInterrupt:  # While modules were loaded; later, the command itself sees to it.
+    except KeyboardInterrupt:  # During imports. A running command handles Ctrl-C itself.
         sys.exit(_EXIT_INTERRUPTED)
 
 

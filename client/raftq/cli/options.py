@@ -1,4 +1,4 @@
-"""Options that every command has, and the client that they make."""
+"""Options that most commands share, and the client that is built from them."""
 
 import inspect
 import os
@@ -24,18 +24,31 @@ Addresses = Annotated[
         metavar="HOST:PORT",
         envvar="RAFTQ_ADDRESSES",
         show_default=False,
-        help="Any nodes, host:port separated by commas; default: what raftq.toml says, else ports "
-        "7601 to 7603 here.",
+        help="The addresses of any nodes, separated by commas, or a raftq:// URL. Defaults "
+        "to raftq.toml, then to local ports 7601 to 7603.",
     ),
 ]
 Timeout = Annotated[
     str,
     typer.Option(
         metavar="DURATION",
-        help="How long the command may take, like 500ms or 10s; what it waits comes on top.",
+        help="The request timeout, such as 500ms or 10s, not counting any --wait.",
     ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+Group = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N",
+        min=0,
+        show_default=False,
+        help="Use only this Raft group; 0 is the home group.",
+    ),
+]
+
+
+def option(metavar: str, help: str, *names: str, **settings: Any) -> Any:
+    return typer.Option(*names, metavar=metavar, help=help, **settings)
 
 
 def connected(
@@ -44,14 +57,11 @@ def connected(
     body: Callable[["AsyncClient"], Coroutine[Any, Any, T]],
     *,
     advice: output.Advice = output.NO_ADVICE,
+    group: int | None = None,
 ) -> T:
-    """Run a command's body with a client; errors become one line and an exit code.
+    """Run `body` with a client, which sees only `group` if that is given.
 
-    Args:
-        addresses: What `--address` says.
-        timeout: Of each call.
-        body: What the command does.
-        advice: What to do about some errors of this command; see `output.fail`.
+    An error is printed, with any `advice` for it, and exits.
     """
     from raftq.cli.config_file import client_settings
     from raftq.client import AsyncClient
@@ -66,27 +76,40 @@ def connected(
             token=token,
             tls_ca=tls_ca,
         ) as client:
-            return await body(client)
+            return await body(await group_client(client, group, timeout))
 
     return output.run(main, advice)
 
 
+async def group_client(client: "AsyncClient", number: int | None, timeout: str) -> "AsyncClient":
+    """Return a client of one group, or `client` for None. The home group needs no quorum."""
+    if number is None:
+        return client
+    from raftq.cli.group_survey import read_table
+    from raftq.client.arguments.times import seconds
+
+    own = (await read_table(client, seconds(timeout))).number
+    if own and own != number:
+        output.abort(f"these are the addresses of group {own}", "use those of the home group")
+    return client.group(number - own)
+
+
 def given_bytes(text: str) -> bytes:
-    """Return the bytes of an argument as the shell gave them, or of stdin for a dash."""
+    """Return the raw bytes of an argument, or of stdin if the argument is `-`."""
     if text != "-":
         return os.fsencode(text)
     if sys.stdin.isatty():
-        output.say("reading from the keyboard: end with Ctrl-D, give up with Ctrl-C")
+        output.notify("reading from the keyboard: finish with Ctrl-D, or abort with Ctrl-C")
     return sys.stdin.buffer.read()
 
 
 def require_name(what: str, name: str) -> None:
-    """End the command, with words, if a name is none of raftq's."""
+    """Exit with a usage error if `name` is not a valid name."""
     from raftq.protocol.fields import NAME_PATTERN
     from raftq.protocol.vocabulary import PATTERN_WORDS
 
     if not re.match(NAME_PATTERN, name):
-        output.refuse(f"{what} is {name!r}; it must have {PATTERN_WORDS[NAME_PATTERN]}")
+        output.abort(f"{what} is {name!r}; it must have {PATTERN_WORDS[NAME_PATTERN]}")
 
 
 def with_options(
@@ -95,24 +118,18 @@ def with_options(
     options: Mapping[str, tuple[Any, object]],
     read: Callable[[dict[str, Any]], object],
 ) -> Callable[..., None]:
-    """Return a command with several options in the place of one of its parameters.
+    """Replace the parameter `name` of a command with a group of options.
 
-    typer reads options from a command's signature. Options that come together in many commands are
-    one parameter of the function, and several in the signature that typer sees.
-
-    Args:
-        command: The command.
-        name: Of the parameter.
-        options: Parameter → annotation and default.
-        read: Makes the parameter's value of those of the options.
+    Typer reads options from the signature. The wrapper has one parameter for each entry of
+    `options` (annotation and default), and passes `read(values)` to the command as `name`.
     """
     own = inspect.signature(command, eval_str=True)
 
-    # The command may have a parameter of an option's name.
-    keys = {option: f"{option}_" if option in own.parameters else option for option in options}
+    # Avoid collisions with the command's own parameters.
+    keys = {each: f"{each}_" if each in own.parameters else each for each in options}
 
     def wrapped(**given: Any) -> None:
-        together = {option: given.pop(key) for option, key in keys.items()}
+        together = {field: given.pop(key) for field, key in keys.items()}
         command(**{name: read(together)}, **given)
 
     parameters: list[inspect.Parameter] = []
@@ -120,12 +137,12 @@ def with_options(
         if each.name == name:
             parameters += [
                 inspect.Parameter(
-                    keys[option],
+                    keys[field],
                     inspect.Parameter.KEYWORD_ONLY,
                     default=default,
                     annotation=annotation,
                 )
-                for option, (annotation, default) in options.items()
+                for field, (annotation, default) in options.items()
             ]
         else:
             parameters.append(each.replace(kind=inspect.Parameter.KEYWORD_ONLY))

@@ -1,6 +1,7 @@
-"""What the command line prints, and with which code it ends."""
+"""Output, error messages and exit statuses of the command line."""
 
 import json
+import re
 import sys
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import contextmanager
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias, TypeVar, cast
 import typer
 
 from raftq.cli import terminal, usage
+from raftq.common.masking import mask_url_tokens
 
 if TYPE_CHECKING:
     from msgspec import Struct
@@ -38,48 +40,49 @@ _CODES: Final = {
     "invalid_request": EXIT_USAGE,
     "payload_too_large": EXIT_USAGE,
 }
-"""Exit codes of request errors; those of the other groups go by the group."""
+"""The exit status for each request error. Other errors are mapped by their base class."""
 _UNAVAILABLE_ADVICE: Final = (
     "is the cluster running? `raftq dev` starts a local one; "
-    "--address, RAFTQ_ADDRESSES or raftq.toml say where it is"
+    "--address, RAFTQ_ADDRESSES or raftq.toml set its address"
 )
 _ADVICE: Final = {
-    "queue_full": "lease and finish tasks, or try again later; `raftq queue show NAME` and "
-    "`raftq quota show` tell the quotas",
-    "rate_limited": "try again later; `raftq queue show NAME` and `raftq quota show` tell the "
-    "rates",
-    "forbidden": "RAFTQ_TOKEN, or a file that RAFTQ_TOKEN_FILE or raftq.toml names, says who you "
-    "are; `raftq config show` tells what counts",
+    "queue_full": "process some tasks or try again later; `raftq queue show NAME` and `raftq quota "
+    "show` list the quotas",
+    "rate_limited": "try again later; `raftq queue show NAME` and `raftq quota show` list rates",
+    "forbidden": "set an API token in RAFTQ_TOKEN, or in a file named by RAFTQ_TOKEN_FILE or "
+    "raftq.toml; `raftq config show` shows which one is used",
     "disk_full": "free space on the leader's disk",
-    "lease_lost": "lease it again; `raftq task list` shows what became of the task",
-    "unknown_task": "check the id; finished tasks are forgotten after a while",
-    "forgotten_task": "a longer result_ttl of its queue keeps outcomes longer",
+    "lease_lost": "lease it again; `raftq task list` shows the task's state",
+    "unknown_task": "check the id; finished tasks are evicted after a while",
+    "forgotten_task": "raise the queue's result_ttl to keep outcomes longer",
     "unknown_schedule": "`raftq schedule list` shows all",
-    "cancelled": "stop the run, and give the lease back with `raftq requeue`",
-    "key_taken": "wait until that task is over, or say --on-conflict existing or replace",
+    "cancelled": "stop the attempt and release the lease with `raftq requeue`",
+    "key_taken": "wait until that task has finished, or pass --on-conflict existing or replace",
 }
+_CONTROLS: Final = re.compile(r"[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+"""The control and bidirectional characters that `json.dumps` does not escape."""
 Advice: TypeAlias = Mapping[str, str]
-"""Code of an error → what to do; `outcome_unknown` stands for all that leave a doubt."""
+"""Error code → advice. The key `outcome_unknown` covers every `OutcomeUnknown` error."""
 NO_ADVICE: Final[Advice] = {}
 
 
-def say(text: str) -> None:
-    """Print words for a person, to stderr; on a terminal they are folded to its width.
+def notify(text: str) -> None:
+    """Print a message to stderr, wrapped to the width of the terminal.
 
-    Lines that begin with four spaces, as commands to copy and code do, stay whole.
+    Lines indented by four spaces, such as commands to copy, are not wrapped.
     """
     width = terminal.width_of(sys.stderr)
     lines: list[str] = []
-    for line in text.split("\n"):
+    for line in mask_url_tokens(text).split("\n"):
         lines += [line] if line.startswith("    ") else terminal.fold(line, width, "  ")
     if lines[0].startswith("raftq:"):
         lines[0] = terminal.paint("raftq:", "bad", sys.stderr) + lines[0].removeprefix("raftq:")
     print("\n".join(lines), file=sys.stderr)
 
 
-def refuse(sentence: str, advice: str = "", code: int = EXIT_USAGE) -> NoReturn:
-    """Say what is wrong and, below it, what to do; end the command with a code."""
-    say(f"raftq: {sentence}" + (f"\n  {advice}" if advice else ""))
+def abort(sentence: str, advice: str = "", code: int = EXIT_USAGE) -> NoReturn:
+    """Print an error with optional advice below it, and exit with `code`."""
+    notify(f"raftq: {sentence}" + (f"\n  {advice}" if advice else ""))
     raise typer.Exit(code)
 
 
@@ -89,7 +92,6 @@ def counted(count: int, noun: str) -> str:
 
 
 def exit_code(error: "RaftqError") -> int:
-    """Return the exit code for an error."""
     from raftq.protocol.errors import OutcomeUnknown, UnavailableError
 
     if isinstance(error, UnavailableError):
@@ -100,48 +102,47 @@ def exit_code(error: "RaftqError") -> int:
 
 
 def fail(error: "RaftqError", advice: Advice = NO_ADVICE) -> NoReturn:
-    """Say what went wrong and what to do, and end with the code for it.
-
-    Args:
-        error: What went wrong.
-        advice: What to do about some errors of this command, before what is usual.
-    """
+    """Print an error and exit with its status. `advice` overrides the default advice."""
     code = exit_code(error)
     if code == EXIT_TIMEOUT:
-        words = advice.get("outcome_unknown") or (
-            f"it may have happened; look whether it did, or repeat it:\n    {usage.command_line()}"
+        hint = advice.get("outcome_unknown") or (
+            f"it may have happened; check whether it did, or retry:\n    {usage.command_line()}"
         )
     else:
         usual = _UNAVAILABLE_ADVICE if code == EXIT_UNAVAILABLE else ""
-        words = advice.get(error.code) or _ADVICE.get(error.code, usual)
-    refuse(error_sentence(error), words, code)
+        if usual and (group := error.facts.get("group")):
+            usual = f"`raftq doctor` checks group {group}; --group N reads one of the others"
+        hint = advice.get(error.code) or _ADVICE.get(error.code, usual)
+    abort(error_sentence(error), hint, code)
 
 
 def error_sentence(error: "RaftqError") -> str:
-    """Return what went wrong, and behind it the code by which the reference lists it."""
-    # A node gives this advice to programs, which have the ids of their calls.
+    """Return an error's message followed by its code."""
+    # The node's advice is meant for programs, which know the ids of their requests.
     message = error.message.replace("; repeat with the same ids", "")
+    if error.code == "unknown_method":  # So is its list of all methods.
+        message = message.partition("; there are: ")[0]
     return f"{usage.with_option_name(message)} [{error.code}]"
 
 
 def print_json(value: object) -> None:
-    """Print a value as one line of JSON."""
-    print(json.dumps(value, ensure_ascii=False), flush=True)
+    text = json.dumps(value, ensure_ascii=False)
+    print(_CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text), flush=True)
 
 
 def json_of(value: "Struct") -> dict[str, Any]:
-    """Return the JSON form of a reply as the command line prints it.
+    """Return a reply as the command line prints it in JSON.
 
-    It is that of HTTP, `raftq.protocol.json_form`, but for what programs of a shell rely on:
-    settings show what nobody set as well; bytes that are no UTF-8 have a text, too; and `…_base64`,
-    `cause` and `last_task` stand behind the other fields.
+    This is the HTTP form (`raftq.protocol.wire.json_form`) with three differences that scripts rely
+    on: unset settings are included, bytes that are not UTF-8 also appear as a string, and
+    `…_base64`, `cause` and `last_task` come last.
     """
     from base64 import b64encode
 
-    from raftq.protocol.json_form import to_json
+    from raftq.protocol.wire.json_form import to_json
 
     form = to_json(value)
-    fields = {name: _whole(getattr(form, name)) for name in form.__struct_fields__}
+    fields = {name: _to_builtins(getattr(form, name)) for name in form.__struct_fields__}
     for name in [each for each in fields if f"{each}_base64" in fields]:
         data: bytes | None = getattr(value, name)
         fields[name] = None if data is None else data.decode(errors="replace")
@@ -149,23 +150,26 @@ def json_of(value: "Struct") -> dict[str, Any]:
         fields[f"{name}_base64"] = None if data is None else b64encode(data).decode()
     if "last_task" in fields:
         fields["last_task"] = fields.pop("last_task")
-    only_if_set = {name: fields.pop(name, None) for name in ("cause", "expires_unused_ms")}
+    only_if_set = {
+        name: fields.pop(name, None)
+        for name in ("cause", "replaced_by", "expires_unused_ms", "history_ms")
+    }
     return fields | {name: each for name, each in only_if_set.items() if each is not None}
 
 
-def _whole(value: Any) -> Any:
-    """Return a value of a JSON form with all its fields, but of a task's options those it has."""
+def _to_builtins(value: Any) -> Any:
+    """Convert a value to builtins with all its fields, omitting only unset task options."""
     from msgspec import Struct, to_builtins
 
     if isinstance(value, list):
         items = cast("list[object]", value)
-        return [_whole(each) for each in items]
+        return [_to_builtins(each) for each in items]
     if not isinstance(value, Struct):
         return to_builtins(value)
     given = to_builtins(value)
     is_options = "depends_on" in value.__struct_fields__
     names = given if is_options else value.__struct_fields__
-    return {name: _whole(getattr(value, name)) for name in names}
+    return {name: _to_builtins(getattr(value, name)) for name in names}
 
 
 def print_table(
@@ -176,15 +180,14 @@ def print_table(
     shorten: Sequence[str] = (),
     cut_last: bool = False,
 ) -> None:
-    """Print rows under their columns' names, numbers to the right; a pipe gets all of them whole.
+    """Print a table that fits the terminal. Output to a pipe is never shortened.
 
     Args:
-        columns: Their names.
-        rows: A value for each column; `terminal.Toned` gives one a colour.
-        drop: Columns that a narrow terminal does without, in this order, and any if they are empty.
-        shorten: Columns of names, which may be cut.
-        cut_last: The last column is free text: it is cut to what fits, and stands below its row
-            where that would be too little.
+        columns: The headings.
+        rows: One value per column. Wrap a value in `terminal.Toned` to colour it.
+        drop: Columns to omit, in this order, on a narrow terminal, and whenever they are empty.
+        shorten: Columns whose values may be truncated.
+        cut_last: Truncate the last column to fit, or move it below its row if little space is left.
     """
     lines = terminal.table_lines(
         columns, rows, sys.stdout, drop=drop, shorten=shorten, cut_last=cut_last
@@ -193,20 +196,20 @@ def print_table(
 
 
 def printable(data: bytes) -> str:
-    """Return bytes as one line of text that cannot trouble a terminal, cut to 80 characters."""
+    """Decode and escape bytes as one line of at most 80 characters."""
     return terminal.cut(safe(data.decode(errors="backslashreplace")), 80)
 
 
 def safe(text: str) -> str:
-    """Return text as one line that cannot trouble a terminal: control characters are escaped."""
+    """Escape control characters, so that the text is one line and cannot control a terminal."""
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
-def print_facts(facts: Mapping[str, object]) -> None:
-    """Print names and values, one pair a line; on a terminal long values are folded."""
-    indent = max(len(name) for name in facts) + len(terminal.GAP)
+def print_fields(fields: Mapping[str, object]) -> None:
+    """Print one name and value per line, wrapping long values on a terminal."""
+    indent = max(len(name) for name in fields) + len(terminal.GAP)
     width = terminal.width_of(sys.stdout)
-    for name, value in facts.items():
+    for name, value in fields.items():
         text, tone = terminal.text_and_tone(value)
         lines = terminal.fold(text, None if width is None else width - indent)
         shown = f"\n{' ' * indent}".join(terminal.paint(each, tone, sys.stdout) for each in lines)
@@ -215,8 +218,8 @@ def print_facts(facts: Mapping[str, object]) -> None:
 
 
 @contextmanager
-def errors_in_words() -> Generator[None]:
-    """Turn an error of a block into words and an exit code."""
+def exit_on_error() -> Generator[None]:
+    """Print a `RaftqError` raised in the block, and exit with its status."""
     from raftq.protocol.errors import RaftqError
 
     try:
@@ -226,7 +229,7 @@ def errors_in_words() -> Generator[None]:
 
 
 def run(main: Callable[[], Coroutine[Any, Any, T]], advice: Advice = NO_ADVICE) -> T:
-    """Run a command's coroutine; errors become words and an exit code. See `fail`."""
+    """Run a command's coroutine. An error or interrupt is printed and exits."""
     import asyncio
 
     from raftq.protocol.errors import RaftqError
@@ -236,6 +239,6 @@ def run(main: Callable[[], Coroutine[Any, Any, T]], advice: Advice = NO_ADVICE) 
     except RaftqError as error:
         fail(error, advice)
     except KeyboardInterrupt:
-        doubt = advice.get("outcome_unknown")
-        say("interrupted" + (f"\n  {doubt}" if doubt else ""))
+        hint = advice.get("outcome_unknown")
+        notify("interrupted" + (f"\n  {hint}" if hint else ""))
         raise typer.Exit(EXIT_INTERRUPTED) from None

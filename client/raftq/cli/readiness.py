@@ -1,4 +1,4 @@
-"""Whether a node serves calls, asked over HTTP with as few imports as can be."""
+"""Check over HTTP whether a node is ready, with as few imports as possible."""
 
 import json
 import sys
@@ -6,22 +6,18 @@ from collections.abc import Mapping, Sequence
 from http.client import HTTPConnection, HTTPException
 from typing import Final
 
-from raftq.cli.config_place import find
+from raftq.cli.config_location import find
 
 DEFAULT_HTTP: Final = "127.0.0.1:7611"
 DEFAULT_SECONDS: Final = 2.0
 _ANSWER_BYTES_MAX: Final = 4_096
 _EVERYWHERE: Final = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
-"""Where a node listens that listens everywhere. RAFTQ_HTTP of a container is often the node's own
-setting, and no certificate is made out to such an address."""
+"""The loopback address for each wildcard address. In a container, RAFTQ_HTTP is often the node's
+own listen address, and no certificate is valid for a wildcard."""
 
 
 def quick_ready(arguments: Sequence[str], environment: Mapping[str, str]) -> int | None:
-    """Run `raftq node ready` if its arguments are plain, and return the exit code.
-
-    Returns:
-        None for anything unusual, which the full command line then judges.
-    """
+    """Run `raftq node ready` and return its exit status, or None if it needs the full parser."""
     tls_ca = environment.get("RAFTQ_TLS_CA") or None
     if tls_ca is None and find(environment) is not None:
         return None
@@ -34,7 +30,7 @@ def quick_ready(arguments: Sequence[str], environment: Mapping[str, str]) -> int
 
 
 def report(http: str, timeout: float, tls_ca: str | None, *, as_json: bool) -> int:
-    """Print whether a node is ready, and return the exit code: 0 if it is, else 1."""
+    """Print whether a node is ready. Return 0 if it is, and 1 otherwise."""
     is_ready, text = ask(http, timeout, tls_ca)
     if as_json:
         print(json.dumps({"http": http, "ready": is_ready, "answer": text}))
@@ -44,22 +40,16 @@ def report(http: str, timeout: float, tls_ca: str | None, *, as_json: bool) -> i
 
 
 def ask(http: str, timeout: float, tls_ca: str | None = None) -> tuple[bool, str]:
-    """Return whether `/readyz` says yes, and its words or why there are none.
-
-    Args:
-        http: host:port.
-        timeout: Seconds.
-        tls_ca: See `raftq.client.AsyncClient`; turns TLS on.
-    """
+    """Return whether `/readyz` succeeds, and its response body or the connection error."""
     host, separator, port = http.rpartition(":")
     address = f"{_EVERYWHERE.get(host, host)}{separator}{port}"
     try:
         connection = http_connection(address, timeout, tls_ca)
         try:
             connection.request("GET", "/readyz")
-            answer = connection.getresponse()
-            text = answer.read(_ANSWER_BYTES_MAX).decode(errors="replace").strip()
-            return answer.status == 200, text
+            response = connection.getresponse()
+            text = response.read(_ANSWER_BYTES_MAX).decode(errors="replace").strip()
+            return response.status == 200, text
         finally:
             connection.close()
     except (OSError, HTTPException, ValueError) as error:
@@ -67,7 +57,7 @@ def ask(http: str, timeout: float, tls_ca: str | None = None) -> tuple[bool, str
 
 
 def http_connection(address: str, timeout: float, tls_ca: str | None) -> HTTPConnection:
-    """Return a connection to `host:port`, not opened yet; with TLS if there is a CA."""
+    """Return an unopened connection to `host:port`, which uses TLS if a CA is given."""
     if tls_ca is None:
         return HTTPConnection(address, timeout=timeout)
     import ssl

@@ -20,32 +20,32 @@ _CHARACTERS_WRONG_MAX: Final = 2
 
 
 async def require_queue(client: AsyncClient, name: str, *, advice: str = "") -> None:
-    """End the command with code 3 if there is no such queue, and suggest one."""
-    names = [each.queue for each in await client.queues()]
+    """Exit with status 3, suggesting a similar name, if the queue does not exist."""
+    # The home group has every queue, and a silent extra group must not prevent a pause.
+    names = [each.queue for each in await client.group(0).queues()]
     if name not in names:
         no_queue(name, names, advice=advice)
 
 
 def no_queue(name: str, names: list[str], *, advice: str = "") -> NoReturn:
-    """End the command with code 3, because there is no such queue."""
-    words = advice or "`raftq queue list` shows all"
-    output.refuse(
-        f"there is no queue {name!r}{did_you_mean(name, names)}", words, output.EXIT_NOT_FOUND
+    hint = advice or "`raftq queue list` shows all"
+    output.abort(
+        f"there is no queue {name!r}{did_you_mean(name, names)}", hint, output.EXIT_NOT_FOUND
     )
 
 
 async def read_id(client: AsyncClient, text: str) -> UUID:
-    """Return a task's id; end the command with code 2 if it is none, and suggest one."""
+    """Parse a task id. If it is malformed, suggest a similar one and exit with status 2."""
     try:
         return task_uuid(text)
     except InvalidRequest:
         near = await nearest_task(client, text)
-        output.say(f"raftq: task_id is {text!r}, which is no id of a task{_suggestion(near)}")
+        output.notify(f"raftq: invalid task id {text!r}: expected a UUID{_suggestion(near)}")
         raise typer.Exit(output.EXIT_USAGE) from None
 
 
 async def explain_unknown(client: AsyncClient, id: UUID, error: UnknownTask) -> RaftqError:
-    """Return the error with the nearest id in its text, if there is one like it."""
+    """Add a similar task id, if there is one, to the error's message."""
     if isinstance(error, ForgottenTask):
         return error
     near = await nearest_task(client, str(id))
@@ -57,7 +57,7 @@ def _suggestion(near: UUID | None) -> str:
 
 
 async def nearest_task(client: AsyncClient, text: str) -> UUID | None:
-    """Return the id most like a mistyped or cut one, looked for among a bounded number of tasks."""
+    """Search a bounded number of tasks for an id that resembles a mistyped or truncated one."""
     wanted = text.replace("-", "").strip().lower()
     try:
         async with asyncio.timeout(_SEARCH_SECONDS):
@@ -75,12 +75,12 @@ async def nearest_task(client: AsyncClient, text: str) -> UUID | None:
                         return UUID(bytes=status.id)
                 after = page.next_after
     except (TimeoutError, RaftqError):
-        pass  # It was a favour; the error that it was meant for is told without it.
+        pass  # A suggestion is optional, so the original error is reported without it.
     return None
 
 
 def _is_near(wanted: str, known: str) -> bool:
-    """Whether an id was cut off, or has a wrong, missing, doubled or swapped character or two."""
+    """Return whether `wanted` is a prefix of `known`, or differs in at most two adjacent places."""
     if len(wanted) >= _PREFIX_MIN and known.startswith(wanted):
         return True
     front = _common(wanted, known)
@@ -90,6 +90,6 @@ def _is_near(wanted: str, known: str) -> bool:
 
 
 def _common(one: str, other: str) -> int:
-    """Return the length of the common beginning."""
+    """Return the length of the common prefix."""
     pairs = zip(one, other, strict=False)
     return next((at for at, (a, b) in enumerate(pairs) if a != b), min(len(one), len(other)))

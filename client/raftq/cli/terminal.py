@@ -1,6 +1,6 @@
-"""Text for a terminal: its width, colours, and tables that fit.
+"""Terminal width, colours, and tables that fit.
 
-What goes into a pipe is never coloured, cut, folded or left out.
+Output to a pipe is never coloured, truncated, wrapped or omitted.
 """
 
 import os
@@ -14,26 +14,25 @@ Tone: TypeAlias = Literal["bad", "warning", "good", "dim", "plain"]
 _COLOURS: Final = {"bad": "31", "warning": "33", "good": "32", "dim": "2"}
 GAP: Final = "  "
 _NAME_WIDTH: Final = 14
-"""Columns are dropped before names are cut to less."""
+"""Columns are dropped before names are truncated below this width."""
 _NAME_WIDTH_MIN: Final = 6
 _NOTE_WIDTH_MIN: Final = 40
-"""With less room, the text of a last column gets a line of its own."""
+"""With less space than this, the last column moves to its own line."""
 
 
 class Toned(NamedTuple):
-    """A value with a meaning that a terminal shows as colour."""
+    """A value that a terminal shows in colour."""
 
     value: object
     tone: Tone
 
 
 def width_of(stream: TextIO) -> int | None:
-    """Return the columns of a stream's terminal; None for a pipe or a file."""
+    """Return the width of a stream's terminal, or None for a pipe or a file."""
     return shutil.get_terminal_size().columns if stream.isatty() else None
 
 
 def paint(text: str, tone: Tone, stream: TextIO) -> str:
-    """Return text in the colour of a tone, if the stream shows colours."""
     is_wanted = not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
     if text and tone in _COLOURS and is_wanted and stream.isatty():
         return f"\x1b[{_COLOURS[tone]}m{text}\x1b[0m"
@@ -41,7 +40,7 @@ def paint(text: str, tone: Tone, stream: TextIO) -> str:
 
 
 def text_and_tone(value: object) -> tuple[str, Tone]:
-    """Return how a value is shown: None as nothing, a bool as yes or no."""
+    """Format a value, showing None as an empty string and a bool as yes or no."""
     if isinstance(value, Toned):
         return text_and_tone(value.value)[0], value.tone
     if isinstance(value, bool):
@@ -50,7 +49,7 @@ def text_and_tone(value: object) -> tuple[str, Tone]:
 
 
 def cells(text: str) -> int:
-    """Return how many columns a text takes; Chinese characters and emoji take two."""
+    """Return the display width of a string. Chinese characters and emoji take two cells."""
     if text.isascii():
         return len(text)
     from rich.cells import cell_len
@@ -59,7 +58,7 @@ def cells(text: str) -> int:
 
 
 def cut(text: str, width: int | None) -> str:
-    """Return text in at most so many columns, with `…` for what is left out."""
+    """Truncate a string to `width` cells, ending it with `…`."""
     if width is None or cells(text) <= width:
         return text
     text = text[:width]
@@ -69,12 +68,12 @@ def cut(text: str, width: int | None) -> str:
 
 
 def fold(line: str, width: int | None, indent: str = "") -> list[str]:
-    """Return a line folded at spaces; ids, paths and `commands` stay whole, to be copied."""
+    """Wrap a line at spaces, keeping ids, paths and `commands` intact so they can be copied."""
     if width is None or len(line) <= width:
         return [line]
-    room = width - len(indent) - 1
+    available = width - len(indent) - 1
     joined = re.sub(
-        "`[^`]*`", lambda m: m[0].replace(" ", "\0") if len(m[0]) <= room else m[0], line
+        "`[^`]*`", lambda m: m[0].replace(" ", "\0") if len(m[0]) <= available else m[0], line
     )
     lines = textwrap.wrap(
         joined,
@@ -121,9 +120,9 @@ def table_lines(
         note = columns.pop() if cut_last else None
         columns = _fitted(columns, width, drop, shorten)
         if note is not None and not note.is_empty:
-            room = width - _total(columns) - len(GAP)
-            if room >= min(note.width, _NOTE_WIDTH_MIN):
-                note.width = room
+            available = width - _total(columns) - len(GAP)
+            if available >= min(note.width, _NOTE_WIDTH_MIN):
+                note.width = available
                 columns.append(note)
             else:
                 note.width, below = width - len(GAP), note

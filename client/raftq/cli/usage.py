@@ -1,17 +1,28 @@
-"""What was typed: other spellings of options, and what is said of a wrong command line."""
+"""Alternative spellings of options, and the messages for an invalid command line."""
 
 import difflib
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
+from itertools import chain
 from typing import Any, Final
 
-import typer
+from raftq.cli.typer_compat import CommandLineError
 
 ARGUMENTS: Final[ContextVar[Sequence[str]]] = ContextVar("arguments", default=())
-"""Of the command that runs."""
-_SPELLINGS: Final = {"tz": "timezone", "catch-up": "missed", "not-before": "at"}
+"""The arguments of the running command."""
+_SPELLINGS: Final = {
+    "tz": "timezone",
+    "catch-up": "missed",
+    "not-before": "at",
+    "attempts-max": "max-attempts",
+    "crashes-max": "max-crashes",
+    "tasks-max": "max-tasks",
+    "payload-bytes-max": "max-payload-bytes",
+    "child-tasks-max": "max-child-tasks",
+    "child-memory-max": "max-child-memory",
+}
 _ELSEWHERE: Final = {
     "broker": "address",
     "url": "address",
@@ -19,7 +30,8 @@ _ELSEWHERE: Final = {
     "status": "state",
     "force": "yes",
 }
-"""Options of other command lines; `own_word` knows those of other libraries."""
+"""Option names from other tools. `translate_option_name` translates the keywords of other
+libraries."""
 _PHRASES: Final = (
     (r"^Invalid value for '([^']+)'(?: / '[^']+')*: (?:Input|Value) should be", r"\1 must be"),
     (r"^Invalid value for '([^']+)'(?: / '[^']+')*:", r"\1:"),
@@ -28,29 +40,43 @@ _PHRASES: Final = (
     ("greater than or equal to", "at least"),
     ("a valid integer.*", "a whole number"),
     ("a valid number.*", "a number"),
-    (r"argument\(s\)", "words"),
+    (r"argument\(s\)", "arguments"),
     (r"\.$", ""),
 )
-"""What typer says, and what people do."""
+"""Rewrites of Typer's messages into plainer ones."""
 
 
 def spelling(word: str) -> str:
     """Return the documented spelling of a command, an option or a choice."""
     if len(word) == 1:
-        return word  # -a and -A are two options.
+        return word  # -a and -A are different options.
     word = word.lower().replace("_", "-")
     return _SPELLINGS.get(word, word)
 
 
 def command_line(*options: str) -> str:
-    """Return the command that runs as it is typed into a shell, with further options."""
+    """Return the running command as shell input, with `options` added."""
     typed = list(ARGUMENTS.get())
     end = typed.index("--") if "--" in typed else len(typed)
     return shlex.join(["raftq", *typed[:end], *options, *typed[end:]])
 
 
+def command_line_with(values: Mapping[str, str]) -> str:
+    """Return the running command as shell input, with these options set to new values."""
+    typed = list(ARGUMENTS.get())
+    end = typed.index("--") if "--" in typed else len(typed)
+    kept: list[str] = []
+    words = iter(typed[:end])
+    for word in words:
+        if word.partition("=")[0] not in values:
+            kept.append(word)
+        elif "=" not in word:
+            next(words, None)
+    return shlex.join(["raftq", *kept, *chain(*values.items()), *typed[end:]])
+
+
 def with_option_name(sentence: str) -> str:
-    """Return a sentence that begins with a keyword of the library with the option as typed."""
+    """If a message starts with a Python keyword argument, replace that with the option as typed."""
     found = re.match(r"[a-z_]+(?=: | is | must )", sentence)
     for word in ARGUMENTS.get():
         option = word.partition("=")[0]
@@ -59,31 +85,36 @@ def with_option_name(sentence: str) -> str:
     return sentence
 
 
-def explain(error: typer.TyperException) -> tuple[str, str]:
-    """Return what is wrong with a command line, and what to do."""
+def explain(error: CommandLineError) -> tuple[str, str]:
+    """Return the message and the advice for a usage error."""
     context: Any = getattr(error, "ctx", None)
     command = "raftq" if context is None else context.command_path
-    advice = f"`{command} --help` tells what it takes"
+    advice = f"see `{command} --help`"
     option: str = getattr(error, "option_name", "")
     if context is not None and hasattr(error, "possibilities"):
         known = [name for each in context.command.params for name in each.opts]
-        return f"there is no option {option}{option_meant(option, known)}", advice
+        return f"there is no option {option}{option_hint(option, known)}", advice
     sentence = " ".join(error.format_message().split())
     for pattern, phrase in _PHRASES:
         sentence = re.sub(pattern, phrase, sentence)
+    # Only newer versions of Typer suggest a command.
+    unknown = re.fullmatch(r"No such command '(.*)'", sentence)
+    commands = getattr(getattr(context, "command", None), "commands", ())
+    if unknown and (near := difflib.get_close_matches(unknown[1], commands)):
+        sentence += f". Did you mean {', '.join(map(repr, near))}?"
     if sentence.partition(" ")[0].istitle():
         sentence = sentence[0].lower() + sentence[1:]
     return sentence, advice
 
 
-def option_meant(option: str, known: Sequence[str]) -> str:
-    """Return words that name our option for another tool's, or for a mistyped one; else nothing."""
-    from raftq.client.arguments.error_messages import own_word
+def option_hint(option: str, known: Sequence[str]) -> str:
+    """Return a hint for an option that is mistyped or belongs to another tool, or ""."""
+    from raftq.client.arguments.error_messages import translate_option_name
 
     word = option.lstrip("-")
-    ours = "--" + spelling(_ELSEWHERE.get(word) or own_word(word.replace("-", "_")))
+    ours = "--" + spelling(_ELSEWHERE.get(word) or translate_option_name(word.replace("-", "_")))
     if ours in known:
-        counts = ", which counts the first attempt, too" if ours == "--attempts-max" else ""
+        counts = ", which counts the first attempt, too" if ours == "--max-attempts" else ""
         return f"; here it is {ours}{counts}"
     near = difflib.get_close_matches(option, known, 1, cutoff=0.7)
     return f" (did you mean {near[0]}?)" if near else ""

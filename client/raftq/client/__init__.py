@@ -1,8 +1,7 @@
-"""The client library: queues and bytes, from asyncio or from blocking code.
+"""The low-level client library: queues of byte payloads, for asyncio and for blocking code.
 
-`AsyncClient` and `Client` have the same methods. Every call has one deadline, is tried on any node
-until then with the same ids, and ends with a typed error. This package imports `raftq.protocol`
-only.
+`AsyncClient` and `Client` have the same methods. Every call has one deadline. Until then it is
+retried on any node with the same ids, and if it fails it raises a subclass of `RaftqError`.
 """
 
 from raftq.client.arguments.filters import FilterKeywords

@@ -1,29 +1,34 @@
 """The asyncio client. Most of its methods are in `raftq.client.methods`."""
 
-import asyncio
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from random import Random, SystemRandom
-from types import TracebackType
-from typing import Self
+from typing import NamedTuple, Self
 
 from raftq.client.arguments.filters import StateName, task_states
 from raftq.client.arguments.ids import AnyId
 from raftq.client.arguments.ids import task_id as task_id_of
 from raftq.client.arguments.times import Duration, seconds
-from raftq.client.event_subscriptions import Follower
-from raftq.client.events import Events, WantedEvents
+from raftq.client.event_stream import WantedEvents
+from raftq.client.event_subscriptions import SubscriptionManager
+from raftq.client.events import Events
+from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.routing import GroupTransport
+from raftq.client.methods.base import loop_time
 from raftq.client.methods.control import ControlMethods
-from raftq.client.methods.enqueue import EnqueueMethods
+from raftq.client.methods.groups import GroupMethods
+from raftq.client.methods.history import HistoryMethods
 from raftq.client.methods.leases import LeaseMethods
 from raftq.client.methods.settings import SettingsMethods
+from raftq.client.methods.steps import StepMethods
 from raftq.client.methods.topics import TopicMethods
 from raftq.client.methods.values import ValueMethods
-from raftq.client.transport.credentials import credentials
-from raftq.client.transport.endpoints import Endpoints, parse_addresses
+from raftq.client.transport.credentials import SYSTEM_CA, ClientCredentials, credentials
+from raftq.client.transport.endpoints import Endpoints
 from raftq.client.transport.event_loops import PerLoopTransport
-from raftq.client.transport.retries import ClusterTransport, Transport
+from raftq.client.transport.retries import CallTransport, ClusterTransport
+from raftq.client.transport.urls import parse_url
 from raftq.protocol.calls import (
     AddMember,
     ChangesCall,
@@ -34,32 +39,72 @@ from raftq.protocol.calls import (
 )
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.events import Position
+from raftq.protocol.placement import HOME
 from raftq.protocol.replies import Change, ChangeList, ClusterStatus
 
 
-class AsyncClient(
-    EnqueueMethods, LeaseMethods, ControlMethods, SettingsMethods, TopicMethods, ValueMethods
-):
-    """A client of one cluster. Connects when first used; use it in `async with`, or close it.
+class ClusterRoute(NamedTuple):
+    """What a blocking client needs for a connection of its own; see `direct_calls.py`."""
 
-    Any event loop may use it, also several. Each has its own connections, and `asyncio.run` closes
-    them at its end, so that a client of a whole module need not be closed.
+    endpoints: Endpoints
+    name: str
+    credentials: ClientCredentials
+    random: Random
+    transport: PerLoopTransport
+
+
+class AsyncClient(
+    GroupMethods,
+    LeaseMethods,
+    ControlMethods,
+    SettingsMethods,
+    TopicMethods,
+    ValueMethods,
+    HistoryMethods,
+    StepMethods,
+):
+    """An asyncio client of one cluster. It connects on first use.
+
+    Use it in `async with`, or call `close`. Several event loops may share it. Each loop has its own
+    connections, which `asyncio.run` closes, so a module-level client need not be closed.
+
+    The methods share these conventions:
+
+    - `timeout` overrides the client's timeout for one call.
+    - A task `id` is a UUID, its string or bytes, or an object with an `id`. Replies have a `uuid`.
+    - A duration is a number of seconds, a string such as "1h30m", or a timedelta.
+    - `consistency` defaults to `LINEARIZABLE`: the read reflects every acknowledged write. A
+      `STALE` read is served from the state of any one node.
+    - Any call can raise `UnavailableError` (nothing was changed) or `InvalidRequest`, and any write
+      can raise `OutcomeUnknown`. See docs/reference/errors.md.
+
+    Example:
+        >>> async def main():
+        ...     async with AsyncClient("raftq://127.0.0.1:7601") as client:
+        ...         await client.enqueue("mail", b"hello")
+        ...         return [task.state.value async for task in client.tasks(queue="mail")]
+        >>> asyncio.run(main())
+        ['ready']
 
     Args:
-        addresses: `"raftq://host:port,host:port"`, or a list of `host:port`; any nodes will do.
-        timeout: How long a call may take, unless the call says otherwise. A lease call may wait
-            for tasks on top of it.
-        connect_timeout: How long a call is tried while no node can be reached at all; as long as
-            `timeout` unless given. Calls that wait for tasks or results go on waiting. Waiting for
-            the name server does not count.
-        name: Who this is, for the nodes' logs.
-        token: Lets this client in where nodes ask for one; `raftq token new` makes it.
-        tls_ca: A file with the CA that signed the nodes' certificates, or `"system"` for those
-            that this machine trusts. With it the connections are encrypted, and the nodes must
-            prove the host names in their addresses; without it they are plain.
-        random: Chooses among nodes, jitters pauses and makes ids.
-        wall_ms: Wall clock of new ids, milliseconds since 1970.
+        addresses: Any of the nodes, as `"raftq://:TOKEN@host:port,host:port?tls_ca=FILE"` or as a
+            list of `host:port`. The arguments `token` and `tls_ca` override those of the URL. The
+            URL's prefix, `timeout` and `lease` apply only to the bridges.
+        timeout: The time limit of a call, not counting its `wait`. Defaults to 10 seconds.
+        connect_timeout: How long a call is retried while no node is reachable, not counting DNS
+            lookups. Defaults to `timeout`. It does not apply to calls that wait for tasks or
+            results.
+        name: The client's name in the nodes' logs. Defaults to "python".
+        token: An API token from `raftq token new`, if the nodes require one.
+        tls_ca: The file of the CA that signed the nodes' certificates, or "system" for the system's
+            trust store. It enables TLS with host name verification, which is off by default.
+        random: The generator for node selection, jitter and ids. Defaults to the system's.
+        wall_ms: The clock for new ids, in milliseconds since 1970. Defaults to the system's.
     """
+
+    connection_arguments: dict[str, object] | None = None
+    """The arguments with which another process can create a client of the same cluster."""
+    route: ClusterRoute | None = None
 
     def __init__(
         self,
@@ -75,52 +120,78 @@ class AsyncClient(
     ) -> None:
         connect_seconds = None if connect_timeout is None else seconds(connect_timeout)
         random = random or SystemRandom()
-        seeds, secrets = parse_addresses(addresses), credentials(token, tls_ca)
-        endpoints = Endpoints(seeds, random, _loop_time)
-        transport = PerLoopTransport(
-            lambda: ClusterTransport(endpoints, name, random, secrets, connect_seconds)
+        url = parse_url(addresses)
+        seeds, secrets = url.addresses(), credentials(token or url.token, tls_ca or url.tls_ca)
+        authority = tls_ca or url.tls_ca
+        self.connection_arguments = {
+            "addresses": list(url.hosts),
+            "token": secrets.token,
+            "tls_ca": authority
+            if authority in (None, "", SYSTEM_CA)
+            else os.path.abspath(authority),
+        }
+
+        def connect(nodes: Endpoints) -> PerLoopTransport:
+            return PerLoopTransport(
+                lambda: ClusterTransport(nodes, name, random, secrets, connect_seconds)
+            )
+
+        endpoints = Endpoints(seeds, random, loop_time)
+        transport = connect(endpoints)
+        self.route = ClusterRoute(endpoints, name, secrets, random, transport)
+        self._initialize(transport, timeout, random, wall_ms or now_ms)
+        self._use_directory(
+            Directory(RaftGroup(HOME, endpoints, transport), connect, random, loop_time)
         )
-        self._begin(transport, timeout, random, wall_ms or now_ms)
-        self._follower: Follower | None = Follower(seeds, random, _loop_time, name, secrets)
+        self._manager: SubscriptionManager | None = SubscriptionManager(
+            seeds, random, loop_time, name, secrets
+        )
 
     @classmethod
     def over(
         cls,
-        calls: Transport,
+        calls: CallTransport,
         *,
         random: Random,
         wall_ms: Callable[[], int],
         timeout: Duration = 10.0,
-        follower: Follower | None = None,
+        follower: SubscriptionManager | None = None,
     ) -> Self:
-        """Return a client whose calls are executed by something else than a cluster's nodes.
-
-        For tests: `raftq.testing` has a broker in memory that takes the place of a cluster.
-        """
+        """Create a client on a custom transport, such as the in-memory broker of
+        `raftq.testing`."""
         client = cls.__new__(cls)
-        client._begin(calls, timeout, random, wall_ms)
-        client._follower = follower
+        client._initialize(calls, timeout, random, wall_ms)
+        client._manager = follower
         return client
 
     async def __aenter__(self) -> "AsyncClient":
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def close(self) -> None:
-        """Close every connection; calls that are open end with an error. Harmless when repeated."""
-        if self._follower is not None:
-            self._follower.close()
+        """Close all connections. Calls in progress raise an error. This is idempotent."""
+        if self._manager is not None:
+            self._manager.close()
         await self._cancelled_leases.finish()
+        await self.directory.close()
         await self._transport.close()
 
-    # ------------------------------------------------------------ events and members
+    def group(self, number: int) -> "AsyncClient":
+        """Return a client that sees only one Raft group. The home group's number is 0.
+
+        It shares this client's connections, and need not be closed.
+        """
+        bound = AsyncClient.over(
+            GroupTransport(self.directory, number),
+            random=SystemRandom(),
+            wall_ms=now_ms,
+            timeout=self._timeout,
+            follower=self._manager and self._manager.for_group(self.directory, number),
+        )
+        bound._ids = self._ids
+        return bound
 
     def events(
         self,
@@ -131,29 +202,37 @@ class AsyncClient(
         task_id: AnyId | None = None,
         after_index: int | None = None,
         after_number: int | None = None,
+        positions: Mapping[int, Position] | None = None,
         timeout: Duration | None = None,
     ) -> Events:
-        """Return events to iterate over: each is a task that came into a state.
+        """Return an iterator of events, each of which reports that a task entered a state.
 
-        They are followed from node to node: each is seen once and in order, whatever happens to
-        single nodes. Each node keeps the newest only.
+        Every event arrives once and in order, even if nodes fail. Nodes keep only recent events.
+        The events of several Raft groups are merged, and each task's events stay in order.
+
+        Example:
+            >>> with client.events(queue="mail") as events:
+            ...     _ = client.enqueue("mail", b"hello")
+            ...     next(events).state.value
+            'ready'
 
         Args:
-            queue: Of this queue only.
-            name: Of tasks of this name only.
-            states: Of tasks that came into one of these states only; none means all.
-            task_id: Of this task only.
-            after_index: Behind this log index, `last_index` for example; from now on if None.
-            after_number: Behind this event of that log entry, as `Events.position` has it.
-            timeout: How long to look for a node before giving up, each time.
+            queue, name, states, task_id: Receive only matching events. By default all match.
+            after_index: Start after this log index, for example `last_index`. Defaults to now.
+            after_number: Start after this event within that log entry; see `Events.position`.
+            positions: With several Raft groups, resume from `Events.positions` instead. An extra
+                group that it lacks is read from the start.
+            timeout: How long each reconnection may take.
 
         Raises:
-            InvalidRequest: This client has no cluster of nodes.
+            InvalidRequest: The client's transport does not support events.
         """
-        if self._follower is None:
-            raise InvalidRequest("nobody tells events to this client; use one of a cluster")
+        if self._manager is None:
+            raise InvalidRequest("this client's transport has no events; connect to a cluster")
         if after_index is None and after_number is not None:
-            raise InvalidRequest("after_number needs after_index")
+            raise InvalidRequest("after_number needs after_index; pass the last event's index too")
+        if after_index is not None and positions:
+            raise InvalidRequest("pass after_index or positions, not both")
         wanted = WantedEvents(
             queue,
             tuple(task_states(states)),
@@ -162,68 +241,64 @@ class AsyncClient(
         )
         after = None if after_index is None else Position.after(after_index, after_number)
         limit = self._timeout if timeout is None else seconds(timeout)
-        return Events(self._follower, wanted, after, limit)
+        directory = None if self.route is None else self.directory
+        starts = {int(number): Position(*at) for number, at in (positions or {}).items()}
+        return Events(self._manager, wanted, after, limit, directory, starts)
 
     async def add_member(
         self, node: str, peer_address: str, *, timeout: Duration | None = None
     ) -> ClusterStatus:
-        """Add a node to the cluster and return how it is then.
+        """Add a node, and return the cluster's new status. This is idempotent.
 
-        The node gets the log as a learner, and becomes a voter when it has caught up. Of a member,
-        the address is replaced. Repeating the call changes nothing.
+        The node joins as a learner and becomes a voter when it has caught up. If it is already a
+        member, its address is replaced.
 
         Args:
-            node: Its id.
-            peer_address: Where the other nodes reach it, as `host:port`.
-            timeout: For this call; the client's own if None.
+            node: The node's id.
+            peer_address: The `host:port` at which the other nodes reach it.
 
         Raises:
-            Conflict: There is no room, or the address is another member's.
+            Conflict: The cluster is at its size limit, or another member has the address.
         """
         return await self._call(AddMember(node, peer_address), ClusterStatus, timeout)
 
     async def remove_member(self, node: str, *, timeout: Duration | None = None) -> ClusterStatus:
-        """Remove a member from the cluster and return how it is then; its process stops.
+        """Remove a member, whose process then stops, and return the cluster's new status.
 
         Raises:
-            Conflict: Too few voters would be left, or within reach of the leader.
+            Conflict: Too few voters would remain, or too few would be reachable from the leader.
         """
         return await self._call(RemoveMember(node), ClusterStatus, timeout)
 
     async def transfer_leadership(
         self, to: str | None = None, *, timeout: Duration | None = None
     ) -> ClusterStatus:
-        """Hand leadership to a voter, or to the one that is furthest along.
+        """Transfer leadership to `to` or to the most up-to-date voter; return the cluster's status.
 
         Raises:
-            Conflict: `to` is no voter.
-            NotReady: It cannot take over now.
+            Conflict: `to` is not a voter.
+            NotReady: The voter cannot take over now.
         """
         return await self._call(TransferLeadership(to), ClusterStatus, timeout)
 
     async def member(self, node: str, *, timeout: Duration | None = None) -> ClusterStatus:
-        """Return what one member knows about the cluster; Conflict if it cannot be asked."""
+        """Return one member's view of the cluster, or raise `Conflict` if it cannot be queried."""
         return await self._call(MemberCall(node), ClusterStatus, timeout)
 
     async def changes(
         self, node: str, *, after: int = 0, timeout: Duration | None = None
     ) -> list[Change]:
-        """Return who changed what through one member, behind the `number` of a change."""
+        """Return the audit records of one member whose `number` is greater than `after`."""
         return (await self._call(ChangesCall(node, after), ChangeList, timeout)).changes
 
     async def reset_time(self, *, timeout: Duration | None = None) -> ClusterStatus:
-        """Set the cluster's time back to its members' clocks, if wrong ones had carried it ahead.
+        """Reset the cluster's time after wrong clocks have advanced it, and return its status.
 
         Raises:
-            Conflict: A member is of a version that cannot do it.
+            Conflict: A member runs a version that does not support this.
         """
         return await self._call(ResetTime(), ClusterStatus, timeout)
 
 
-def _loop_time() -> float:
-    return asyncio.get_running_loop().time()
-
-
 def now_ms() -> int:
-    """Return the wall clock, milliseconds since 1970."""
     return time.time_ns() // 1_000_000

@@ -1,39 +1,41 @@
-"""The blocking client: the same methods, on one background thread with an event loop.
-
-Safe to share between threads, but not with a forked child, in which it refuses every call: two
-processes on one connection would read each other's answers. A client that nobody closed is closed
-when the interpreter ends.
-"""
+"""The blocking client, which runs an `AsyncClient` on a background thread."""
 
 import os
 import weakref
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import update_wrapper
-from types import TracebackType
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, cast
 
 from raftq.client.arguments.filters import FilterKeywords
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
+from raftq.client.direct_calls import Inline, is_inline
 from raftq.client.events import BlockingEvents, Events
-from raftq.client.loop_thread import LoopThread, is_dropping
-from raftq.protocol.errors import InvalidRequest
+from raftq.client.loop_thread import LoopThread, is_in_finalizer
+from raftq.protocol.errors import InvalidRequest, NoLeader
 from raftq.protocol.fields import Consistency
 from raftq.protocol.replies import TaskStatus
 
 P = ParamSpec("P")
 R = TypeVar("R")
 _CLOSED: Final = "this client is closed"
-_BEFORE_FORK: Final = "this client was made before the fork; make one in each process"
+_BEFORE_FORK: Final = "this client was created before a fork; create one in each process"
 
 
 def _blocking(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, R]],
+    inline: bool = False,
 ) -> Callable[Concatenate["Client", P], R]:
-    """Return the blocking twin of a method, with the same arguments."""
+    """Wrap a coroutine method as a blocking method with the same signature. See `Inline`."""
 
     def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self.run(lambda client: method(client, *args, **kwargs))
+        def bound(client: AsyncClient) -> Coroutine[Any, Any, R]:
+            return method(client, *args, **kwargs)
+
+        try:
+            return self.run(Inline(bound) if inline else bound)
+        except NoLeader as error:  # The frames of the retry loop would only bury the message.
+            raise error.with_traceback(None) from None
 
     update_wrapper(call, method)
     return call
@@ -42,7 +44,7 @@ def _blocking(
 def _direct(
     method: Callable[Concatenate[AsyncClient, P], R],
 ) -> Callable[Concatenate["Client", P], R]:
-    """Return a method that does not wait, as it is."""
+    """Wrap a method that does not wait."""
 
     def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> R:
         return method(self._client, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
@@ -51,10 +53,10 @@ def _direct(
     return call
 
 
-def _followed(
+def _blocking_events(
     method: Callable[Concatenate[AsyncClient, P], Events],
 ) -> Callable[Concatenate["Client", P], BlockingEvents]:
-    """Return the blocking twin of a method that follows events."""
+    """Wrap a method that returns `Events`."""
 
     def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> BlockingEvents:
         return BlockingEvents(method(self._client, *args, **kwargs), self._run_and_wait)  # pyright: ignore[reportPrivateUsage]
@@ -64,15 +66,16 @@ def _followed(
 
 
 class Client:
-    """A blocking client of one cluster. Use it in `with`, or close it.
+    """A blocking client of one cluster, with the arguments and methods of `AsyncClient`.
 
-    Args:
-        addresses: See `AsyncClient`.
-        timeout: See `AsyncClient`.
-        connect_timeout: See `AsyncClient`.
-        name: See `AsyncClient`.
-        token: See `AsyncClient`.
-        tls_ca: See `AsyncClient`.
+    Use it in `with`, or call `close`; otherwise it is closed at interpreter exit. It is
+    thread-safe. In a forked child it rejects every call, because two processes on one connection
+    would read each other's replies.
+
+    Example:
+        >>> with Client("raftq://127.0.0.1:7601", timeout="5s") as client:
+        ...     client.enqueue("mail", b"hello").created
+        True
     """
 
     def __init__(
@@ -85,7 +88,7 @@ class Client:
         tls_ca: str | os.PathLike[str] | None = None,
         connect_timeout: Duration | None = None,
     ) -> None:
-        self._begin(
+        self._initialize(
             AsyncClient(
                 addresses,
                 timeout=timeout,
@@ -98,108 +101,107 @@ class Client:
 
     @classmethod
     def over(cls, client: AsyncClient) -> Self:
-        """Return a blocking client with the methods of an asynchronous one, which it owns.
-
-        No other loop may use that one from now on.
-        """
+        """Create a blocking client that takes exclusive ownership of an `AsyncClient`."""
         blocking = cls.__new__(cls)
-        blocking._begin(client)
+        blocking._initialize(client)
         return blocking
 
-    def _begin(self, client: AsyncClient) -> None:
+    def _initialize(self, client: AsyncClient) -> None:
         self._client = client
-        self._refusal: str | None = None
-        """Why it takes no calls any more."""
+        self._unusable_reason: str | None = None
         self._thread = LoopThread(client)
-        self._dropped = weakref.finalize(self, self._thread.tell_to_end)
-        self._dropped.atexit = False  # The thread sees to that itself.
+        self._finalizer = weakref.finalize(self, self._thread.request_stop)
+        self._finalizer.atexit = False  # The thread has its own exit handler.
         _open_clients.add(self)
 
     def __enter__(self) -> "Client":
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def run(self, call: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Run a coroutine on the client's thread and wait for it.
+        """Run the coroutine `call(async_client)` on the client's thread, and return its result.
 
-        In a `__del__` that Python runs on the thread of a client, as it mostly does, nothing can be
-        waited for: the call is only begun, and returns None.
+        A `__del__` method often runs on a client's own thread, where it cannot wait. In that case
+        the call is only started, and the result is None.
 
         Raises:
-            InvalidRequest: The client is closed, or this is its own thread.
-            ConnectionLost: Another thread closed the client meanwhile.
+            InvalidRequest: The client is closed, or the caller is on the client's own thread.
+            ConnectionLost: Another thread closed the client during the call.
         """
-        if not is_dropping():
+        if not is_in_finalizer():
             return self._run_and_wait(call)
-        if self._refusal is not None:
-            raise InvalidRequest(self._refusal)
-        self._thread.begin(call)
+        if self._unusable_reason is not None:
+            raise InvalidRequest(self._unusable_reason)
+        self._thread.run_detached(call)
         return cast(R, None)
 
     def _run_and_wait(self, call: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        self._refuse_own_thread()
-        if self._refusal is not None:
-            raise InvalidRequest(self._refusal)
+        self._reject_own_thread()
+        if self._unusable_reason is not None:
+            raise InvalidRequest(self._unusable_reason)
+        if (direct := self._thread.direct) is not None and is_inline(call):
+            return direct.run(call)
         return self._thread.bridge.run(lambda: call(self._client))
 
     def close(self) -> None:
-        """Close the connections and end the thread; harmless when repeated.
+        """Close the connections and stop the thread. This is idempotent.
 
         Raises:
-            InvalidRequest: This is the client's own thread, which cannot wait for itself.
+            InvalidRequest: The caller is on the client's own thread, which cannot wait for itself.
         """
-        waits = not is_dropping()
+        waits = not is_in_finalizer()
         if waits:
-            self._refuse_own_thread()
-        if self._refusal is _BEFORE_FORK:
+            self._reject_own_thread()
+        if self._unusable_reason is _BEFORE_FORK:
             return
-        self._refusal = _CLOSED
+        self._unusable_reason = _CLOSED
         if waits:
-            self._thread.end()
+            self._thread.stop()
         else:
-            self._thread.tell_to_end()
+            self._thread.request_stop()
 
-    def _leave_to_parent(self) -> None:
-        """Become unusable in a forked child, without touching what the parent goes on using."""
-        self._dropped.detach()  # It would write to what wakes the parent's loop.
-        self._refusal = _BEFORE_FORK
+    def _disable_after_fork(self) -> None:
+        """Disable the client in a forked child without touching resources that the parent uses."""
+        self._finalizer.detach()  # The finalizer would write to the parent loop's wake-up socket.
+        self._unusable_reason = _BEFORE_FORK
+        if self._thread.direct is not None:
+            self._thread.direct.end_after_fork()
 
-    def _refuse_own_thread(self) -> None:
+    def _reject_own_thread(self) -> None:
         if self._thread.is_current:
-            raise InvalidRequest("this is the client's own thread; use AsyncClient in coroutines")
+            raise InvalidRequest(
+                "cannot block the client's own thread; use AsyncClient in coroutines"
+            )
 
     @property
     def last_index(self) -> int:
-        """The newest log index of which an answer told this client; see `AsyncClient`."""
+        """The highest log index that this client has seen; see `AsyncClient.last_index`."""
         return self._client.last_index
 
     new_id = _direct(AsyncClient.new_id)
     new_task = _direct(AsyncClient.new_task)
-    enqueue = _blocking(AsyncClient.enqueue)
-    enqueue_many = _blocking(AsyncClient.enqueue_many)
+    enqueue = _blocking(AsyncClient.enqueue, inline=True)
+    enqueue_many = _blocking(AsyncClient.enqueue_many, inline=True)
     enqueue_parts = _blocking(AsyncClient.enqueue_parts)
-    prepare = _blocking(AsyncClient.prepare)
-    confirm = _blocking(AsyncClient.confirm)
+    prepare = _blocking(AsyncClient.prepare, inline=True)
+    confirm = _blocking(AsyncClient.confirm, inline=True)
     confirm_many = _blocking(AsyncClient.confirm_many)
-    publish = _blocking(AsyncClient.publish)
+    publish = _blocking(AsyncClient.publish, inline=True)
     bind = _blocking(AsyncClient.bind)
     put_binding = _blocking(AsyncClient.put_binding)
     unbind = _blocking(AsyncClient.unbind)
     bindings = _blocking(AsyncClient.bindings)
-    set_value = _blocking(AsyncClient.set_value)
-    add_to_value = _blocking(AsyncClient.add_to_value)
-    delete_values = _blocking(AsyncClient.delete_values)
-    values = _blocking(AsyncClient.values)
+    set_value = _blocking(AsyncClient.set_value, inline=True)
+    set_result = _blocking(AsyncClient.set_result, inline=True)
+    add_to_value = _blocking(AsyncClient.add_to_value, inline=True)
+    delete_values = _blocking(AsyncClient.delete_values, inline=True)
+    values = _blocking(AsyncClient.values, inline=True)
     lease = _blocking(AsyncClient.lease)
+    watch = _blocking(AsyncClient.watch)
     announce_worker = _blocking(AsyncClient.announce_worker)
-    ack = _blocking(AsyncClient.ack)
+    ack = _blocking(AsyncClient.ack, inline=True)
     ack_many = _blocking(AsyncClient.ack_many)
     fail = _blocking(AsyncClient.fail)
     fail_many = _blocking(AsyncClient.fail_many)
@@ -210,14 +212,16 @@ class Client:
     cancel = _blocking(AsyncClient.cancel)
     cancel_many = _blocking(AsyncClient.cancel_many)
     edit = _blocking(AsyncClient.edit)
+    arguments = _blocking(AsyncClient.arguments)
     retry = _blocking(AsyncClient.retry)
     cancel_where = _blocking(AsyncClient.cancel_where)
     purge = _blocking(AsyncClient.purge)
-    redrive = _blocking(AsyncClient.redrive)
+    resumes = _blocking(AsyncClient.resumes)
+    retry_where = redrive = _blocking(AsyncClient.retry_where)
     discard = _blocking(AsyncClient.discard)
     move = _blocking(AsyncClient.move)
-    task = _blocking(AsyncClient.task)
-    result = _blocking(AsyncClient.result)
+    task = _blocking(AsyncClient.task, inline=True)
+    result = _blocking(AsyncClient.result, inline=True)
     payload = _blocking(AsyncClient.payload)
     why = _blocking(AsyncClient.why)
     tasks_page = _blocking(AsyncClient.tasks_page)
@@ -230,7 +234,7 @@ class Client:
         timeout: Duration | None = None,
         **where: Unpack[FilterKeywords],
     ) -> Iterator[TaskStatus]:
-        """Iterate over all tasks that match, in the order of their enqueue; see `AsyncClient`."""
+        """Iterate over all matching tasks; see `AsyncClient.tasks`."""
         after: int | None = 0
         while after is not None:
             page = self.tasks_page(
@@ -243,7 +247,21 @@ class Client:
             yield from page.tasks
             after = page.next_after
 
-    events = _followed(AsyncClient.events)
+    search = _blocking(AsyncClient.search)
+    record = _blocking(AsyncClient.record)
+    erase = _blocking(AsyncClient.erase)
+    statistics = _blocking(AsyncClient.statistics)
+    errors = _blocking(AsyncClient.errors)
+    workflows = _blocking(AsyncClient.workflows)
+    workflow = _blocking(AsyncClient.workflow)
+    schedule_runs = _blocking(AsyncClient.schedule_runs)
+    findings = _blocking(AsyncClient.findings)
+    report_attempts = _blocking(AsyncClient.report_attempts)
+    checkpoint = _blocking(AsyncClient.checkpoint)
+    suspend_many = _blocking(AsyncClient.suspend_many)
+    signal = _blocking(AsyncClient.signal)
+    steps = _blocking(AsyncClient.steps)
+    events = _blocking_events(AsyncClient.events)
     task_names = _blocking(AsyncClient.task_names)
     workers = _blocking(AsyncClient.workers)
     queue = _blocking(AsyncClient.queue)
@@ -263,6 +281,19 @@ class Client:
     pause_schedule = _blocking(AsyncClient.pause_schedule)
     resume_schedule = _blocking(AsyncClient.resume_schedule)
     delete_schedule = _blocking(AsyncClient.delete_schedule)
+
+    def group(self, number: int) -> "Client":
+        """Return a client that sees only one Raft group. The home group's number is 0."""
+        return Client.over(self._client.group(number))
+
+    groups = _blocking(AsyncClient.groups)
+    add_group = _blocking(AsyncClient.add_group)
+    drain_group = _blocking(AsyncClient.drain_group)
+    retire_group = _blocking(AsyncClient.retire_group)
+    prefer_leader = _blocking(AsyncClient.prefer_leader)
+    spread_queue = _blocking(AsyncClient.spread_queue)
+    enqueue_spread = _blocking(AsyncClient.enqueue_spread)
+
     cluster = _blocking(AsyncClient.cluster)
     add_member = _blocking(AsyncClient.add_member)
     remove_member = _blocking(AsyncClient.remove_member)
@@ -277,7 +308,7 @@ _open_clients: Final[weakref.WeakSet[Client]] = weakref.WeakSet()
 
 def _after_fork() -> None:
     for client in list(_open_clients):
-        client._leave_to_parent()  # pyright: ignore[reportPrivateUsage]  # Its own module.
+        client._disable_after_fork()  # pyright: ignore[reportPrivateUsage]  # Its own module.
 
 
 os.register_at_fork(after_in_child=_after_fork)

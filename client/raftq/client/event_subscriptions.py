@@ -1,13 +1,16 @@
-"""The subscriptions to events that a client has open: one for each iterator, at any node."""
+"""A client's open event subscriptions, one for each iterator."""
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random
 from typing import Final, Protocol
+from weakref import WeakValueDictionary
 
+from raftq.client.groups.directory import Directory
 from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS
-from raftq.client.transport.credentials import Credentials
+from raftq.client.transport.credentials import ClientCredentials
+from raftq.client.transport.dialling import unreachable
 from raftq.client.transport.endpoints import Address, Endpoints
 from raftq.client.transport.event_connection import open_link
 from raftq.client.transport.retries import closed_error
@@ -16,76 +19,62 @@ from raftq.protocol.events import Position, Subscribe, TaskEvent, too_many_subsc
 
 
 class Link(Protocol):
-    """One subscription at a node; see `EventConnection`."""
+    """A subscription at one node; see `EventConnection`."""
 
-    def told(self) -> TaskEvent | Position | None:
-        """Return what was told next; None if there is nothing yet."""
+    have_groups_changed: bool
+
+    def next_update(self) -> TaskEvent | Position | None:
+        """Return the next event or position that has arrived, or None."""
         ...
 
-    async def wait(self) -> None:
-        """Wait until more has come."""
-        ...
+    async def wait(self) -> None: ...
 
-    def close(self) -> None:
-        """End it."""
-        ...
+    def close(self) -> None: ...
 
 
 class Subscription:
-    """An iterator's link to whatever node it is at, on one event loop.
+    """An iterator's link to its current node, on one event loop.
 
-    It is apart from the iterator because that may be dropped on any thread, and this must then be
-    ended on its loop.
-
-    Args:
-        leave: Called when it has ended.
+    It is separate from the iterator, which may be garbage-collected on any thread, whereas the link
+    must be closed on its own loop. `leave` is called when the subscription has ended.
     """
 
     def __init__(self, leave: "Callable[[Subscription], None]") -> None:
         self._leave = leave
         self.link: Link | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
-        """Where it lives, once it has begun."""
         self.ended: Final = asyncio.Event()
 
     @property
     def is_lost(self) -> bool:
-        """Whether its loop was closed, and with it the link."""
+        """Whether its event loop was closed, which also closed the link."""
         return self.loop is not None and self.loop.is_closed()
 
     def unlink(self) -> None:
-        """Close the link; another node may be next."""
+        """Close the current link. The subscription may continue at another node."""
         link, self.link = self.link, None
         if link is not None:
             link.close()
 
     def end(self) -> None:
-        """End it for good; harmless when repeated."""
+        """End the subscription permanently. This is idempotent."""
         self.ended.set()
         self.unlink()
         self._leave(self)
 
     def end_soon(self) -> None:
-        """End it from any thread, without waiting; harmless when repeated."""
+        """End the subscription from any thread, without waiting. This is idempotent."""
         if self.ended.is_set():
             return
         if self.loop is None:
             self.ended.set()
         else:
-            with suppress(RuntimeError):  # It is lost.
+            with suppress(RuntimeError):  # The loop is closed.
                 self.loop.call_soon_threadsafe(self.end)
 
 
-class Follower:
-    """Follows events for one client.
-
-    Args:
-        seeds: Addresses of nodes.
-        random: Chooses among nodes, and jitters pauses.
-        clock: Monotonic seconds.
-        name: Who the client is, for the nodes' logs.
-        credentials: What nodes ask of the client, and it of them.
-    """
+class SubscriptionManager:
+    """Opens and tracks the event subscriptions of one client."""
 
     def __init__(
         self,
@@ -93,35 +82,57 @@ class Follower:
         random: Random,
         clock: Callable[[], float],
         name: str = "",
-        credentials: Credentials | None = None,
+        credentials: ClientCredentials | None = None,
     ) -> None:
-        # Not the endpoints of calls: those go to the leader, and events are better had elsewhere.
+        # Calls have their own endpoints, which prefer the leader. Events are better served by other
+        # nodes.
         self.endpoints: Final = Endpoints(seeds, random, clock)
         self.random: Final = random
+        self._clock = clock
         self._name = name
-        self._credentials = credentials or Credentials()
+        self._credentials = credentials or ClientCredentials()
         self._open: dict[Subscription, None] = {}
-        """Changed in single steps only: loops may run on different threads."""
+        """Modified only by atomic operations, because the loops may run on different threads."""
         self._is_closed = False
+        self._group: tuple[Directory, int] | None = None
+        self._children = WeakValueDictionary[int, SubscriptionManager]()
+
+    def for_group(self, directory: Directory, number: int) -> "SubscriptionManager":
+        """Return a new manager for the nodes of one Raft group. It is closed with this one."""
+        child = SubscriptionManager([], self.random, self._clock, self._name, self._credentials)
+        child._group, child._is_closed = (directory, number), self._is_closed
+        self._children[id(child)] = child
+        return child
+
+    async def locate(self, timeout: float) -> None:
+        """Look up the addresses of the group's nodes, unless they were configured."""
+        if self._group is not None:
+            directory, number = self._group
+            known = (await directory.require(number, timeout)).endpoints
+            self.endpoints.replace_seeds(known.known)
+            self.endpoints.group = known.group
 
     async def link(
-        self, address: Address, timeout: float, asked: Subscribe
+        self, address: Address, timeout: float, request: Subscribe
     ) -> tuple[Link, str, Position]:
-        """Connect to a node and subscribe; return the link, the cluster and where it begins."""
+        """Connect to a node and subscribe; return the link, cluster id and starting position."""
         hello_seconds = min(timeout, ATTEMPT_SECONDS)
-        link, hello, begins = await open_link(
-            address, self._name, self._credentials, hello_seconds, asked
+        link, hello, start = await open_link(
+            address, self._name, self._credentials, hello_seconds, request
         )
+        if self.endpoints.group not in (None, hello.group):
+            link.close()
+            raise unreachable(address, f"it is not a member of group {self.endpoints.group}")
         self.endpoints.learn(hello.nodes, None)
         self.endpoints.succeeded(address)
-        return link, hello.cluster_id, begins
+        return link, hello.cluster_id, start
 
     def enter(self, subscription: Subscription) -> None:
-        """Let a subscription begin on the running loop, until it leaves or the client is closed.
+        """Register a subscription on the running loop, until it leaves or the client is closed.
 
         Raises:
-            InvalidRequest: It is closed already.
-            RateLimited: Too many are open.
+            InvalidRequest: The client is closed.
+            RateLimited: Too many subscriptions are open.
         """
         if self._is_closed:
             raise closed_error(may_have_happened=False)
@@ -137,12 +148,14 @@ class Follower:
         self._open[subscription] = None
 
     def leave(self, subscription: Subscription) -> None:
-        """A subscription has ended."""
         self._open.pop(subscription, None)
 
     def close(self) -> None:
-        """End everything that is being followed."""
+        """End all subscriptions."""
         self._is_closed = True
+        for reference in self._children.valuerefs():  # Another thread may add one meanwhile.
+            if (child := reference()) is not None:
+                child.close()
         here = asyncio.get_running_loop()
         for each in list(self._open):
             if each.loop is here:

@@ -1,270 +1,208 @@
-"""Following events: from one node to the next without a gap, and nothing twice.
+"""Event iterators, which merge one `EventStream` for each Raft group.
 
-Every node tells the same events with the same positions. So when a connection ends, or a node hangs
-or stops, the next node is asked to go on behind what was received.
+The home group's node reports whether there are other groups, so with one group there is no further
+request or asyncio task. A group that appears later is read from the start of its log, because it
+may have received tasks before the subscriber learned of it.
 """
 
 import asyncio
-from collections import deque
-from collections.abc import Callable, Collection, Coroutine
-from types import TracebackType
-from typing import Any, Final, NamedTuple, Self, TypeAlias
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final, Self, TypeAlias
 
-from raftq.client.event_subscriptions import Follower, Link, Subscription
-from raftq.client.transport.endpoints import Address
-from raftq.protocol.errors import (
-    ConnectionLost,
-    EventsLost,
-    Forbidden,
-    NoLeader,
-    OutcomeUnknown,
-    RaftqError,
-    UnavailableError,
-)
-from raftq.protocol.events import Position, Subscribe, TaskEvent
-from raftq.protocol.fields import TaskState
+from raftq.client.event_stream import EventStream, WantedEvents
+from raftq.client.event_subscriptions import SubscriptionManager
+from raftq.client.groups.by_task import from_all
+from raftq.client.groups.directory import Directory
+from raftq.client.groups.paging import groups_with
+from raftq.protocol.errors import InvalidRequest, RaftqError
+from raftq.protocol.events import Position, TaskEvent
+from raftq.protocol.placement import HOME, spread_group
 
-_PAUSE_SECONDS: Final = 0.01
-_PAUSE_MAX_SECONDS: Final = 0.2
-_TRY_SECONDS: Final = 2.0
-"""How long one node may try to learn what "now" is."""
-_SUBSCRIPTION: Final = 1
-"""Each has a connection of its own, so the number is always the same."""
-_ELSEWHERE: Final = (UnavailableError, OutcomeUnknown, EventsLost)
-"""What another node may do better."""
+_LOG_START: Final = Position(0)
 _Run: TypeAlias = Callable[[Callable[[object], Coroutine[Any, Any, bool | None]]], bool | None]
 
 
-class WantedEvents(NamedTuple):
-    """Which events to follow; what is left out does not matter."""
-
-    queue: str | None = None
-    states: Collection[TaskState] = ()
-    task_id: bytes | None = None
-    name: str | None = None
-    """Nodes do not filter by it."""
-
-
 class Events:
-    """Events to iterate over with `async for`, for ever or until they are closed.
+    """An asynchronous iterator of task events, which runs until it is closed.
 
-    After an error the next iteration goes on from where it was, so that a program that caught
-    `UnavailableError` only needs to go on. Entered with `async with`, the subscription begins
-    there and not with the first iteration.
+    After an error such as `UnavailableError`, the next iteration resumes where the last one
+    stopped. The subscription starts on `async with`, or otherwise with the first iteration.
     """
 
     def __init__(
-        self, follower: Follower, wanted: WantedEvents, after: Position | None, timeout: float
+        self,
+        follower: SubscriptionManager,
+        wanted: WantedEvents,
+        after: Position | None,
+        timeout: float,
+        directory: Directory | None = None,
+        positions: Mapping[int, Position] | None = None,
     ) -> None:
-        self._follower = follower
+        self._manager = follower  # The parameter keeps its released name.
         self._wanted = wanted
         self._timeout = timeout
-        self._received = after
-        """Behind everything that came; None before it is known what "now" is."""
-        self._taken = after
-        self._buffer: deque[TaskEvent] = deque()
-        self._subscription = Subscription(follower.leave)
-        self._address: Address = ("", 0)
-        """Of the node that the link leads to."""
-        self._cluster = ""
+        self._directory = directory
+        self._has_only_home_position = after is not None
+        self._starts = dict(positions or {})
+        self._default_start = _LOG_START if positions else None
+        """Where a group without a position starts. None means now."""
+        self._home = EventStream(follower, wanted, self._starts.get(HOME, after), timeout)
+        self._streams = {HOME: self._home}
+        self._fills: dict[int, asyncio.Task[RaftqError | None]] = {}
+        """The streams that are being filled. Nothing is taken from them, even by another thread."""
+        self._has_begun = self._must_read_table = False
 
     def __del__(self) -> None:
-        """End the subscription when nobody can iterate any more, as after a `break`."""
-        self._subscription.end_soon()
+        """End the subscription when the iterator is dropped, for example after a `break`."""
+        self.end_soon()
 
     @property
     def position(self) -> Position | None:
-        """Behind the event returned last: where to go on later, in another program too.
+        """The position after the last returned event, from which any program can resume.
 
-        None before it is connected for the first time, if no position was given.
+        It is None until the first connection, unless a starting position was given. With several
+        Raft groups it covers only the home group; see `positions`.
         """
-        return self._taken
+        return self._home.position
+
+    @property
+    def positions(self) -> dict[int, Position]:
+        """The position in each Raft group, by its number. Pass it to `events` to resume."""
+        streams = list(self._streams.items())
+        return self._starts | {number: at for number, x in streams if (at := x.position)}
 
     async def __aenter__(self) -> Self:
         await self.begin()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> TaskEvent:
-        if not self._buffer and not await self.fill():
+        if not self.has_events and not await self.fill():
             raise StopAsyncIteration
         return self.take()
 
     async def begin(self) -> None:
-        """Subscribe at a node, unless that is done.
+        """Subscribe at a node, unless already subscribed. Raises the same errors as `fill`."""
+        await self._begin(HOME)
+        await self._add_new_groups()
+        self._has_begun, self._default_start = True, _LOG_START
+        if len(self._streams) > 1:
+            await from_all([self._begin(number) for number in self._streams])
 
-        Raises:
-            EventsLost: No node that can be reached keeps events from so far back.
-            UnavailableError: No node could be reached in time.
-        """
-        if self._subscription.link is None:
-            self._subscription.link = await self._connected()
+    async def _begin(self, number: int) -> None:
+        try:
+            if number not in self._fills:
+                await self._streams[number].begin()
+        except RaftqError as error:
+            self._fail(number, error)
 
     def take(self) -> TaskEvent:
-        """Return the next event that has come."""
-        event = self._buffer.popleft()
-        self._taken = event.position if self._buffer else self._received
-        return event
+        """Return the next buffered event."""
+        return (self._buffered() or self._home).take()
 
     @property
     def has_events(self) -> bool:
-        """Whether an event can be taken at once."""
-        return bool(self._buffer)
+        """Whether an event is buffered."""
+        return self._buffered() is not None
+
+    def _buffered(self) -> EventStream | None:
+        for number, stream in self._streams.items():
+            if stream.has_events and number not in self._fills:
+                return stream
+        return None
 
     async def fill(self) -> bool:
-        """Wait until there are events to take; false if these were closed.
+        """Wait until an event is buffered. Return False if the iterator was closed instead.
 
         Raises:
-            EventsLost: No node that can be reached keeps what comes next.
+            EventsLost: No reachable node still has the next events.
             UnavailableError: No node could be reached in time.
         """
-        tries = 0
-        while not self._buffer and not self._subscription.ended.is_set():
-            link = self._subscription.link
+        while not self.has_events and not self._home.is_ended:
             try:
-                if link is None:
-                    link = self._subscription.link = await self._connected()
-                if self._receive(link):
-                    tries = 0
-                else:
-                    await link.wait()
-            except (*_ELSEWHERE, Forbidden):
-                if self._subscription.ended.is_set():
-                    break
-                if link is None:
+                await (self._add_new_groups() if self._has_begun else self.begin())
+            except RaftqError:
+                if not self._home.is_ended:
                     raise
-                self._follower.endpoints.failed(self._address)
-                self._subscription.unlink()
-                await self._pause(tries)
-                tries += 1
-        return bool(self._buffer)
+            is_alone = len(self._streams) == 1 and not self._fills
+            await (self._home.fill() if is_alone else self._fill_any())
+        return self.has_events
 
-    def _receive(self, link: Link) -> bool:
-        """Take over what a node has told; false if that is nothing."""
-        has_come = False
-        while (told := link.told()) is not None:
-            has_come = True
-            received = self._received
-            assert received is not None, "a node that told something has told where it begins"
-            position = told.position if isinstance(told, TaskEvent) else told
-            if (
-                isinstance(told, TaskEvent)
-                and position > received
-                and self._wanted.name in (None, told.name)
-            ):
-                self._buffer.append(told)
-            self._received = max(position, received)
-        if not self._buffer:
-            self._taken = self._received
-        return has_come
+    async def _fill_any(self) -> None:
+        """Wait for any stream. The others keep waiting, so their failover is not interrupted."""
+        for number, stream in self._streams.items():
+            if number not in self._fills:
+                self._fills[number] = asyncio.create_task(_fill(stream))
+        await asyncio.wait(self._fills.values(), return_when=asyncio.FIRST_COMPLETED)
+        for number, task in list(self._fills.items()):
+            if task.done():
+                del self._fills[number]
+                if not task.cancelled() and (error := task.result()):
+                    self._fail(number, error)
+
+    def _fail(self, number: int, error: RaftqError) -> None:
+        """Raise a stream's error, unless its group was retired and may have been stopped."""
+        group = None if self._directory is None else self._directory.known(number)
+        if group is None:
+            raise error
+        if group.holds_tasks:
+            raise group.named(error)
+        self._streams.pop(number).end()
+
+    async def _add_new_groups(self) -> None:
+        self._must_read_table |= self._home.take_group_change()
+        if self._directory is None or not self._must_read_table:
+            return
+        groups = await groups_with(self._directory, self._wanted.queue, self._timeout)
+        numbers = [each.number for each in groups if each.number != HOME]
+        if (task_id := self._wanted.task_id) is not None:
+            numbers = [each for each in numbers if each == spread_group(task_id)]
+        if numbers and self._has_only_home_position and not self._has_begun:
+            raise InvalidRequest(
+                "a log index is a position in the home group only, but these events also come from "
+                "other groups; resume from `positions`, or with --after 0:17,1:42"
+            )
+        for number in numbers:
+            if number not in self._streams and not self._home.is_ended:
+                manager = self._manager.for_group(self._directory, number)
+                start = self._starts.get(number, self._default_start)
+                self._streams[number] = EventStream(manager, self._wanted, start, self._timeout)
+        self._must_read_table = False
 
     async def close(self) -> None:
-        """End the subscription; an iteration that waits ends. Harmless when repeated."""
+        """End the subscription and any iteration that is waiting. This is idempotent."""
         self.end()
         await asyncio.sleep(0)  # Let the transport close its socket.
 
     def end(self) -> None:
         """End the subscription without waiting for the socket to be closed."""
-        self._subscription.end()
+        for stream in self._streams.values():
+            stream.end()
+        for task in self._fills.values():
+            task.cancel()
 
     def end_soon(self) -> None:
         """End the subscription from any thread, without waiting."""
-        self._subscription.end_soon()
-
-    # ------------------------------------------------------------ connecting
-
-    async def _connected(self) -> Link:
-        """Subscribe at the node that serves best, trying others until the timeout.
-
-        That events are lost is raised only when every other node was asked as well: each keeps
-        them since its own start.
-        """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._timeout
-        self._follower.enter(self._subscription)
-        endpoints, tries = self._follower.endpoints, 0
-        lost: list[EventsLost] = []
-        asked: set[Address] = set()
-        last: RaftqError | None = None
-        while True:
-            address = endpoints.choose()
-            try:
-                return await self._subscribed(address, deadline - loop.time())
-            except _ELSEWHERE as error:
-                if last is None or loop.time() < deadline:
-                    last = error  # A try that the deadline cut off tells less than the one before.
-                lost += [error] if isinstance(error, EventsLost) else []
-                endpoints.failed(address)
-                endpoints.refuse_http_ports(address, error)
-            asked.add(address)
-            if lost and asked >= set(endpoints.known):
-                raise min(lost, key=_oldest_index)
-            if self._subscription.ended.is_set() or loop.time() >= deadline:
-                raise NoLeader(f"no node told events before the deadline ({last.message})")
-            await self._pause(tries)
-            tries += 1
-
-    async def _subscribed(self, address: Address, timeout: float) -> Link:
-        wanted, after = self._wanted, self._received
-        asked = Subscribe(
-            max(int(min(timeout, _TRY_SECONDS) * 1_000), 1),
-            _SUBSCRIPTION,
-            wanted.queue,
-            list(wanted.states),
-            wanted.task_id,
-            None if after is None else after.log_index,
-            None if after is None else after.number,
-        )
-        link, cluster, begins = await self._follower.link(address, max(timeout, 0.001), asked)
-        try:
-            self._judge(address, cluster)
-        except RaftqError:
-            link.close()
-            raise
-        self._cluster, self._address = cluster, address
-        if after is None:
-            self._received = self._taken = begins
-        return link
-
-    def _judge(self, address: Address, cluster: str) -> None:
-        """Refuse a node that does not tell the events of the cluster that is followed.
-
-        A cluster that is being founded has no name yet; nor has a node that is new in one.
-        """
-        if self._subscription.ended.is_set():
-            raise ConnectionLost("these events were closed")
-        if self._cluster and not cluster:
-            raise NoLeader(f"{address[0]}:{address[1]} knows of no cluster yet")
-        if self._cluster and self._cluster != cluster:
-            raise EventsLost(f"another cluster answers at {address[0]}:{address[1]}")
-
-    async def _pause(self, tries: int) -> None:
-        """Pause for a moment, but not beyond `close`."""
-        pause = min(_PAUSE_SECONDS * 2.0 ** min(tries, 16), _PAUSE_MAX_SECONDS)
-        try:
-            async with asyncio.timeout(pause * (0.5 + self._follower.random.random())):
-                await self._subscription.ended.wait()
-        except TimeoutError:
-            pass
+        for stream in list(self._streams.values()):
+            stream.end_soon()
 
 
-def _oldest_index(error: EventsLost) -> int:
-    index = error.facts.get("oldest_index")
-    return index if isinstance(index, int) else 2**63
+async def _fill(stream: EventStream) -> RaftqError | None:
+    """Fill a stream. The error is returned, because a dropped iterator would never retrieve it."""
+    try:
+        await stream.fill()
+    except RaftqError as error:
+        return error
+    return None
 
 
 class BlockingEvents:
-    """The same for blocking code: iterate over it on one thread at a time."""
+    """The blocking form of `Events`. Only one thread at a time may iterate over it."""
 
     def __init__(self, events: Events, run: "_Run") -> None:
         self._events = events
@@ -272,19 +210,19 @@ class BlockingEvents:
 
     @property
     def position(self) -> Position | None:
-        """Behind the event returned last; see `Events`."""
+        """The position after the last returned event; see `Events.position`."""
         return self._events.position
+
+    @property
+    def positions(self) -> dict[int, Position]:
+        """The position in each Raft group; see `Events.positions`."""
+        return self._events.positions
 
     def __enter__(self) -> Self:
         self._run(lambda _: self._events.begin())
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __iter__(self) -> Self:
@@ -296,5 +234,5 @@ class BlockingEvents:
         return self._events.take()
 
     def close(self) -> None:
-        """End the subscription; harmless when repeated."""
+        """End the subscription. This is idempotent."""
         self._events.end_soon()

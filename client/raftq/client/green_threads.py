@@ -1,35 +1,66 @@
-"""Under gevent or eventlet, the thread of a client is a greenlet in the thread of all others.
+"""Support for gevent and eventlet, where a client's thread is a greenlet.
 
-asyncio knows one running loop for each real thread. So a second client could not start, and Django
-would take the whole program for a coroutine; here the loop runs only while its greenlet does.
+asyncio tracks one running loop per OS thread. A second client could therefore not start, and Django
+would treat the whole program as a coroutine. This module makes a client's loop the running loop
+only while the client's greenlet is active. The same holds for the hooks of async generators, with
+which one client's loop would otherwise close the connections of another.
 """
 
 import asyncio
+import os
 import sys
 import weakref
 from typing import Any
 
 
 def keep_loop_to_this_greenlet() -> None:
-    """Call it where a loop is about to run; in a real thread it does nothing."""
+    """Call this just before running a loop. It does nothing in an OS thread."""
     greenlet: Any = sys.modules.get("greenlet")
     if greenlet is not None and greenlet.getcurrent().parent is not None:
         if not isinstance(greenlet.gettrace(), _Switches):
             greenlet.settrace(_Switches(greenlet.gettrace()))
-        greenlet.gettrace().loops[greenlet.getcurrent()] = asyncio._get_running_loop()
+        greenlet.gettrace().loops[greenlet.getcurrent()] = _loop_state()
         asyncio._set_running_loop(None)
+
+
+def _loop_state() -> tuple[Any, Any]:
+    return asyncio._get_running_loop(), sys.get_asyncgen_hooks()
 
 
 class _Switches:
     def __init__(self, other: Any) -> None:
         self._other = other
-        self.loops = weakref.WeakKeyDictionary[Any, asyncio.AbstractEventLoop | None]()
-        """Of a client's greenlet: its loop while it rests, and that of others while it runs."""
+        self.loops = weakref.WeakKeyDictionary[Any, tuple[Any, Any]]()
+        """For each client greenlet: its own loop while suspended, and the displaced loop while
+        active."""
 
     def __call__(self, event: str, origin_and_target: tuple[Any, Any]) -> None:
         for each in origin_and_target:
             if each in self.loops:
-                loop, self.loops[each] = self.loops[each], asyncio._get_running_loop()
+                (loop, hooks), self.loops[each] = self.loops[each], _loop_state()
                 asyncio._set_running_loop(loop)
+                sys.set_asyncgen_hooks(*hooks)
         if self._other is not None:
             self._other(event, origin_and_target)
+
+
+def _suspend_inherited_loops() -> None:
+    """Unlike a thread, a greenlet survives a fork, and would read the replies to its parent."""
+    greenlet: Any = sys.modules.get("greenlet")
+    switches = greenlet and greenlet.gettrace()
+    if isinstance(switches, _Switches):
+        for each, (loop, _) in switches.loops.items():
+            if loop is not None and each is not greenlet.getcurrent():
+                _inherited.append(each)
+                # A loop calls this after each poll, before it runs any callback.
+                loop._process_events = _suspend_forever
+
+
+def _suspend_forever(_events: object) -> None:
+    while True:
+        sys.modules["greenlet"].getcurrent().parent.switch()
+
+
+_inherited: list[Any] = []
+"""Collecting one of these greenlets would run its cleanup on the parent's connections."""
+os.register_at_fork(after_in_child=_suspend_inherited_loops)

@@ -1,11 +1,11 @@
-"""The thread on which a blocking client lives: an event loop that runs the calls of other threads.
+"""The background thread of a blocking client, whose event loop runs the calls of other threads.
 
-Whoever drops a client without closing it has the garbage collector end the thread, and the
-collector may run anywhere: in the middle of something that this thread needs. So it only tells the
-thread to end; the interpreter waits for it before it ends itself.
+If a client is dropped without being closed, the garbage collector stops the thread. The collector
+can run anywhere, even inside code that this thread depends on, so it only requests the stop. The
+interpreter waits for the thread at exit.
 
-The collector also runs each `__del__`, and mostly here, because this thread makes most objects.
-What a `__del__` calls is begun then, and nobody waits for it: that would hold up all other calls.
+The collector also runs `__del__` methods, usually on this thread because it allocates the most
+objects. A call from a `__del__` is detached: waiting for it would block all other calls.
 """
 
 import asyncio
@@ -22,77 +22,73 @@ from types import FrameType
 from typing import Any, Final, TypeVar
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.direct_calls import DirectCalls
 from raftq.client.green_threads import keep_loop_to_this_greenlet
 from raftq.client.thread_bridge import ThreadBridge, ThreadCall, wait_for_lock
 
 R = TypeVar("R")
 _END_SECONDS: Final = 2.0
-_UNHEARD_SECONDS: Final = 1.0
-"""How long the end of the thread waits for calls that nobody waits for."""
+_DETACHED_SECONDS: Final = 1.0
+"""How long shutdown waits for detached calls."""
 _log = logging.getLogger(__name__)
 
 
 class LoopThread:
-    """A running thread with the loop of a client.
-
-    Args:
-        client: Is closed when the thread ends.
-    """
+    """A running thread with an event loop. It closes `client` when it stops."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
         self.loop: Final = asyncio.new_event_loop()
         self.bridge: Final = ThreadBridge(self.loop)
-        """Runs what other threads ask for."""
-        self._told_to_end: asyncio.Future[None] = self.loop.create_future()
+        route = client.route
+        self.direct: Final = None if route is None else DirectCalls(client, route, self.bridge)
+        self._stop_requested: asyncio.Future[None] = self.loop.create_future()
         self._has_ended = False
         self._closers: Final[deque[threading.Lock]] = deque()
-        """Each is held until the thread has ended."""
-        self._unheard: Final[set[asyncio.Task[None]]] = set()
+        """One lock for each thread that waits in `stop`, released when this thread has stopped."""
+        self._detached: Final[set[asyncio.Task[None]]] = set()
         self._thread = threading.Thread(target=self._serve, name="raftq-client", daemon=True)
         self._thread.start()
         _running[self._thread.ident or 0] = self
 
     @property
     def is_current(self) -> bool:
-        """Whether this is the calling thread."""
         return _running.get(threading.get_ident()) is self
 
-    def begin(self, call: Callable[[AsyncClient], Coroutine[Any, Any, object]]) -> None:
-        """Run a coroutine on the thread without waiting; only the log tells if it fails."""
-        self.bridge.submit(ThreadCall(self.bridge, lambda: self._run_unheard(call)))
+    def run_detached(self, call: Callable[[AsyncClient], Coroutine[Any, Any, object]]) -> None:
+        """Run a coroutine on the thread without waiting for it. A failure is only logged."""
+        self.bridge.submit(ThreadCall(self.bridge, lambda: self._run_detached(call)))
 
-    def tell_to_end(self) -> None:
-        """Have the thread end its calls, then itself; harmless when repeated."""
-        with suppress(RuntimeError):  # It has ended.
-            self.loop.call_soon_threadsafe(self._hear)
+    def request_stop(self) -> None:
+        """Ask the thread to finish its calls and stop. This is idempotent."""
+        with suppress(RuntimeError):  # The loop is already closed.
+            self.loop.call_soon_threadsafe(self._on_stop_request)
 
-    def end(self) -> None:
-        """Have the thread end, and wait until it has."""
-        self.tell_to_end()
+    def stop(self) -> None:
+        """Stop the thread and wait for it."""
+        self.request_stop()
         ended = threading.Lock()
         ended.acquire()
         self._closers.append(ended)
-        # Looked at only now: the thread releases the locks when it has said that it ends.
+        # Check the flag after adding the lock: the thread sets the flag before it releases the
+        # locks.
         if not self._has_ended:
             wait_for_lock(ended)
-        self._thread.join()  # It is at its last instructions.
+        self._thread.join()  # The thread is about to exit.
 
-    # ------------------------------------------------------------ on the thread
-
-    def _hear(self) -> None:
-        if not self._told_to_end.done():
-            self._told_to_end.set_result(None)
+    def _on_stop_request(self) -> None:
+        if not self._stop_requested.done():
+            self._stop_requested.set_result(None)
 
     def _serve(self) -> None:
-        """Run the loop until it is told to end; what the thread opened, the thread closes."""
+        """Run the loop until a stop is requested, then close everything that the thread opened."""
         loop = self.loop
         keep_loop_to_this_greenlet()
         try:
-            while not self._told_to_end.done():
-                # A call that raises one of these ends the loop; its caller is told when it goes on.
+            while not self._stop_requested.done():
+                # A call that raises one of these stops the loop. Restarting it notifies the caller.
                 with suppress(SystemExit, KeyboardInterrupt):
-                    loop.run_until_complete(self._told_to_end)
+                    loop.run_until_complete(self._stop_requested)
             loop.run_until_complete(self._end_calls())
             loop.run_until_complete(loop.shutdown_asyncgens())
             loop.run_until_complete(loop.shutdown_default_executor())
@@ -103,25 +99,27 @@ class LoopThread:
             for closer in list(self._closers):
                 closer.release()
 
-    async def _run_unheard(
+    async def _run_detached(
         self, call: Callable[[AsyncClient], Coroutine[Any, Any, object]]
     ) -> None:
         task = asyncio.current_task()
         assert task is not None, "a coroutine that was submitted is a task"
-        self._unheard.add(task)
-        task.add_done_callback(self._unheard.discard)
+        self._detached.add(task)
+        task.add_done_callback(self._detached.discard)
         try:
             await call(self._client)
         except Exception as error:
             _log.error("call_of_dropped_object_failed", extra={"error": str(error)})
 
     async def _end_calls(self) -> None:
-        """Close the client and wait until each of its calls has told its caller."""
-        self.bridge.begin()
-        self.bridge.end()
-        await asyncio.sleep(0)  # What has just begun says whether somebody waits for it.
-        if self._unheard:
-            await asyncio.wait(self._unheard, timeout=_UNHEARD_SECONDS)
+        """Close the client, and wait until every call has notified its caller."""
+        self.bridge.start_pending()
+        self.bridge.close()
+        if self.direct is not None:
+            self.direct.end()
+        await asyncio.sleep(0)  # Let newly started calls register as detached.
+        if self._detached:
+            await asyncio.wait(self._detached, timeout=_DETACHED_SECONDS)
         await self._client.close()
         calls = asyncio.all_tasks() - {asyncio.current_task()}
         if calls:
@@ -132,8 +130,8 @@ class LoopThread:
                 await asyncio.wait(late, timeout=_END_SECONDS)
 
 
-def is_dropping() -> bool:
-    """Tell whether this is the thread of a client, which is here only to drop an object."""
+def is_in_finalizer() -> bool:
+    """Return whether the caller is a finalizer that runs on a client's thread."""
     if threading.get_ident() not in _running:
         return False
     frame: FrameType | None = sys._getframe()  # pyright: ignore[reportPrivateUsage] - documented in `sys`
@@ -144,15 +142,15 @@ def is_dropping() -> bool:
 
 _FINALIZE: Final = weakref.finalize.__call__.__code__  # pyright: ignore[reportUnknownMemberType] - generic
 _running: Final[dict[int, LoopThread]] = {}
-"""By what the system calls each thread, which it may call another one later."""
-os.register_at_fork(after_in_child=_running.clear)  # Only the forking thread is in the child.
+"""Keyed by thread id, which the system may reuse."""
+os.register_at_fork(after_in_child=_running.clear)  # Only the forking thread exists in the child.
 
 
 @atexit.register
 def _end_all() -> None:
-    """Let no loop run while the interpreter ends: it would warn of itself."""
+    """Stop all loops before the interpreter exits, to avoid warnings about running loops."""
     threads = list(_running.values())
     for thread in threads:
-        thread.tell_to_end()
+        thread.request_stop()
     for thread in threads:
-        thread.end()
+        thread.stop()

@@ -1,15 +1,15 @@
-"""Run coroutines of other threads on an event loop, and let those threads wait for them.
+"""Runs coroutines for other threads on an event loop, and lets those threads wait for them.
 
-`asyncio.run_coroutine_threadsafe` does the same with a future, a condition and a wake-up of the
-loop for every call. Here a call costs one lock, and threads share a wake-up.
+`asyncio.run_coroutine_threadsafe` needs a future, a condition and a loop wake-up for every call.
+Here a call costs one lock, and threads share a wake-up.
 
-A thread may be in the middle of anything here when it submits another call: a signal handler does
-that, and a `__del__` that the garbage collector runs. So nothing is locked, and each step is right
-whatever happens before the next one.
+The code is reentrant, because a signal handler or a `__del__` can submit a call while the same
+thread is in the middle of submitting another. It therefore takes no mutex, and every step is
+correct regardless of what happens before the next one.
 
-Threads that were answered together come back one after the other, each when it gets the
-interpreter's lock. The loop waits for them, but hardly longer than they take, so that their calls
-leave as one request: it is one log entry, which costs the nodes more than a few tasks do.
+Threads that receive their replies together submit their next calls one by one, as each acquires the
+GIL. The loop briefly waits for them so that their calls share one request. That request is one log
+entry, and an entry costs the nodes more than a few additional tasks do.
 """
 
 import asyncio
@@ -24,111 +24,103 @@ from raftq.protocol.errors import ConnectionLost
 
 R = TypeVar("R")
 _RETURN_SECONDS: Final = 0.001
-"""How long those that came back wait for others that were answered with them."""
+"""How long the loop waits for further threads from the same batch of replies."""
 
 
 class ThreadBridge:
-    """What threads have submitted to a loop.
-
-    Args:
-        loop: Runs the coroutines. Before it ends, it must call `end`.
-    """
+    """The calls that threads have submitted to a loop. Call `close` before the loop stops."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop: Final = loop
-        self._waiting: Final[deque[ThreadCall[Any]]] = deque()
-        self._turn = 0
-        """How often the loop has begun what waits."""
-        self._woken_in = -1
-        """In which turn it was told to begin the next one."""
-        self._is_over = False
+        self._pending: Final[deque[ThreadCall[Any]]] = deque()
+        self._round = 0
+        """How many times the loop has started the pending calls."""
+        self._woken_round = -1
+        """The round in which the last wake-up was requested."""
+        self.is_closed = False
         self._returning = 0
-        """Callers that were answered a moment ago."""
+        """The number of callers that have just received a reply."""
         self._returned = 0
-        """How many calls waited when the loop last looked whether callers still come back."""
-        self._look: asyncio.TimerHandle | None = None
+        """The number of pending calls at the last check for returning callers."""
+        self._timer: asyncio.TimerHandle | None = None
 
     def run(self, call: Callable[[], Coroutine[Any, Any, R]]) -> R:
-        """Run a coroutine on the loop and wait for its end.
+        """Run a coroutine on the loop and wait for its result.
 
         Raises:
-            InvalidRequest: `end` was called.
-            ConnectionLost: The loop ended before the coroutine did.
+            InvalidRequest: The bridge is closed.
+            ConnectionLost: The loop stopped before the coroutine finished.
         """
         thread_call = ThreadCall(self, call)
         try:
             self.submit(thread_call)
             thread_call.wait()
-        except BaseException:  # An interrupt: nobody waits for the coroutine any more.
-            with suppress(RuntimeError):  # The loop has ended.
+        except BaseException:  # The caller was interrupted, so cancel the coroutine.
+            with suppress(RuntimeError):  # The loop is closed.
                 self.loop.call_soon_threadsafe(thread_call.cancel)
             raise
         return thread_call.result()
 
     def submit(self, thread_call: "ThreadCall[Any]") -> None:
-        """Have the loop begin a coroutine, or leave it to the last caller that comes back."""
-        self._waiting.append(thread_call)
-        # Looked at only now: `end` refuses what waits when it has said that it is over.
-        if self._is_over:
-            self._refuse()
+        """Queue a call. If other callers are expected back, the last of them wakes the loop."""
+        self._pending.append(thread_call)
+        # Check the flag after appending: `close` sets the flag before it rejects pending calls.
+        if self.is_closed:
+            self._reject_pending()
             return
-        turn = self._turn
-        if self._woken_in != turn and len(self._waiting) >= self._returning:
+        current_round = self._round
+        if self._woken_round != current_round and len(self._pending) >= self._returning:
             self._wake()
-            # Said only when it is done: whoever interrupts this thread before wakes the loop, too.
-            # If the loop has begun meanwhile, it is in another turn, and this counts for nothing.
-            self._woken_in = turn
+            # Record the wake-up only afterwards, so that a reentrant call before this point wakes
+            # the loop too. If the loop has since started a new round, the value is stale and has no
+            # effect.
+            self._woken_round = current_round
 
     def _wake(self) -> None:
-        with suppress(RuntimeError):  # The loop has ended, and refused what waited.
-            self.loop.call_soon_threadsafe(self.begin)
+        with suppress(RuntimeError):  # The loop is closed and has rejected the pending calls.
+            self.loop.call_soon_threadsafe(self.start_pending)
 
-    def begin(self) -> None:
-        """Begin what waits; called on the loop."""
-        # Before it looks: what is submitted from now on wakes the loop again.
-        self._turn += 1
+    def start_pending(self) -> None:
+        """Start all pending calls. This runs on the loop."""
+        # Advance the round first, so that any later submission wakes the loop again.
+        self._round += 1
         self._returning = self._returned = 0
-        if self._look is not None:
-            self._look.cancel()
-            self._look = None
-        if self._is_over:
-            self._refuse()
-        while self._waiting:
-            self._waiting.popleft().begin()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self.is_closed:
+            self._reject_pending()
+        while self._pending:
+            self._pending.popleft().start()
 
-    def end(self) -> None:
-        """Refuse what waits and what comes; called on the loop, which runs what has begun."""
-        self._is_over = True
-        self._refuse()
+    def close(self) -> None:
+        """Reject pending and future calls. This runs on the loop, and started calls continue."""
+        self.is_closed = True
+        self._reject_pending()
 
-    def _refuse(self) -> None:
-        with suppress(IndexError):  # Nothing waits; others may refuse at the same time.
+    def _reject_pending(self) -> None:
+        with suppress(IndexError):  # Another thread may be draining the queue too.
             while True:
-                self._waiting.popleft().refuse(closed_error(may_have_happened=False))
+                self._pending.popleft().reject(closed_error(may_have_happened=False))
 
-    def answered(self) -> None:
-        """Note that a caller has its answer; called on the loop."""
+    def on_reply(self) -> None:
+        """Record that a caller has received its reply. This runs on the loop."""
         self._returning += 1
-        if self._returning == 2:  # A single one need not wait for others.
-            self._look = self.loop.call_later(_RETURN_SECONDS, self._look_again)
+        if self._returning == 2:  # A single caller need not wait for others.
+            self._timer = self.loop.call_later(_RETURN_SECONDS, self._check_returning)
 
-    def _look_again(self) -> None:
-        """Begin what waits when no more callers come back."""
-        count = len(self._waiting)
+    def _check_returning(self) -> None:
+        """Start the pending calls once no more callers are returning."""
+        count = len(self._pending)
         if count > self._returned:
             self._returned = count
-            self._look = self.loop.call_later(_RETURN_SECONDS, self._look_again)
+            self._timer = self.loop.call_later(_RETURN_SECONDS, self._check_returning)
         else:
-            self.begin()
+            self.start_pending()
 
 
 class ThreadCall(Generic[R]):
-    """One coroutine, from when it is submitted to its end.
-
-    Args:
-        bridge: Where it is going to be submitted.
-        call: Makes the coroutine; called on the loop.
-    """
+    """One submitted coroutine, which `call` creates on the loop."""
 
     __slots__ = ("_bridge", "_call", "_ended", "_is_cancelled", "_problem", "_task")
 
@@ -137,70 +129,62 @@ class ThreadCall(Generic[R]):
         self._call = call
         self._task: asyncio.Task[R] | None = None
         self._problem: Exception | None = None
-        """Why there is no coroutine, such as arguments that the call does not take."""
+        """The error that prevented the coroutine from starting, such as invalid arguments."""
         self._is_cancelled = False
-        self._ended = threading.Lock()  # Held until the coroutine has ended.
+        self._ended = threading.Lock()  # Held until the coroutine has finished.
         self._ended.acquire()
 
-    def begin(self) -> None:
-        """Start the coroutine; called on the loop."""
+    def start(self) -> None:
         if self._is_cancelled:
-            return  # Its caller was interrupted and waits no more.
+            return  # The caller was interrupted.
         try:
             self._task = self._bridge.loop.create_task(self._call())
         except Exception as problem:
-            self.refuse(problem)
+            self.reject(problem)
         else:
             self._task.add_done_callback(self._on_ended)
 
-    def refuse(self, problem: Exception) -> None:
-        """End it without a coroutine."""
+    def reject(self, problem: Exception) -> None:
         self._problem = problem
         self._ended.release()
 
     def _on_ended(self, task: "asyncio.Task[R]") -> None:
         if not task.cancelled():
-            task.exception()  # Seen, even if its caller was interrupted.
-        self._bridge.answered()
+            task.exception()  # Retrieve it, in case the caller was interrupted.
+        self._bridge.on_reply()
         self._ended.release()
 
     def cancel(self) -> None:
-        """End the coroutine, or do not even begin it; called on the loop."""
+        """Cancel the coroutine or prevent it from starting. This runs on the loop."""
         self._is_cancelled = True
         if self._task is not None:
             self._task.cancel()
 
     def wait(self) -> None:
-        """Wait for the end."""
         wait_for_lock(self._ended)
 
     def result(self) -> R:
-        """Return the coroutine's result, or raise its exception, when it has ended.
-
-        Raises:
-            ConnectionLost: The loop ended first.
-        """
+        """Return the finished coroutine's result, or raise its exception."""
         if self._problem is not None:
             raise self._problem
         task = self._task
-        assert task is not None, "a coroutine that ended has begun"
+        assert task is not None, "a finished coroutine was started"
         if task.cancelled():
-            raise ConnectionLost("this client was closed before the answer came")
+            raise ConnectionLost("this client was closed before the reply arrived")
         return task.result()
 
 
-_LOOK_SECONDS: Final = 0.25
-"""How late an interrupt may be noticed; a thread that waits wakes up as often."""
+_POLL_SECONDS: Final = 0.25
+"""The polling interval of a waiting thread, which bounds the delay of an interrupt."""
 
 
 def wait_for_lock(lock: threading.Lock) -> None:
-    """Wait until another thread has released a lock on which nobody else waits.
+    """Wait until another thread releases a lock that has no other waiters.
 
-    An exception that is raised in another thread, as a worker does to end a run, strikes between
-    two bytecodes, and so never while the thread waits for a lock. That is why such a wait looks up
-    now and then. Whoever raises one knows this function by its code, and may do so here at any
-    time: callers hold nothing meanwhile that others need, and undo what they did whatever ends the
-    wait.
+    A worker interrupts a task by raising an exception in its thread. Such an exception is delivered
+    between bytecodes, never during a blocking acquire, so this function polls. The worker
+    recognizes the function by its code object and may interrupt it at any time. Callers must
+    therefore hold nothing that other threads need, and must clean up however the wait ends.
     """
-    while not lock.acquire(True, _LOOK_SECONDS):
+    while not lock.acquire(True, _POLL_SECONDS):
         pass

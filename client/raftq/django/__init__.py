@@ -1,4 +1,4 @@
-"""Django on raftq: a backend of its tasks, and two-phase enqueues; see docs/howto/django.md."""
+"""A backend for Django's tasks, and two-phase enqueues; see docs/integrations/django.md."""
 
 from typing import TYPE_CHECKING
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        # Projects with an App of raftq need not have Django's tasks.
+        # Import lazily, because a project that only uses an App may not have Django's tasks.
         if name != "RaftqBackend":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from raftq.django.backend import RaftqBackend

@@ -1,87 +1,174 @@
-"""The App of a backend: it has a task for each of Django's, named by its dotted path."""
+"""The App behind a backend, which has one task for each Django task, named by its dotted path."""
 
+import logging
+import math
+import os
 import threading
+import time
 from collections.abc import Mapping
 from typing import Any, Final, cast
 
 from django.db import DEFAULT_DB_ALIAS
 from django.utils import timezone
-from msgspec import msgpack
+from msgspec import structs
 
-from raftq.client.arguments.error_messages import refuse_unknown
+from raftq.app.errors import UnstorableResult
+from raftq.app.errors.remote_error import RemoteError
+from raftq.app.serialization.envelope import Envelope
+from raftq.app.tasks.options import DeclarationOptions, Policy
+from raftq.app.tasks.retry_rules import terms
+from raftq.app.tasks.task import Task
+from raftq.client import TaskStatus
+from raftq.client.arguments.error_messages import reject_unknown_options
+from raftq.client.arguments.spellings import RELEASED_SPELLINGS, reject_both_spellings
 from raftq.client.consuming.outages import until_done
-from raftq.django.interface import base, normalize_json, signals, tasks
-from raftq.django.results import Record, task_at, task_error, task_result
-from raftq.django.transactions import DjangoHook
-from raftq.protocol import limits
-from raftq.protocol.errors import InvalidRequest
-from raftq.worker import App, current
-from raftq.worker.errors.remote_error import RemoteError
-from raftq.worker.serialising.envelope import Envelope
-from raftq.worker.tasks.options import Policy, TaskOptions
-from raftq.worker.tasks.task import Task
+from raftq.client.consuming.queue_registry import register_queue
+from raftq.django.interface import (
+    FAILED,
+    SUCCESSFUL,
+    TaskContext,
+    takes_context,
+    task_backends,
+    task_finished,
+    task_started,
+)
+from raftq.django.json_values import JsonValueSerializer, plain_json
+from raftq.django.results import CallRecord, add_error, task_at, task_result
+from raftq.django.secret_arguments import with_secret_parameters
+from raftq.django.transactions import CHECK_QUEUE_PREFIX, DjangoHook
+from raftq.protocol.errors import InvalidRequest, QueueFull, RequestError
+from raftq.protocol.wire.envelope import HIDDEN
+from raftq.worker import App, Context, current
+from raftq.worker.executors.timed_run import Interrupted
 
+_log = logging.getLogger(__name__)
 _MODES: Final = ("on_commit", "two_phase", "at_once")
-_OF_CLUSTER: Final = ("addresses", "token", "tls_ca")
-_OF_TASKS: Final = ("attempts_max", "backoff", "timeout", "result_ttl")
+_CLUSTER_OPTIONS: Final = ("addresses", "token", "tls_ca")
+_TASK_OPTIONS: Final = ("max_attempts", "attempts_max", "backoff", "timeout", "result_ttl")
 
 
 class DjangoApp(App):
-    """Made of the `OPTIONS` of a backend.
-
-    Raises:
-        InvalidRequest: One of them is wrong.
-    """
+    """An App configured by a backend's `OPTIONS`. Invalid options raise InvalidRequest."""
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
-        refuse_unknown(options, (*_OF_CLUSTER, *_OF_TASKS, "enqueue", "database"), "OPTIONS")
+        reject_unknown_options(
+            options, (*_CLUSTER_OPTIONS, *_TASK_OPTIONS, "enqueue", "database"), "OPTIONS"
+        )
         self.mode: Final[str] = options.get("enqueue", "on_commit")
         if self.mode not in _MODES:
-            raise InvalidRequest(f"enqueue is {self.mode!r}; it is one of {', '.join(_MODES)}")
+            raise InvalidRequest(f"enqueue is {self.mode!r}; expected one of {', '.join(_MODES)}")
         self.database: Final[str] = options.get("database", DEFAULT_DB_ALIAS)
         hook = DjangoHook([self.database] if self.mode == "two_phase" else [])
-        super().__init__(hooks=[hook], **{x: options[x] for x in _OF_CLUSTER if x in options})
+        cluster = {x: options[x] for x in _CLUSTER_OPTIONS if x in options}
+        super().__init__(hooks=[hook], serializer=JsonValueSerializer(), **cluster)
         self.autodiscover()
         self._alias = alias
-        self._declaring = threading.Lock()
-        self._policies = {"attempts_max": 1} | {x: options[x] for x in _OF_TASKS if x in options}
+        self._registered: set[str] = set()
+        self._declaring: dict[int, threading.Lock] = {}
+        """By process id, because another thread may hold the lock during a fork."""
+        reject_both_spellings(options)
+        given = {RELEASED_SPELLINGS.get(x, x): options[x] for x in _TASK_OPTIONS if x in options}
+        self._policies = {"attempts_max": 1} | given
         Policy().with_options(self._policies)
 
-    def twin_of(self, task: Any) -> Task[..., Any]:
-        """Return what runs a task of Django."""
-        with self._declaring:
+    def raftq_task_for(self, task: Any) -> Task[..., Any]:
+        """Return the raftq task that runs a Django task, declaring it if necessary."""
+        with self._declaring.setdefault(os.getpid(), threading.Lock()):
             if task.module_path not in self.tasks:
                 options = {"name": task.module_path, "queue": task.queue_name, **self._policies}
-                self.declare(self._run, cast(TaskOptions, options))
+                self.declare(
+                    with_secret_parameters(self._run, task), cast(DeclarationOptions, options)
+                )
         return self.tasks[task.module_path]
 
-    def meant(self, packed: Envelope) -> Task[..., Any]:
-        """Return the task of a payload, whose module is imported if need be."""
-        return self.tasks.get(packed.name) or self.twin_of(task_at(packed.name))
+    def resolve_task(self, packed: Envelope) -> Task[..., Any]:
+        """Return the task that a payload names, importing its module if necessary."""
+        return self.tasks.get(packed.name) or self.raftq_task_for(task_at(packed.name))
 
-    def _run(self, /, *args: Any, **kwargs: Any) -> Record:
-        run, sender = current(), type(tasks.task_backends[self._alias])
+    @property
+    def uses_any_queue(self) -> bool:
+        """Whether `QUEUES` is empty, so that workers must discover their queues."""
+        return not task_backends[self._alias].queues
+
+    def register_queue_of(self, task: Any) -> None:
+        """Make a task's queue known to workers that may not list queues, once per process."""
+        queue = task.queue_name
+        if queue in self._registered or not self.uses_any_queue:
+            return
+        try:
+            self.access.run(lambda client: register_queue(client, queue, task.module_path))
+        except (RequestError, QueueFull) as error:
+            advice = "a worker may need -q to serve this queue"
+            fields = {"queue": queue, "error": str(error), "advice": advice}
+            _log.warning("queue_not_registered", extra=fields)
+        self._registered.add(queue)
+
+    def claims(self, queue: str, task_name: str) -> bool:
+        """Return whether a task in an undeclared queue is a Django task for this backend."""
+        if queue.startswith(CHECK_QUEUE_PREFIX):
+            return False  # The task's transaction may have been rolled back.
+        for each in task_backends.all():
+            if type(each) is type(task_backends[self._alias]) and queue in each.queues:
+                return False  # The queue has workers of its own.
+        try:
+            task_at(task_name)
+        except Exception:  # The name is another program's, and importing it can raise anything.
+            return False
+        return True
+
+    def _run(self, /, *args: Any, **kwargs: Any) -> CallRecord:
+        run, sender = current(), type(task_backends[self._alias])
         status = until_done(self.job(run.task_id).status)
-        record = Record(list(args), kwargs, dict(run.headers), status.leased_at_ms)
+        record = CallRecord(list(args), kwargs, dict(run.headers), status.leased_at_ms)
         result = task_result(self._alias, status, record)
 
-        def finish(status: str) -> None:
-            object.__setattr__(result, "status", base.TaskResultStatus(status))
+        def finish(outcome: Any) -> None:
+            if run.is_lost and not run.is_cancelled:
+                return  # The outcome is discarded, and the task runs again.
+            object.__setattr__(result, "status", FAILED if run.is_cancelled else outcome)
             object.__setattr__(result, "finished_at", timezone.now())
             object.__setattr__(result, "_return_value", record.returned)
-            signals.task_finished.send_robust(sender, task_result=result)
+            task_finished.send_robust(sender, task_result=result)
 
-        signals.task_started.send(sender, task_result=result)
-        context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         try:
-            record.returned = normalize_json(
-                result.task.call(*context, *result.args, **result.kwargs)
-            )
+            task_started.send(sender, task_result=result)
+            context = [TaskContext(task_result=result)] if takes_context(result.task) else []
+            record.returned = plain_json(result.task.call(*context, *result.args, **result.kwargs))
+            stored = self._storable(self.tasks[run.name], record)
         except BaseException as error:
-            result.errors.append(task_error(RemoteError.of(error)))
-            finish("FAILED")
+            if run.run is not None and run.run.journal is not None and run.run.journal.stop:
+                raise  # A durable task is suspended, which is not a failure.
+            add_error(result, RemoteError.of(error).masked(run.secrets.text))
+            if _is_final(error, run, status):
+                finish(FAILED)
             raise
-        finish("SUCCESSFUL")
-        if len(msgpack.encode(record)) > limits.RESULT_BYTES_MAX:
-            record.args, record.kwargs = [], {}
+        finish(SUCCESSFUL)
+        return stored
+
+    def _storable(self, task: Task[..., Any], record: CallRecord) -> CallRecord:
+        """Return the record to store as the result, or raise UnstorableResult."""
+        # The CLI, the HTTP API and the dashboard show the result.
+        secret = task.arguments.secret_places(record.args, record.kwargs)
+        record = structs.replace(
+            record,
+            args=[HIDDEN if at in secret else each for at, each in enumerate(record.args)],
+            kwargs={key: HIDDEN if key in secret else each for key, each in record.kwargs.items()},
+        )
+        try:
+            task.encode_result(record)
+        except UnstorableResult:
+            record = structs.replace(record, args=[], kwargs={})
+        else:
+            return record
+        task.encode_result(record)
         return record
+
+
+def _is_final(error: BaseException, run: Context, status: TaskStatus) -> bool:
+    """Return whether the task has finished when an attempt ends with this exception."""
+    if run.is_cancelled:
+        return True
+    if isinstance(error, Interrupted) and (run.deadline or math.inf) > time.monotonic():
+        return False  # The worker is stopping, and requeues the task.
+    _, is_final = terms(error)
+    return is_final or status.failures + 1 >= status.attempts_max

@@ -1,10 +1,10 @@
-"""`raftq.django` among the installed apps."""
+"""The configuration of `raftq.django` for INSTALLED_APPS."""
 
 from django.apps import AppConfig
 
 
 class RaftqConfig(AppConfig):
-    """Brings `manage.py raftq_worker`, and the tables of two-phase enqueues."""
+    """Provides `manage.py raftq_worker` and the tables for two-phase enqueues."""
 
     name = "raftq.django"
     label = "raftq"

@@ -1,54 +1,80 @@
-"""The backend of Django's tasks."""
+"""The backend for Django's tasks framework."""
 
 from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from django.apps import apps
 from django.core import checks
 from django.db import connections, transaction
 from django.utils import timezone
-from msgspec import ValidationError, msgpack
+from msgspec import ValidationError
 
 from raftq.client import AsyncClient, InvalidRequest, TaskStatus, UnknownTask
 from raftq.client.arguments.error_messages import checked_name
 from raftq.client.transport.endpoints import parse_addresses
 from raftq.django.app import DjangoApp
-from raftq.django.interface import BaseTaskBackend, base, exceptions, normalize_json, signals
-from raftq.django.results import Record, task_result
+from raftq.django.interface import READY, BaseTaskBackend, TaskResultDoesNotExist, task_enqueued
+from raftq.django.json_values import plain_json
+from raftq.django.results import CallRecord, new_result, task_result
 from raftq.django.transactions import enqueue_with_commit
 
 _PRIORITY_STEPS: Final = (-99, -49, -9, 0, 1, 5, 10, 50, 100)
-"""From each of Django's priorities on, a task has the next higher one of raftq's ten."""
+"""The thresholds that map Django's priorities (-100 to 100) to raftq's ten levels."""
 _apps: Final[dict[str, DjangoApp]] = {}
-"""Django makes a backend for each thread; they share their connections."""
+"""Django creates a backend for each thread. They share one App and its connections."""
 
 
 class RaftqBackend(BaseTaskBackend):
-    """Implements what Django documents for a backend; docs/howto/django.md has its `OPTIONS`."""
+    """A Django task backend with deferred tasks, async tasks, priorities and results.
+
+    Example:
+        TASKS = {
+            "default": {"BACKEND": "raftq.django.RaftqBackend", "OPTIONS": {"enqueue": "two_phase"}}
+        }
+
+    Options:
+        addresses, token, tls_ca: As for `App`. They default to the environment.
+        enqueue: When a task is enqueued inside `atomic`: "on_commit" (the default), "at_once", or
+            "two_phase", which also survives a crash just after the commit.
+        database: The database whose transactions apply. Defaults to "default".
+        max_attempts: Failed attempts before a task is dead, 1 by default. Formerly `attempts_max`.
+        backoff, timeout, result_ttl: The options of every task, as for `App.task`.
+    """
 
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        self.options = params.get("OPTIONS", {})  # django-tasks sets this only since 0.9.
+        known = {"BACKEND", "QUEUES", "OPTIONS"}
+        self._on_commit: bool | None = None
+        if hasattr(self, "enqueue_on_commit"):  # django-tasks has this setting until 0.9.
+            known.add("ENQUEUE_ON_COMMIT")
+            self._on_commit = params.get("ENQUEUE_ON_COMMIT")
+        self._unknown_settings = sorted(params.keys() - known)
+
     @property
     def app(self) -> DjangoApp:
-        """The App behind it."""
+        """The App that enqueues and runs this backend's tasks."""
         key = repr((self.alias, self.options))
         return _apps.get(key) or _apps.setdefault(key, DjangoApp(self.alias, self.options))
 
     def validate_task(self, task: Any) -> None:
         super().validate_task(task)
-        with suppress(InvalidRequest):  # `check` tells it, and so does an enqueue.
-            self.app.twin_of(task)
+        with suppress(InvalidRequest):  # `check` and `enqueue` report the error.
+            self.app.raftq_task_for(task)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         self.validate_task(task)
-        app, args, kwargs = self.app, normalize_json(args), normalize_json(kwargs)
+        app, args, kwargs = self.app, plain_json(args), plain_json(kwargs)
+        mode = self._mode_of(task)
         headers = {"queue": task.queue_name, "priority": str(int(task.priority))}
         if task.run_after:
             headers["run_after"] = task.run_after.isoformat()
         draft = (
-            app.twin_of(task)
+            app.raftq_task_for(task)
             .options(
                 queue=task.queue_name,
                 priority=9 - bisect_right(_PRIORITY_STEPS, task.priority),
@@ -57,52 +83,59 @@ class RaftqBackend(BaseTaskBackend):
             )
             .make_draft(tuple(args), kwargs)
         )
-        result = base.TaskResult(
-            task=task,
-            id=str(draft.id),
-            status=base.TaskResultStatus.READY,
-            args=args,
-            kwargs=kwargs,
-            backend=self.alias,
-            errors=[],
-            worker_ids=[],
-            **dict.fromkeys(("enqueued_at", "started_at", "last_attempted_at", "finished_at")),
+        result = new_result(
+            task=task, id=str(draft.id), status=READY, args=args, kwargs=kwargs, backend=self.alias
         )
 
         def send() -> None:
-            if app.mode != "two_phase":
+            if mode != "two_phase":
+                app.register_queue_of(task)
                 draft.enqueue()
             object.__setattr__(result, "enqueued_at", timezone.now())
-            signals.task_enqueued.send(type(self), task_result=result)
+            task_enqueued.send(type(self), task_result=result)
 
-        if app.mode == "two_phase":
+        if mode == "two_phase":
+            app.register_queue_of(task)
             enqueue_with_commit(draft, app.database)
-        if app.mode != "at_once" and connections[app.database].in_atomic_block:
+        if mode != "at_once" and connections[app.database].in_atomic_block:
             transaction.on_commit(send, app.database)
         else:
             send()
         return result
 
+    def _mode_of(self, task: Any) -> str:
+        """Return the `enqueue` option, unless `enqueue_on_commit` of django-tasks overrides it."""
+        on_commit = getattr(task, "enqueue_on_commit", None)
+        on_commit = self._on_commit if on_commit is None else on_commit
+        if on_commit is None:
+            return self.app.mode
+        if not on_commit:
+            return "at_once"
+        return "on_commit" if self.app.mode == "at_once" else self.app.mode
+
     def get_result(self, result_id: str) -> Any:
         async def read(client: AsyncClient) -> tuple[bytes | None, TaskStatus]:
-            # In this order: if the payload is gone, the result is there.
+            # Read the payload first: if it is already gone, the status has the result.
             return (await client.payload(result_id)), await client.task(result_id)
 
         app = self.app
         try:
             payload, status = app.access.run(read)
-            record = Record([], {}, {})
+            record = CallRecord([], {}, {})
             if status.result is not None:
-                record = msgpack.decode(status.result, type=Record)
+                record = cast(CallRecord, app.serializer.decoder(CallRecord)(status.result))
             elif payload is not None:
                 call = app.read(payload)
-                record = Record(call.args, call.kwargs, dict(call.headers))
+                record = CallRecord(call.args, call.kwargs, dict(call.headers))
             return task_result(self.alias, status, record)
         except (UnknownTask, InvalidRequest, ValidationError) as error:
-            raise exceptions.TaskResultDoesNotExist(result_id) from error
+            raise TaskResultDoesNotExist(result_id) from error
 
     def check(self, **_: Any) -> Iterator[checks.CheckMessage]:
         where = f"TASKS[{self.alias!r}]"
+        for name in self._unknown_settings:
+            hint = "The options of raftq, such as `enqueue`, belong in OPTIONS."
+            yield checks.Warning(f"the setting {name} has no effect", hint, where, "raftq.W002")
         try:
             app = self.app
             if app.addresses:
@@ -117,8 +150,10 @@ class RaftqBackend(BaseTaskBackend):
         if not apps.is_installed("raftq.django"):
             hint = 'Add "raftq.django" to INSTALLED_APPS, and migrate.'
             if app.mode == "two_phase":
-                yield checks.Error("two_phase lacks its tables", hint, where, "raftq.E002")
+                yield checks.Error(
+                    "the tables for two_phase are missing", hint, where, "raftq.E002"
+                )
             else:
                 yield checks.Warning(
-                    "there is no manage.py raftq_worker", hint, where, "raftq.W001"
+                    "manage.py raftq_worker is unavailable", hint, where, "raftq.W001"
                 )

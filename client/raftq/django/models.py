@@ -1,4 +1,4 @@
-"""What a two-phase enqueue leaves in the database."""
+"""The tables for two-phase enqueues."""
 
 from typing import Any
 from uuid import uuid4
@@ -7,13 +7,14 @@ from django.db import models
 
 
 class Commit(models.Model):
-    """The transaction of a task was committed; deleted when the cluster knows that."""
+    """Proof that a task's transaction committed. It is deleted once the task is confirmed."""
 
     task: Any = models.UUIDField(primary_key=True)
 
 
 class Database(models.Model):
-    """One row that names this database, so that no other is asked about its transactions."""
+    """One row that identifies this database, so that its tasks are never checked against
+    another."""
 
     id: Any = models.IntegerField(primary_key=True)
     name: Any = models.UUIDField(default=uuid4)

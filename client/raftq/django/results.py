@@ -1,5 +1,6 @@
-"""What the cluster knows of a task, as Django's `TaskResult`."""
+"""Conversion of a task's status to Django's `TaskResult`."""
 
+from dataclasses import fields
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -7,21 +8,31 @@ from django.conf import settings
 from django.utils.module_loading import import_string
 from msgspec import Struct
 
+from raftq.app.errors import UnknownTaskName
+from raftq.app.errors.remote_error import RemoteError
 from raftq.client import TaskState, TaskStatus
-from raftq.django.interface import base
-from raftq.protocol.fields import OVER
-from raftq.worker.errors import UnknownTaskName
-from raftq.worker.errors.remote_error import RemoteError
+from raftq.django.interface import (
+    FAILED,
+    READY,
+    RUNNING,
+    SUCCESSFUL,
+    DjangoTask,
+    TaskError,
+    TaskResult,
+)
+from raftq.protocol.fields import FINISHED_STATES
 
 _STATUSES: Final = {
-    **dict.fromkeys(OVER, "FAILED"),
-    TaskState.DONE: "SUCCESSFUL",
-    TaskState.LEASED: "RUNNING",
+    **dict.fromkeys(FINISHED_STATES, FAILED),
+    TaskState.DONE: SUCCESSFUL,
+    TaskState.LEASED: RUNNING,
 }
+_FIELDS: Final = tuple(each.name for each in fields(TaskResult) if each.init)
 
 
-class Record(Struct):
-    """A call. It is also the task's result, because a payload goes when its task is done."""
+class CallRecord(Struct):
+    """A call and its return value. It is stored as the result, because a done task has no
+    payload."""
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -31,22 +42,17 @@ class Record(Struct):
 
 
 def task_at(path: str) -> Any:
-    """Return the task of a dotted path, and nothing else that has one.
-
-    Raises:
-        UnknownTaskName: There is none.
-    """
+    """Import the Django task at a dotted path; raise UnknownTaskName for anything else."""
     try:
         found = None if "__main__" in path.split(".")[1:] else import_string(path)
     except (ImportError, ValueError, TypeError) as error:
-        raise UnknownTaskName(f"no task of Django is named {path!r}: {error}") from None
-    if not isinstance(found, base.Task):
-        raise UnknownTaskName(f"{path!r} is no task of Django")
+        raise UnknownTaskName(f"cannot import the Django task {path!r}: {error}") from None
+    if not isinstance(found, DjangoTask):
+        raise UnknownTaskName(f"{path!r} is not a Django task")
     return found
 
 
-def task_result(alias: str, status: TaskStatus, record: Record) -> Any:
-    """Return what Django is told."""
+def task_result(alias: str, status: TaskStatus, record: CallRecord) -> Any:
     run_after, priority = record.headers.get("run_after"), record.headers.get("priority")
     task = task_at(status.name or "").using(
         backend=alias,
@@ -55,32 +61,54 @@ def task_result(alias: str, status: TaskStatus, record: Record) -> Any:
         run_after=run_after and datetime.fromisoformat(run_after),
     )
     is_checked = status.options and status.options.check_queue == status.queue
-    state = TaskState.BLOCKED if is_checked and status.state not in OVER else status.state
-    runs = [(each.worker, each.began_at_ms) for each in status.history if not is_checked]
+    state = (
+        TaskState.BLOCKED if is_checked and status.state not in FINISHED_STATES else status.state
+    )
+    attempts = [(each.worker, each.began_at_ms) for each in status.history if not is_checked]
     if state in (TaskState.LEASED, TaskState.DONE):
-        runs.append((status.worker or "", record.began_at_ms or status.leased_at_ms or 0))
-    result = base.TaskResult(
+        attempts.append((status.worker or "", record.began_at_ms or status.leased_at_ms or 0))
+    result = new_result(
         task=task,
         id=str(status.uuid),
-        status=base.TaskResultStatus(_STATUSES.get(state, "READY")),
+        status=_STATUSES.get(state, READY),
         enqueued_at=_time(status.enqueued_at_ms),
-        started_at=_time(runs[0][1] if runs else None),
-        last_attempted_at=_time(runs[-1][1] if runs else None),
+        started_at=_time(attempts[0][1] if attempts else None),
+        last_attempted_at=_time(attempts[-1][1] if attempts else None),
         finished_at=_time(status.finished_at_ms),
         args=record.args,
         kwargs=record.kwargs,
         backend=alias,
-        errors=[task_error(RemoteError.parse(each)) for each in status.errors],
-        worker_ids=[worker for worker, _ in runs],
+        worker_ids=[worker for worker, _ in attempts],
     )
+    for each in status.errors:
+        add_error(result, RemoteError.parse(each))
     object.__setattr__(result, "_return_value", record.returned)
     return result
 
 
-def task_error(error: RemoteError) -> Any:
-    """Return the error of a run; a crash has no class of its own."""
+def new_result(**values: Any) -> Any:
+    """Create a `TaskResult` from those values that the installed version has fields for."""
+    values = {"errors": [], "worker_ids": [], **values}
+    return TaskResult(**{name: values.get(name) for name in _FIELDS})
+
+
+def add_error(result: Any, error: RemoteError) -> None:
+    """Add the error of an attempt. A crash has no exception class and becomes a RuntimeError."""
     path = error.type if "." in error.type else f"builtins.{error.type or 'RuntimeError'}"
-    return base.TaskError(exception_class_path=path, traceback=error.traceback or error.message)
+    traceback = error.traceback or error.message
+    if TaskError is not None:
+        result.errors.append(TaskError(exception_class_path=path, traceback=traceback))
+    else:
+        object.__setattr__(result, "_exception_class", _exception_class(path))
+        object.__setattr__(result, "_traceback", traceback)
+
+
+def _exception_class(path: str) -> type[BaseException] | None:
+    try:
+        found = None if "__main__" in path.split(".")[1:] else import_string(path)
+    except (ImportError, ValueError, TypeError):
+        return None
+    return found if isinstance(found, type) and issubclass(found, BaseException) else None
 
 
 def _time(at_ms: int | None) -> datetime | None:

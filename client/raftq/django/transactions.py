@@ -1,14 +1,14 @@
-"""A task that exists if and only if a transaction is committed.
+"""Two-phase enqueues: a task exists if and only if a database transaction commits.
 
-The transaction inserts a row with the task's id, and then prepares the task; after the commit it is
-confirmed. If that does not come, a worker inserts the same row: the database makes it wait for the
-end of the transaction, and refuses it exactly if that was a commit.
+The transaction inserts a row with the task's id and prepares the task, which is confirmed after the
+commit. If the confirmation never arrives, a worker tries to insert the same row. The database
+blocks that insert until the transaction ends, and rejects it exactly if the transaction committed.
 """
 
 import logging
 import threading
 from collections.abc import Generator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from django.apps import apps
@@ -17,12 +17,13 @@ from django.db import (
     Error,
     IntegrityError,
     OperationalError,
-    close_old_connections,
     connections,
     transaction,
 )
 from msgspec import structs
 
+from raftq.app.hooks import Place
+from raftq.app.tasks.drafts import Draft
 from raftq.client import (
     Client,
     Conflict,
@@ -32,14 +33,15 @@ from raftq.client import (
     TaskOptions,
 )
 from raftq.client.consuming.consumer import Consumer
+from raftq.django.connections import fresh_connections
+from raftq.protocol.placement import spread_group
 from raftq.worker import App, Context, Hook, Job
-from raftq.worker.hooks import Place
-from raftq.worker.tasks.drafts import Draft
 
 R = TypeVar("R")
 _log = logging.getLogger(__name__)
+CHECK_QUEUE_PREFIX: Final = "django.unconfirmed."
 _CHECK_AFTER_MS: Final = 5_000
-_AGAIN_SECONDS: Final = 2.0
+_RETRY_SECONDS: Final = 2.0
 _LOCK_TIMEOUTS: Final = {
     "postgresql": "SET LOCAL lock_timeout = 100",
     "mysql": "SET innodb_lock_wait_timeout = 1",
@@ -47,18 +49,30 @@ _LOCK_TIMEOUTS: Final = {
 
 
 def enqueue_with_commit(draft: Draft[R], using: str = DEFAULT_DB_ALIAS) -> Job[R]:
-    """Enqueue `task.draft(…)` with the open transaction of a database; at once if there is none.
+    """Enqueue a task atomically with the current transaction, or immediately if there is none.
+
+    Example:
+        with transaction.atomic():
+            order = Order.objects.create()
+            job = enqueue_with_commit(send_invoice.draft(order.id))
+
+    Args:
+        draft: The call to enqueue. Its App needs a `DjangoHook`.
+        using: The database alias. Defaults to "default".
 
     Raises:
-        InvalidRequest: It has a unique key, which a task that is rolled back would hold.
-        Conflict: There is a task of its id.
-        RaftqError: The task will not run; let the transaction fail.
+        InvalidRequest: The task has a unique key, which it would keep holding after a rollback,
+            or it is a spread task.
+        Conflict: A task with this id already exists.
+        RaftqError: The task will not run. Let the error roll back the transaction.
     """
+    if spread_group(draft.new_task.id) is not None:
+        raise InvalidRequest("a two-phase task needs the home group; set spread=False for it")
     if not connections[using].in_atomic_block:
         return draft.enqueue()
     options = draft.new_task.options or TaskOptions()
     if options.unique_key is not None:
-        raise InvalidRequest("a two-phase task has no unique_key; use a constraint of the database")
+        raise InvalidRequest("a two-phase task cannot have a unique_key; use a database constraint")
     options = structs.replace(
         options, confirm_within_ms=_CHECK_AFTER_MS, check_queue=_check_queue(using)
     )
@@ -81,35 +95,36 @@ def _rows(model: str, using: str) -> Any:
 
 
 def _check_queue(using: str) -> str:
-    return f"django.unconfirmed.{_rows('Database', using).get_or_create(id=1)[0].name.hex}"
+    return f"{CHECK_QUEUE_PREFIX}{_rows('Database', using).get_or_create(id=1)[0].name.hex}"
 
 
 class DjangoHook(Hook):
-    """Drops stale database connections around each run, as Django does around a request.
+    """Closes stale database connections around each attempt, as Django does around a request.
+
+    A worker has no requests, so without this hook `CONN_MAX_AGE` has no effect, and a task can get
+    a connection that the database closed long ago.
+
+    Example:
+        app = App(hooks=[DjangoHook()])
 
     Args:
-        two_phase: The databases of which workers decide the tasks that nobody confirmed.
+        two_phase: The databases whose unconfirmed tasks the workers confirm or cancel. Defaults to
+            the default database. Pass `[]` if you never call `enqueue_with_commit`.
     """
 
     def __init__(self, two_phase: Sequence[str] = (DEFAULT_DB_ALIAS,)) -> None:
         self._databases = two_phase
 
     def attach(self, app: App) -> None:
-        """Remember how to reach the cluster."""
         self._app = app
 
-    @contextmanager
-    def running(self, context: Context) -> Generator[None]:
-        """Surround a run, in its thread."""
-        close_old_connections()
-        try:
-            yield
-        finally:
-            close_old_connections()
+    def running(self, context: Context) -> AbstractContextManager[None]:
+        """Close stale connections before and after an attempt, including the async ORM's."""
+        return fresh_connections()
 
     @contextmanager
     def working(self, place: Place) -> Generator[None]:
-        """Decide unconfirmed tasks for as long as a worker lives."""
+        """Resolve unconfirmed tasks in the background while a worker runs."""
         stopped = threading.Event()
         for using in self._databases if place == "worker" else ():
             threading.Thread(target=self._check, args=(using, stopped), daemon=True).start()
@@ -128,32 +143,33 @@ class DjangoHook(Hook):
                         while not stopped.is_set():
                             woken.clear()
                             if task := consumer.take():
-                                _decide(client, task, using)
-                                consumer.requeue(task.token, _AGAIN_SECONDS)  # If undecided.
+                                _resolve(client, task, using)
+                                consumer.requeue(task.token, _RETRY_SECONDS)  # If still unresolved.
                             else:
                                 connections[using].close()
-                                woken.wait(_AGAIN_SECONDS)
+                                woken.wait(_RETRY_SECONDS)
                 except (Error, RaftqError) as error:
                     _log.warning("unconfirmed_tasks_wait", extra={"error": repr(error)})
                     connections[using].close()
-                    stopped.wait(_AGAIN_SECONDS)
+                    stopped.wait(_RETRY_SECONDS)
 
 
-def _decide(client: Client, task: LeasedTask, using: str) -> None:
+def _resolve(client: Client, task: LeasedTask, using: str) -> None:
     try:
         with transaction.atomic(using):
             if statement := _LOCK_TIMEOUTS.get(connections[using].vendor):
                 connections[using].cursor().execute(statement)
             _rows("Commit", using).create(task=task.uuid)
             transaction.set_rollback(True, using)
-    except OperationalError as error:  # Mostly its transaction goes on; others must not wait.
+    # Usually the transaction is still open. Do not block other tasks.
+    except OperationalError as error:
         _log.info("task_undecided", extra={"task_id": str(task.uuid), "error": str(error)})
         connections[using].close()
     except IntegrityError:
-        with suppress(Conflict):  # Somebody cancelled it.
+        with suppress(Conflict):  # The task was cancelled.
             client.confirm(task.task_id)
         _rows("Commit", using).filter(task=task.uuid).delete()
     else:
-        # A row is deleted only after the confirm, which takes the task out of this queue.
+        # A row is deleted only after the confirmation, which moves the task out of this queue.
         if client.task(task.task_id).queue == task.queue:
             client.cancel(task.task_id)

@@ -1,4 +1,4 @@
-"""Dramatiq on raftq: a broker, results and rate limits; see docs/howto/dramatiq.md."""
+"""A Dramatiq broker, result backend and rate limiter backend; see docs/integrations/dramatiq.md."""
 
 from raftq.dramatiq.backends import RaftqRateLimiterBackend, RaftqResultBackend
 from raftq.dramatiq.broker import RaftqBroker

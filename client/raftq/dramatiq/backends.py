@@ -1,5 +1,6 @@
-"""Dramatiq's results and rate limits as values of the cluster."""
+"""Dramatiq's results and rate limits, on the cluster's key-value store."""
 
+import logging
 from collections.abc import Callable
 from math import inf
 from typing import Any
@@ -7,15 +8,29 @@ from typing import Any
 from dramatiq.rate_limits import RateLimiterBackend
 from dramatiq.results import ResultBackend, ResultMissing, ResultTimeout
 from dramatiq.results.backend import DEFAULT_TIMEOUT
+from dramatiq.results.result import wrap_exception
 
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.outages import until_done
-from raftq.dramatiq.outages import noting_outage
+from raftq.dramatiq.failures import reporting_failure
 from raftq.protocol import limits
+from raftq.protocol.errors import PayloadTooLarge
+
+_log = logging.getLogger(__name__)
 
 
 class RaftqResultBackend(ResultBackend):
-    """For the middleware `Results`; `url` is the broker's, the other options are Dramatiq's."""
+    """A backend for Dramatiq's `Results` middleware.
+
+    If a result is too large or cannot be encoded, `get_result` raises `ResultFailure`.
+
+    Example:
+        broker.add_middleware(Results(backend=RaftqResultBackend("raftq://127.0.0.1:7601")))
+
+    Args:
+        url: The cluster URL, as for `RaftqBroker`.
+        options: The options of Dramatiq's `ResultBackend`, such as `namespace` and `encoder`.
+    """
 
     def __init__(self, url: str = "", **options: Any) -> None:
         super().__init__(**options)
@@ -28,18 +43,34 @@ class RaftqResultBackend(ResultBackend):
             raise (ResultTimeout if block else ResultMissing)(message)
         return self.unwrap_result(self.encoder.decode(stored))
 
+    @reporting_failure()
     def _store(self, message_key: str, result: Any, ttl: int) -> None:
-        name, stored = self.url.name(message_key), self.encoder.encode(result)
-        until_done(lambda: self.url.client.set_value(name, stored, ttl=ttl / 1_000))
+        try:
+            stored = self.encoder.encode(result)
+            if len(stored) > limits.VALUE_BYTES_MAX:
+                raise PayloadTooLarge(
+                    f"the result takes {len(stored)} bytes; at most {limits.VALUE_BYTES_MAX} are "
+                    "kept: store it elsewhere and return a reference"
+                )
+        except Exception as error:
+            # Dramatiq would only log the exception, and the caller would wait for its timeout.
+            _log.error("a result cannot be stored, so its caller receives this error: %r", error)
+            stored = self.encoder.encode(wrap_exception(error))
+        name = self.url.name(message_key)
+        until_done(lambda: self.url.client.set_result(name, stored, ttl=ttl / 1_000))
 
 
 class RaftqRateLimiterBackend(RateLimiterBackend):
-    """For rate limiters, barriers and the middleware `GroupCallbacks`; `url` is the broker's."""
+    """A backend for rate limiters, barriers and `GroupCallbacks`. `url` is as for `RaftqBroker`.
+
+    Example:
+        mutex = ConcurrentRateLimiter(RaftqRateLimiterBackend(), "report", limit=1)
+    """
 
     def __init__(self, url: str = "") -> None:
         self.url = ClusterUrl.parse(url)
 
-    @noting_outage()
+    @reporting_failure()
     def add(self, key: str, value: int, ttl: int) -> bool:
         client, name = self.url.client, self.url.name(key)
         is_new = client.set_value(name, b"%d" % value, ttl=ttl / 1_000, if_absent=True)
@@ -56,7 +87,8 @@ class RaftqRateLimiterBackend(RateLimiterBackend):
     def incr_and_sum(
         self, key: str, keys: Callable[[], list[str]], amount: int, maximum: int, ttl: int
     ) -> bool:
-        """Count in one second of a window; take it back if others filled the window meanwhile."""
+        """Increment one second of a window, and undo that if others have filled the window
+        since."""
 
         def of_other_seconds() -> int:
             found = self.url.client.values([self.url.name(each) for each in keys() if each != key])
@@ -74,17 +106,17 @@ class RaftqRateLimiterBackend(RateLimiterBackend):
     def wait(self, key: str, timeout: int | None) -> bool:
         return _awaited(self.url, key, inf if timeout is None else timeout) is not None
 
-    @noting_outage()
+    @reporting_failure()
     def wait_notify(self, key: str, ttl: int) -> None:
         self.url.client.set_value(self.url.name(key), b"", ttl=ttl / 1_000)
 
-    @noting_outage()
+    @reporting_failure()
     def _add(self, key: str, amount: int, ttl_ms: int, **bounds: int) -> bool:
         name = self.url.name(key)
         return self.url.client.add_to_value(name, amount, ttl=ttl_ms / 1_000, **bounds) is not None
 
 
-@noting_outage()
+@reporting_failure()
 def _awaited(url: ClusterUrl, key: str, wait_ms: float) -> bytes | None:
     name = url.name(key)
     while True:

@@ -1,33 +1,49 @@
-"""The broker: a message is a task, leased until it is acknowledged, and delayed by the cluster."""
+"""The Dramatiq broker."""
 
+import logging
+import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager
 from typing import Any, cast
 
 import dramatiq
 from dramatiq import Message, MessageProxy
 
+from raftq.app.errors.remote_error import RemoteError
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.foreign import unwrap, wrap
-from raftq.dramatiq.outages import noting_outage, outages
-from raftq.worker.errors.remote_error import RemoteError
+from raftq.client.consuming.isolation import Isolation
+from raftq.dramatiq.failures import collecting_failures, reporting_failure
+from raftq.protocol.replies import LeasedTask
 
-AGAIN_SECONDS = 30
+RETRY_SECONDS = 30
+_log = logging.getLogger(__name__)
 
 
 class RaftqBroker(dramatiq.Broker):
-    """Implements what Dramatiq documents for a broker.
+    """A Dramatiq broker in which each message is a task that is leased until it is acknowledged.
+
+    Delayed messages wait in the cluster, not in a worker's memory.
+
+    Example:
+        dramatiq.set_broker(RaftqBroker("raftq://n1:7601,n2:7601,n3:7601"))
 
     Args:
-        url: Like `raftq://n1:7601,n2:7601,n3:7601`; without it `RAFTQ_ADDRESSES` counts.
-        middleware: Dramatiq's defaults unless given.
+        url: `raftq://:TOKEN@HOST:PORT,HOST:PORT/PREFIX?tls_ca=FILE&timeout=30s&lease=30s`, in which
+            every part is optional. Defaults to `RAFTQ_ADDRESSES`.
+        middleware: Defaults to Dramatiq's default middleware.
     """
 
     def __init__(
         self, url: str = "", *, middleware: list[dramatiq.Middleware] | None = None
     ) -> None:
+        self._isolations: dict[int, Isolation] = {}
+        """By process id, because the leases of a parent mean nothing in a forked child."""
+        self._worker_threads: int | None = None
+        self._has_warned_of_priority = False
         super().__init__(middleware)
         self.url = ClusterUrl.parse(url)
 
@@ -39,29 +55,49 @@ class RaftqBroker(dramatiq.Broker):
 
     def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
         self.emit_before("enqueue", message, delay)
-        payload = wrap("dramatiq", message.actor_name, message.encode())
-        with noting_outage():
-            queue = self.url.name(message.queue_name)
+        if "broker_priority" in message.options and not self._has_warned_of_priority:
+            self._has_warned_of_priority = True
+            _log.warning("broker_priority has no effect on raftq; use a separate queue instead")
+        # The retry of a message that an operator has moved stays in the new queue.
+        source: object = message
+        queue_name = source.consumer.queue if isinstance(source, _Delivery) else message.queue_name
+        with reporting_failure():
+            payload = wrap("dramatiq", message.actor_name, message.encode())
+            queue = self.url.name(queue_name)
             self.url.client.enqueue(queue, payload, delay=max(delay or 0, 0) / 1_000)
         self.emit_after("enqueue", message, delay)
         return message
 
-    def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Also note what Dramatiq only logs: that a retry or a next step was not stored.
+    def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Also record how many messages a starting worker can run at a time."""
+        if signal == "worker_boot":
+            self._isolations[os.getpid()] = Isolation()
+            self._worker_threads = args[0].worker_threads
+        elif signal == "process_message" and isinstance(args[0], _Delivery):
+            args[0].started_at = time.monotonic()
+        with _as_sent(args):
+            super().emit_before(signal, *args, **kwargs)
 
-        Such a message fails an attempt in place of its acknowledgement.
+    def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Also detect that a result, a retry, a callback or the next step was not stored.
+
+        Dramatiq only logs this. We fail the attempt instead of acknowledging the message.
         """
-        before = outages.get()
-        super().emit_after(signal, *args, **kwargs)
-        if signal == "process_message" and isinstance(message := args[0], _Delivery):
-            message.is_incomplete |= outages.get() > before
-            if error := kwargs.get("exception"):
-                message.reason = RemoteError.of(error).text
+        if signal in ("process_message", "skip_message") and isinstance(args[0], _Delivery):
+            with _as_sent(args), collecting_failures() as failures:
+                super().emit_after(signal, *args, **kwargs)
+            args[0].record(kwargs.get("exception"), failures)
+        else:
+            with _as_sent(args):
+                super().emit_after(signal, *args, **kwargs)
 
     def consume(
         self, queue_name: str, prefetch: int = 1, timeout: int = 30_000
     ) -> dramatiq.Consumer:
-        return _Consumer(self.url, queue_name, prefetch, timeout / 1_000)
+        isolation = self._isolations.setdefault(os.getpid(), Isolation())
+        return _Consumer(
+            self.url, queue_name, prefetch, timeout / 1_000, isolation, self._worker_threads
+        )
 
     def flush(self, queue_name: str) -> None:
         self.url.client.cancel_where(queue=self.url.name(queue_name))
@@ -71,35 +107,80 @@ class RaftqBroker(dramatiq.Broker):
             self.flush(name)
 
     def join(self, queue_name: str, *, interval: int = 100, timeout: int | None = None) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         while True:
             counts = self.url.client.queue(self.url.name(queue_name)).counts
             if not counts["scheduled"] + counts["ready"] + counts["leased"]:
                 return
-            if timeout and time.monotonic() - began >= timeout / 1_000:
+            if timeout and time.monotonic() - started_at >= timeout / 1_000:
                 raise dramatiq.QueueJoinTimeout(queue_name)
             time.sleep(interval / 1_000)
 
 
 class _Delivery(MessageProxy):
-    def __init__(self, message: Message[Any], token: int, consumer: "_Consumer") -> None:
+    def __init__(self, message: Message[Any], task: LeasedTask, consumer: "_Consumer") -> None:
         super().__init__(message)
-        self.token = token
+        # A worker finds the consumer by this name, and an operator may have moved the message.
+        self.queue_name = consumer.queue
+        self.sent_to = message.queue_name
+        self.task = task
+        self.token = task.token
+        self.started_at: float | None = None
+        self.run: tuple[float, str] | None = None
+        """The seconds that the actor took and its exception, once the message was processed."""
         self.consumer = consumer
-        self.is_given_back = self.is_incomplete = False
-        self.reason = "failed by Dramatiq; the worker's log says why"
+        self.is_requeued = self.is_incomplete = False
+        self.reason = "failed by Dramatiq; see the worker's log"
+
+    def record(self, error: BaseException | None, failures: Sequence[Exception]) -> None:
+        """Record the actor's exception, and the calls that failed in the middleware after it."""
+        if error is not None:
+            self.reason = RemoteError.of(error).text
+        if self.started_at is not None:
+            self.run = (time.monotonic() - self.started_at, "" if error is None else self.reason)
+        rejections = [each for each in failures if not isinstance(each, dramatiq.ConnectionFailed)]
+        self.is_incomplete = bool(failures) and not rejections
+        if rejections:
+            # Another run would repeat the actor's side effects and be rejected again.
+            rejections[0].add_note("The message's result, retry or next step could not be stored.")
+            self.reason = RemoteError.of(rejections[0]).text
+            self.stuff_exception(error or rejections[0])
+            self.fail()
+
+
+@contextmanager
+def _as_sent(arguments: Sequence[object]) -> Generator[None]:
+    """Show middleware the queue that a moved message was sent to, which is in its result's key."""
+    message = arguments[0] if arguments else None
+    if not isinstance(message, _Delivery) or message.queue_name == message.sent_to:
+        yield
+        return
+    message.queue_name = message.sent_to
+    try:
+        yield
+    finally:
+        message.queue_name = message.consumer.queue
 
 
 class _Consumer(dramatiq.Consumer):
-    """Dramatiq may replace one while its messages run, so it lives until the last has ended."""
+    """Keeps its leases until its last message finishes, because Dramatiq may replace it earlier."""
 
-    def __init__(self, url: ClusterUrl, queue: str, prefetch: int, wait_seconds: float) -> None:
+    def __init__(
+        self,
+        url: ClusterUrl,
+        queue: str,
+        prefetch: int,
+        wait_seconds: float,
+        isolation: Isolation,
+        threads: int | None,
+    ) -> None:
+        self.queue = queue
         self._wait_seconds = wait_seconds
         self._woken = threading.Event()
         self._open: set[int] = set()
         self._is_closed = False
-        self._leaser = Consumer(url.client, self._woken.set, url.lease)
-        self._leaser.follow([url.name(queue)], prefetch)
+        self._leaser = Consumer(url.client, self._woken.set, url.lease, isolation, app="dramatiq")
+        self._leaser.follow([url.name(queue)], prefetch, threads)
 
     def __next__(self) -> MessageProxy | None:
         self._woken.clear()
@@ -112,16 +193,16 @@ class _Consumer(dramatiq.Consumer):
             if (stored := unwrap("dramatiq", task.payload)) is None:
                 self._leaser.pass_on(task)
                 return None
-            delivery = _Delivery(Message.decode(stored), task.token, self)
+            delivery = _Delivery(Message.decode(stored), task, self)
         except (ValueError, dramatiq.DecodeError) as error:
-            self._leaser.reject(task.token, f"no message of Dramatiq: {error}")
+            self._leaser.reject(task.token, f"not a valid Dramatiq message: {error}")
             return None
         self._open.add(task.token)
         return delivery
 
     def ack(self, message: MessageProxy) -> None:
         delivery = cast(_Delivery, message)
-        delivery.consumer._end(delivery)
+        delivery.consumer._settle(delivery)
 
     def nack(self, message: MessageProxy) -> None:
         message.fail()
@@ -129,18 +210,22 @@ class _Consumer(dramatiq.Consumer):
 
     def requeue(self, messages: Iterable[MessageProxy]) -> None:
         for message in messages:
-            cast(_Delivery, message).is_given_back = True
+            cast(_Delivery, message).is_requeued = True
             self.ack(message)
 
-    def _end(self, message: _Delivery) -> None:
+    def _settle(self, message: _Delivery) -> None:
         if message.is_incomplete:
-            self._leaser.fail(message.token, "what follows it could not be stored", AGAIN_SECONDS)
-        elif message.is_given_back:
+            self._leaser.fail(
+                message.token, "its retry or next step could not be stored", RETRY_SECONDS
+            )
+        elif message.is_requeued:
             self._leaser.requeue(message.token)
         elif message.failed:
             self._leaser.reject(message.token, message.reason)
         else:
             self._leaser.ack(message.token)
+            if message.run is not None:  # After an exception, the retry is a new message.
+                self._leaser.report_run(message.task, message.actor_name, *message.run)
         self._open.discard(message.token)
         if self._is_closed and not self._open:
             self._leaser.close()

@@ -1,23 +1,27 @@
-"""Tasks and workers: declare functions as tasks of an `App`, enqueue them, run them.
+"""The worker runtime, which leases tasks, runs them and records their outcomes.
 
-`App` and `current` are what most programs need. Below them, `run_worker` leases tasks of plain
-bytes and runs a handler. Imports `raftq.client` and `raftq.protocol` only.
+The `raftq worker` command runs the tasks of an `App`. `Worker` and `run_worker` are the lower-level
+API, which passes raw payloads to a handler. This package also re-exports the most used names of
+`raftq.app`.
 """
 
-from raftq.worker.apps.app import App
-from raftq.worker.apps.declarations import shared_task
-from raftq.worker.errors import DoNotRetry, RetryLater, TimeLimitExceeded
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from raftq._aliases import MOVED_MODULES
+from raftq.app.application.app import App
+from raftq.app.application.declarations import shared_task
+from raftq.app.errors import DoNotRetry, RetryLater, TimeLimitExceeded
+from raftq.app.execution.run import Handler, Run
+from raftq.app.hooks import Hook
+from raftq.app.jobs.job import Job, Jobs
+from raftq.app.serialization.secrets import Secret
+from raftq.app.tasks.context import Context, current
+from raftq.app.tasks.drafts import Draft
+from raftq.app.tasks.flows import Chain, Flow, Group, Step
+from raftq.app.tasks.task import Task
 from raftq.worker.failure import FailedTask
-from raftq.worker.hooks import Hook
-from raftq.worker.jobs.job import Job, Jobs
-from raftq.worker.loop.standalone import run_worker
-from raftq.worker.loop.worker import Worker
-from raftq.worker.runs.run import Handler, Run
-from raftq.worker.serialising.secrets import Secret
-from raftq.worker.tasks.context import Context, current
-from raftq.worker.tasks.drafts import Draft
-from raftq.worker.tasks.flows import Chain, Flow, Group, Step
-from raftq.worker.tasks.task import Task
+from raftq.worker.loop.worker import Worker, run_worker
 
 __all__ = [
     "App",
@@ -43,3 +47,11 @@ __all__ = [
     "run_worker",
     "shared_task",
 ]
+
+if not TYPE_CHECKING:  # Type checkers would accept any attribute.
+
+    def __getattr__(name: str) -> object:
+        """Keep `raftq.worker.errors` and the other moved submodules available as attributes."""
+        if f"{__name__}.{name}" in MOVED_MODULES:
+            return import_module(f"{__name__}.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,3 +1,3 @@
-"""Where stored values that hold a `FailedTask` say that its class is."""
+"""Stored values refer to `FailedTask` by this module path, so it must remain importable."""
 
-from raftq.worker.errors.failed_task import FailedTask as FailedTask
+from raftq.app.errors.failed_task import FailedTask as FailedTask

@@ -1,21 +1,37 @@
-// The frame: signing in, and the view that the address names.
+// The entry point: sign-in, navigation, and the view that the URL selects.
 import { render } from "preact";
 import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 import { Cluster } from "./cluster.js";
-import { may, readSession, session, signIn, useLive } from "./node.js";
+import { may, readSession, session, signIn, useLive } from "./api.js";
 import { Overview } from "./overview.js";
-import { Field, html, Problem, submitted } from "./parts.js";
+import { Field, html, Problem, submitted } from "./components.js";
 import { Queue, Queues } from "./queues.js";
-import { Schedules } from "./schedules.js";
+import { Dead, Errors } from "./errors.js";
+import { Statistics } from "./statistics.js";
+import { Workflow, Workflows } from "./workflows.js";
+import { Schedule, Schedules } from "./schedules.js";
 import { Task } from "./task.js";
-import { Dead, Tasks } from "./tasks.js";
-import { link } from "./words.js";
+import { Tasks } from "./tasks.js";
+import { link } from "./format.js";
+import { GroupBanner } from "./groups.js";
 import { Topics } from "./topics.js";
 import { Workers } from "./workers.js";
 
-const MENU = { Overview, Queues, Tasks, Dead, Workers, Schedules, Topics, Cluster };
-const VIEWS = Object.entries({ ...MENU, Queue, Task });
-const TOLD_MS = 10000;
+const MENU = {
+  Overview,
+  Queues,
+  Tasks,
+  Statistics,
+  Errors,
+  Dead,
+  Workflows,
+  Schedules,
+  Workers,
+  Topics,
+  Cluster,
+};
+const VIEWS = Object.entries({ ...MENU, Queue, Task, Workflow, Schedule });
+const TOAST_MS = 10000;
 
 function SignIn() {
   const [error, setError] = useState(null);
@@ -30,20 +46,28 @@ function SignIn() {
         required
         autofocus
       />
-      <p class="dim">It needs the role view, operate or admin.</p>
+      <p class="dim">The token needs the role view, operate or admin.</p>
       <${Problem} error=${error} /><button class="main">Sign in</button>
     </form>
   </main>`;
 }
 
-function Told() {
-  const [told, setTold] = useState(null);
-  useEffect(() => addEventListener("told", setTold), []);
+function Toast() {
+  const [toast, setToast] = useState(null);
+  useEffect(() => addEventListener("toast", setToast), []);
   useEffect(() => {
-    const timer = setTimeout(setTold, TOLD_MS, null);
+    const timer = setTimeout(setToast, TOAST_MS, null);
     return () => clearTimeout(timer);
-  }, [told]);
-  return html`<div role="status" class=${told && "told"}>${told?.detail}</div>`;
+  }, [toast]);
+  return html`<div role="status" class=${toast && "toast"}>${toast?.detail}</div>`;
+}
+
+function Staleness({ live }) {
+  const text = live.isSilent
+    ? "This node is not responding, so the data is stale. Trying another node…"
+    : !live.cluster.leader &&
+      `${live.cluster.node} has no leader, so the data may be stale and changes will fail.`;
+  return text && html`<p class="banner" role="alert">${text}</p>`;
 }
 
 function Frame() {
@@ -65,15 +89,17 @@ function Frame() {
     html`<a href=${link(name.toLowerCase())} aria-current=${name.startsWith(title)}>${name}</a>`;
   return html`<header class="row">
       <b>raftq</b>
-      <nav class="row">${Object.keys(MENU).map(entry)}</nav>
+      <nav class="row">
+        ${Object.keys(MENU)
+          .filter((name) => name !== "Topics" || may("bindings"))
+          .map(entry)}
+      </nav>
       <span class="dim">${session.name}${live && ` at ${live.cluster.node}`}</span
       >${session.name && html`<button onClick=${() => signIn("")}>Sign out</button>`}
     </header>
+    ${live && html`<${Staleness} live=${live} /><${GroupBanner} live=${live} />`}
     <main tabindex="-1">
-      <${Problem}
-        error=${live?.isSilent && Error("This node is silent, and what you see is old. Looking for another…")}
-      />
-      ${live ? html`<${View} key=${hash} live=${live} query=${Object.fromEntries(new URLSearchParams(query))} />` : "Connecting…"}<${Told} />
+      ${live ? html`<${View} key=${hash} live=${live} query=${Object.fromEntries(new URLSearchParams(query))} />` : "Connecting…"}<${Toast} />
     </main>`;
 }
 

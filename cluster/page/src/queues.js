@@ -1,60 +1,73 @@
-// All queues, one queue, and limits.
-import { Curves } from "./curves.js";
-import { call, getAll, useRead } from "./node.js";
-import { Action, Facts, Field, html, shown, State, Table } from "./parts.js";
-import { counted, link, number, rate, span } from "./words.js";
+// The views of all queues, of one queue, and of limit keys.
+import { Charts } from "./charts.js";
+import { call, getAll, useRead } from "./api.js";
+import { Action, Details, Field, html, renderResult, State, Table } from "./components.js";
+import { pluralize, link, number, rate, span } from "./format.js";
 
+export const WAITING = ["ready", "scheduled", "blocked"];
 const LATE_MS = 5 * 60e3;
 const waited = (queue, now) => now - (queue.oldest_ready_at_ms ?? now);
 export const isLate = (queue, now) => !queue.settings.paused && waited(queue, now) > LATE_MS;
-const set = (queue, changes) => call("PATCH", `v1/queues/${queue.queue}/settings`, changes);
+const set = ({ queue, isSpread }, changes) =>
+  isSpread
+    ? call("PATCH", "page/settings", [queue, changes])
+    : call("PATCH", `v1/queues/${queue}/settings`, changes);
+// While a group does not answer, the counts of a spread queue are only lower bounds.
+const counted = ({ isPartial }, count) =>
+  !isPartial ? number(count) : count ? `≥\u00a0${number(count)}` : "?";
 
 export function QueueTable({ queues, now }) {
-  const tasks =
-    (state) =>
-    ({ queue, counts }) =>
-      counts[state]
-        ? html`<a class=${state === "dead" && state} href=${link("tasks", { queue, state })}
-            >${number(counts[state])}</a
-          >`
-        : html`<span class="dim">0</span>`;
-  const name = ({ queue, settings }) =>
+  const tasks = (state) => (each) => {
+    const { queue, counts, retrying } = each;
+    const count = state === "retrying" ? retrying : counts[state];
+    // The counts of waiting tasks include the retrying ones, which a search treats as a state.
+    const states = retrying && WAITING.includes(state) ? `${state},retrying` : state;
+    return count
+      ? html`<a
+          class=${["dead", "retrying"].includes(state) && state}
+          href=${link("tasks", { queue, state: states })}
+          >${counted(each, count)}</a
+        >`
+      : html`<span class="dim">${counted(each, 0)}</span>`;
+  };
+  const name = ({ queue, settings, isSpread, isPartlyPaused }) =>
     html`<a href=${link("queue", { queue })}>${queue}</a
-      >${settings.paused && html`<${State} of="paused" />`}`;
+      >${isSpread && html`<${State} of="spread" />`}${(settings.paused || isPartlyPaused) && html`<${State} of=${isPartlyPaused ? "partly paused" : "paused"} />`}`;
   const oldest = (each) =>
     each.oldest_ready_at_ms &&
     html`<span class=${isLate(each, now) && "late"}>${span(waited(each, now))}</span>`;
   const columns = [
     ["Queue", name],
     ["Ready", tasks("ready"), "number"],
-    ["Leased", tasks("leased"), "number"],
-    ["Delayed", tasks("scheduled"), "number wide"],
+    ["Leased", tasks("leased"), "number wide"],
+    ["Retrying", tasks("retrying"), "number"],
+    ["Scheduled", tasks("scheduled"), "number wide"],
     ["Blocked", tasks("blocked"), "number wide"],
     ["Dead", tasks("dead"), "number"],
-    ["In /s", (each) => number(each.inRate), "number wide"],
-    ["Done /s", (each) => number(each.outRate), "number wide"],
-    ["Oldest", oldest, "number"],
+    ["Enqueued/s", (each) => counted(each, each.inRate), "number wide"],
+    ["Done/s", (each) => counted(each, each.outRate), "number wide"],
+    ["Oldest", oldest, "number wide"],
   ];
   return html`<${Table}
-    label="Queues"
-    columns=${columns}
-    rows=${queues}
-    empty="There is no queue yet. The first task makes one."
-  />`;
+      label="Queues"
+      columns=${columns}
+      rows=${queues}
+      empty="No queues yet. Enqueuing a task creates one."
+    />${queues.some((each) => each.retrying) && html`<p class="dim hint">A retrying task also counts as ready, scheduled or blocked.</p>`}`;
 }
 
 const limitFields = ({ concurrency, rate }) =>
-  html`<p class="dim">What is empty is not limited.</p>
+  html`<p class="dim">Leave a field empty for no limit.</p>
+    <${Field} label="Concurrency" name="concurrency" type="number" min="1" value=${concurrency} />
     <${Field}
-      label="Tasks at a time"
-      name="concurrency"
+      label="Rate limit (tasks per period)"
+      name="count"
       type="number"
       min="1"
-      value=${concurrency}
+      value=${rate?.count}
     />
-    <${Field} label="Starts" name="count" type="number" min="1" value=${rate?.count} />
     <${Field}
-      label="in so many seconds"
+      label="Period (seconds)"
       name="seconds"
       type="number"
       step="any"
@@ -86,16 +99,16 @@ function Limits() {
     />`;
   const columns = [
     ["Key", (each) => each.key, "text"],
-    ["At a time", (each) => `${each.leased} of ${each.limit.concurrency ?? "any"}`],
+    ["Concurrency", (each) => `${each.leased} of ${each.limit.concurrency ?? "unlimited"}`],
     ["Rate", (each) => rate(each.limit.rate)],
     ["Waiting", (each) => number(each.parked), "number wide"],
-    ["Actions", (each) => edit("Change", each), "number"],
+    ["Actions", (each) => edit("Edit", each), "number"],
   ];
   return html`<div class="row head">
       <h2>Limit keys</h2>
-      ${edit("Limit a key", { limit: {} })}
+      ${edit("Add a limit", { limit: {} })}
     </div>
-    ${shown(found, (rows) => html`<${Table} label="Limit keys" columns=${columns} rows=${rows} keyOf=${(each) => each.key} empty="No key is limited." />`)}`;
+    ${renderResult(found, (rows) => html`<${Table} label="Limit keys" columns=${columns} rows=${rows} keyOf=${(each) => each.key} empty="No limit keys." />`)}`;
 }
 
 export function Queues({ live }) {
@@ -103,9 +116,15 @@ export function Queues({ live }) {
     html`<${Action}
       needs="set_queue"
       label="${verb} all"
-      ask=${() => html`<p>${verb} ${counted(live.queues.length, "queue")}?</p>`}
+      ask=${() => html`<p>${verb} ${pluralize(live.queues.length, "queue")}?</p>`}
       act=${async () => {
-        for (const each of live.queues) await set(each, { paused });
+        // An unreachable group must not keep the change from the other queues.
+        let failure;
+        for (const each of live.queues)
+          await set(each, { paused }).catch((error) =>
+            each.isSpread ? (failure = error) : Promise.reject(error),
+          );
+        if (failure) throw failure;
       }}
     />`;
   return html`<div class="row head">
@@ -119,20 +138,27 @@ export function Queue({ live, query }) {
   const queue = live.queues.find((each) => each.queue === query.queue);
   if (!queue) return html`<h1>There is no queue ${query.queue}</h1>`;
   const { settings } = queue;
-  const facts = {
-    "Tasks at a time": settings.concurrency ?? "any",
+  const details = {
+    Concurrency: settings.concurrency ?? "unlimited",
     Rate: rate(settings.rate),
-    Delayed: number(queue.counts.scheduled),
-    "Enqueued so far": number(queue.enqueued),
+    Leased: counted(queue, queue.counts.leased),
+    Scheduled: counted(queue, queue.counts.scheduled),
+    Blocked: counted(queue, queue.counts.blocked),
+    "Longest wait": queue.oldest_ready_at_ms && span(waited(queue, live.now)),
+    History: queue.history_ms === 0 ? "off" : queue.history_ms && span(queue.history_ms),
+    "Total enqueued": counted(queue, queue.enqueued),
     ...(queue.expires_unused_ms && { "Deleted if unused for": span(queue.expires_unused_ms) }),
   };
+  const pause = (paused) =>
+    html`<${Action}
+      needs="set_queue"
+      label=${paused ? "Pause" : "Resume"}
+      act=${() => set(queue, { paused })}
+    />`;
   return html`<div class="row head">
       <h1>${queue.queue}</h1>
-      <${Action}
-        needs="set_queue"
-        label=${settings.paused ? "Resume" : "Pause"}
-        act=${() => set(queue, { paused: !settings.paused })}
-      />
+      ${["Tasks", "Statistics", "Errors"].map((view) => html`<a href=${link(view.toLowerCase(), { queue: queue.queue })}>${view}</a>`)}
+      ${pause(!settings.paused)}${queue.isPartlyPaused && pause(Boolean(settings.paused))}
       <${Action}
         needs="set_queue"
         label="Set limits"
@@ -140,7 +166,7 @@ export function Queue({ live, query }) {
         act=${(fields) => set(queue, limitOf(fields))}
       />
     </div>
-    <${QueueTable} queues=${[queue]} now=${live.now} /><${Facts} of=${facts} /><${Curves}
+    <${QueueTable} queues=${[queue]} now=${live.now} /><${Details} of=${details} /><${Charts}
       view="queue"
       query=${query}
     />`;

@@ -1,67 +1,167 @@
-// Schedules: their next runs, a run out of turn, a pause.
-import { useState } from "preact/hooks";
-import { call, get, getAll, useRead } from "./node.js";
-import { Action, html, shown, State, Table } from "./parts.js";
-import { instant, link, number, span } from "./words.js";
+// The views of all schedules and of one: latest outcomes, upcoming ticks, manual runs and pausing.
+import { useEffect, useRef, useState } from "preact/hooks";
+import { call, get, getAll, getState, useRead } from "./api.js";
+import {
+  Action,
+  Details,
+  html,
+  Notice,
+  QueueLink,
+  renderResult,
+  State,
+  Table,
+  tone,
+} from "./components.js";
+import { firstLine, timestamp, link, number, pluralize, span } from "./format.js";
+
+const FAILURES = ["dead", "failed", "expired", "retrying"];
+const SYMBOLS = { done: "✓", dead: "✕", failed: "✕", expired: "✕", retrying: "!", cancelled: "–" };
+const pathOf = (name) => `v1/schedules/${encodeURIComponent(name)}`;
+const when = ({ cron, timezone, every_ms }) =>
+  cron ? `${cron} (${timezone ?? "UTC"})` : `every ${span(every_ms)}`;
 
 async function runNow({ queue, payload, payload_base64, priority, attempts_max, options }) {
   const tasks = [{ payload, payload_base64, priority, attempts_max, options }];
-  const made = await call("POST", `v1/queues/${queue}/tasks`, { tasks });
-  location.hash = link("task", { id: made.tasks[0].id });
+  const enqueued = await call("POST", `v1/queues/${queue}/tasks`, { tasks });
+  location.hash = link("task", { id: enqueued.tasks[0].id });
 }
 
-async function hold(name, paused) {
-  const { schedule } = await get(`v1/schedules/${name}`); // A deploy may have changed it.
-  await call("PUT", `v1/schedules/${name}`, { ...schedule, paused });
+async function setPaused(name, paused) {
+  const { schedule } = await get(pathOf(name)); // A deploy may have changed it.
+  await call("PUT", pathOf(name), { ...schedule, paused });
 }
 
 function Next({ of, now }) {
   const [ticks, setTicks] = useState([]);
   if (!of.next_at_ms) return html`<${State} of=${of.schedule.paused ? "paused" : "never"} />`;
-  return html`<details onToggle=${() => get(`page/ticks?name=${of.name}`).then(setTicks)}>
+  return html`<details onToggle=${() => get("page/ticks", { name: of.name }).then(setTicks)}>
     <summary>in ${span(of.next_at_ms - now)}</summary>
-    ${ticks.map((each) => html`<div>${instant(each)}</div>`)}
+    ${ticks.map((each) => html`<div>${timestamp(each)}</div>`)}
   </details>`;
+}
+
+const Actions = ({ of: { name, schedule } }) =>
+  html`<div class="row">
+    <${Action}
+      needs="enqueue"
+      label="Run now"
+      ask=${() => html`<p>Enqueue the task of ${name} now?</p>`}
+      act=${() => runNow(schedule)}
+    />
+    <${Action}
+      needs="set_schedule"
+      label=${schedule.paused ? "Resume" : "Pause"}
+      act=${() => setPaused(name, !schedule.paused)}
+    />
+  </div>`;
+
+// One mark for each of the latest runs, oldest first.
+function Outcomes({ runs }) {
+  if (!runs.length) return html`<span class="dim">no recorded runs</span>`;
+  const failed = runs.filter((each) => FAILURES.includes(each.state)).length;
+  const mark = ({ state, tick_at_ms }) =>
+    html`<i class=${tone(state)} title="${timestamp(tick_at_ms)}: ${tone(state)}"
+      >${SYMBOLS[state] ?? "·"}</i
+    >`;
+  return html`<span class="outcomes" aria-hidden="true">${runs.toReversed().map(mark)}</span>
+    <span class=${failed ? "failed" : "dim"}
+      >${failed || "none"} of ${pluralize(runs.length, "run")} failed</span
+    >`;
+}
+
+// Each schedule needs a request of its own, so only the rows on the screen make one.
+function LatestOutcomes({ name, onCoverage }) {
+  const box = useRef();
+  const [isVisible, setVisible] = useState(false);
+  const last = useRef();
+  useEffect(() => {
+    const observer = new IntersectionObserver(
+      (entries) => setVisible(entries.at(-1).isIntersecting),
+      { rootMargin: "200px" },
+    );
+    observer.observe(box.current);
+    return () => observer.disconnect();
+  }, []);
+  const { value, error } = useRead(
+    async () => (isVisible ? get(`${pathOf(name)}/runs`) : null),
+    isVisible,
+    { everyMs: 10000 },
+  );
+  last.current = value ?? last.current;
+  useEffect(() => void (value && onCoverage(value.coverage)), [value?.coverage.notice]);
+  return html`<a ref=${box} class="plain" href=${link("schedule", { name })}>
+    ${last.current && !error ? html`<${Outcomes} runs=${last.current.runs} />` : html`<span class="dim">${error ? "unavailable" : "…"}</span>`}
+  </a>`;
 }
 
 export function Schedules({ live }) {
   const found = useRead(() => getAll("v1/schedules", "schedules", "after_name"));
-  const when = ({ cron, timezone, every_ms }) =>
-    cron ? `${cron} (${timezone ?? "UTC"})` : `every ${span(every_ms)}`;
-  const actions = ({ name, schedule }) =>
-    html`<div class="row">
-      <${Action}
-        needs="enqueue"
-        label="Run now"
-        ask=${() => html`<p>Enqueue the task of ${name} once more?</p>`}
-        act=${() => runNow(schedule)}
-      />
-      <${Action}
-        needs="set_schedule"
-        label=${schedule.paused ? "Resume" : "Pause"}
-        act=${() => hold(name, !schedule.paused)}
-      />
-    </div>`;
+  const [coverage, setCoverage] = useState();
+  const title = ({ name, schedule }) =>
+    html`<a href=${link("schedule", { name })}>${name}</a>
+      <div class="dim">${when(schedule)}</div>`;
+  const lastRun = (each) =>
+    each.last_task &&
+    html`<a href=${link("task", { id: each.last_task })}>${timestamp(each.last_tick_at_ms)}</a>`;
   const columns = [
-    [
-      "Schedule",
-      (each) =>
-        html`${each.name}
-          <div class="dim">${when(each.schedule)}</div>`,
-      "text",
-    ],
+    ["Schedule", title, "text"],
     ["Queue", (each) => each.schedule.queue, "wide"],
-    ["Next runs", (each) => html`<${Next} of=${each} now=${live.now} />`],
     [
-      "Last run",
-      (each) =>
-        each.last_task &&
-        html`<a href=${link("task", { id: each.last_task })}>${instant(each.last_tick_at_ms)}</a>`,
-      "wide",
+      "Last 20 outcomes",
+      ({ name }) => html`<${LatestOutcomes} name=${name} onCoverage=${setCoverage} />`,
+      "full",
     ],
-    ["Runs", (each) => number(each.runs), "number wide"],
-    ["Actions", actions, "number"],
+    ["Last run", lastRun, "wide"],
+    ["Next runs", (each) => html`<${Next} of=${each} now=${live.now} />`, "nowrap"],
+    ["Actions", (each) => html`<${Actions} of=${each} />`, "number actions"],
   ];
   return html`<h1>Schedules</h1>
-    ${shown(found, (rows) => html`<${Table} label="Schedules" columns=${columns} rows=${rows} keyOf=${(each) => each.name} empty="There is no schedule." />`)}`;
+    <${Notice} coverage=${coverage} />
+    ${renderResult(found, (rows) => html`<${Table} label="Schedules" isStacked columns=${columns} rows=${rows} keyOf=${(each) => each.name} empty="No schedules." />`)}`;
+}
+
+export function Schedule({ live, query: { name } }) {
+  const status = useRead(() => getState(pathOf(name)));
+  const latest = useRead(() => get(`${pathOf(name)}/runs`));
+  const details = (each) => ({
+    When: when(each.schedule),
+    Queue: html`<${QueueLink} queue=${each.schedule.queue} />`,
+    "Next runs": html`<${Next} of=${each} now=${live.now} />`,
+    Runs: number(each.runs),
+    "Skipped ticks": each.skipped > 0 && number(each.skipped),
+  });
+  const columns = [
+    [
+      "Tick",
+      (each) =>
+        html`<a href=${link("task", { id: each.task_id })}>${timestamp(each.tick_at_ms)}</a>`,
+      "nowrap",
+    ],
+    ["State", (each) => html`<${State} of=${each.state} />`],
+    [
+      "Finished after",
+      (each) => each.finished_at_ms && span(each.finished_at_ms - each.tick_at_ms),
+      "number wide",
+    ],
+    ["Error", (each) => firstLine(each.error), "text"],
+  ];
+  return html`<div class="row head">
+      <h1>${name}</h1>
+      ${status.value && html`<${Actions} of=${status.value} />`}
+    </div>
+    ${renderResult(status, (each) => html`<${Details} of=${details(each)} />`)}
+    <h2>Latest runs</h2>
+    ${renderResult(
+      latest,
+      ({ runs }) =>
+        html`${runs.length > 0 && html`<${Outcomes} runs=${runs} />`}
+          <${Table}
+            label="Latest runs"
+            isStacked
+            columns=${columns}
+            rows=${runs}
+            keyOf=${(each) => each.task_id}
+            empty="No recorded runs."
+          />`,
+    )}`;
 }

@@ -1,117 +1,79 @@
-// One task: its call, why it waits, its attempts and its relatives.
-import { call, get, useRead } from "./node.js";
-import { Action, Facts, Field, html, shown, State } from "./parts.js";
-import { Mend, search, TaskLink } from "./tasks.js";
-import { instant, link, span } from "./words.js";
+// The view of one task. Each of its `SECTIONS` receives everything that `read` returns.
+import { get, getState, useRead } from "./api.js";
+import { Details, html, QueueLink, renderResult, State, TaskLink } from "./components.js";
+import { link } from "./format.js";
+import { groupName, hasGroups, readTask } from "./groups.js";
+import { Actions } from "./task-actions.js";
+import { Relatives } from "./task-relatives.js";
+import { NIL_BASE64, Steps, waitDetails } from "./task-steps.js";
+import { Timeline } from "./task-timeline.js";
 
-function TimeLine({ task, now }) {
-  const step = (at, kind, text, more) =>
-    html`<li>
-      <span class="dim">${instant(at)}</span><${State} of=${kind} /><span>${text}</span>${more}
-    </li>`;
-  const attempt = (each) =>
-    step(
-      each.began_at_ms,
-      each.end,
-      `attempt ${each.number} on ${each.worker}, ${span(each.ended_at_ms - each.began_at_ms)}`,
-      each.error &&
-        html`<details open=${each === task.history.at(-1)}>
-          <summary>Error</summary>
-          <pre>${each.error}</pre>
-        </details>`,
-    );
-  return html`<h2>Time line</h2>
-    <ol class="card steps">
-      ${step(task.enqueued_at_ms, "enqueued")}${task.history.map(attempt)}
-      ${task.leased_at_ms && step(task.leased_at_ms, "leased", `on ${task.worker} for ${span(now - task.leased_at_ms)}`)}
-      ${task.state === "scheduled" && step(task.not_before_at_ms, "due")}
-      ${task.finished_at_ms && step(task.finished_at_ms, task.state)}
-    </ol>`;
+const SECTIONS = [Summary, Steps, Timeline, Relatives];
+const FINISHED = ["done", "failed", "cancelled", "expired"];
+
+// The record lasts as long as the history. The status has more details, but only until the result
+// expires, and the complete call exists only while the task may still run.
+async function read(path, base, group) {
+  const record = await get(`${path}/record`, {}, { isExact: true });
+  const isFinished = FINISHED.includes(record.task.state) && !record.is_resumable;
+  const optional = (part, isWanted) =>
+    isWanted ? getState(path + part, {}, { isExact: true }).catch(() => null) : null;
+  const [status, why, payload] = await Promise.all([
+    optional("", true),
+    optional("/why", !record.task.finished_at_ms),
+    optional("/call", !isFinished),
+  ]);
+  return { ...record, path, base, group, isFinished, status, why, fullCall: payload?.call };
 }
 
-function Relatives({ task }) {
-  const ids = task.options?.depends_on ?? [];
-  const [parents, children] =
-    useRead(() => Promise.all([search({ ids }), search({ parent: task.id })])).value ?? [];
-  if (!parents?.tasks.length && !children?.tasks.length) return null;
-  const column = (label, { tasks, has_more }) =>
-    tasks.length > 0 &&
-    html`<ul aria-label=${label}>
-      ${tasks.map((each) => html`<li class="card"><${TaskLink} of=${each} /><${State} of=${each.state} /></li>`)}${has_more && html`<li>and more</li>`}
-    </ul>`;
-  return html`<h2>Parents and children</h2>
-    <div class="graph">
-      ${column("Parents", parents)}${column("This task", { tasks: [task] })}${column("Children", children)}
-    </div>`;
+// Format the field `result` or `progress`, which is an App's value, text or binary data.
+function valueOf(owner, field) {
+  if (!owner?.[`${field}_base64`]) return null;
+  const isDecoded = owner[`${field}_value`] !== null || owner[`${field}_base64`] === NIL_BASE64;
+  const text =
+    owner.is_call && isDecoded
+      ? JSON.stringify(owner[`${field}_value`])
+      : (owner[field] ?? `base64: ${owner[`${field}_base64`]}`);
+  return html`<code>${text}</code>`;
 }
 
-function Actions({ task, path }) {
-  const waits = ["ready", "scheduled", "blocked"].includes(task.state);
-  const mend = (action, label) =>
-    html`<${Mend} action=${action} label=${label} wanted=${{ ids: [task.id] }} />`;
-  const fields = () =>
-    html`<${Field}
-        label="Priority, 0 (first) to 9"
-        name="priority"
-        type="number"
-        min="0"
-        max="9"
-        required
-        value=${task.priority}
-      />
-      <${Field} label="Not before" name="at" type="datetime-local" />`;
-  const edit = ({ priority, at }) =>
-    call("PATCH", path, { priority: +priority, not_before_at_ms: at ? Date.parse(at) : null });
-  return [
-    task.state === "dead" && [mend("redrive", "Retry"), mend("discard", "Discard")],
-    task.state === "scheduled" &&
-      html`<${Action}
-        needs="edit"
-        label="Run now"
-        act=${() => call("PATCH", path, { delay_ms: 0 })}
-      />`,
-    waits && html`<${Action} needs="edit" label="Edit" ask=${fields} act=${edit} />`,
-    (waits || task.state === "leased") && mend("cancel", "Cancel"),
-  ];
-}
-
-function factsOf(task, why, call) {
-  const value = (field) =>
-    task.is_call && task[`${field}_base64`]
-      ? JSON.stringify(task[`${field}_value`])
-      : (task[field] ?? task[`${field}_base64`]);
-  const keys = Object.entries(task.options ?? {}).filter(([name]) => name.endsWith("_key"));
-  return {
-    Id: task.id,
+function Summary({ record, readAt }) {
+  const { task, status, why, schedule, workflow } = record;
+  const keys = Object.entries(status?.options ?? {}).filter(([name]) => name.endsWith("_key"));
+  const call = record.fullCall || task.call;
+  const newer = status?.replaced_by ?? record.replaced_by;
+  const hasLimit = status && !record.isFinished;
+  const details = {
     Call: call && html`<code>${call}</code>`,
-    Queue: html`<a href=${link("queue", { queue: task.queue })}>${task.queue}</a>`,
-    Why: !task.finished_at_ms && why.reasons.map((each) => each.text).join("; "),
-    "Because of": task.cause && html`<${TaskLink} of=${task.cause} />`,
-    Priority: task.priority,
-    Attempts: `${task.attempts} of ${task.attempts_max}`,
+    Result: valueOf(record, "result"),
+    Error: task.state !== "done" && task.error && html`<code class="failed">${task.error}</code>`,
+    Status: why?.reasons.map((each) => each.text).join("; "),
+    ...waitDetails(record.steps, readAt),
+    "Caused by": status?.cause && html`<${TaskLink} of=${status.cause} />`,
+    Resumes: record.is_resumable && "when its dead ancestor is retried",
+    "Replaced by": newer && html`<${TaskLink} of=${{ id: newer }} />`,
+    Progress: valueOf(status, "progress"),
+    Queue: html`<${QueueLink} queue=${task.queue} />`,
+    Group: hasGroups() && groupName(record.group),
+    Schedule: schedule && html`<a href=${link("schedule", { name: schedule })}>${schedule}</a>`,
+    Workflow: workflow && html`<a href=${link("workflow", { id: task.id })}>View the graph</a>`,
+    Attempts: hasLimit ? `${task.attempts} of ${status.attempts_max}` : task.attempts,
+    Priority: status?.priority,
     Keys: keys.map(([name, key]) => `${name.replace("_key", "")}: ${key}`).join(", "),
-    Progress: value("progress"),
-    Result: value("result"),
+    Id: task.id,
+    "Celery or Dramatiq id": task.own_id,
   };
+  return html`<${Details} of=${details} />`;
 }
 
-export function Task({ live, query }) {
-  const path = `v1/tasks/${encodeURIComponent(query.id)}`;
-  const fresh = live.cluster.leader ? "" : "?consistency=stale";
-  const found = useRead(
-    () => Promise.all(["", "/why", "/call"].map((part) => get(path + part + fresh))),
-    fresh,
-  );
-  return shown(
-    found,
-    ([task, why, { call }]) =>
-      html`<div class="row head">
-          <h1><span>${task.name ?? "Task"}</span><${State} of=${task.state} /></h1>
-          <${Actions} task=${task} path=${path} />
-        </div>
-        <${Facts} of=${factsOf(task, why, call)} /><${TimeLine}
-          task=${task}
-          now=${live.now}
-        /><${Relatives} task=${task} />`,
-  );
+export function Task({ query }) {
+  const found = useRead(() => readTask(query.id, read));
+  const record = found.value;
+  const name = record?.task.name;
+  return html`<div class="row head">
+      <h1><span>${name ?? "Task"}</span>${record && html`<${State} of=${record.task.state} />`}</h1>
+      ${name && html`<a href=${link("statistics", { name })}>Statistics</a>`}
+      ${record && html`<${Actions} record=${record} />`}
+    </div>
+    ${renderResult(found, () => SECTIONS.map((Section) => html`<${Section} record=${record} readAt=${found.at} />`))}`;
 }

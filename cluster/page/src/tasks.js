@@ -1,79 +1,111 @@
-// Finding tasks and mending many. The node searches, sorts and counts.
-import { useState } from "preact/hooks";
-import { call, may, useRead } from "./node.js";
-import { Action, Field, html, shown, State, submitted, Table } from "./parts.js";
-import { counted, link, number, span } from "./words.js";
+// The Tasks view: a search of finished and unfinished tasks, with export and bulk actions.
+import { useRef, useState } from "preact/hooks";
+import { call, get, may, url } from "./api.js";
+import { BulkAction } from "./bulk.js";
+import { Action, html, Notice, Problem, State, Table, TaskLink } from "./components.js";
+import { describe, Filter, parametersOf } from "./filter.js";
+import { firstLine, pluralize, span, timestamp } from "./format.js";
+import { groupsWith } from "./groups.js";
+import { mergedPage } from "./merged-pages.js";
+import { usePages } from "./pages.js";
 
-const STATES = [
-  "",
-  "ready",
-  "leased",
-  "scheduled",
-  "blocked",
-  "dead",
-  "done",
-  "cancelled",
-  "expired",
-];
-const ORDERS = ["newest", "oldest", "name", "queue", "state", "tries"];
-const DONE = { redrive: "redriven", discard: "discarded", cancel: "cancelled" };
-export const search = (wanted) => call("POST", "page/tasks", wanted);
-export const TaskLink = ({ of }) =>
-  html`<a href=${link("task", { id: of.id })}>${of.call || of.name || of.id}</a>`;
+const ACTIONS = { redrive: "Retry", discard: "Discard", cancel: "Cancel tasks" };
+const FINISHED = ["done", "failed", "cancelled", "expired"];
+const EXPORT_ROWS = 1000;
+const ORDERS = {
+  newest: (task) => -task.enqueued_at_ms,
+  oldest: (task) => task.enqueued_at_ms,
+  tries: (task) => -task.attempts,
+};
 
-// Counts first; what is confirmed is the search that was counted, without later tasks.
-export function Mend({ action, label, wanted }) {
-  const [plan, setPlan] = useState();
-  async function ask() {
-    const { tasks, until } = await call("POST", "page/mend", { action, wanted });
-    if (!tasks) throw new Error(`None of these tasks can be ${DONE[action]}.`);
-    setPlan({ action, wanted, until, tasks });
-    const isFinal = action !== "redrive";
-    return html`<p>
-        ${counted(tasks, "task")} will be ${DONE[action]}.${isFinal && " This cannot be undone."}
-      </p>
-      ${isFinal && tasks > 1 && html`<${Field} label="Type ${tasks} to go on" required pattern=${tasks} />`}`;
-  }
-  const act = async () =>
-    `${counted((await call("POST", "page/mend", plan)).tasks, "task")} ${DONE[action]}.`;
-  return html`<${Action} needs="sweep" label=${label} ask=${ask} act=${act} />`;
+async function newestPage(base, parameters, before, signal) {
+  const page = await get(`${base}v1/search`, { ...parameters, before }, { signal });
+  return { rows: page.tasks, next: page.next_before, coverage: page.coverage };
 }
 
-function Filter({ query, queues }) {
-  const [chosen, setChosen] = useState(query);
-  const choice = (label, name, values) =>
-    html`<label
-      >${label}<select
-        name=${name}
-        value=${chosen[name] ?? values[0]}
-        onChange=${(event) => setChosen({ ...chosen, [name]: event.target.value })}
+// The history has only one order, so the others are read from the node's memory.
+async function sortedPage(base, shown, sort, page, signal) {
+  const { tasks, has_more } = await call(
+    "POST",
+    `${base}page/tasks`,
+    { shown, sort, page },
+    { signal },
+  );
+  const notice = "This order covers only unfinished, dead and recently finished tasks.";
+  return { rows: tasks, next: has_more ? page + 1 : null, coverage: { notice } };
+}
+
+function searchPage(shown, sort, first, cursor, signal) {
+  const key = ORDERS[sort || "newest"] ?? ((task) => task[sort] ?? "");
+  const compare = (a, b) => (key(a) < key(b) ? -1 : +(key(a) > key(b)));
+  const read = (base, at) =>
+    sort ? sortedPage(base, shown, sort, at, signal) : newestPage(base, shown, at, signal);
+  return mergedPage({ numbers: groupsWith(shown), first, compare, read }, cursor);
+}
+
+// A node streams only its own group's tasks, so the browser assembles the file for several groups.
+function Export({ shown }) {
+  const label = "Export as JSON Lines";
+  if (groupsWith(shown).length === 1)
+    return html`<a href=${url("v1/search/export", shown)} download="tasks.jsonl">${label}</a>`;
+  async function act() {
+    const lines = [];
+    let page = { next: 0 };
+    while (page.next !== null) {
+      page = await searchPage({ ...shown, count_max: EXPORT_ROWS }, false, 0, page.next);
+      lines.push(page.rows.map((each) => `${JSON.stringify(each)}\n`).join(""));
+    }
+    const { coverage } = page;
+    if (coverage.notice) lines.push(`${JSON.stringify({ coverage })}\n`);
+    const href = URL.createObjectURL(new Blob(lines));
+    Object.assign(document.createElement("a"), { href, download: "tasks.jsonl" }).click();
+    URL.revokeObjectURL(href);
+    return coverage.notice || null;
+  }
+  return html`<${Action} needs="search" label=${label} act=${act} />`;
+}
+
+function Progress({ found }) {
+  const { rows, next, at, isRunning, isCancelled, error } = found;
+  if (isRunning)
+    return html`<span role="status" class="busy">Searching… ${rows.length} found</span>
+      <button onClick=${found.cancel}>Cancel search</button>`;
+  if (isCancelled || error)
+    return html`<span role="status"
+        >The search ${error ? "failed" : "was cancelled"} after
+        ${pluralize(rows.length, "task")}.</span
       >
-        ${values.map((each) => html`<option value=${each}>${each || "any"}</option>`)}
-      </select></label
-    >`;
-  return html`<form
-    class="row filter"
-    role="search"
-    onSubmit=${submitted((fields) => (location.hash = link("tasks", fields)))}
-  >
-    <${Field}
-      label="Id, name, argument, key, worker or error"
-      name="text"
-      type="search"
-      value=${query.text}
-    />
-    ${query.error && html`<${Field} label="Kind of error" name="error" value=${query.error} />`}
-    ${choice("Queue", "queue", ["", ...queues.map((each) => each.queue)])}${choice("State", "state", STATES)}${choice("Order", "sort", ORDERS)}
-    <button class="main">Find</button>
-  </form>`;
+      <button onClick=${found.more}>Continue</button>`;
+  return html`<span role="status" class="dim"
+      >${next !== null && "First "}${pluralize(rows.length, "task")} at ${timestamp(at)}</span
+    >
+    <button onClick=${found.restart}>Refresh</button>`;
+}
+
+const Summary = ({ task }) =>
+  html`<${TaskLink} of=${task} /> ${task.own_id && html`<div class="dim">id ${task.own_id}</div>`}
+    ${task.error && html`<div class="dim">${firstLine(task.error)}</div>`}`;
+
+function runTime({ state, started_at_ms, finished_at_ms }) {
+  const hasRun = started_at_ms && ["done", "failed", "dead"].includes(state);
+  return hasRun && finished_at_ms && span(finished_at_ms - started_at_ms);
 }
 
 export function Tasks({ live, query }) {
-  const found = useRead(() => search(query));
-  const [ids, setIds] = useState([]);
+  const sort = query.sort !== "newest" && query.sort;
+  const first = sort ? +query.page || 0 : 0;
+  // A period such as "last hour" is fixed when a search starts, for its pages and bulk actions.
+  const parameters = useRef(parametersOf(query));
+  const found = usePages((cursor, signal) => {
+    if (cursor === first) parameters.current = parametersOf(query);
+    return searchPage(parameters.current, sort, first, cursor, signal);
+  }, first);
+  const [checked, setChecked] = useState([]);
+  const ids = checked.filter((id) => found.rows.some((each) => each.id === id));
   const toggle = (id) =>
-    setIds(ids.includes(id) ? ids.filter((each) => each !== id) : [...ids, id]);
-  const box = ({ id }) =>
+    setChecked(ids.includes(id) ? ids.filter((each) => each !== id) : [...ids, id]);
+  const box = ({ id, state }) =>
+    (!FINISHED.includes(state) || ids.includes(id)) &&
     html`<input
       type="checkbox"
       aria-label="Select ${id}"
@@ -81,83 +113,59 @@ export function Tasks({ live, query }) {
       onChange=${() => toggle(id)}
     />`;
   const columns = [
-    ...(may("sweep") ? [["Pick", box, "tight"]] : []),
-    [
-      "Task",
-      (each) =>
-        html`<${TaskLink} of=${each} />
-          <div class="dim">${each.error}</div>`,
-      "text",
-    ],
-    ["Queue", (each) => each.queue, "wide"],
+    ...(may("sweep") ? [["Select", box, "tight select"]] : []),
+    ["Task", (task) => html`<${Summary} task=${task} />`, "text"],
     ["State", (each) => html`<${State} of=${each.state} />`],
-    ["Tries", (each) => each.tries, "number wide"],
-    ["Age", (each) => span(live.now - each.enqueued_at_ms), "number wide"],
-  ];
-  const wanted = ids.length ? { ids } : query,
-    page = +(query.page ?? 0);
-  const turn = (label, to) => html`<a href=${link("tasks", { ...query, page: to })}>${label}</a>`;
-  return html`<h1>Tasks</h1>
-    <${Filter} query=${query} queues=${live.queues} /> ${
-      may("sweep") &&
-      html`<div class="row">
-        <span class="dim">${ids.length ? `${ids.length} picked:` : "All found:"}</span>
-        ${["Redrive", "Discard", "Cancel"].map((label) => html`<${Mend} action=${label.toLowerCase()} label=${label} wanted=${wanted} />`)}
-      </div>`
-    }
-    ${shown(
-      found,
-      ({ tasks, has_more }) =>
-        html`<${Table}
-            label="Tasks"
-            columns=${columns}
-            rows=${tasks}
-            keyOf=${(each) => each.id}
-            empty="No task matches."
-          />
-          <div class="row">
-            ${page > 0 && turn("Previous", page - 1)}<span class="dim">Page ${page + 1}</span
-            >${has_more && turn("Next", page + 1)}
-          </div>`,
-    )}`;
-}
-
-export function Dead() {
-  const found = useRead(() => call("POST", "page/dead", {}));
-  const wanted = ({ queue, error }) => ({ queue, error, state: "dead" });
-  const columns = [
-    ["Tasks", (each) => number(each.tasks), "number tight"],
+    ["Queue", (each) => each.queue],
+    ["Worker", (each) => each.worker, "wide"],
+    ["Attempts", (each) => each.attempts, "number wide"],
+    ["Run time", runTime, "number wide nowrap"],
     [
-      "Error",
-      (each) =>
-        html`<a href=${link("tasks", wanted(each))}>${each.error}</a>
-          <div class="dim">${each.queue}</div>`,
-      "text",
+      "Finished or enqueued",
+      (each) => timestamp(each.finished_at_ms ?? each.enqueued_at_ms),
+      "number nowrap dim",
     ],
-    [
-      "Actions",
-      (each) =>
+  ];
+  // Selected rows that have left the list must not turn the selection into "all matches".
+  const hasSelection = checked.length > 0;
+  const shown = parameters.current;
+  const wanted = hasSelection ? { shown, ids } : { shown };
+  const about = hasSelection ? `The ${pluralize(ids.length, "selected task")}` : describe(shown);
+  const isUnfinished = (task) => !FINISHED.includes(task.state);
+  const canAct = may("sweep") && found.rows.some((each) => found.next || isUnfinished(each));
+  return html`<div class="row head">
+      <h1>Tasks</h1>
+      <${Export} shown=${shown} />
+    </div>
+    <${Filter} query=${query} queues=${live.queues} />
+    <${Problem} error=${found.error} /><${Notice} coverage=${found.coverage} />
+    <div class="row toolbar">
+      <div class="row"><${Progress} found=${found} /></div>
+      ${
+        canAct &&
         html`<div class="row">
-          <${Mend} action="redrive" label="Redrive" wanted=${wanted(each)} /><${Mend}
-            action="discard"
-            label="Discard"
-            wanted=${wanted(each)}
-          />
-        </div>`,
-      "number",
-    ],
-  ];
-  return html`<h1>Dead tasks</h1>
-    ${shown(
-      found,
-      ({ groups, has_more }) =>
-        html`<${Table}
-            label="Errors"
-            columns=${columns}
-            rows=${groups}
-            keyOf=${(each) => `${each.queue} ${each.error}`}
-            empty="No task is dead."
-          />
-          ${has_more && html`<a href=${link("tasks", { state: "dead" })}>There are rarer errors, too.</a>`}`,
-    )}`;
+          ${hasSelection && html`<button onClick=${() => setChecked([])}>Clear selection</button>`}
+          <span class="dim">${hasSelection ? `${ids.length} selected:` : "All matches:"}</span>
+          ${Object.entries(ACTIONS).map(([action, label]) => html`<${BulkAction} action=${action} label=${label} wanted=${wanted} about=${about} />`)}
+        </div>`
+      }
+    </div>
+    ${
+      (found.rows.length > 0 || found.next === null) &&
+      html`<${Table}
+        label="Tasks"
+        isStacked
+        columns=${columns}
+        rows=${found.rows}
+        keyOf=${(each) => `${each.group} ${each.sequence}`}
+        empty="No matching tasks."
+      />`
+    }
+    ${
+      found.next &&
+      found.rows.length > 0 &&
+      html`<button onClick=${found.isRunning ? found.cancel : found.more}>
+        ${found.isRunning ? "Stop loading" : "Show more"}
+      </button>`
+    }`;
 }

@@ -1,18 +1,24 @@
-// Topics: which queues listen to which patterns.
-import { call, getAll, useRead } from "./node.js";
-import { Action, Field, html, shown, Table } from "./parts.js";
-import { link } from "./words.js";
+// The Topics view: the bindings between topic patterns and queues.
+import { call, getAll, may, useRead } from "./api.js";
+import { Action, Field, html, renderResult, Table } from "./components.js";
+import { link } from "./format.js";
 
 const change = (verb, { queue, ...body }) =>
   call("POST", `v1/queues/${encodeURIComponent(queue)}/${verb}`, body);
 
-export function Topics() {
+export const Topics = () =>
+  may("bindings")
+    ? html`<${Bindings} />`
+    : html`<h1>Topics</h1>
+        <p class="card dim">Topics need a token for all queues.</p>`;
+
+function Bindings() {
   const found = useRead(() => getAll("v1/bindings", "bindings", "after_binding"));
   const unbind = ({ queue, pattern, options }) =>
     html`<${Action}
       needs="unbind"
       label="Unbind"
-      ask=${() => html`<p>Let ${queue} miss what is published on ${pattern} from now on?</p>`}
+      ask=${() => html`<p>Stop copying tasks published on ${pattern} to ${queue}?</p>`}
       act=${() => change("unbind", { queue, pattern, name: options?.name })}
     />`;
   const columns = [
@@ -22,7 +28,11 @@ export function Topics() {
     ["Actions", unbind, "number"],
   ];
   const fields = html`<${Field} label="Queue" name="queue" required />
-    <${Field} label="Pattern: * is one word, # any number" name="pattern" required />`;
+    <${Field}
+      label="Pattern (* matches one word, # any number of words)"
+      name="pattern"
+      required
+    />`;
   const keyOf = (each) => `${each.queue} ${each.pattern} ${each.options?.name}`;
   return html`<div class="row head">
       <h1>Topics</h1>
@@ -30,8 +40,8 @@ export function Topics() {
         needs="bind"
         label="Bind a queue"
         ask=${() => fields}
-        act=${(given) => change("bind", given)}
+        act=${(values) => change("bind", values)}
       />
     </div>
-    ${shown(found, (rows) => html`<${Table} label="Bindings" columns=${columns} rows=${rows} keyOf=${keyOf} empty="No queue listens to a topic." />`)}`;
+    ${renderResult(found, (rows) => html`<${Table} label="Bindings" isStacked columns=${columns} rows=${rows} keyOf=${keyOf} empty="No bindings." />`)}`;
 }

@@ -1,48 +1,63 @@
-// Who works, on what, since when.
-import { get, getAll, may, useRead } from "./node.js";
-import { html, shown, Table } from "./parts.js";
-import { TaskLink } from "./tasks.js";
-import { span } from "./words.js";
+// The Workers view: each worker and the tasks that it is running.
+import { getAll, getState, may, useRead } from "./api.js";
+import { html, renderResult, Table, TaskLink } from "./components.js";
+import { span } from "./format.js";
+import { addRows, askGroups, coverageOf, groupsWith } from "./groups.js";
 
-const TIMES_USUAL = 5;
+const SLOW_FACTOR = 5;
 const LONG_MS_MIN = 5000;
 
 async function read() {
-  const { names } = may("task_names") ? await get("v1/task-names") : { names: [] };
-  const usual = new Map(names.map((each) => [each.name, each.run_ms / each.runs]));
-  return { usual, workers: await getAll("v1/workers", "workers", "after_worker") };
+  const { names } = may("task_names") ? await getState("v1/task-names") : { names: [] };
+  const average = new Map(names.map((each) => [each.name, each.run_ms / each.runs]));
+  const found = await askGroups(groupsWith(), async (base) => ({
+    workers: await getAll(`${base}v1/workers`, "workers", "after_worker"),
+  }));
+  const add = (a, b) => ({
+    ...a,
+    about: a.about ?? b.about,
+    leased: a.leased + b.leased,
+    tasks: [...a.tasks, ...b.tasks],
+  });
+  const workers = addRows(
+    found.values.map((each) => each.workers),
+    (each) => each.worker,
+    add,
+  );
+  return { average, workers, coverage: coverageOf(found) };
 }
 
-function Run({ task, ms, usual }) {
-  const isLong = ms > LONG_MS_MIN && ms > TIMES_USUAL * usual;
+function Attempt({ task, ms, average }) {
+  const isLong = ms > LONG_MS_MIN && ms > SLOW_FACTOR * average;
   return html`<div>
     <${TaskLink} of=${task} /><span class=${isLong ? "state late" : "dim"}
-      >${` ${span(ms)}`}${isLong && `, usually ${span(usual)}`}</span
+      >${ms < 1000 ? " <1\u00a0s" : ` ${span(ms)}`}${isLong && `, average ${span(average)}`}</span
     >
   </div>`;
 }
 
 export function Workers({ live }) {
-  const found = useRead(read);
+  const found = useRead(read, "", { everyMs: 2000 });
+  // A task may have finished since the list was read, so its run time is as of that read.
   const run = (task) =>
-    html`<${Run}
+    html`<${Attempt}
       task=${task}
-      ms=${live.now - task.leased_at_ms}
-      usual=${found.value.usual.get(task.name)}
+      ms=${found.at - task.leased_at_ms}
+      average=${found.value.average.get(task.name)}
     />`;
-  const who = ({ worker, about }) =>
+  const identity = ({ worker, about }) =>
     html`${about?.host ?? worker}
       <div class="dim">
-        ${about ? [about.app, about.app_version].join(" ") : "does not announce itself"}
+        ${about ? [about.app, about.app_version].join(" ") : "no details reported"}
       </div>`;
   const columns = [
-    ["Host and App", who, "text"],
+    ["Host and App", identity, "text"],
     ["Process", ({ about }) => about?.process, "wide"],
     ["Queues", ({ about }) => about?.queues?.join(", "), "wide"],
-    ["Up", ({ about }) => about?.started_at_ms && span(live.now - about.started_at_ms), "wide"],
-    ["Slots", ({ about, leased }) => `${leased}/${about?.slots ?? "?"}`],
-    ["Runs", ({ tasks }) => (tasks.length ? tasks.map(run) : "idle"), "text"],
+    ["Uptime", ({ about }) => about?.started_at_ms && span(live.now - about.started_at_ms), "wide"],
+    ["Slots", ({ about, leased }) => `${leased}/${about?.slots ?? "?"}`, "labelled"],
+    ["Running", ({ tasks }) => (tasks.length ? tasks.map(run) : "idle"), "text"],
   ];
   return html`<h1>Workers</h1>
-    ${shown(found, ({ workers }) => html`<${Table} label="Workers" columns=${columns} rows=${workers} empty="No worker runs. Start one with: raftq worker MODULE:APP" />`)}`;
+    ${renderResult(found, ({ workers }) => html`<${Table} label="Workers" isStacked columns=${columns} rows=${workers} empty="No workers are running. Start one with: raftq worker MODULE:APP" />`)}`;
 }

@@ -1,6 +1,6 @@
-"""Replication: the only package that imports PySyncObj.
+"""Replication of the log with Raft.
 
-Owns the order of log entries, their durability on a majority, leadership, the leader's clock and
-the link between nodes. Does not own what the entries mean (`raftq.core`) nor how bytes reach the
-disk (`raftq.storage`). Everything above talks to the `Replica` of `contract.py`.
+This package orders log entries and makes them durable on a quorum. It also owns leadership, the
+leader's clocks and the links between nodes. `raftq.core` interprets the entries and `raftq.storage`
+writes them to disk. The upper layers use `contract.Replica`.
 """

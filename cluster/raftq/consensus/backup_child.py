@@ -1,8 +1,7 @@
-"""A backup without a stall: a forked child writes it into a pipe while the node goes on.
+"""Writes a backup from a forked child into a pipe, while the node keeps serving.
 
-The child sees the machine as it was at the fork, as in `snapshotter`. A pipe and not a file, so
-that a backup needs no room on a disk that may be nearly full, and so that a caller who is slow
-slows the child and nothing else.
+The child sees the state as of the fork. With a pipe, a backup needs no space on a disk that may be
+nearly full, and a slow client slows down only the child.
 """
 
 import fcntl
@@ -21,7 +20,7 @@ from raftq.storage.backups import BackupMeta, encode_backup
 def backup_meta(
     machine: Machine, view: ReplicaView, *, taken_at_ms: int, raftq_version: str
 ) -> BackupMeta:
-    """Describe a backup of a machine as it is now; `view` is of the same moment."""
+    """Return the metadata of a backup of the current state. `view` must be of the same moment."""
     assert machine.cluster_id is not None, "a cluster without an identity has nothing to back up"
     return BackupMeta(
         index=view.applied_index,
@@ -35,18 +34,13 @@ def backup_meta(
 
 
 class BackupChild:
-    """A child process that writes one backup.
-
-    Args:
-        machine: What is backed up, as it is now.
-        meta: Describes it.
-    """
+    """A child process that writes one backup."""
 
     def __init__(self, machine: Machine, meta: BackupMeta) -> None:
         self.output, writer = os.pipe()
-        """Where the file's bytes can be read; the owner closes it."""
+        """The descriptor from which the backup is read. The caller closes it."""
         if sys.platform == "linux":
-            with suppress(OSError):  # It is only faster: the two wake each other less often.
+            with suppress(OSError):  # A larger pipe only saves context switches.
                 fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, limits.BACKUP_PIPE_BYTES)
         self._child = ForkedChild()
 
@@ -63,11 +57,11 @@ class BackupChild:
             os.close(writer)
 
     def kill(self) -> None:
-        """End the child for certain; `poll` reaps it."""
+        """Kill the child. `poll` reaps it."""
         self._child.kill()
 
     def poll(self) -> bool | None:
-        """Return None while the child runs, else whether it wrote everything; ask until then."""
+        """Return None while the child runs, else whether it wrote the whole backup."""
         return self._child.poll()
 
 

@@ -1,8 +1,7 @@
-"""What the layers above may ask of replication: the `Replica` seam.
+"""The `Replica` interface, through which the upper layers use replication.
 
-Nothing above this package knows PySyncObj, terms of votes or peers' sockets. The production
-implementation is `raftq.consensus.replica.RaftReplica`; tests use `tests/support/fake_replica.py`.
-All deadlines are instants of the running event loop's clock (`loop.time()`), in seconds.
+The production implementation is `raftq.consensus.replica.RaftReplica`, and tests use
+`tests/support/fake_replica.py`. All deadlines are in seconds of the event loop's clock.
 """
 
 import asyncio
@@ -14,13 +13,13 @@ from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Command, SetTimeBack
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import Reply
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaView:
-    """What this node knows about its group at this moment; cheap to make, never waits."""
+    """This node's current view of its group. It is cheap to create."""
 
     node: str
     leader: str | None
@@ -32,35 +31,44 @@ class ReplicaView:
     applied_index: int
     log_entries: int
     reachable: Mapping[str, bool]
-    """For every member, itself included: is there a live connection to it?"""
+    """For every member, including this node, whether it is connected."""
     not_ready_reason: str | None
-    """None if the node serves linearizable traffic; otherwise why not, in words."""
+    """Why the node cannot serve linearizable requests, or None if it can."""
     lag_ms: int | None = None
-    """How long ago the machine was known to lack nothing that was committed, without the travel
-    time of one message; 0 on a leader, which steps down soon after it loses its majority. None if
-    it was never known."""
-    troubles: Mapping[str, str] = field(default_factory=dict[str, str])
-    """What is wrong with members, in words, as far as this node knows."""
+    """The time since this node was last known to have applied everything committed, excluding
+    network delay. It is 0 on a leader, which steps down soon after losing its quorum, and None if
+    unknown."""
+    problems: Mapping[str, str] = field(default_factory=dict[str, str])
+    """A description of each member's known problem."""
     disk_waited_seconds: float = 0.0
-    """How long the disk has not answered the sync that runs."""
+    """How long the running fsync has taken so far."""
 
 
 class ReplicaListener(Protocol):
-    """Told on the event loop, synchronously; must not raise and must not wait."""
+    """Callbacks that run synchronously on the event loop. They must not raise or block."""
 
     def on_applied(self, applied: Applied) -> None:
-        """Called after each applied entry, on every node."""
+        """Called after each applied entry, on every node.
+
+        It may call `pause`. The entry then still counts as partly applied, and `applied_index` is
+        that of the previous one.
+        """
 
     def on_leader_changed(self, view: ReplicaView) -> None:
         """Called when this node gains or loses leadership, or learns of another leader."""
 
+    @property
+    def has_waiters(self) -> bool:
+        """Whether a client waits for this node to apply entries. Otherwise a follower applies them
+        in batches, up to 20 ms late."""
+        ...
+
     def on_schedules_due(self) -> None:
-        """Called on the leader every few tens of milliseconds while a schedule's tick has come and
-        is not judged yet."""
+        """Called on the leader every few tens of milliseconds while a schedule has a due tick."""
 
 
-CallHandler = Callable[[Call, float, Mark | None], Awaitable[Reply]]
-"""(call, deadline, mark) -> reply; raises RaftqError."""
+CallHandler = Callable[[Call, float, IdempotencyKey | None], Awaitable[Reply]]
+"""Executes (call, deadline, idempotency key). Returns the reply or raises `RaftqError`."""
 
 
 class Replica(Protocol):
@@ -68,20 +76,19 @@ class Replica(Protocol):
 
     @property
     def machine(self) -> Machine:
-        """The replicated state. Read it, never change it, never keep it across an await:
-        installing a snapshot replaces it."""
+        """The state machine. Never modify it, and never keep it across an await, because installing
+        a snapshot replaces it."""
         ...
 
     @property
     def base_index(self) -> int:
-        """The log index of the snapshot that `machine` was loaded from; 0 if it began empty.
-        Entries after it are told to the listener, those before it are not."""
+        """The index of the snapshot from which `machine` was loaded, or 0. The listener is notified
+        only of later entries."""
         ...
 
     @property
     def wall_ms(self) -> int:
-        """The cluster's wall time now, milliseconds since 1970, as far as this node knows it; a
-        leader knows what its voters' clocks say."""
+        """This node's estimate of the cluster's wall time, in milliseconds since 1970."""
         ...
 
     @property
@@ -91,27 +98,25 @@ class Replica(Protocol):
 
     @property
     def applied_index(self) -> int:
-        """The same as `view().applied_index`, for the hot path: a view was a seventh of what a
-        result cost the leader."""
+        """The same as `view().applied_index`, for the hot path. Creating a view was a seventh of
+        the leader's cost of serving a result."""
         ...
 
-    def view(self) -> ReplicaView:
-        """Return what this node knows right now."""
-        ...
+    def view(self) -> ReplicaView: ...
 
     def propose(
-        self, command: Command, deadline: float, mark: Mark | None = None
+        self, command: Command, deadline: float, idempotency_key: IdempotencyKey | None = None
     ) -> "asyncio.Future[Reply]":
-        """Replicate a command; the future gets the machine's reply once it is durable on a
-        majority and applied here. One with the mark of an earlier one gets its reply.
+        """Replicate a command. The future resolves once it is committed and applied here.
 
-        Commands proposed in one turn of the loop share a log entry, in the order of the calls.
+        A command with the idempotency key of an earlier one gets the earlier reply. Commands that
+        are proposed in one event-loop iteration share a log entry, in order.
 
         Raises:
             NotLeader, RateLimited: Nothing happened. Raised here or set on the future.
-            LeadershipLost, CommitTimeout: It may have happened; repeat with the same ids. Set on
+            LeadershipLost, CommitTimeout: The outcome is unknown; retry with the same ids. Set on
                 the future.
-            RaftqError: The machine refused it. Set on the future.
+            RaftqError: The state machine rejected the command. Set on the future.
         """
         ...
 
@@ -125,76 +130,85 @@ class Replica(Protocol):
         """
         ...
 
-    async def between_entries(self) -> None:
-        """Return when `machine` holds whole entries only.
+    @property
+    def is_between_entries(self) -> bool:
+        """Whether no entry is partly applied."""
+        ...
 
-        An entry that takes long is applied in several turns of the loop. Whoever answers from the
-        machine waits for its end first; `read_barrier` does.
+    async def between_entries(self) -> None:
+        """Wait until no entry is partly applied.
+
+        A large entry is applied over several event-loop iterations. Call this before serving a read
+        from `machine`, as `read_barrier` does.
+
+        Raises:
+            NotReady: The replicas disagree about the state, so `machine` must not be served.
         """
         ...
 
     def forward(
-        self, call: Call, deadline: float, mark: Mark | None = None
+        self, call: Call, deadline: float, idempotency_key: IdempotencyKey | None = None
     ) -> "asyncio.Future[Reply]":
-        """Have the leader's call handler execute the call, over the peer link. Cancel the future to
-        give it up.
+        """Execute a call on the leader, over the peer link. Cancel the future to abandon it.
 
         Raises:
             NoLeader, NotLeader: Nothing happened. Raised here or set on the future.
-            ConnectionLost, CommitTimeout: It may have happened. Set on the future.
-            RaftqError: What the leader's handler raised. Set on the future.
+            ConnectionLost, CommitTimeout: The outcome is unknown. Set on the future.
+            RaftqError: The leader's handler raised it. Set on the future.
         """
         ...
 
     def attach(self, listener: ReplicaListener, handler: CallHandler) -> None:
-        """Set who is told of changes and who executes calls that other nodes forward here."""
+        """Set the listener, and the handler for calls that other nodes forward to this one."""
         ...
 
     async def transfer_leadership(self, deadline: float, to: str | None = None) -> bool:
-        """Hand leadership to a voter, or to the one that is furthest along; true if it, or for
-        None any other one, leads now.
+        """Transfer leadership to `to`, or to the most up-to-date voter. Return whether it worked.
 
         Raises:
-            Conflict: `to` is no voter.
+            Conflict: `to` is not a voter.
         """
         ...
 
+    def is_fit_to_lead(self, member: str, index: int) -> bool:
+        """On the leader, return whether a member is a healthy voter with the log up to `index`."""
+        ...
+
     async def add_member(self, node: str, address: str, deadline: float) -> None:
-        """Add a node; return once it is a member. The leader makes it a voter when it has caught
-        up. Repeating it changes nothing; another address replaces the member's address.
+        """Add a node as a learner, which the leader promotes once it has caught up.
+
+        The call is idempotent. For an existing member, it updates the address.
 
         Raises:
-            Conflict: There is no room, or the address is another member's.
+            Conflict: The cluster is full, or another member has the address.
             NotLeader, NoLeader: Nothing happened.
-            LeadershipLost, CommitTimeout: It may have happened; repeat the call.
+            LeadershipLost, CommitTimeout: The outcome is unknown; retry the call.
         """
         ...
 
     async def remove_member(self, node: str, deadline: float) -> None:
-        """Remove a member; return once it is none. Repeating it changes nothing.
+        """Remove a member. The call is idempotent.
 
         Raises:
-            Conflict: Too few voters would be left, or within reach.
-            NotLeader, NoLeader: Nothing happened; a leader that is asked to remove itself hands
-                leadership over, and its successor must be asked.
-            LeadershipLost, CommitTimeout: It may have happened; repeat the call.
+            Conflict: Too few voters would remain, or be reachable.
+            NotLeader, NoLeader: Nothing happened. A leader that is asked to remove itself transfers
+                leadership, and the call must be retried on its successor.
+            LeadershipLost, CommitTimeout: The outcome is unknown; retry the call.
         """
         ...
 
     def ask(self, member: str, call: Call, deadline: float) -> Awaitable[Reply]:
-        """Have another member answer a call that is about itself."""
+        """Send another member a call that concerns that member itself."""
         ...
 
     async def reset_time(self, command_for: Callable[[int], SetTimeBack], deadline: float) -> None:
         """Set the cluster's time back to its voters' clocks, if it is ahead of them.
 
-        Args:
-            command_for: Returns the command for an instant; called while nothing is in flight.
-            deadline: When the caller gives up.
+        `command_for` builds the command for a timestamp. It is called while nothing is in flight.
 
         Raises:
-            Conflict: A member is of a version that cannot do it.
+            Conflict: A member runs a version that does not support this.
             NotLeader, NoLeader: Nothing happened.
-            LeadershipLost, CommitTimeout: It may have happened; repeat the call.
+            LeadershipLost, CommitTimeout: The outcome is unknown; retry the call.
         """
         ...

@@ -1,4 +1,4 @@
-"""Calls from one node to the leader over the peer link, and their answers."""
+"""Forwards calls to the leader over the peer link, and returns their replies."""
 
 import asyncio
 import logging
@@ -15,7 +15,6 @@ from raftq.consensus.peers.messages import (
     ForwardedReply,
     ForwardMessage,
 )
-from raftq.protocol import codec
 from raftq.protocol.calls import Call
 from raftq.protocol.errors import (
     CommitTimeout,
@@ -25,18 +24,17 @@ from raftq.protocol.errors import (
     RaftqError,
     error_from_code,
 )
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import Reply
+from raftq.protocol.wire import codec
 
 _log = logging.getLogger(__name__)
 
 
 class Forwarder:
-    """Both ends of forwarded calls on one node. A command needs no task on either.
+    """Both ends of call forwarding on one node. A command needs no asyncio task on either end.
 
-    Args:
-        send: Sends a message to a peer; False if there is no link.
-        clock: Monotonic seconds, the clock of deadlines.
+    `send` returns False if there is no link to the peer.
     """
 
     def __init__(
@@ -50,26 +48,31 @@ class Forwarder:
         self._serving: dict[tuple[str, int], asyncio.Future[Reply]] = {}
 
     def serve(self, handler: CallHandler) -> None:
-        """Set who executes the calls of other nodes."""
         self._handler = handler
 
-    # ------------------------------------------------------------ the node that was asked
+    # ------------------------------------------------------------ the forwarding node
 
     def forward(
-        self, leader: str, call: Call, deadline: float, mark: Mark | None = None
+        self,
+        leader: str,
+        call: Call,
+        deadline: float,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> "asyncio.Future[Reply]":
-        """Have another node execute a call; see `Replica.forward` for the errors."""
+        """Execute a call on another node. See `Replica.forward` for the errors."""
         timeout_ms = max(int((deadline - self._clock()) * 1_000), 1)
         self._next_id += 1
         call_id = self._next_id
-        message = ForwardedCall(call_id, timeout_ms, msgspec.Raw(codec.encode(call)), mark)
+        message = ForwardedCall(
+            call_id, timeout_ms, msgspec.Raw(codec.encode(call)), idempotency_key
+        )
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Reply] = loop.create_future()
         self._pending[call_id] = leader, future
         if not self._send(leader, message):
             del self._pending[call_id]
             raise NoLeader(f"there is no connection to the leader {leader}", leader=leader)
-        timer = loop.call_at(deadline, _give_up, future)
+        timer = loop.call_at(deadline, _time_out, future)
         future.add_done_callback(partial(self._on_answered, leader, call_id, timer))
         return future
 
@@ -82,7 +85,6 @@ class Forwarder:
             self._send(leader, ForwardedCancel(call_id))
 
     def on_message(self, peer: str, message: ForwardMessage) -> None:
-        """Handle a forwarded call or the answer to one of ours."""
         match message:
             case ForwardedCall():
                 self._execute(peer, message)
@@ -97,19 +99,19 @@ class Forwarder:
                         pending[1].set_result(codec.decode_reply(bytes(raw)))
                     except RaftqError as error:
                         pending[1].set_exception(error)
-            case ForwardedError(call_id=call_id, code=code, message=text, facts=facts):
+            case ForwardedError(call_id=call_id, code=code, message=text, details=details):
                 pending = self._pending.get(call_id)
                 if pending is not None and not pending[1].done():
-                    pending[1].set_exception(error_from_code(code, text, facts))
+                    pending[1].set_exception(error_from_code(code, text, details))
 
     def on_leader(self, leader: str) -> None:
-        """Give up calls that a node has not answered which does not lead any more: it may hang."""
+        """Fail the calls that a former leader has not answered, because it may be stalled."""
         for asked, future in self._pending.values():
             if asked != leader and not future.done():
                 future.set_exception(ConnectionLost(f"{leader} leads before {asked} answered"))
 
     def on_link_down(self, peer: str) -> None:
-        """Give up calls to and from a peer whose link broke."""
+        """Fail the calls to a disconnected peer, and cancel the calls from it."""
         for asked, future in self._pending.values():
             if asked == peer and not future.done():
                 future.set_exception(
@@ -119,7 +121,6 @@ class Forwarder:
             self._serving.pop(key).cancel()
 
     async def stop(self) -> None:
-        """End every call that is being served."""
         serving = list(self._serving.values())
         for served in serving:
             served.cancel()
@@ -128,15 +129,14 @@ class Forwarder:
     # ------------------------------------------------------------ the leader
 
     def _execute(self, peer: str, message: ForwardedCall) -> None:
-        """Have the handler execute another node's call, and answer when it is done."""
         try:
             if self._handler is None:
                 raise NoLeader("this node is starting")
             call = codec.decode_call(bytes(message.call))
             deadline = self._clock() + message.timeout_ms / 1_000
-            served = asyncio.ensure_future(self._handler(call, deadline, message.mark))
+            served = asyncio.ensure_future(self._handler(call, deadline, message.idempotency_key))
         except Exception as error:
-            self._refuse(peer, message.call_id, error)
+            self._send_error(peer, message.call_id, error)
             return
         self._serving[peer, message.call_id] = served
         served.add_done_callback(partial(self._answer, peer, message.call_id))
@@ -149,19 +149,19 @@ class Forwarder:
             return
         error = served.exception()
         if not is_linked:
-            return  # On the next link the same id may be that of another call.
+            return  # The same id may belong to another call on the next link.
         if error is None:
             self._send(peer, ForwardedReply(call_id, msgspec.Raw(codec.encode(served.result()))))
         else:
-            self._refuse(peer, call_id, error)
+            self._send_error(peer, call_id, error)
 
-    def _refuse(self, peer: str, call_id: int, error: BaseException) -> None:
+    def _send_error(self, peer: str, call_id: int, error: BaseException) -> None:
         if not isinstance(error, RaftqError):
             _log.error("forwarded_call_failed", exc_info=error, extra={"peer": peer})
             error = InternalError("the leader failed; see its log")
         self._send(peer, ForwardedError(call_id, error.code, error.message, dict(error.facts)))
 
 
-def _give_up(future: "asyncio.Future[Reply]") -> None:
+def _time_out(future: "asyncio.Future[Reply]") -> None:
     if not future.done():
         future.set_exception(CommitTimeout("the leader did not answer before the deadline"))

@@ -1,8 +1,7 @@
-"""Whether this node is fit to vote and to lead, and how far its state may be behind.
+"""Decides whether this node is able to vote and lead, and measures how far it lags.
 
-A disk can hang: a sync neither ends nor fails, while the process lives on and its heartbeats keep
-the others from an election. And an elected node can be unable to begin, whatever the reason. Such a
-node must not stand in the way of one that can.
+A disk can stall: an fsync neither completes nor fails, while the leader's heartbeats prevent an
+election. An elected node can also fail to start serving. In both cases it must yield to another.
 """
 
 import logging
@@ -12,20 +11,19 @@ from typing import Final
 _log: Final = logging.getLogger(__name__)
 
 _STALL_TIMEOUTS: Final = 1.5
-"""Election timeouts after which a sync counts as hanging, so that a leader has given way within
-two. A disk that always takes half a timeout is only slow."""
-_BEGIN_TIMEOUTS: Final = 6.0
-"""Election timeouts in which an elected leader must come nearer to its beginning."""
-_REST_TIMEOUTS: Final = 60.0
-"""Election timeouts for which a node that could not begin does not try to lead again."""
+"""Election timeouts after which an fsync counts as stalled, so that a leader yields within two. A
+disk that always takes half a timeout is merely slow."""
+_TAKEOVER_TIMEOUTS: Final = 6.0
+"""Election timeouts within which an elected leader must make progress towards serving."""
+_INELIGIBLE_TIMEOUTS: Final = 60.0
+"""Election timeouts during which a node that failed to start serving does not campaign."""
 
 
 class NodeHealth:
-    """Judges this node by its disk and by how far it comes.
+    """Monitors this node's disk, and its progress after an election.
 
     Args:
-        sync_waited: Returns how many seconds the sync that runs has taken so far; 0 if none does.
-        clock: Monotonic seconds.
+        sync_waited: Returns the duration of the running fsync so far in seconds, or 0.
         timeout: The election timeout in seconds.
     """
 
@@ -35,100 +33,94 @@ class NodeHealth:
         self._sync_waited = sync_waited
         self._clock = clock
         self._timeout = timeout
-        self._rests_until = 0.0
+        self._ineligible_until = 0.0
         self._waits_since: float | None = None
-        """Since when an elected leader has come no nearer to its beginning."""
+        """When an elected leader that is not serving yet last made progress."""
         self._applied_index = 0
         self._was_stalled = False
 
     @property
-    def may_promise(self) -> bool:
-        """Whether the disk would take a vote or a newer term. If it hangs, the event loop would
-        hang with it."""
+    def can_persist(self) -> bool:
+        """Whether a vote or term can be stored. A stalled disk would block the event loop."""
         return self._sync_waited() < _STALL_TIMEOUTS * self._timeout
 
     @property
     def may_lead(self) -> bool:
-        """Whether this node may try to lead."""
-        return self.may_promise and self._clock() >= self._rests_until
+        return self.can_persist and self._clock() >= self._ineligible_until
 
     @property
-    def trouble(self) -> str:
-        """What is wrong, in words for an operator; empty if nothing is."""
-        if self.may_promise:
+    def problem(self) -> str:
+        """A description of the problem for an operator, or an empty string."""
+        if self.can_persist:
             return ""
         return (
-            "its disk does not answer: look at the volume of the data folder; the node goes on by "
-            "itself when the disk does"
+            "its disk does not answer: check the volume of the data directory; the node resumes "
+            "automatically when the disk recovers"
         )
 
-    def look(self) -> None:
-        """Tell the log when the disk begins to hang, and when it answers again."""
-        is_stalled = not self.may_promise
+    def tick(self) -> None:
+        """Log when the disk stalls and when it recovers."""
+        is_stalled = not self.can_persist
         if is_stalled != self._was_stalled:
             self._was_stalled = is_stalled
             if is_stalled:
                 waited = round(self._sync_waited(), 1)
-                _log.error("disk_hangs", extra={"seconds": waited, "reason": self.trouble})
+                _log.error("disk_hangs", extra={"seconds": waited, "reason": self.problem})
             else:
                 _log.warning("disk_answers_again")
 
-    def could_begin(self, applied_index: int) -> bool:
-        """Tell whether an elected leader that has not begun comes nearer to it; to be called while
-        that lasts. If not, this node leaves leadership to others for a while."""
+    def is_making_progress(self, applied_index: int) -> bool:
+        """Return whether an elected leader that is not serving yet is still making progress.
+
+        If it is not, this node refrains from campaigning for a while.
+        """
         now = self._clock()
         if self._waits_since is None or applied_index > self._applied_index:
             self._waits_since, self._applied_index = now, applied_index
-        if now - self._waits_since < _BEGIN_TIMEOUTS * self._timeout:
+        if now - self._waits_since < _TAKEOVER_TIMEOUTS * self._timeout:
             return True
-        if now >= self._rests_until:
+        if now >= self._ineligible_until:
             _log.error("cannot_begin_to_lead", extra={"applied_index": applied_index})
-            self._rests_until = now + _REST_TIMEOUTS * self._timeout
+            self._ineligible_until = now + _INELIGIBLE_TIMEOUTS * self._timeout
         return False
 
-    def has_begun(self) -> None:
-        """This node leads, or another does: a later attempt is judged by itself."""
+    def end_takeover(self) -> None:
+        """Stop timing the takeover, because this node or another one is serving."""
         self._waits_since = None
 
 
 class ReplicaLag:
-    """Remembers when this node last knew that it lacked nothing.
+    """Records when this node was last known to be up to date.
 
-    A message of a leader tells its commit index; once the machine has applied as much, the node is
-    known to have been up to date when that message came. The time that the message travelled is
-    not known here and not counted.
-
-    Args:
-        clock: Monotonic seconds.
+    Each message from the leader carries its commit index. Once that index is applied, the node is
+    known to have been up to date when the message arrived. Network delay is not included.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._messages = 0
-        self._heard_at = 0.0
+        self._received_at = 0.0
         self._current_at: float | None = None
 
-    def look(self, *, leads: bool, messages: int, commit_index: int, applied_index: int) -> None:
-        """Take note of what is known now; to be called after each batch of messages.
+    def tick(self, *, leads: bool, messages: int, commit_index: int, applied_index: int) -> None:
+        """Update the lag after a batch of messages.
 
         Args:
-            leads: Whether this node leads.
-            messages: How many of leaders' messages told a commit index so far.
-            commit_index: The one told last.
-            applied_index: What this node has applied.
+            messages: The number of messages so far that carried a commit index.
+            commit_index: The commit index in the latest of them.
         """
         if leads:
             self._current_at = self._clock()
             return
         if messages != self._messages:
             self._messages = messages
-            self._heard_at = self._clock()
+            self._received_at = self._clock()
         if self._messages and applied_index >= commit_index:
-            self._current_at = self._heard_at
+            self._current_at = self._received_at
 
     @property
     def lag_ms(self) -> int | None:
-        """Milliseconds since this node last knew that it was up to date; None if it never did."""
+        """Milliseconds since this node was last known to be up to date, or None if never."""
         if self._current_at is None:
             return None
         return max(int((self._clock() - self._current_at) * 1_000), 0)

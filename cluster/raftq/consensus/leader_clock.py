@@ -1,55 +1,51 @@
-"""The leader's two clocks, stamped into log entries; replicas read no clock of their own.
+"""The leader's two clocks, which are stamped into log entries. Replicas read no clock themselves.
 
-Lease time advances only while a leader leads, by its monotonic clock, at most `STEP_MAX_MS` for
-each look at it (a paused leader loses no time that its workers did not have), and stands still for
-`GRACE_MS` after a leader change, so that workers can find the new leader before their leases run
-out.
+Lease time advances by the leader's monotonic clock, and only while there is a leader. One tick adds
+at most `STEP_MAX_MS`, so a stalled leader does not expire leases that workers could not extend. It
+also stops for `GRACE_MS` after a leader change, so that workers can find the new leader in time.
 
-Wall time is the median of the clocks of the leader and its voters, who tell theirs with each
-heartbeat. One clock that is wrong by a day therefore moves nothing: as the leader's own it would
-start delayed tasks a day early, and, since the machine never lets wall time go back, hold up
-those that come after for a day. A leader proposes nothing before it has heard a majority's clocks.
-The first leader of a new cluster, which no time reached so far can tell which of two clocks is
-wrong, waits a little for the clocks of all.
+Wall time is the median of the voters' clocks, which they report in heartbeat replies. One clock
+that is a day ahead therefore has no effect. If that clock were trusted, scheduled tasks would start
+a day early, and later ones would be delayed for a day, because wall time never goes back. A leader
+proposes nothing until it knows the clocks of a quorum. The first leader of a new cluster has no
+earlier time by which to choose between two clocks, so it briefly waits for all of them.
 
-A voter reads its clock somewhere between the heartbeat and the arrival of its reply, so it is known
-only to within that round trip: each clock is an interval. As far as the intervals leave a choice,
-the leader's own clock counts. If the arrival counted, a slow link would hold wall time back, and a
-task that is delayed meanwhile would start early by as long as wall time jumps when the link, or the
-leader, is another.
+A voter reads its clock at some point during the heartbeat's round trip, so each reading is an
+interval. Within the intervals, the leader prefers its own clock. If a reading counted as of its
+arrival, a slow link would hold wall time back. A task scheduled meanwhile would then start early
+when a faster link or another leader made wall time jump.
 
-Wall time goes on by monotonic time while the median is behind what was reached: replies that were
-late, or, of the two nodes that are left, one with a clock that is behind. If it stood still, a task
-that is delayed meanwhile would start early, by as long as wall time jumps when it is right again.
+For the same reason, wall time keeps advancing by monotonic time while the median is behind the time
+already reached. That happens after late replies, or when one of two remaining clocks is behind.
 Source: docs/decisions/0007-cluster-time.md.
 """
 
 from collections.abc import Callable, Collection
 from typing import Final
 
+from raftq.consensus.clock_steps import ClockSteps
 from raftq.protocol import limits
 
 STEP_MAX_MS: Final = 200.0
-"""The most that one look at the clock may add; looks are made every few tens of ms."""
+"""The most lease time that one tick may add. Ticks are a few tens of milliseconds apart."""
 CARRIED_PACE: Final = 0.99
-"""How fast wall time goes on by monotonic time alone: a little slow, so that time that was too far
-ahead is caught up with some day, and a clock that runs fast makes no task early."""
+"""The rate at which wall time advances by monotonic time alone. It is slightly slow, so that the
+clocks eventually catch up and a fast clock starts no task early."""
 WRONG_BY_MS: Final = 1_000
-"""Clocks that differ by more than this are not both right. Nor does a reply that took longer vouch
-for a clock that is further ahead of it."""
+"""Clocks that differ by more than this cannot both be right. It also caps a reading's interval."""
 GRACE_MS: Final = 2_000.0
 FOUNDING_SECONDS: Final = 0.5
-"""How long the first leader waits for the clocks that it has not heard, once it heard one."""
+"""How long the first leader waits for the remaining clocks after the first reply."""
 
 
 class LeaderClock:
-    """Collects lease time between entries.
+    """Tracks lease time and wall time between entries.
 
     Args:
-        monotonic: Seconds of a clock that is not stepped.
-        wall_ms: This node's wall clock, milliseconds since 1970.
-        majority: Returns how many voters, this node included, are a majority.
-        voters: Returns how many voters there are, this node included.
+        wall_ms: Returns this node's wall clock, in milliseconds since 1970.
+        majority: Returns the size of a quorum, including this node.
+        voters: Returns the number of voters, including this node.
+        held_jump_ms: Returns how large a jump of its own clock this node is holding back.
     """
 
     def __init__(
@@ -58,40 +54,46 @@ class LeaderClock:
         wall_ms: Callable[[], int],
         majority: Callable[[], int],
         voters: Callable[[], int],
+        held_jump_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         self._monotonic = monotonic
         self._wall_ms = wall_ms
         self._majority = majority
         self._voters = voters
+        self._held_jump_ms = held_jump_ms
+        self._held_jumps: dict[str, int] = {}
+        """The jumps that other voters are holding back; only those that are not 0."""
+        self.steps = ClockSteps(monotonic, lambda: self.carried_ms, self._held_back_ms)
         self._reached: tuple[int, float] | None = None
-        """The newest wall time that was applied here, and when in milliseconds of this node."""
-        self._heard: dict[str, tuple[float, float]] = {}
-        """Of each voter, the least and the most that its wall clock can be, less this node's
-        monotonic one, which nobody steps."""
-        self._first_heard_at = 0.0
-        self._looked_at: float | None = None
+        """The latest applied wall time, and the monotonic milliseconds at which it was applied."""
+        self._readings: dict[str, tuple[float, float]] = {}
+        """For each voter, the bounds of its wall clock minus this node's monotonic clock."""
+        self._first_reading_at = 0.0
+        self._ticked_at: float | None = None
         self._grace_ms = 0.0
         self._pending_ms = 0.0
 
     def start(self) -> None:
-        """Begin a leadership: the grace period starts now."""
-        self._looked_at = self._monotonic()
+        """Start leading, which starts the grace period."""
+        self._ticked_at = self._monotonic()
         self._grace_ms = GRACE_MS
         self._pending_ms = 0.0
 
     def stop(self) -> None:
-        """End a leadership: time that no entry carried is forgotten, leases live longer."""
-        self._looked_at = None
+        """Stop leading. Lease time that no entry carried is dropped, so leases last longer."""
+        self._ticked_at = None
         self._pending_ms = 0.0
-        self._heard.clear()
+        self._readings.clear()
+        self._held_jumps.clear()
+        self.steps.reset()
 
-    def look(self) -> None:
-        """Add the time since the last look; to be called often while leading."""
-        if self._looked_at is None:
+    def tick(self) -> None:
+        """Add the time since the last tick. A leader must call this frequently."""
+        if self._ticked_at is None:
             return
         now = self._monotonic()
-        step_ms = min((now - self._looked_at) * 1_000, STEP_MAX_MS)
-        self._looked_at = now
+        step_ms = min((now - self._ticked_at) * 1_000, STEP_MAX_MS)
+        self._ticked_at = now
         in_grace_ms = min(step_ms, self._grace_ms)
         self._grace_ms -= in_grace_ms
         self._pending_ms += step_ms - in_grace_ms
@@ -103,42 +105,50 @@ class LeaderClock:
 
     @property
     def own_wall_ms(self) -> int:
-        """This node's wall clock, milliseconds since 1970."""
         return self._wall_ms()
 
-    def heard(self, voter: str, wall_at_ms: int, round_trip_ms: float) -> None:
-        """Note the wall clock that a voter told in a reply that arrived just now.
+    @property
+    def own_held_jump_ms(self) -> int:
+        """How far this host's clock was ahead of the last `own_wall_ms`."""
+        return self._held_jump_ms()
 
-        Args:
-            voter: Who told it.
-            wall_at_ms: What it read.
-            round_trip_ms: How long ago it was asked; infinite if that is not known any more.
-        """
-        if not self._heard:
-            self._first_heard_at = self._monotonic()
+    def record_held_jump(self, voter: str, held_jump_ms: int) -> None:
+        """Record how far a voter's host clock is ahead of the time that it reported."""
+        if held_jump_ms:
+            self._held_jumps[voter] = held_jump_ms
+        else:
+            self._held_jumps.pop(voter, None)
+
+    def record_clock(self, voter: str, wall_at_ms: int, round_trip_ms: float) -> None:
+        """Record the clock in a reply that just arrived. An unknown round trip is infinite."""
+        if not self._readings:
+            self._first_reading_at = self._monotonic()
         low = wall_at_ms - self._monotonic() * 1_000
         high = low + min(round_trip_ms, WRONG_BY_MS)
-        known = self._heard.get(voter, (low, high))
+        known = self._readings.get(voter, (low, high))
         narrowed = max(low, known[0]), min(high, known[1])
-        # An older reading that contradicts this one was of a clock that has been set since.
-        self._heard[voter] = narrowed if narrowed[0] <= narrowed[1] else (low, high)
+        # If an older reading contradicts this one, the clock has been set since.
+        self._readings[voter] = narrowed if narrowed[0] <= narrowed[1] else (low, high)
 
     def keep(self, voters: Collection[str]) -> None:
-        """Forget the clocks of everybody else: who was removed counts no longer."""
-        self._heard = {voter: each for voter, each in self._heard.items() if voter in voters}
+        """Drop the clocks of all other nodes, which no longer count."""
+        self._readings = {voter: each for voter, each in self._readings.items() if voter in voters}
+        self._held_jumps = {
+            voter: each for voter, each in self._held_jumps.items() if voter in voters
+        }
 
     @property
     def is_known(self) -> bool:
-        """Whether a majority's clocks are known, and in a new cluster those of all who answer."""
-        known = len(self._heard) + 1
+        """Whether a quorum's clocks are known or, in a new cluster, those of all that respond."""
+        known = len(self._readings) + 1
         if known < self._majority():
             return False
         is_new = self._reached is None or not self._reached[0]
-        waited = self._monotonic() - self._first_heard_at
+        waited = self._monotonic() - self._first_reading_at
         return not is_new or known >= self._voters() or waited >= FOUNDING_SECONDS
 
     def applied(self, wall_now_ms: int) -> None:
-        """Note the machine's wall time, also if it was set back; any node may come to lead."""
+        """Record the applied wall time, even if it went back. Any node may become the leader."""
         if self._reached is None or wall_now_ms != self._reached[0]:
             self._reached = wall_now_ms, self._monotonic() * 1_000
 
@@ -156,25 +166,44 @@ class LeaderClock:
 
     @property
     def carried_ms(self) -> int:
-        """The wall time that was reached, carried on by monotonic time; 0 if none was."""
+        """The latest applied wall time, advanced at `CARRIED_PACE`, or 0 if there is none."""
         if self._reached is None:
             return 0
         wall_at_ms, reached_ms = self._reached
         return wall_at_ms + int(CARRIED_PACE * (self._monotonic() * 1_000 - reached_ms))
 
-    def _median_ms(self, carried: int) -> int:
-        """Return the median of the known clocks, milliseconds since 1970.
+    def _held_back_ms(self) -> int:
+        """Return how far wall time would step if every voter followed its host's clock."""
+        if not self._held_jumps and not self._held_jump_ms():
+            return 0
+        return self._median_ms(self.carried_ms, with_jumps=True) - self.wall_ms
 
-        Of two middle ones the earlier, because of a clock that is ahead a delayed task would be
-        early. If the two differ so much that one of them is wrong, the one that agrees better with
-        the wall time reached so far.
+    def _median_ms(self, carried: int, *, with_jumps: bool = False) -> int:
+        """Return the median of the known clocks, in milliseconds since 1970.
+
+        Of two middle values it takes the earlier, because a clock that is ahead starts scheduled
+        tasks early. If they differ so much that one must be wrong, it takes the one that is closer
+        to the wall time reached so far.
         """
         now_ms = self._monotonic() * 1_000
         own = self._wall_ms()
-        lows = sorted([own, *(int(now_ms + low) for low, _ in self._heard.values())])
-        highs = sorted([own, *(int(now_ms + high) for _, high in self._heard.values())])
+        readings: Collection[tuple[float, float]] = self._readings.values()
+        if with_jumps:
+            own += self._held_jump_ms()
+            readings = [
+                (low + self._held_jumps.get(voter, 0), high + self._held_jumps.get(voter, 0))
+                for voter, (low, high) in self._readings.items()
+            ]
+        lows, highs = [own], [own]
+        for low, high in readings:
+            lows.append(int(now_ms + low))
+            highs.append(int(now_ms + high))
+        lows.sort()
+        highs.sort()
         first, second = (len(lows) - 1) // 2, len(lows) // 2
         median = _between(lows[first], highs[first], own)
+        if first == second:
+            return median
         other = _between(lows[second], highs[second], own)
         if other - median > WRONG_BY_MS and abs(other - carried) < abs(median - carried):
             return other
@@ -182,16 +211,15 @@ class LeaderClock:
 
     def stamp(self) -> tuple[int, int]:
         """Return (lease_advance_ms, wall_at_ms) for the next entry."""
-        self.look()
+        self.tick()
         pending_ms = int(self._pending_ms)
-        # What one entry cannot carry is forgotten. Carried by the next entry, it would age the
-        # leases that this one grants by time that passed before they were granted.
+        # Drop what one entry cannot carry. In the next entry, it would age the leases that this one
+        # grants by time that passed before they were granted.
         self._pending_ms -= pending_ms
         return min(pending_ms, limits.LEASE_TIME_STEP_MAX_MS), self.wall_ms
 
 
 def _between(low: int, high: int, own: int) -> int:
-    """Return what a clock that is known to within an interval is taken for: the own one, or the end
-    that is nearer to it; the early end if the own one is wrong."""
+    """Return the point of an interval nearest to `own`, or its start if `own` is far ahead."""
     nearest = min(max(own, low), high)
     return nearest if own - nearest <= WRONG_BY_MS else low

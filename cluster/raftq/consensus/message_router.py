@@ -1,86 +1,89 @@
-"""The traffic between this node's parts and its peers: who hears which message.
+"""Routes messages between this node's components and its peers.
 
-In: link → elector (may it pass?) → guard → PySyncObj. Out: PySyncObj → elector (tag) → guard →
-link. Also decides when PySyncObj may send to a peer at all: not while there is no link, while too
-many bytes wait, or while the snapshot that the peer needs is being written.
+Incoming Raft messages pass link → elector → guard → engine, and outgoing ones engine → elector →
+guard → link. The router also does flow control. Replication to a peer is suspended while there is
+no link, while the link is congested, and while the snapshot that the peer needs is being written.
 """
 
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftq.consensus.background.pausable import PausableJob
+from raftq.consensus.divergence import DivergenceDetector
 from raftq.consensus.forwarding import Forwarder
 from raftq.consensus.members.membership import Membership
-from raftq.consensus.peers.links import Links, Refusal
+from raftq.consensus.peers.links import Links, Rejection
 from raftq.consensus.peers.messages import (
     AppendEntries,
+    AppendEntriesResponse,
     ForwardedCall,
     ForwardedCancel,
     ForwardedError,
     ForwardedReply,
-    NextIndex,
+    Heartbeat,
+    HeartbeatResponse,
     NotMember,
     PeerHello,
     PeerMessage,
     ProbationEnded,
     ProbationProven,
+    ProblemReport,
     RaftMessage,
     RequestVote,
+    RequestVoteResponse,
     SnapshotPart,
+    StateHashes,
     TimeoutNow,
-    Trouble,
-    Vote,
 )
 from raftq.consensus.raft.elector import Elector
-from raftq.consensus.raft.engine import Engine
 from raftq.consensus.raft.message_guard import Guard
+from raftq.consensus.raft.progress import ProgressTracker
 from raftq.consensus.raft.snapshot_stream import SnapshotSender
+from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol import limits
 
 _PAUSE_SECONDS: Final = 0.1
-_RAFT_MESSAGES: Final = (AppendEntries, SnapshotPart, NextIndex, RequestVote, Vote, TimeoutNow)
-_MEMBERSHIP_MESSAGES: Final = (NotMember, ProbationProven, ProbationEnded, Trouble)
+_REPLICATION_MESSAGES: Final = (AppendEntries, AppendEntriesResponse)
+_OTHER_RAFT_MESSAGES: Final = (SnapshotPart, RequestVote, RequestVoteResponse, TimeoutNow)
+_MEMBERSHIP_MESSAGES: Final = (NotMember, ProbationProven, ProbationEnded, ProblemReport)
+_HEARTBEAT_MESSAGES: Final = (Heartbeat, HeartbeatResponse)
 _FORWARD_MESSAGES: Final = (ForwardedCall, ForwardedReply, ForwardedError, ForwardedCancel)
 
 
 class MessageRouter:
-    """Joins links, elector, guard, engine and forwarder of one node.
+    """Implements `LinkReceiver` for the links, `Wire` for the guard and `Outbox` for the engine.
 
-    Implements `LinkReceiver` for the links, `Wire` for the guard and `Outbox` for the engine. The
-    parts are given by `join`, because they need this object first.
-
-    Args:
-        links: The connections.
-        clock: Monotonic seconds.
-        boot_id: Unique for this process.
-        wake: Schedules the pump.
-        stop_with: Stops this node because of an error.
+    Those components need the router to be constructed, so they are passed later, to `join`.
     """
 
     def __init__(
         self,
         links: Links,
+        progress: ProgressTracker,
         clock: Callable[[], float],
         boot_id: str,
+        on_messages: Callable[[], None],
         wake: Callable[[], None],
         stop_with: Callable[[BaseException], None],
     ) -> None:
         self._links = links
         self._clock = clock
+        self.on_messages = on_messages
         self._wake = wake
         self._stop_with = stop_with
         self._snapshot_sender = SnapshotSender(boot_id)
         self._paused: dict[str, float] = {}
-        self._congested: set[str] = set()
-        self._sent_bytes: dict[str, int] = {}
-        """Snapshot bytes sent to each peer since it was last held back."""
+        """The end times of the pauses, in the order in which they started."""
+        self._progress = progress
         self._installing: PausableJob[None] = PausableJob()
-        """What takes in a snapshot. Meanwhile PySyncObj is in the middle of a message, and hears no
-        other: this node is as silent to its peers as if it stood still."""
-        self.facts: dict[str, Mapping[str, str]] = {}
-        """What each peer said about itself when it was last met."""
+        """Installs a snapshot. The engine is in the middle of a message meanwhile and cannot take
+        another, so this node appears stalled to its peers."""
+        self.is_installing = False
+        """Whether a snapshot is being installed. Call `resume_install` while it is."""
+        self.metadata: dict[str, Mapping[str, str]] = {}
+        """The metadata from each peer's latest hello."""
         self.is_silent = False
-        """Set when this node stopped: nothing is sent or heard any more."""
+        """Set when this node has stopped. No message is sent or handled after that."""
 
     def join(
         self,
@@ -89,158 +92,163 @@ class MessageRouter:
         elector: Elector,
         forwarder: Forwarder,
         membership: Membership,
+        divergence: DivergenceDetector,
         snapshot_identity: Callable[[], tuple[int, int]],
     ) -> None:
-        """Give the parts that this object connects."""
         self._engine = engine
         self._guard = guard
         self._elector = elector
         self._forwarder = forwarder
         self._membership = membership
+        self._divergence = divergence
         self._snapshot_identity = snapshot_identity
 
     # ------------------------------------------------------------ from the links
 
     def hello_for(self, peer: str) -> PeerHello:
-        """Return this node's introduction for a peer."""
         return self._membership.handshake.introduce(peer)
 
-    def refuse(self, hello: PeerHello) -> Refusal | None:
-        """Return why the sender of a hello must not be talked to, or None."""
-        return self._membership.handshake.refuse(hello)
+    def check_hello(self, hello: PeerHello) -> Rejection | None:
+        return self._membership.handshake.check_hello(hello)
 
     def on_link_up(self, peer: str, hello: PeerHello) -> None:
-        """A peer can be reached on a fresh connection."""
-        self.facts[peer] = hello.facts
-        self._forget_connection(peer)
+        self.metadata[peer] = hello.metadata
+        self._reset_connection(peer)
         self._paused.pop(peer, None)
-        self._congested.discard(peer)
+        self._progress[peer].is_congested = False
+        self._divergence.on_link_up(peer, hello)
         try:
             self._membership.meet(peer, hello)
         except Exception as error:
             self._stop_with(error)
             return
-        self._offer(peer)
+        self._resume_replication(peer)
 
     def on_link_down(self, peer: str) -> None:
-        """The connection to a peer is gone."""
-        self._forget_connection(peer)
-        self._engine.followers.set_connected(peer, False)
+        self._reset_connection(peer)
+        self._engine.set_sendable(peer, False)
         self._forwarder.on_link_down(peer)
         if self._engine.leader == peer and not self._engine.is_leader:
             self._elector.on_leader_connection_lost()
         self._wake()
 
-    def _forget_connection(self, peer: str) -> None:
+    def _reset_connection(self, peer: str) -> None:
         self._guard.on_connection_changed(peer)
-        self._snapshot_sender.forget(peer)
-        self._sent_bytes.pop(peer, None)
-        self._engine.followers.forget_connection(peer)
+        self._snapshot_sender.discard(peer)
+        self._progress[peer].snapshot_burst_bytes = 0
+        self._engine.reset_transfer(peer)
 
     def on_message(self, peer: str, message: PeerMessage) -> None:
-        """Handle one message of a peer's live link."""
         if self.is_silent:
             return
         try:
-            if isinstance(message, _FORWARD_MESSAGES):
-                self._forwarder.on_message(peer, message)
-                return  # Whatever it leads to wakes the pump itself.
-            if self.is_installing:
-                return
-            if isinstance(message, SnapshotPart) and message.is_last:
-                self._installing.go_on(lambda: self._hear(peer, message))
-            elif isinstance(message, _RAFT_MESSAGES):
-                self._hear(peer, message)
-                if isinstance(message, NextIndex) and self._is_late(message):
-                    return
-            elif isinstance(message, _MEMBERSHIP_MESSAGES):
-                self._membership.on_message(peer, message)
-            elif not isinstance(message, PeerHello):
-                self._elector.on_message(peer, message)
+            if self._route(peer, message):
+                self._wake()
         except Exception as error:
             self._stop_with(error)
-        self._wake()
 
-    def _is_late(self, ack: NextIndex) -> bool:
-        """Tell whether an ack only confirms what was committed without it."""
-        return ack.success and not ack.reset and ack.next_index <= self._engine.commit_index + 1
+    def _route(self, peer: str, message: PeerMessage) -> bool:
+        """Pass a message to its component, and return whether coordination must follow."""
+        if isinstance(message, _REPLICATION_MESSAGES):
+            if not self.is_installing:
+                self._receive_raft_message(peer, message)
+            return type(message) is AppendEntriesResponse and (message.reset or not message.success)
+        if isinstance(message, _FORWARD_MESSAGES):
+            self._forwarder.on_message(peer, message)
+            return False
+        if isinstance(message, StateHashes):
+            self._divergence.on_report(peer, message)
+            return False  # The timer compares the hashes.
+        if self.is_installing:
+            return False
+        if isinstance(message, SnapshotPart) and message.is_last:
+            self._install(lambda: self._receive_raft_message(peer, message))
+        elif isinstance(message, _OTHER_RAFT_MESSAGES):
+            self._receive_raft_message(peer, message)
+        elif isinstance(message, _MEMBERSHIP_MESSAGES):
+            self._membership.on_message(peer, message)
+        elif not isinstance(message, PeerHello):
+            self._elector.on_message(peer, message)
+        return not isinstance(message, _HEARTBEAT_MESSAGES)
 
-    def _hear(self, peer: str, message: RaftMessage) -> None:
+    def _receive_raft_message(self, peer: str, message: RaftMessage) -> None:
         if self._elector.admits(peer, message):
             self._guard.incoming(peer, message)
 
-    @property
-    def is_installing(self) -> bool:
-        """Whether a snapshot is being taken in; `go_on_installing` until it is not."""
-        return not self._installing.is_idle
+    def resume_install(self) -> None:
+        """Install as much of the snapshot as fits into one event-loop iteration."""
+        self._install(lambda: None)
 
-    def go_on_installing(self) -> None:
-        """Take in more of the snapshot, as much as one turn of the loop can."""
-        self._installing.go_on(lambda: None)
+    def _install(self, start: Callable[[], None]) -> None:
+        self.is_installing = True
+        try:
+            self._installing.resume(start)
+        finally:
+            self.is_installing = not self._installing.is_idle
 
     def on_congestion(self, peer: str, is_congested: bool) -> None:
-        """Stop or resume replication to a peer that takes its bytes too slowly."""
+        """Suspend or resume replication to a peer that reads too slowly."""
         try:
+            self._progress[peer].is_congested = is_congested
             if is_congested:
-                self._congested.add(peer)
-                self._engine.followers.set_connected(peer, False)
+                self._engine.set_sendable(peer, False)
             else:
-                self._congested.discard(peer)
-                self._offer(peer)
+                self._resume_replication(peer)
         except Exception as error:
             self._stop_with(error)
 
-    # ------------------------------------------------------------ from PySyncObj
+    # ------------------------------------------------------------ from the engine
 
     def outgoing(self, peer: str, message: RaftMessage) -> None:
-        """Take a message of PySyncObj's."""
         self._guard.outgoing(peer, self._elector.tag(message))
 
     def snapshot_chunk(self, peer: str, term: int, chunk: tuple[bytes, bool, bool]) -> None:
-        """Send one chunk of the current snapshot."""
+        if not self._divergence.may_send_snapshot():
+            self._snapshot_sender.discard(peer)
+            self._engine.reset_transfer(peer)
+            self.pause(peer)
+            return
         part = self._snapshot_sender.part(peer, term, chunk, self._snapshot_identity())
         self.send(peer, part)
-        sent_bytes = self._sent_bytes.get(peer, 0) + len(part.data)
-        if sent_bytes >= limits.SNAPSHOT_BYTES_PER_TURN:
-            # PySyncObj would go on for as long as a heartbeat's period, and hold up everybody.
-            sent_bytes = 0
+        progress = self._progress[peer]
+        progress.snapshot_burst_bytes += len(part.data)
+        if progress.snapshot_burst_bytes >= limits.SNAPSHOT_BYTES_PER_TURN:
+            # The engine would keep sending for a whole heartbeat interval and block the loop.
+            progress.snapshot_burst_bytes = 0
             self._hold_back(peer, 0.0)
-        self._sent_bytes[peer] = sent_bytes
 
     def pause(self, peer: str) -> None:
-        """Offer nothing to a peer for a moment: the snapshot it needs is being written."""
+        """Briefly suspend replication to a peer whose snapshot is still being written."""
         self._hold_back(peer, _PAUSE_SECONDS)
 
     def _hold_back(self, peer: str, seconds: float) -> None:
-        """Offer nothing to a peer until the first turn of the timer after some time."""
+        """Suspend replication to a peer until the first timer tick after a delay."""
         self._paused[peer] = self._clock() + seconds
-        self._engine.followers.set_connected(peer, False)
+        self._engine.set_sendable(peer, False)
 
     @property
     def is_sending_snapshot(self) -> bool:
-        """Whether a peer is in the middle of a snapshot, which another one would break off."""
+        """Whether a snapshot transfer is in progress, which a new snapshot would abort."""
         return self._snapshot_sender.is_sending
 
     # ------------------------------------------------------------ to the links
 
     def send(self, peer: str, message: PeerMessage) -> bool:
-        """Send a message that needs no further check; False if there is no link."""
+        """Send a message without further checks. Return False if there is no link."""
         return not self.is_silent and self._links.send(peer, message)
 
     @property
     def has_paused(self) -> bool:
-        """Whether a pause is to be ended."""
         return bool(self._paused)
 
     def resume(self, now: float) -> None:
-        """End the pauses that are over."""
         for peer in [peer for peer, until in self._paused.items() if until <= now]:
             del self._paused[peer]
-            self._offer(peer)
+            self._resume_replication(peer)
 
-    def _offer(self, peer: str) -> None:
-        """Let PySyncObj send to a peer again, if nothing else holds it back."""
-        is_held = peer in self._paused or peer in self._congested
+    def _resume_replication(self, peer: str) -> None:
+        """Resume replication to a peer, unless it is paused, congested or disconnected."""
+        is_held = peer in self._paused or self._progress[peer].is_congested
         if not is_held and self._links.is_linked(peer):
-            self._engine.followers.set_connected(peer, True)
+            self._engine.set_sendable(peer, True)
         self._wake()

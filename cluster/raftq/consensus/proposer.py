@@ -1,8 +1,8 @@
-"""Turn commands into log entries, and each entry's result into the answers of its callers.
+"""Batches commands into log entries, and returns each command's reply to its caller.
 
-All commands that wait in one turn of the loop share an entry (bounded in bytes and count), in the
-order in which they came. Each is resolved from the machine's reply; at its deadline without one,
-or when leadership is lost, its outcome is unknown, never "failed".
+The commands of one event-loop iteration share an entry, in order, up to a size and count limit. If
+an entry is in flight when its deadline passes or leadership is lost, the outcome is reported as
+unknown, never as failed.
 """
 
 import asyncio
@@ -16,9 +16,16 @@ import msgspec
 from raftq.consensus.leader_clock import LeaderClock
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.state.effects import Applied
-from raftq.protocol import codec, limits
-from raftq.protocol.commands import Command, Enqueue, EnqueueParts
-from raftq.protocol.entries import EntryMark, encode_entry
+from raftq.protocol import limits
+from raftq.protocol.commands import (
+    Checkpoint,
+    Command,
+    Enqueue,
+    EnqueueParts,
+    Lease,
+    Settlement,
+    StepTime,
+)
 from raftq.protocol.errors import (
     CommitTimeout,
     InternalError,
@@ -27,10 +34,13 @@ from raftq.protocol.errors import (
     RaftqError,
     RateLimited,
 )
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import Rejected, Reply
 from raftq.protocol.topics import Publish
 from raftq.protocol.values import SetValue
+from raftq.protocol.versions import ENTRY_VERSION_6
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
 
 _ENTRY_OVERHEAD_BYTES: Final = 64
 
@@ -39,17 +49,15 @@ class _Waiting(NamedTuple):
     future: "asyncio.Future[Reply]"
     deadline: float
     command: bytes
-    mark: Mark | None
+    idempotency_key: IdempotencyKey | None
 
 
 class Proposer:
-    """The queue of commands between the servers and the engine of a leader.
+    """The leader's queue of commands between the servers and the engine.
 
     Args:
-        propose: Appends an entry: (bytes, done) with done(applied or None, is_committed).
-        clock: Stamps each entry.
-        wake: Schedules a `flush` in this turn of the loop.
-        state: Its machine turns replies into what their callers get.
+        propose: See `Engine.propose`.
+        wake: Schedules a `flush`.
         entry_version: Returns the version of the next entry.
     """
 
@@ -75,38 +83,44 @@ class Proposer:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing waits and nothing is in flight."""
         return not self._waiting and not self._in_flight
 
-    def submit(
-        self, command: Command, deadline: float, mark: Mark | None = None
-    ) -> "asyncio.Future[Reply]":
-        """Queue a command for the next entry.
+    @property
+    def has_waiting(self) -> bool:
+        return bool(self._waiting)
 
-        Raises:
-            RateLimited: Too many commands wait already; nothing happened.
-        """
+    @property
+    def entries_in_flight(self) -> int:
+        return len(self._in_flight)
+
+    def submit(
+        self, command: Command, deadline: float, idempotency_key: IdempotencyKey | None = None
+    ) -> "asyncio.Future[Reply]":
+        """Queue a command for the next entry, or raise `RateLimited` if the queue is full."""
         if len(self._waiting) >= limits.PROPOSALS_WAITING_MAX:
-            raise _rate_limited(f"{limits.PROPOSALS_WAITING_MAX} commands")
-        is_over = self._waiting_bytes >= limits.PROPOSAL_BYTES_WAITING_MAX
-        if is_over and isinstance(command, Enqueue | EnqueueParts | Publish | SetValue):
+            # A flood of other commands must not cost workers their leases.
+            is_from_worker = isinstance(command, Lease | Settlement | Checkpoint)
+            if not is_from_worker or len(self._waiting) >= 2 * limits.PROPOSALS_WAITING_MAX:
+                raise _rate_limited(f"{len(self._waiting)} commands")
+        is_full = self._waiting_bytes >= limits.PROPOSAL_BYTES_WAITING_MAX
+        if is_full and isinstance(command, Enqueue | EnqueueParts | Publish | SetValue):
             raise _rate_limited(f"{limits.PROPOSAL_BYTES_WAITING_MAX} bytes")
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         raw = codec.encode(command)
-        self._waiting.append(_Waiting(future, deadline, raw, mark))
+        self._waiting.append(_Waiting(future, deadline, raw, idempotency_key))
         self._waiting_bytes += len(raw)
         self._wake()
         return future
 
     def flush(self) -> None:
-        """Turn waiting commands into entries, as far as the window of entries allows."""
+        """Propose the waiting commands, up to the limit on entries in flight."""
         while self._waiting and len(self._in_flight) < limits.ENTRIES_IN_FLIGHT_MAX:
             batch = self._take()
-            if batch:  # All callers may have gone; an entry for nobody is not worth an fsync.
+            if batch:  # Skip the fsync if all callers have cancelled.
                 self._send(batch)
 
     def send_time(self) -> None:
-        """Propose an entry without commands: something is due and nobody else carries the time."""
+        """Propose an empty entry to advance the time, unless another entry will do so."""
         if self.is_idle:
             self._send([])
 
@@ -119,26 +133,41 @@ class Proposer:
                 break
             item = self._waiting.popleft()
             self._waiting_bytes -= len(item.command)
-            if not item.future.done():  # Its caller may have gone.
+            if not item.future.done():  # Its caller may have cancelled.
                 batch.append(item)
         return batch
 
     def _send(self, batch: list[_Waiting]) -> None:
         lease_advance_ms, wall_at_ms = self._clock.stamp()
         commands = [msgspec.Raw(item.command) for item in batch]
-        marks = [
-            EntryMark(place, item.mark.id, item.mark.age_ms)
+        idempotency_keys = [
+            EntryIdempotencyKey(
+                place,
+                item.idempotency_key.id,
+                item.idempotency_key.age_ms,
+                item.idempotency_key.is_caller_key,
+            )
             for place, item in enumerate(batch)
-            if item.mark is not None
+            if item.idempotency_key is not None
         ]
         version = self._entry_version()
-        entry = encode_entry(version, lease_advance_ms, wall_at_ms, commands, marks)
+        if version >= ENTRY_VERSION_6:
+            self._send_step(version, wall_at_ms)
+        entry = encode_entry(version, lease_advance_ms, wall_at_ms, commands, idempotency_keys)
         self._number += 1
         number = self._number
         self._in_flight[number] = batch
         self.entries_total += 1
         self.commands_total += len(batch)
         self._propose(entry, partial(self._resolve, number))
+
+    def _send_step(self, version: int, wall_at_ms: int) -> None:
+        """Log a step of the clocks, if there is one, in an entry that still has the old time."""
+        step = self._clock.steps.take(wall_at_ms, self._state.machine.expected_step_ms)
+        if step is not None:
+            command = StepTime(wall_at_ms, step.expected_ms)
+            entry = encode_entry(version, 0, wall_at_ms - step.by_ms, [command])
+            self._propose(entry, lambda _result, _is_committed: None)
 
     def _resolve(self, number: int, result: object, is_committed: bool) -> None:
         batch = self._in_flight.get(number)
@@ -150,23 +179,23 @@ class Proposer:
             # Committed, but this node could not apply it and stops; the others do apply it.
             _fail(batch, lambda: LeadershipLost("the leader stopped while it applied the entry"))
         elif result.rejected is not None:
-            _fail(batch, lambda: InternalError("the log entry was refused; see the node's log"))
+            _fail(batch, lambda: InternalError("the log entry was rejected; see the node's log"))
         else:
             answer = self._state.machine.answer
             for item, reply in zip(batch, result.replies, strict=True):
-                if item.future.done():  # Its caller may have gone.
+                if item.future.done():  # Its caller may have cancelled.
                     continue
                 if isinstance(reply, Rejected):
                     item.future.set_exception(reply.error())
                 else:
                     item.future.set_result(answer(reply))
-        # Not before: if a payload cannot be read, those who still wait hear that this node stops.
+        # Delete it last, so that the remaining callers get an error if reading a payload fails.
         del self._in_flight[number]
         if self._waiting:
             self._wake()
 
     def lose_leadership(self) -> None:
-        """Resolve everything: what was not sent did not happen, the rest is unknown."""
+        """Fail all commands. Those not yet sent did not happen, and the others are unknown."""
         waiting, self._waiting = list(self._waiting), deque()
         self._waiting_bytes = 0
         _fail(waiting, lambda: NotLeader("this node lost leadership"))
@@ -177,7 +206,7 @@ class Proposer:
             )
 
     def expire(self, now: float) -> None:
-        """Resolve what has passed its deadline."""
+        """Fail the commands whose deadline has passed."""
         for batch in self._in_flight.values():
             overdue = [item for item in batch if item.deadline <= now]
             _fail(overdue, lambda: CommitTimeout("not committed before the deadline"))

@@ -1,24 +1,34 @@
-"""Whether a running replica serves calls, and how far it may be behind."""
+"""Decides whether a running replica is ready to serve, and how far it may lag."""
 
 from typing import Final
 
-from raftq.consensus.health import ReplicaLag
+from raftq.consensus.health import NodeHealth, ReplicaLag
 from raftq.consensus.leadership import Leadership
+from raftq.consensus.raft.elector import Elector
+from raftq.consensus.raft.message_guard import Guard
+from raftq.consensus.syncobj.engine import Engine
 
 _ENTRIES_BEHIND_MAX: Final = 1_000
 """A follower that lacks more committed entries than this is not ready."""
 
 
 class Readiness:
-    """Compares one replica with what its leader tells.
+    """Compares one replica's progress with the commit index that its leader reports."""
 
-    Args:
-        leadership: Of the replica.
-        timeout: The election timeout in seconds.
-    """
-
-    def __init__(self, leadership: Leadership, timeout: float) -> None:
+    def __init__(
+        self,
+        leadership: Leadership,
+        engine: Engine,
+        guard: Guard,
+        elector: Elector,
+        health: NodeHealth,
+        timeout: float,
+    ) -> None:
         self._leadership = leadership
+        self._engine = engine
+        self._guard = guard
+        self._elector = elector
+        self._health = health
         self._timeout = timeout
         self._caught_up_term = 0
         self._lag = ReplicaLag(leadership.now)
@@ -28,30 +38,30 @@ class Readiness:
         """See `ReplicaView.lag_ms`."""
         return 0 if self._leadership.is_leader else self._lag.lag_ms
 
-    def look(self) -> None:
-        """Notice what the last tick of the engine changed."""
-        engine, guard = self._leadership.parts.engine, self._leadership.parts.guard
+    def tick(self) -> None:
+        """Process the engine's last tick."""
+        engine, guard = self._engine, self._guard
         if engine.applied_index >= guard.leader_commit_index > 0:
             self._caught_up_term = engine.term
-        self._lag.look(
+        self._lag.tick(
             leads=self._leadership.is_leader,
-            messages=guard.commit_indexes_told,
+            messages=guard.commit_updates_received,
             commit_index=guard.leader_commit_index,
             applied_index=engine.applied_index,
         )
 
     def reason(self) -> str | None:
-        """Return why the replica is not ready; None if it is."""
-        parts, leader = self._leadership.parts, self._leadership.leader
-        if parts.health.trouble:
-            return parts.health.trouble
+        """Return why the replica is not ready, or None if it is."""
+        leader = self._leadership.leader
+        if self._health.problem:
+            return self._health.problem
         if leader is None:
-            return "no leader" if parts.membership.quorum.is_voter else "not a member yet"
+            return "no leader" if self._elector.quorum.is_voter else "not a member yet"
         if leader == self._leadership.node:
             return None if self._leadership.is_leader else "taking over leadership"
-        if parts.elector.silence > 2 * self._timeout:
+        if self._elector.silence > 2 * self._timeout:
             return f"the leader {leader} is silent"
-        behind = parts.guard.leader_commit_index - parts.engine.applied_index
-        if self._caught_up_term != parts.engine.term or behind > _ENTRIES_BEHIND_MAX:
+        behind = self._guard.leader_commit_index - self._engine.applied_index
+        if self._caught_up_term != self._engine.term or behind > _ENTRIES_BEHIND_MAX:
             return f"catching up: {max(behind, 0)} entries behind"
         return None

@@ -1,7 +1,7 @@
-"""When a replica looks at what time alone brings, and what is due then.
+"""Schedules a replica's periodic checks, and computes what is due.
 
-A look at nothing, fifty times a second, would be most of what an idle node does. At rest the next
-look is when the first thing falls due, and whatever happens meanwhile may bring it forward.
+Polling fifty times a second would be most of an idle node's work. An idle node therefore sleeps
+until its next deadline, and any event may move that wake-up earlier.
 """
 
 import asyncio
@@ -13,44 +13,61 @@ from raftq.consensus.leader_clock import LeaderClock
 from raftq.core.machine import Machine
 
 BUSY_SECONDS: Final = 0.02
-"""Between looks while something is under way."""
-RESTING_SECONDS: Final = 0.1
-"""The most between looks at rest; what is noticed by looking is then noticed so much later. Well
-below the `STEP_MAX_MS` of the leader's clock, above which lease time is lost."""
+"""The interval while work is in progress."""
+IDLE_SECONDS: Final = 0.1
+"""The longest interval while idle, which bounds the delay of anything detected by polling. It is
+well below the leader clock's `STEP_MAX_MS`, above which lease time is lost."""
 _SOON_SECONDS: Final = 0.001
-"""Not less, so that clocks that disagree a little cause no busy loop."""
+"""The shortest interval, so that slightly different clocks cause no busy loop."""
+
+
+class CoalescedCall:
+    """A callback that is scheduled at most once at a time, so that many events share one call."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
+        self._loop = loop
+        self._callback = callback
+        self._is_pending = False
+
+    def schedule(self) -> None:
+        """Call the callback in the next event-loop iteration."""
+        if not self._is_pending:
+            self._is_pending = True
+            self._loop.call_soon(self._run)
+
+    def run_unless_scheduled(self) -> None:
+        if not self._is_pending:
+            self._callback()
+
+    def _run(self) -> None:
+        self._is_pending = False
+        self._callback()
 
 
 class Timer:
-    """Calls `look` once for each `plan`.
+    """A one-shot timer whose deadline can only move earlier."""
 
-    Args:
-        loop: The event loop.
-        look: Looks, and plans the next look.
-    """
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, look: Callable[[], None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
         self._loop = loop
-        self._look = look
+        self._callback = callback
         self._handle: asyncio.TimerHandle | None = None
-        self._rests = False
+        self._is_idle = False
 
     @property
     def is_open(self) -> bool:
-        """Whether `plan` may change anything: no look is planned, or one from a rest."""
-        return self._rests or self._handle is None
+        """Whether `plan` can have an effect, because no wake-up or only an idle one is pending."""
+        return self._is_idle or self._handle is None
 
     def plan(self, due_seconds: float | None) -> None:
-        """Plan the next look, or bring it forward; one that is planned is never put off.
+        """Schedule the next wake-up, or move it earlier.
 
-        Args:
-            due_seconds: Until the first thing falls due at rest; None while something is under way.
-                What is overdue is not waited for: it is looked at as if something were under way.
+        `due_seconds` is the time until the next deadline, or None while work is in progress. An
+        overdue deadline is polled at the busy interval.
         """
-        self._rests = due_seconds is not None and due_seconds > 0
+        self._is_idle = due_seconds is not None and due_seconds > 0
         seconds = BUSY_SECONDS
         if due_seconds is not None and due_seconds > 0:
-            seconds = min(max(due_seconds, _SOON_SECONDS), RESTING_SECONDS)
+            seconds = min(max(due_seconds, _SOON_SECONDS), IDLE_SECONDS)
         if self._handle is not None:
             if self._loop.time() + seconds >= self._handle.when():
                 return
@@ -58,19 +75,18 @@ class Timer:
         self._handle = self._loop.call_later(seconds, self._on_time)
 
     def cancel(self) -> None:
-        """Look no more."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
 
     def _on_time(self) -> None:
         self._handle = None
-        self._rests = False
-        self._look()
+        self._is_idle = False
+        self._callback()
 
 
 def time_is_due(machine: Machine, clock: LeaderClock) -> bool:
-    """Tell whether the machine has something to do as soon as an entry brings the time."""
+    """Return whether the state machine has work that an entry with the current time triggers."""
     lease_due_ms = machine.next_lease_deadline_ms()
     wall_due_at_ms = machine.next_wall_due_at_ms()
     lease_now_ms = machine.lease_now_ms + clock.pending_lease_ms
@@ -79,15 +95,15 @@ def time_is_due(machine: Machine, clock: LeaderClock) -> bool:
 
 
 def schedule_is_due(machine: Machine, clock: LeaderClock) -> bool:
-    """Tell whether a tick has come; only a command judges it, an entry without one does not."""
+    """Return whether a schedule's tick is due. That needs a command, not just an empty entry."""
     next_at_ms = machine.next_schedule_at_ms()
     return next_at_ms is not None and next_at_ms <= clock.wall_ms
 
 
 def due_seconds(machine: Machine, clock: LeaderClock) -> float:
-    """Return how long it takes until one of these falls due, if no entry comes before.
+    """Return the time until either of the above is due, unless an entry comes first.
 
-    Lease time may stand still and wall time may be set, so it may be due later, or sooner.
+    This is an estimate, because lease time can stop and wall time can be set.
     """
     lease_due_ms = machine.next_lease_deadline_ms()
     lease_now_ms = machine.lease_now_ms + clock.pending_lease_ms

@@ -1,6 +1,6 @@
-"""The queue machine: what commands do to tasks.
+"""The state machine: the deterministic queue logic that every node applies to the log.
 
-A function from (state, command) to (state, reply, effects). It opens nothing, reads no clock,
-draws no random number, logs nothing, awaits nothing and iterates no set, so every replica that
-applies the same entries is in the same state.
+It is a function from (state, command) to (state, reply, effects). It performs no I/O, reads no
+clock, uses no randomness, logs nothing, awaits nothing and never iterates over a set, so all
+replicas that apply the same entries reach the same state.
 """

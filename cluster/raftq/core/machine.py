@@ -1,44 +1,51 @@
-"""The queue machine: entries in, replies and effects out.
+"""The interface of the state machine: it takes log entries and returns replies and effects.
 
-`apply` is total: whatever the bytes are, it returns, and every replica returns the same. A
-refused command changes nothing and leaves the state hash as it was.
+`apply` returns for any input, and it returns the same result on every replica. A rejected command
+changes nothing, including the state hash.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from google_crc32c import value as crc32c
+from msgspec import structs
 
 from raftq.core.commands import clock
+from raftq.core.commands.enqueue_plan import existing_task
 from raftq.core.commands.execute import execute_entry
-from raftq.core.commands.lease import room, set_queue_timer
+from raftq.core.commands.groups import group_table
+from raftq.core.commands.lease import add_worker_hints, leasable_count, set_queue_timer
+from raftq.core.queries.resumes import count_resumable, resumed_by
 from raftq.core.queries.search import NewestSearch, Search
 from raftq.core.queries.statuses import (
     held_tasks,
     queue_status,
+    step_list,
     task_page,
     task_status,
     unused_queue,
 )
-from raftq.core.queries.why import reasons
+from raftq.core.queries.why import cause_of, reasons
 from raftq.core.snapshots.dump import content_hash, dump
 from raftq.core.snapshots.load import load
 from raftq.core.snapshots.new_cluster import begin_new_cluster
 from raftq.core.state.bindings import Bindings
 from raftq.core.state.effects import Applied, AppliedReply, Created, Granted, GrantedTask
+from raftq.core.state.groups import Groups
 from raftq.core.state.invariants import check_invariants
 from raftq.core.state.schedules import Schedules
+from raftq.core.state.stored_responses import StoredResponses
 from raftq.core.state.table import Table
 from raftq.core.state.values import Values
 from raftq.core.tasks.payloads import Payloads, PayloadsInMemory
-from raftq.core.tasks.task import DEAD, Task, state_of
-from raftq.protocol.entries import decode_entry
+from raftq.core.tasks.task import CANCELLED, TaskRecord, is_final, state_of
 from raftq.protocol.errors import CorruptRecord, RequestError
-from raftq.protocol.fields import OVER, QueueName, TaskId, TaskState
-from raftq.protocol.limits import CRASHES_MAX
-from raftq.protocol.options import TaskFilter
+from raftq.protocol.fields import FINISHED_STATES, QueueName, TaskId, TaskState
+from raftq.protocol.groups import GroupTable
+from raftq.protocol.options import DEBOUNCE_PREFIX, NewTask, QueueSettings, TaskFilter
 from raftq.protocol.replies import (
     CommandReply,
+    EnqueuedTask,
     HeldTask,
     Leased,
     LeasedTask,
@@ -53,21 +60,27 @@ from raftq.protocol.replies import (
     TaskStatus,
     Why,
 )
+from raftq.protocol.steps import StepList
 from raftq.protocol.versions import STATE_FORMATS
+from raftq.protocol.wire.entries import decode_entry
 
 _ENTRY_WORK: Final = 30
-"""What an entry takes beside its commands, in microseconds."""
+"""The fixed cost of applying an entry, in microseconds."""
 _BYTES_PER_WORK: Final = 100
-"""Bytes of an entry that are read and decoded in a microsecond, if they are many small things."""
+"""The bytes that are decoded per microsecond when an entry consists of many small items."""
+_ROW_BYTES: Final = 64
+"""The overhead of a task or a value in a snapshot."""
 
 
 class Machine:
     """The replicated state of one cluster.
 
+    Only `apply` changes it. Callers must not modify the objects that properties and queries return.
+
     Args:
-        payloads: Where payloads are kept; in memory if it is not given.
-        pause: Called in the middle of an entry that takes long. Meanwhile this may be read, though
-            some of what the entry does is not done yet; nothing else may be done with it.
+        payloads: The store for task payloads. Defaults to an in-memory store.
+        pause: Called periodically during long operations. The callback may read the state, in which
+            an entry may be partly applied, but must not change it.
     """
 
     def __init__(
@@ -75,17 +88,12 @@ class Machine:
     ) -> None:
         self._table = Table(PayloadsInMemory() if payloads is None else payloads, pause)
         self._hash_before: int | None = None
-        """Of the state before the entry that is being applied."""
-
-    # ------------------------------------------------------------ applying
 
     def apply(self, raw: bytes, index: int) -> Applied:
-        """Apply the log entry of an index. Never raises, whatever the bytes are.
+        """Apply the log entry at `index`. A malformed entry is rejected without an exception.
 
-        The index is part of the entry: schedules are told apart by it. Whoever applies the same
-        entries with the same indexes gets the same state.
-
-        (A MemoryError, which says nothing about the entry, passes and stops the node.)
+        The index is part of the input, because it becomes the revision of a schedule. Only
+        `MemoryError` propagates: it is a local problem, so it must stop this node.
         """
         try:
             entry = decode_entry(raw)
@@ -95,25 +103,31 @@ class Machine:
         table.work += _ENTRY_WORK + len(raw) // _BYTES_PER_WORK
         self._hash_before = table.hash
         table.begin_entry(index, entry.version)
-        applied = Applied(index=index)
+        applied = Applied(index=index, commands=entry.commands)
         clock.advance(table, entry.lease_advance_ms, entry.wall_at_ms)
         execute_entry(table, entry, applied)
+        table.lease_timers.discard_obsolete()
+        table.wait_timers.discard_obsolete()
         applied.wall_at_ms = table.wall_now_ms
         if table.became_ready:
-            self._note_ready(applied)
+            self._collect_ready_queues(applied)
         if table.lapsed:
             applied.lapsed, table.lapsed = list(table.lapsed), {}
         if table.written:
             applied.written, table.written = table.written, []
+        if table.finished:
+            applied.outcomes, table.finished = table.finished, []
+        if table.history_events:
+            applied.history_events, table.history_events = table.history_events, []
         if table.events:
             applied.events, table.events = table.events, []
             for event in applied.events:
-                if event.state in OVER:
+                if event.state in FINISHED_STATES:
                     applied.finished += event.ids
         self._hash_before = None
         return applied
 
-    def _note_ready(self, applied: Applied) -> None:
+    def _collect_ready_queues(self, applied: Applied) -> None:
         table = self._table
         applied.ready = list(table.became_ready)
         table.became_ready.clear()
@@ -122,16 +136,13 @@ class Machine:
             if queue.settings.rate is not None:
                 set_queue_timer(table, queue)
 
-    # ------------------------------------------------------------ reading
-
     def answer(self, reply: AppliedReply) -> CommandReply:
-        """Return a reply as its caller gets it: with the payloads of granted tasks, and what became
-        of new ones.
+        """Convert a reply to the most recently applied entry into the client's response.
 
-        Only for a reply to the entry applied last.
+        This reads the payloads of leased tasks and lists the states of new tasks.
 
         Raises:
-            CorruptRecord: A payload is not what was enqueued; this node must stop.
+            CorruptRecord: A stored payload is corrupt, so this node must stop.
         """
         if isinstance(reply, Created):
             return reply.enqueued()
@@ -161,88 +172,165 @@ class Machine:
 
     @property
     def lease_now_ms(self) -> int:
-        """Lease time."""
         return self._table.lease_now_ms
 
     @property
     def wall_now_ms(self) -> int:
-        """Wall time, milliseconds since 1970."""
         return self._table.wall_now_ms
 
     @property
+    def expected_step_ms(self) -> int:
+        """How far wall time will step forward if the nodes follow their clocks."""
+        return self._table.expected_step_ms
+
+    @property
     def cluster_id(self) -> str | None:
-        """The cluster's identity, once it has one."""
         return self._table.cluster_id
 
     @property
     def payloads(self) -> Payloads:
-        """Where the payloads are."""
         return self._table.payloads
 
     @property
     def last_sequence(self) -> int:
-        """The sequence of the newest task; tasks are numbered from 1 without gaps."""
+        """The sequence number of the newest task. Tasks are numbered from 1 without gaps."""
         return self._table.last_sequence
 
     @property
     def live_tasks(self) -> int:
-        """Tasks that are not done."""
+        """The number of tasks that are unfinished or dead."""
         return self._table.live_tasks
 
     @property
     def live_payload_bytes(self) -> int:
-        """Payload bytes of tasks that are not done."""
+        """The total payload size of the tasks that are unfinished or dead."""
         return self._table.live_payload_bytes
 
     @property
+    def retained_bytes(self) -> int:
+        """An estimate of the bytes in a snapshot that finishing tasks does not free."""
+        table = self._table
+        values = table.values.size_bytes + _ROW_BYTES * len(table.values.by_key)
+        return values + table.outcomes.result_bytes + table.schedules.payload_bytes
+
+    @property
+    def snapshot_bytes(self) -> int:
+        return (
+            self.retained_bytes
+            + self.durable_bytes
+            + self.live_payload_bytes
+            + _ROW_BYTES * self.live_tasks
+        )
+
+    @property
+    def stored_responses(self) -> StoredResponses:
+        return self._table.stored_responses
+
+    def existing_task(self, queue: QueueName, new: NewTask) -> EnqueuedTask | None:
+        """Return the response to an enqueue that would create nothing, or else None."""
+        return existing_task(self._table, queue, new)
+
+    def lease_has_ended(self, token: int) -> bool:
+        """Return whether a fencing token was granted and can no longer finish its task."""
+        task = self._table.by_token.get(token)
+        return token <= self._table.last_token and (task is None or task.lease is None)
+
+    @property
     def state_hash(self) -> str:
-        """A number that every change changes, as 16 hex digits; equal on all replicas at an
-        equal log index. While an entry is being applied, it is that of the entry before."""
+        """The state hash as 16 hex digits, which is equal on all replicas at an equal log index.
+
+        While an entry is being applied, this is the hash after the previous entry.
+        """
         before = self._hash_before
         return f"{self._table.hash if before is None else before:016x}"
 
     def task(self, task_id: TaskId) -> TaskStatus | None:
-        """Return the status of a task, or None if it is unknown or forgotten."""
         sequence = self._table.tasks.find(task_id)
         if not sequence:
             return None
         return task_status(self._table, self._table.tasks.get(sequence), with_cause=True)
 
+    def steps(self, task_id: TaskId) -> StepList | None:
+        task = self.record_of(task_id)
+        return None if task is None else step_list(task)
+
+    def resumed_by(self, dead: Iterable[TaskRecord]) -> list[TaskRecord]:
+        """Return the cancelled tasks that would resume if some dead tasks were retried."""
+        return resumed_by(self._table, dead)
+
+    def count_resumable(self, dead: Iterable[TaskRecord]) -> int:
+        """Count the cancelled tasks that could never resume if some dead tasks were discarded."""
+        return count_resumable(self._table, dead)
+
+    @property
+    def durable_bytes(self) -> int:
+        """The size of the steps and signals of all tasks."""
+        return self._table.durable.size_bytes
+
+    def record_of(self, task_id: TaskId) -> TaskRecord | None:
+        sequence = self._table.tasks.find(task_id)
+        return self._table.tasks.get(sequence) if sequence else None
+
+    def final_status(self, task: TaskRecord, causes: dict[int, TaskRecord]) -> TaskStatus:
+        """Return the status of a task that the last entry finished; see `cause_of`."""
+        status = task_status(self._table, task)
+        if task.state is not CANCELLED or task.extras is None:
+            return status
+        return structs.replace(status, cause=cause_of(self._table, task, causes))
+
+    def queue_settings(self, name: QueueName) -> QueueSettings:
+        queue = self._table.queues.get(name)
+        return QueueSettings() if queue is None else queue.settings
+
+    @property
+    def history_ms(self) -> Mapping[str, int]:
+        """The retention of history by queue. A change replaces the whole mapping."""
+        return self._table.history_ms
+
+    def is_recorded(self, queue: QueueName) -> bool:
+        """Return whether a queue has a history. By default a temporary queue has none."""
+        return bool(self._table.history_ms.get(queue, queue not in self._table.expiring_queues))
+
+    def newest(self, wanted: TaskFilter, before: int) -> NewestSearch:
+        """Return one bounded part of a search, downwards from a sequence number."""
+        return NewestSearch(self._table, wanted, before)
+
     def queue_of_task(self, task_id: TaskId) -> str | None:
-        """Return where a task is; None if that is not known any more."""
-        tasks = self._table.tasks
-        task = (
-            tasks.get(sequence) if (sequence := tasks.find(task_id)) else tasks.find_over(task_id)
-        )
+        """Return the queue of a task, or None if neither the task nor its tombstone is stored."""
+        task = self._table.tasks.get_by_id(task_id)
         return None if task is None else task.queue
 
     def queue_of_lease(self, token: int) -> str | None:
-        """Return where the task of a fencing token is; None if the token can change nothing."""
+        """Return the queue of a fencing token's task, or None if the token can change nothing."""
         task = self._table.by_token.get(token) or self._table.tasks.tombstones.task_of(token)
         return None if task is None else task.queue
 
-    def must_begin(self, token: int) -> bool:
-        """Tell whether a leased task has an expiry, or bears fewer crashes than is usual."""
+    def add_worker_hints(self, reply: Leased, *, isolates: bool) -> None:
+        add_worker_hints(self._table, reply.leases, isolates=isolates)
+
+    def is_lease_held(self, token: int) -> bool:
         task = self._table.by_token.get(token)
-        if task is None:
-            return False
-        has = task.extras and task.extras.options
-        if has and (has.expires_at_ms or has.expires_after_ms or has.crashes_max):
-            return True
-        return self._table.queues[task.queue].settings.crashes_max < CRASHES_MAX
+        return task is not None and task.lease is not None
+
+    def stored_tasks(self, queue: QueueName) -> int:
+        """Return the number of tasks in a queue, including finished ones that are still kept."""
+        return self._table.tasks.by_queue.count(queue)
+
+    def debounced_queues(self, key: str) -> list[str]:
+        """Return the queues of the unfinished tasks with a debounce key."""
+        sequences = sorted(self._table.debounced.get(DEBOUNCE_PREFIX + key, ()))
+        return [self._table.tasks.objects[each].queue for each in sequences]
 
     def queue_of_unique_key(self, key: str) -> str | None:
-        """Return where the task is that has a unique key."""
         holder = self._table.unique_keys.get(key)
         return None if holder is None else self.queue_of_task(holder.task_id)
 
     @property
     def last_token(self) -> int:
-        """The newest fencing token."""
         return self._table.last_token
 
-    def search(self, wanted: TaskFilter, *, after: int | None = None) -> Iterator[Task]:
-        """Return all tasks that match, to be read only: newest first, or from behind a sequence."""
+    def search(self, wanted: TaskFilter, *, after: int | None = None) -> Iterator[TaskRecord]:
+        """Yield all matching tasks: newest first, or in ascending order after a sequence number."""
         table, last = self._table, self.last_sequence
         at: int | None = last + 1 if after is None else after
         while at is not None:
@@ -254,31 +342,33 @@ class Machine:
             yield from part
             at = part.next_after
 
+    @property
+    def has_evicted(self) -> bool:
+        """Whether any task is no longer stored."""
+        return len(self._table.tasks) < self._table.last_sequence
+
     def was_forgotten(self, task_id: TaskId) -> bool:
-        """Tell whether a task that is not known was forgotten lately."""
+        """Return whether a task that is not stored was evicted recently."""
         table = self._table
-        return task_id in table.forgotten or table.tasks.find_over(task_id) is not None
+        return task_id in table.evicted_ids or table.tasks.find_tombstoned(task_id) is not None
 
     def tasks_page(self, wanted: TaskFilter, after: int, count_max: int) -> TaskPage:
-        """Return tasks that match, or for a count of 0 how many; see `TasksCall`."""
+        """Return a page of matching tasks, or their number if `count_max` is 0; see `TasksCall`."""
         search = Search(self._table, wanted, after, self.last_sequence, skips=True)
         return task_page(self._table, search, count_max)
 
     def newest_tasks_page(self, wanted: TaskFilter, before: int, count_max: int) -> TaskPage:
-        """Return the same, newest first; see `NewestTasksCall`."""
+        """Return a page like `tasks_page`, but newest first; see `NewestTasksCall`."""
         search = NewestSearch(self._table, wanted, before or self.last_sequence + 1)
         return task_page(self._table, search, count_max)
 
     def names(self) -> list[NameStatus]:
-        """Return the counts of tasks by their names, in the order of these."""
         return self._table.tasks.names.statuses()
 
     def held_tasks(self) -> dict[str, list[HeldTask]]:
-        """Return the leased tasks of each worker that has some."""
         return held_tasks(self._table)
 
     def why(self, task_id: TaskId) -> Why | None:
-        """Return what holds a task back, or None if it is unknown or forgotten."""
         sequence = self._table.tasks.find(task_id)
         if not sequence:
             return None
@@ -286,75 +376,83 @@ class Machine:
         return Why(task_id, state_of(task), reasons(self._table, task))
 
     def payload(self, task_id: TaskId) -> TaskPayload | None:
-        """Return what a task asks for, or None if it is unknown or forgotten.
-
-        Raises:
-            CorruptRecord: It is not what was enqueued; this node must stop.
-        """
+        """Return a known task's payload. `CorruptRecord` means that this node must stop."""
         sequence = self._table.tasks.find(task_id)
         if not sequence:
             return None
         task = self._table.tasks.get(sequence)
         if not task.payload_bytes:
-            is_kept = task.state not in OVER or task.state is DEAD
+            is_kept = not is_final(task)
             return TaskPayload(task_id, b"" if is_kept else None)
         found = self._table.payloads.payload(sequence, task_id, task.payload_crc)
         return TaskPayload(task_id, found)
 
     def remembers_request(self, worker: str, request_id: str) -> bool:
-        """Tell whether repeating this lease call would return what it was granted before."""
+        """Return whether a retry of this lease request would return its earlier grants."""
         return bool(self._table.lease_requests.recall(worker, request_id))
 
     def queue(self, name: QueueName) -> QueueStatus:
-        """Return counts and settings of a queue; one that was never used has zeros."""
         queue = self._table.queues.get(name)
         if queue is None or queue.is_deleted:
             return unused_queue(name)
         return queue_status(self._table, queue)
 
-    def queue_counts(self, states: Iterable[str]) -> dict[str, list[int]]:
-        """Return each queue's tasks in these states, and last all that were ever enqueued."""
-        wanted = [TaskState(each) for each in states]
+    def oldest_due_at_ms(self, name: QueueName) -> int | None:
+        """Return the earliest time at which the next ready task of any priority became due."""
+        queue = self._table.queues.get(name)
+        tasks = map(self._table.tasks.get, queue.fronts() if queue is not None else ())
+        times = [max(x.enqueued_at_ms, x.not_before_at_ms) for x in tasks]
+        return min(times, default=None)
+
+    def queue_counts(
+        self, states: Iterable[str], names: Iterable[QueueName] | None = None
+    ) -> dict[str, list[int]]:
+        """Return, per queue in `names` (default: all), the counts of `states` and the total."""
+        wanted, queues = [TaskState(each) for each in states], self._table.queues
         return {
             name: [*(queue.counts[each] for each in wanted), queue.enqueued]
-            for name, queue in self._table.queues.items()
+            for name in (queues if names is None else names)
+            if (queue := queues.get(name)) is not None
         }
 
+    def temporary_queues(self) -> Container[QueueName]:
+        return self._table.expiring_queues.keys()
+
     def has_queue(self, name: QueueName) -> bool:
-        """Tell whether a queue was used, and not deleted since."""
         queue = self._table.queues.get(name)
         return queue is not None and not queue.is_deleted
 
     def queue_list(self) -> QueueList:
-        """Return counts and settings of all queues, oldest first."""
         return QueueList([self.queue(name) for name in self.queues()])
 
     def settings(self) -> Settings:
-        """Return the quota of the cluster and the limits of keys."""
         return Settings(self._table.quota, self._table.limit_keys.statuses())
 
     @property
     def schedules(self) -> Schedules:
-        """The schedules; to be read only."""
         return self._table.schedules
 
     @property
     def bindings(self) -> Bindings:
-        """The bindings; to be read only."""
         return self._table.bindings
 
     @property
     def values(self) -> Values:
-        """The values; to be read only."""
         return self._table.values
 
     @property
     def expiring_queues(self) -> Mapping[str, int]:
-        """The queues that end when they are not used for so many milliseconds."""
+        """The idle time in milliseconds after which each temporary queue expires."""
         return self._table.expiring_queues
 
+    @property
+    def groups(self) -> Groups:
+        return self._table.groups
+
+    def group_table(self) -> GroupTable:
+        return group_table(self._table)
+
     def schedule_list(self, name: str | None = None) -> ScheduleList:
-        """Return all schedules, or the one of a name if there is one."""
         return ScheduleList(self._table.schedules.statuses(name))
 
     def next_schedule_at_ms(self) -> int | None:
@@ -362,24 +460,23 @@ class Machine:
         return self._table.schedules.next_at_ms()
 
     def queues(self) -> list[QueueName]:
-        """Return the names of all queues, oldest first."""
+        """Return the names of the queues that are not deleted, oldest first."""
         return [name for name, queue in self._table.queues.items() if not queue.is_deleted]
 
     def ready_count(self, queue: QueueName, coming: int = 0) -> int:
-        """Return how many tasks of a queue could be leased now, if `coming` more were ready."""
         found = self._table.queues.get(queue)
-        return coming if found is None else room(self._table, found, coming)
+        return coming if found is None else leasable_count(self._table, found, coming)
 
     def next_lease_deadline_ms(self) -> int | None:
         """Return the earliest deadline of a lease, in lease time."""
         return self._table.lease_timers.next_ms()
 
     def next_wall_due_at_ms(self) -> int | None:
-        """Return when, in wall time, the next thing but a schedule falls due."""
+        """Return the wall time at which the next timer is due, not counting schedules."""
         table = self._table
         if table.to_notify:
             return table.wall_now_ms
-        instants = (
+        due_times = (
             table.start_timers.next_ms(),
             table.wait_timers.next_ms(),
             table.outcomes.next_ms(),
@@ -388,18 +485,16 @@ class Machine:
             table.unique_keys.next_ms(),
             table.values.next_ms(),
         )
-        return min([each for each in instants if each is not None], default=None)
-
-    # ------------------------------------------------------------ whole states
+        return min([each for each in due_times if each is not None], default=None)
 
     @property
     def entry_version(self) -> int:
-        """The greatest version of the entries that led to this state."""
+        """The highest version among the entries applied so far."""
         return self._table.entry_version
 
     @property
     def format_version(self) -> int:
-        """The format of snapshots and backups that a dump of this state has."""
+        """The format version of a snapshot or backup of this state."""
         return STATE_FORMATS[self._table.entry_version]
 
     def dump(self) -> Iterator[bytes]:
@@ -407,10 +502,11 @@ class Machine:
         return (chunk for _, chunk in self.dump_keyed())
 
     def dump_keyed(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the same chunks with keys.
+        """Yield the chunks of `dump`, each with a key.
 
-        0 for the state; the first sequence, growing, for the payloads, which come last. `load` can
-        do without them if its `payloads` have them.
+        State chunks have the key 0. Payload chunks come last, in ascending order, and their key is
+        their first sequence number. `load` does not need them if its payload store already has the
+        payloads.
         """
         return dump(self._table)
 
@@ -421,28 +517,23 @@ class Machine:
         payloads: Payloads | None = None,
         pause: Callable[[], None] = lambda: None,
     ) -> "Machine":
-        """Return the machine that was dumped.
+        """Rebuild a state machine from the chunks of a dump.
 
-        Args:
-            chunks: Of the dump.
-            payloads: Empty; gets the payloads of the dump.
-            pause: Called after each chunk, and as the machine's own afterwards.
+        `payloads` must be empty, and receives the dump's payloads. `pause` also runs while loading.
 
         Raises:
-            CorruptRecord: The chunks are no dump.
+            CorruptRecord: The chunks are not a valid dump.
         """
         machine = cls(payloads, pause)
         load(machine._table, chunks)
         return machine
 
     def begin_new_cluster(self, cluster_id: str) -> None:
-        """Make this the beginning of another cluster, in which no lease of this one counts.
+        """Make this the initial state of a new cluster, in which all existing leases are void.
 
-        Not a command: only for a machine that is loaded from a backup and not replicated yet. The
-        state hash stays, so that the beginning can be compared with the backup.
-
-        Args:
-            cluster_id: The new cluster's; 32 hex digits.
+        This is not a command. Use it only on a state that was loaded from a backup and is not
+        replicated yet. The state hash does not change, so it can be compared with the backup's.
+        `cluster_id` is the new cluster's id as 32 hex digits.
         """
         begin_new_cluster(self._table, cluster_id)
 
@@ -451,9 +542,5 @@ class Machine:
         return content_hash(self._table)
 
     def check_invariants(self) -> None:
-        """Check the whole state by a full scan.
-
-        Raises:
-            AssertionError: Something that cannot be is; the text says what.
-        """
+        """Scan the whole state, and raise `AssertionError` if it violates an invariant."""
         check_invariants(self._table)

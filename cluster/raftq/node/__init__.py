@@ -1,5 +1,4 @@
-"""The process `raftqd`: configuration, wiring, start, drain and stop, logs.
+"""The `raftqd` process: settings, logging, and the wiring of the replica and the server.
 
-Owns nothing that others decide: it reads the settings, opens the data folder, joins replica and
-server, and ends in a way that loses no call.
+It reads the settings, opens the data directory, and drains running requests before it exits.
 """

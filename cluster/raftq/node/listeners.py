@@ -1,7 +1,8 @@
-"""Both listeners of a node, and how they start, drain and stop."""
+"""Start, drain and stop a node's native and HTTP listeners."""
 
 import asyncio
 import ssl
+import sys
 import time
 from collections.abc import Callable
 from random import Random
@@ -15,9 +16,12 @@ from raftq.protocol.replies import ClusterStatus, HelloReply
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
 from raftq.server.authentication import Access, Authenticator
 from raftq.server.backups import Backups
+from raftq.server.history.link import HistoryConfig
+from raftq.server.history.metrics import HistoryMetrics
+from raftq.server.history.upkeep import Upkeep
 from raftq.server.http.application import application
 from raftq.server.http.handler import HttpContext
-from raftq.server.http.listener import HttpPatience, http_server
+from raftq.server.http.listener import HttpTimeouts, http_server
 from raftq.server.metrics import Metrics
 from raftq.server.native.connection import NativeTimeouts
 from raftq.server.native.listener import NativeServer
@@ -27,25 +31,18 @@ from raftq.server.service import Service
 
 _LAG_SECONDS: Final = 0.25
 _DRAIN_POLL_SECONDS: Final = 0.01
-_FAREWELL_SECONDS: Final = 0.25
-"""How long a stopping node stays for clients that keep a connection between two calls: with the
-next answer they hear that it is the last one."""
+_HISTORY_STOP_SECONDS: Final = 2.0
+_LINGER_SECONDS: Final = 0.25
+"""How long a stopping node keeps serving idle keep-alive connections, so that their next response
+can announce that the connection will close."""
 
 
 class Server:
-    """The native and the HTTP listener of one node.
+    """The native and HTTP listeners of one node.
 
-    Args:
-        replica: This node's replica.
-        cluster_status: Returns what this node knows about the cluster.
-        disk_is_full: Tells whether enqueues must be refused.
-        new_id: Makes UUIDv7 ids for tasks that come without one.
-        random: Jitter of retries.
-        version: Of raftq.
-        patience: With slow HTTP clients.
-        native_timeouts: With silent native clients.
-        access: What clients must bring.
-        memory_is_short: Tells whether enqueues must be refused.
+    Enqueues are rejected while `disk_is_full` or `memory_is_short` returns True. `spare_bytes`
+    returns the disk and memory that workers' writes may still use. `new_id` generates ids for tasks
+    that arrive without one, and `random` provides the jitter of retries.
     """
 
     def __init__(
@@ -56,17 +53,30 @@ class Server:
         new_id: Callable[[], bytes],
         random: Random,
         version: str,
-        patience: HttpPatience | None = None,
+        http_timeouts: HttpTimeouts | None = None,
         native_timeouts: NativeTimeouts | None = None,
         access: Access | None = None,
         memory_is_short: Callable[[], bool] = lambda: False,
+        spare_bytes: Callable[[], int] = lambda: sys.maxsize,
+        history: HistoryConfig | None = None,
     ) -> None:
         self._cluster_status = cluster_status
-        self.service = Service(replica, cluster_status, disk_is_full, random, memory_is_short)
+        self.service = Service(
+            replica, cluster_status, disk_is_full, random, memory_is_short, spare_bytes, history
+        )
+        self._upkeep = Upkeep(
+            replica,
+            self.service.history,
+            self.service.queries.results.until_applied,
+            lambda: [each.id for each in cluster_status().nodes if each.is_voter],
+        )
+        self._background: list[asyncio.Task[None]] = []
         self.metrics = Metrics(replica, version, self.service.queries.workers)
+        of_history = HistoryMetrics(replica, self.service.history, self.service.problems)
+        self.metrics.add_collector(of_history, of_history.refresh)
         access = access or Access()
         authenticator = Authenticator(
-            access, self.metrics.count_refusal, lambda: asyncio.get_running_loop().time()
+            access, self.metrics.count_rejection, lambda: asyncio.get_running_loop().time()
         )
         self.native = NativeServer(
             self.service, self._greet, self.metrics, authenticator, native_timeouts
@@ -75,7 +85,7 @@ class Server:
             authenticator.tokens.on_change.append(self.service.events.end_revoked)
         self.backups = Backups(replica, self.service, lambda: time.time_ns() // 1_000_000, version)
         self._open_requests: set[HTTPConnection] = set()
-        patience = patience or HttpPatience()
+        http_timeouts = http_timeouts or HttpTimeouts()
         context = HttpContext(
             self.service,
             replica,
@@ -83,14 +93,18 @@ class Server:
             new_id,
             version,
             self._open_requests,
-            patience.body,
+            http_timeouts.body,
             self.backups,
             authenticator,
         )
         self._page = Page(replica, self.service, cluster_status)
         self.http = http_server(
-            application(context, routes(self._page)), patience, self._open_requests, authenticator
+            application(context, routes(self._page)),
+            http_timeouts,
+            self._open_requests,
+            authenticator,
         )
+        self._ca = access.ca
         self.use_tls(access.tls)
         self._lag_timer: asyncio.TimerHandle | None = None
         self.metrics.add_gauge(
@@ -103,67 +117,69 @@ class Server:
         )
         self.metrics.add_counter(
             "raftq_event_subscriptions_lost",
-            "Subscriptions refused or ended with events_lost since the start.",
+            "Subscriptions rejected or closed with events_lost since the node started.",
             lambda: self.service.events.cut_off_total,
         )
         self.metrics.add_gauge(
             "raftq_schedule_overdue_seconds",
-            "How long ago the tick came that has waited longest to be fired; on the leader.",
+            "The age of the oldest due tick that has not fired. Reported by the leader.",
             lambda: self.service.firing.overdue_ms() / 1_000,
         )
         self.metrics.add_gauge(
-            "raftq_waiters", "Lease calls that wait.", lambda: self.service.waiters.waiting
+            "raftq_waiters",
+            "Lease requests that are waiting for a task.",
+            lambda: self.service.waiters.waiting,
         )
         self.metrics.add_gauge(
             "raftq_results_waiting",
-            "Calls that wait for a task to be over, or for a log entry.",
+            "Requests that are waiting for a task to finish or for a log entry.",
             lambda: self.service.queries.results.waiting,
         )
 
     def use_tls(self, context: ssl.SSLContext | None) -> None:
-        """Serve the connections to come with TLS; those that are open stay as they are."""
+        """Use this TLS context for new connections. Open connections are not affected."""
         self.native.ssl_options = self.http.ssl_options = context
+        self._page.relay.use_tls(context is not None, self._ca)
+
+    def start_history(self) -> None:
+        self.service.history.start()
+        jobs = (
+            self.service.audit.restore(),
+            self._page.charts.restore(time.time()),
+            self._upkeep.fill_gaps(),
+            self._upkeep.release_results(),
+        )
+        self._background = [asyncio.create_task(each) for each in jobs]
 
     def start_native(self, address: tuple[str, int]) -> None:
-        """Listen for native clients on (host, port).
-
-        Raises:
-            OSError: The address cannot be bound.
-        """
         listen_on(self.native, *address)
 
     def start_http(self, address: tuple[str, int]) -> None:
-        """Listen for HTTP clients on (host, port).
-
-        Raises:
-            OSError: The address cannot be bound.
-        """
         listen_on(self.http, *address)
         if self._lag_timer is None:
             self._measure_lag(asyncio.get_running_loop().time())
 
     async def drain(self, deadline: float) -> None:
-        """Send clients elsewhere and let running calls end, until the deadline.
+        """Redirect clients to other nodes, and let running requests finish until the deadline.
 
-        Calls that still come are served; new connections are not.
+        Requests on open connections are still served, but new connections are not accepted.
         """
         loop = asyncio.get_running_loop()
         self.service.shut_down(deadline)
-        self.http.say_farewell()
-        self.native.tell_shutting_down()
+        self.http.disable_keep_alive()
+        self.native.notify_shutting_down()
         self.native.stop()
         self.http.stop()
-        farewell_at = min(loop.time() + _FAREWELL_SECONDS, deadline)
-        while loop.time() < farewell_at or (self.is_busy and loop.time() < deadline):
+        linger_until = min(loop.time() + _LINGER_SECONDS, deadline)
+        while loop.time() < linger_until or (self.is_busy and loop.time() < deadline):
             await asyncio.sleep(_DRAIN_POLL_SECONDS)
 
     @property
     def is_busy(self) -> bool:
-        """Whether a call runs, or an answer has not left yet."""
+        """Whether a request is running or a response has not been sent yet."""
         return bool(self.service.calls_running or self.native.calls_running or self._open_requests)
 
     async def stop(self) -> None:
-        """Close every connection."""
         if self._lag_timer is not None:
             self._lag_timer.cancel()
         self.native.stop()
@@ -172,9 +188,14 @@ class Server:
         await self.native.close_connections()
         await self.http.close_all_connections()
         await self.backups.stop()
+        for task in self._background:
+            task.cancel()
+        if self._background:
+            await asyncio.wait(self._background)
+            await self.service.history.stop(_HISTORY_STOP_SECONDS)
 
     def _greet(self) -> HelloReply:
-        status = self._cluster_status()
+        status, groups = self._cluster_status(), self.service.machine.groups
         return HelloReply(
             NATIVE_PROTOCOL_VERSION,
             status.node,
@@ -183,11 +204,13 @@ class Server:
             status.nodes,
             takes_marks=True,
             takes_give_up=True,
+            group=groups.number,
+            has_groups=bool(groups.extra),
         )
 
     def _measure_lag(self, due: float) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
-        self._page.curves.look(time.time())
+        self._page.charts.sample(time.time())
         self.metrics.loop_lag.set(max(now - due, 0.0))
         self._lag_timer = loop.call_later(_LAG_SECONDS, self._measure_lag, now + _LAG_SECONDS)

@@ -1,7 +1,7 @@
-"""Logs: the standard library's logging, made readable by structlog.
+"""Configure logging, with structlog rendering the standard library's records.
 
-JSON lines with fixed keys (`ts level event node …`) unless stderr is a terminal. Payloads and
-results are never logged. structlog, because it renders standard log records both ways.
+Logs are JSON lines with fixed keys (`ts level event node …`) unless stderr is a terminal. Payloads
+and results are never logged.
 """
 
 import logging
@@ -15,14 +15,7 @@ import structlog
 
 
 def configure_logs(level: str, style: str, node: str, file: Path | None = None) -> None:
-    """Send this process's log to stderr, or to a file.
-
-    Args:
-        level: debug, info, warning or error.
-        style: auto, json or text.
-        node: Stamped on every line.
-        file: Is made again when it has been moved away.
-    """
+    """Log to stderr, or to a file that is reopened after rotation. Every line includes `node`."""
     is_terminal = file is None and sys.stderr.isatty()
     as_json = style == "json" or (style == "auto" and not is_terminal)
 
@@ -45,7 +38,7 @@ def configure_logs(level: str, style: str, node: str, file: Path | None = None) 
             structlog.dev.ConsoleRenderer(
                 colors=is_terminal,
                 timestamp_key="ts",
-                exception_formatter=structlog.dev.plain_traceback,  # No values: they may be secret.
+                exception_formatter=structlog.dev.plain_traceback,  # Locals may contain secrets.
             )
         ]
     )
@@ -59,13 +52,13 @@ def configure_logs(level: str, style: str, node: str, file: Path | None = None) 
     root = logging.getLogger()
     root.handlers = [handler]
     root.setLevel(level.upper())
-    # Tornado and asyncio speak of every odd client; PySyncObj of what the guard handles.
+    # Tornado and asyncio log every misbehaving client, and PySyncObj logs cases that raftq handles.
     for noisy in ("tornado.access", "tornado.general", "asyncio", "pysyncobj"):
         logging.getLogger(noisy).setLevel(logging.ERROR)
 
 
 class _LogFile(WatchedFileHandler):
-    """A log that cannot be opened again must not stop the node."""
+    """A log file that does not stop the node if it cannot be reopened."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:

@@ -1,8 +1,8 @@
-"""`raftqd`: start one node and report how it ended.
+"""The entry point of `raftqd`.
 
-Exit codes: 0 stopped on request, 1 a bug, 2 a wrong setting, 3 an address is taken, 4 the data
-folder is in use, out of reach, or of another node or cluster, 5 the data is damaged or the disk
-failed, 6 the node was removed from the cluster.
+Exit statuses: 0 stopped on request; 1 a bug; 2 an invalid setting; 3 an address is in use; 4 the
+data directory is locked, inaccessible, or belongs to another node or cluster; 5 the data is corrupt
+or has diverged, or the disk failed; 6 the node was removed from the cluster.
 """
 
 import asyncio
@@ -12,16 +12,17 @@ import signal
 import sys
 from typing import Final, NoReturn
 
+from raftq.common.system_errors import explained
 from raftq.node.config import ConfigError, read_config, unknown_variables
-from raftq.node.credentials import Credentials
-from raftq.node.data_folder import DataDirUnusable, open_data_dir
+from raftq.node.credentials import NodeCredentials
+from raftq.node.data_directory import DataDirUnusable, open_data_dir
 from raftq.node.logs import configure_logs
 from raftq.node.process import RELOADING, STOPPING, CannotListen, Node
 from raftq.node.runtime import (
-    TurnWatch,
+    LoopMonitor,
     allow_many_files,
     collect_garbage_rarely,
-    start_again_with_asserts,
+    reexec_with_asserts,
     warn_of_slow_checksums,
 )
 from raftq.node.settings import NodeConfig
@@ -31,7 +32,6 @@ from raftq.protocol.errors import (
     StorageError,
     UnsupportedFormat,
 )
-from raftq.protocol.system_errors import explained
 
 _log = logging.getLogger(__name__)
 
@@ -44,9 +44,8 @@ EXIT_REMOVED: Final = 6
 
 
 def main() -> None:
-    """Run a node until it is told to stop."""
     signal.pthread_sigmask(signal.SIG_BLOCK, RELOADING)
-    start_again_with_asserts("raftq.node.main")
+    reexec_with_asserts("raftq.node.main")
     try:
         config = read_config(sys.argv[1:], os.environ)
     except ConfigError as error:
@@ -61,9 +60,9 @@ def main() -> None:
     allow_many_files()
     warn_of_slow_checksums()
     try:
-        turns = TurnWatch()
-        with asyncio.Runner(loop_factory=turns.new_loop) as runner:
-            runner.run(_run(config, Credentials(config), turns))
+        loop_monitor = LoopMonitor()
+        with asyncio.Runner(loop_factory=loop_monitor.new_loop) as runner:
+            runner.run(_run(config, NodeCredentials(config), loop_monitor))
     except ConfigError as error:
         _fail(EXIT_SETTING, str(error))
     except RemovedFromCluster as error:
@@ -84,14 +83,14 @@ def main() -> None:
         _fail(EXIT_BUG, "this is a bug in raftq; the log above has the details")
 
 
-async def _run(config: NodeConfig, credentials: Credentials, turns: TurnWatch) -> None:
+async def _run(config: NodeConfig, credentials: NodeCredentials, loop_monitor: LoopMonitor) -> None:
     data_dir = open_data_dir(config)
     try:
-        await Node(config, data_dir, credentials, turns).run()
+        await Node(config, data_dir, credentials, loop_monitor).run()
     finally:
-        # The end of Python restores the default handlers: a second SIGTERM would kill a node that
-        # has stopped cleanly, and its exit code would tell of a crash. Ignored and not blocked,
-        # because a thread that has just ended may still be there to be given the signal.
+        # Python restores the default handlers at exit, so a second SIGTERM would make a clean stop
+        # look like a crash. The signals are ignored instead of blocked, because they could still be
+        # delivered to a thread that is just exiting.
         for signal_number in STOPPING | RELOADING:
             signal.signal(signal_number, signal.SIG_IGN)
 

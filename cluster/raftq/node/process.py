@@ -1,8 +1,8 @@
-"""One node from start to stop.
+"""The life cycle of one node.
 
-Start: lock the data folder, load what is in it, listen, join the peers. Stop: hand leadership
-over, tell clients to go elsewhere, finish the calls that run, close. A node whose replica failed
-stops at once with an error.
+To start, it loads the data directory, listens and connects to its peers. To stop, it transfers
+leadership, redirects clients and lets running requests finish. If the replica fails, the node stops
+immediately with an error.
 """
 
 import asyncio
@@ -20,37 +20,40 @@ from typing import Final
 
 from msgspec import structs
 
+from raftq.common.addresses import Address, address_text
+from raftq.common.uuid7 import Uuid7
 from raftq.consensus.open_replica import open_replica
 from raftq.consensus.peers.network import TornadoNetwork
 from raftq.consensus.peers.tls import proven_node
 from raftq.consensus.raft.elector import ElectionTimes
-from raftq.consensus.replica_parts import ReplicaConfig
-from raftq.node.config import exposures, sends_tokens_in_the_clear
-from raftq.node.credentials import Certificates, Credentials
+from raftq.consensus.replica_config import ReplicaConfig
+from raftq.node.config import cross_site_policy, exposures, sends_tokens_in_the_clear
+from raftq.node.credentials import Certificates, NodeCredentials
 from raftq.node.listeners import Server
 from raftq.node.resource_watch import DiskWatch, MemoryWatch
-from raftq.node.runtime import MemoryTrimmer, TurnWatch
+from raftq.node.runtime import LoopMonitor, MemoryTrimmer
 from raftq.node.settings import NodeConfig
 from raftq.node.status import cluster_status, own_findings
-from raftq.protocol.addresses import Address, address_text
+from raftq.protocol import limits
 from raftq.protocol.replies import ClusterStatus
-from raftq.protocol.uuid7 import Uuid7
 from raftq.server.authentication import Access
-from raftq.storage.data_dir import DataDir
+from raftq.server.history.findings import history_findings
+from raftq.server.history.link import HistoryConfig
+from raftq.storage.data_dir import HISTORY_NAME, DataDir
 from raftq.storage.files import RealFiles
 
 _log = logging.getLogger(__name__)
 
 STOPPING: Final = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGQUIT})
 RELOADING: Final = frozenset({signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2})
-"""Blocked from the first moment on, until there is something that can be renewed: it would end a
-node that still starts. One that came meanwhile is heard then."""
+"""These signals are blocked until their handlers are installed, because they would kill a node that
+is still starting. A signal that arrives in the meantime is handled afterwards."""
 _HEARTBEATS_PER_TIMEOUT = 5
 _FOUNDING_SECONDS: Final = 10.0
 
 
 class CannotListen(Exception):
-    """An address cannot be bound; the text names the setting."""
+    """An address cannot be bound. The message names the setting."""
 
 
 @contextmanager
@@ -64,18 +67,22 @@ def _listening(key: str, address: Address) -> Generator[None]:
         ) from None
 
 
-class Node:
-    """A running node.
+def _history_config(config: NodeConfig) -> HistoryConfig | None:
+    if not config.history_days:
+        return None
+    kept_ms, bytes_max = config.history_days * limits.DAY_MS, config.history_mib * limits.MIB
+    return HistoryConfig(config.data_dir / HISTORY_NAME, kept_ms, bytes_max)
 
-    Args:
-        config: Its settings.
-        data_dir: Its locked data folder.
-        credentials: Of its secrets.
-        turns: Of the event loop.
-    """
+
+class Node:
+    """A running node: a replica and its listeners, on a locked data directory."""
 
     def __init__(
-        self, config: NodeConfig, data_dir: DataDir, credentials: Credentials, turns: TurnWatch
+        self,
+        config: NodeConfig,
+        data_dir: DataDir,
+        credentials: NodeCredentials,
+        loop_monitor: LoopMonitor,
     ) -> None:
         self._config = config
         self._credentials = credentials
@@ -86,7 +93,7 @@ class Node:
             tuple(config.cluster),
             ElectionTimes(timeout, timeout / _HEARTBEATS_PER_TIMEOUT),
             {
-                **config.facts,
+                **config.advertised_addresses,
                 "peer": address_text(config.cluster[config.node_id]),
                 "version": version("raftq"),
             },
@@ -109,33 +116,55 @@ class Node:
             peers,
             self._network,
             None if peer_tls is None else proven_node,
+            lambda then: self.server.service.history.sync(then),
         )
-        self._disk = DiskWatch(data_dir.free_bytes, self.replica, time.monotonic)
+        self._disk = DiskWatch(
+            data_dir.free_bytes, self.replica, time.monotonic, state=lambda: self.replica.machine
+        )
         random, memory = SystemRandom(), MemoryWatch(time.monotonic)
-        self.server = Server(
+        self.server: Server = Server(
             self.replica,
             lambda: self._status(memory),
             self._disk.is_full,
             Uuid7(lambda: time.time_ns() // 1_000_000, random.getrandbits),
             random,
             version("raftq"),
-            access=Access(credentials.tokens, config.metrics_open, credentials.certificates.client),
+            access=Access(
+                credentials.tokens,
+                config.metrics_open,
+                credentials.certificates.client,
+                cross_site_policy(config),
+                config.peer_tls_ca,
+            ),
             memory_is_short=memory.is_short,
+            spare_bytes=lambda: min(self._disk.spare_bytes(), memory.spare_bytes()),
+            history=_history_config(config),
         )
         self.server.metrics.add_gauge(
             "raftq_time_ahead_seconds",
-            "How far the cluster's time is ahead of its members' clocks; on the leader.",
+            "How far the cluster's time is ahead of its members' clocks. Reported by the leader.",
             lambda: self.replica.time.ahead_ms / 1_000,
         )
         self.server.metrics.add_gauge(
             "raftq_memory_short",
-            "Whether enqueues are refused because this node's memory is nearly used up.",
+            "Whether enqueues are rejected because this node's memory is nearly used up.",
             memory.is_short,
         )
         self.server.metrics.add_gauge(
             "raftq_event_loop_turn_seconds",
-            "The longest turn of the event loop since the last scrape.",
-            turns.longest_seconds,
+            "The longest event-loop iteration since the last scrape.",
+            loop_monitor.longest_seconds,
+        )
+        divergence = self.replica.divergence
+        self.server.metrics.add_gauge(
+            "raftq_state_mismatched_members",
+            "Members whose state hash differs from this node's at an equal log index.",
+            lambda: len(divergence.diverged_peers) + len(divergence.disputing_peers),
+        )
+        self.server.metrics.add_gauge(
+            "raftq_state_verified_index",
+            "The highest log index at which a majority of the voters had this node's state hash.",
+            lambda: divergence.verified_index,
         )
         for which in credentials.certificates.expire_at:
             self.server.metrics.add_certificate(which, partial(credentials.expiry_seconds, which))
@@ -147,25 +176,22 @@ class Node:
         own = own_findings(
             self._config.node_id, self._disk.is_full(), memory.is_short(), expire_at, time.time
         )
-        status = cluster_status(self.replica, own)
+        history = self.server.service.history
+        of_history = history_findings(history, self._config.node_id, self.replica.wall_ms)
+        status = cluster_status(self.replica, [*own, *of_history])
         return structs.replace(status, disk_free_bytes=self._disk.free_bytes)
 
     async def run(self) -> None:
-        """Serve until a signal or a failure.
-
-        Raises:
-            StorageError: The node cannot go on.
-            CannotListen: An address cannot be bound.
-        """
+        """Serve until a signal arrives. Raises StorageError or CannotListen on failure."""
         loop = asyncio.get_running_loop()
 
         def on(signal_number: signal.Signals, act: Callable[[], None]) -> None:
-            def hear(_number: int, _frame: FrameType | None) -> None:
+            def handle(_number: int, _frame: FrameType | None) -> None:
                 if not loop.is_closed():
                     loop.call_soon_threadsafe(act)
 
-            # Not the loop's own handler: it goes with the loop, and a further signal would kill.
-            signal.signal(signal_number, hear)
+            # The loop's own handlers are removed with the loop, after which a signal would kill.
+            signal.signal(signal_number, handle)
 
         for number in STOPPING:
             on(number, self._stop_requested.set)
@@ -177,7 +203,9 @@ class Node:
                 on(number, self._credentials.reload)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, RELOADING)
             self._trimmer.start()
-            _log.info("node_started", extra={**self._config.facts, "pid": os.getpid()})
+            _log.info(
+                "node_started", extra={**self._config.advertised_addresses, "pid": os.getpid()}
+            )
             await self._until_stopped()
         finally:
             await self._stop()
@@ -188,11 +216,11 @@ class Node:
         for what, advice in exposures(self._config):
             _log.warning("insecure", extra={"what": f"{what}, and {advice}"})
         if sends_tokens_in_the_clear(self._config):
-            advice = "give client_tls_cert and client_tls_key, or keep the network closed"
+            advice = "set client_tls_cert and client_tls_key, or use a private network"
             _log.warning("tokens_in_the_clear", extra={"advice": advice})
 
     def _renew(self, certificates: Certificates) -> None:
-        """Use what was read again for the connections to come."""
+        """Use reloaded certificates for new connections."""
         if certificates.peer is not None:
             self._network.renew(certificates.peer.accepting, certificates.peer.dialling)
         self.server.use_tls(certificates.client)
@@ -203,11 +231,12 @@ class Node:
             self.server.start_native(config.native)
         with _listening("http", config.http):
             self.server.start_http(config.http)
+        self.server.start_history()
         with _listening("peer", config.peer):
             await self.replica.start()
 
     async def _until_stopped(self) -> None:
-        """Return when a signal came, having handed over, or when the replica failed."""
+        """Wait for a stop signal and drain, or return immediately if the replica fails."""
         self.replica.failed.add_done_callback(lambda _: self._stop_requested.set())
         await self._stop_requested.wait()
         if not self.replica.failed.done():

@@ -1,10 +1,10 @@
-"""Save what a survivor has when the majority of a cluster is lost for good.
+"""Create a backup from a surviving node after a majority of the cluster is permanently lost.
 
 `python -m raftq.node.recover DIR [FILE] [--yes-lose-data] [--json]`
 
-Reads the data folder of a stopped node and changes nothing in it. Without FILE it only says what it
-found, to compare survivors. With FILE it writes a backup of everything that the node's log holds,
-which `raftq restore` makes into a new cluster. See docs/operating/lost-majority.md.
+The data directory of the stopped node is not modified. Without FILE, only a report is printed, for
+comparing survivors. With FILE, everything in the node's log is written to a backup, from which
+`raftq restore` creates a new cluster. See docs/operating/backup.md.
 """
 
 import argparse
@@ -14,33 +14,29 @@ from collections.abc import Sequence
 from importlib.metadata import version
 from pathlib import Path
 
-from raftq.consensus.state_machine.offline import OfflineState, replay_folder
+from raftq.consensus.state_machine.offline import OfflineState, replay_directory
 from raftq.consensus.state_machine.payload_store import dump_chunks
-from raftq.node.runtime import start_again_with_asserts
-from raftq.node.verify import Print, print_facts, queue_counts
+from raftq.node.runtime import reexec_with_asserts
+from raftq.node.verify import Print, print_fields, queue_counts
 from raftq.protocol.errors import NotReady, StorageError
 from raftq.storage.backups import BackupMeta, write_backup
-from raftq.storage.data_dir import IDENTITY_NAME, Identity, locked_folder, read_identity
+from raftq.storage.data_dir import IDENTITY_NAME, Identity, locked_directory, read_identity
+from raftq.storage.divergence_marker import DivergenceMarker
 from raftq.storage.files import Files, RealFiles, read_file
 
 WARNING = """\
 This cannot be undone once the new cluster has served a client:
 - Writes that were acknowledged are LOST if they had not reached this node. It has everything up to
   the last index above, and cannot know what others had beyond it.
-- Calls that failed, or whose outcome was unknown, may turn out to have happened.
+- Requests that failed, or whose outcome was unknown, may turn out to have happened.
 - Tasks that were running, or were finished after the last index, run again.
-- The lost nodes must never come back: their folders belong to the old cluster, and are refused."""
+- The lost nodes must never come back: their data belongs to the old cluster and is rejected."""
 
 
 def recover(files: Files, identity: Identity, state: OfflineState, file: Path) -> BackupMeta:
-    """Write a backup of where a survivor's log leads.
-
-    Raises:
-        NotReady: The node never belonged to a cluster.
-        OSError: The disk did not take it.
-    """
+    """Back up the replayed state. Raises NotReady if the node never belonged to a cluster."""
     if state.machine.cluster_id is None:
-        raise NotReady("this node never belonged to a cluster that worked: it holds nothing")
+        raise NotReady("this node never belonged to a working cluster, so it has no data")
     meta = BackupMeta(
         index=state.index,
         term=state.term,
@@ -57,39 +53,41 @@ def recover(files: Files, identity: Identity, state: OfflineState, file: Path) -
 
 
 def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
-    """Report, ask, write; return an exit code."""
     options = _parser().parse_args(arguments)
     files, path = RealFiles(), options.data_dir
     try:
         identity = read_identity(path / IDENTITY_NAME, read_file(files, path / IDENTITY_NAME))
-        with locked_folder(path):  # To the end: payloads are read when they are written.
-            state = replay_folder(files, path)
-            print_facts(_facts(identity, state), as_json=options.json, output=output)
+        with locked_directory(path):  # Held throughout, because payloads are read lazily.
+            state = replay_directory(files, path)
+            print_fields(_summary(identity, state), as_json=options.json, output=output)
+            if (reason := DivergenceMarker(files, path).read()) is not None:
+                print(f"WARNING: this node has diverged: {reason}.", file=sys.stderr)
+                print("Recover from another survivor if there is one.", file=sys.stderr)
             if options.file is None:
                 return 0
             if options.file.exists():
-                return _say(f"{options.file} exists; name a new file")
+                return _fail(f"{options.file} exists; name a new file")
             print(WARNING, file=sys.stderr)
             if not options.yes_lose_data and not _is_confirmed(identity.node_id):
-                return _say("not confirmed; nothing was written")
+                return _fail("not confirmed; nothing was written")
             recover(files, identity, state, options.file)
     except (OSError, StorageError, NotReady) as error:
-        return _say(str(error))
-    print(f"written: {options.file}; `raftq restore` makes it a new cluster", file=sys.stderr)
+        return _fail(str(error))
+    print(f"written: {options.file}; `raftq restore` creates a cluster from it", file=sys.stderr)
     return 0
 
 
-def _say(text: str) -> int:
+def _fail(text: str) -> int:
     print(f"raftq: {text}", file=sys.stderr)
     return 1
 
 
 def _is_confirmed(node: str) -> bool:
-    print(f"To go on, type the id of this node ({node}): ", end="", file=sys.stderr, flush=True)
+    print(f"To continue, type the id of this node ({node}): ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip() == node
 
 
-def _facts(identity: Identity, state: OfflineState) -> dict[str, object]:
+def _summary(identity: Identity, state: OfflineState) -> dict[str, object]:
     return {
         "node": identity.node_id,
         "cluster_id": state.machine.cluster_id,
@@ -113,5 +111,5 @@ def _parser() -> argparse.ArgumentParser:
 
 
 if __name__ == "__main__":
-    start_again_with_asserts("raftq.node.recover")
+    reexec_with_asserts("raftq.node.recover")
     sys.exit(main())

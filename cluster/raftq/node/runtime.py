@@ -1,4 +1,4 @@
-"""How a node uses Python and its operating system: garbage, open files, memory, the event loop."""
+"""Tune Python and the OS for a node: garbage collection, open files, malloc and the event loop."""
 
 import asyncio
 import ctypes
@@ -20,47 +20,43 @@ from raftq.protocol import limits
 _log = logging.getLogger(__name__)
 
 TRIM_SECONDS: Final = 5.0
-_UNASKED_SECONDS: Final = 0.0005
+_SKIP_POLL_SECONDS: Final = 0.0005
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
-_YOUNG: Final = 10_000
-"""New objects before the young are looked at; a look takes well under a millisecond."""
-_LOOKS_AT_OLDER: Final = (20, 500)
-"""Looks at the young before one at those that survived it, and such before a full one."""
+_GC_YOUNG_THRESHOLD: Final = 10_000
+"""Allocations between collections of generation 0, each of which takes well under 1 ms."""
+_GC_OLDER_THRESHOLDS: Final = (20, 500)
+"""The collection thresholds of generations 1 and 2."""
 
 
 def collect_garbage_rarely() -> None:
-    """Have Python look for garbage in cycles rarely, and never at what was loaded so far.
+    """Freeze the objects loaded so far, and make full garbage collections rare.
 
-    A full look visits every object there is, and nothing else runs meanwhile: with a hundred
-    thousand tasks it stalled a node for 100 to 200 ms, again and again while their number grew.
-    What a node keeps is not garbage, and what it drops is in no cycle but for some errors and
-    tracebacks, which are young when they die; so the young are looked at, in larger groups, and
-    hardly ever the whole. Measured: 1 to 15 % less CPU for a life cycle, and no such stall.
+    A full collection visits every object and blocks the node: with 100,000 tasks it repeatedly
+    stalled for 100 to 200 ms. A node's only cyclic garbage is short-lived errors and tracebacks, so
+    collecting the young generation is enough. This removed the stalls and saved 1 to 15% of the CPU
+    time per task.
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(_YOUNG, *_LOOKS_AT_OLDER)
+    gc.set_threshold(_GC_YOUNG_THRESHOLD, *_GC_OLDER_THRESHOLDS)
 
 
 def allow_many_files() -> None:
-    """Raise the limit of open files as far as the operating system lets this process.
+    """Raise the open-file limit to the hard limit.
 
-    The usual 1,024 are meant for programs that call select(2). A node with a large backlog has a
-    thousand segments, and one that cannot open a segment that it needs must stop.
+    The usual 1,024 exists for select(2). A node with a large backlog has a thousand journal
+    segments, and must stop if it cannot open one.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):  # Of macOS: it says unlimited, and takes less.
+    with suppress(OSError, ValueError):  # macOS reports an unlimited hard limit but rejects it.
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def start_again_with_asserts(program: str) -> None:
-    """Begin again without `-O` and PYTHONOPTIMIZE, if one of them took the asserts out.
+def reexec_with_asserts(program: str) -> None:
+    """Re-execute the module `program` with asserts enabled if `-O` or PYTHONOPTIMIZE is set.
 
-    A failed assert stops a node before it errs, and tells that a backup is damaged.
-
-    Args:
-        program: The module that runs.
+    Asserts stop a node before it corrupts its state, and they detect damaged backups.
     """
     if __debug__:
         return
@@ -69,40 +65,38 @@ def start_again_with_asserts(program: str) -> None:
 
 
 def warn_of_slow_checksums() -> None:
-    """Say it if checksums are computed by Python: there is no compiled part for each system."""
+    """Warn if CRC32C runs in pure Python, because no compiled version exists for this system."""
     if google_crc32c.implementation != "c":
         advice = (
-            "checksums take some hundred times as long here: install google-crc32c where a C "
-            "compiler and libcrc32c are, or use a Linux with glibc"
+            "checksums are about 100 times slower here: install google-crc32c with a C "
+            "compiler and libcrc32c, or use a Linux with glibc"
         )
         _log.warning("checksums_are_slow", extra={"advice": advice})
 
 
 def _find_trim() -> Callable[[int], int] | None:
-    """Return glibc's malloc_trim; None with another C library."""
+    """Return glibc's malloc_trim, or None with another C library."""
     found: Callable[[int], int] | None = getattr(ctypes.CDLL(None), "malloc_trim", None)
     return found
 
 
 class MemoryTrimmer:
-    """Has the C library give freed memory back, every few seconds until it is stopped.
+    """Periodically returns freed memory to the operating system.
 
-    Payloads and frames come and go in sizes for which glibc keeps freed pages: after a burst a node
-    with a few megabytes of caches stayed 60 MB larger for ever. Asked for it, glibc gives all of
-    them back, in some milliseconds.
+    glibc keeps freed pages of the sizes that payloads and frames have: after a burst, a node with a
+    few megabytes of caches stayed 60 MB larger. `malloc_trim` releases them in a few milliseconds.
     """
 
     def __init__(self) -> None:
         self._trim = _find_trim()
         if self._trim is not None:
-            # Between trims freed pages stay. Else glibc gives back each large buffer, and the next
-            # one meets a page fault every 4 KiB: a third of what large payloads cost.
+            # Keep freed pages between trims. Otherwise glibc unmaps each large buffer and the next
+            # one faults every 4 KiB, which is a third of the cost of large payloads.
             ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 4 * limits.MIB)
             ctypes.CDLL(None).mallopt(_M_TRIM_THRESHOLD, 32 * limits.MIB)
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Trim from now on, if this C library can."""
         if self._trim is not None:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(TRIM_SECONDS, self._run, self._trim)
@@ -112,39 +106,41 @@ class MemoryTrimmer:
         self.start()
 
     def stop(self) -> None:
-        """End it."""
         if self._timer is not None:
             self._timer.cancel()
 
 
-class TurnWatch(DefaultSelector):
-    """Measures how long the event loop works without looking whether anybody wants something.
+class LoopMonitor(DefaultSelector):
+    """A selector that measures how long the event loop runs between polls for I/O.
 
-    It is the loop's selector, which sees each turn begin and end. Callbacks that only hand on to
-    each other go on for `_UNASKED_SECONDS` without a look: an answer leaves before new work begins.
+    While callbacks keep scheduling each other, it skips polling for up to `_SKIP_POLL_SECONDS`, so
+    that a response is sent before new work is accepted.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._began_at: float | None = None
+        self._started_at: float | None = None
         self._longest = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[SelectorKey, int]]:
-        """Wait for events: a turn ends before, and the next one begins behind."""
-        if self._began_at is not None:
-            busy_seconds = time.perf_counter() - self._began_at
-            if timeout == 0 and busy_seconds < _UNASKED_SECONDS:
+        if self._started_at is not None:
+            busy_seconds = time.perf_counter() - self._started_at
+            if timeout == 0 and busy_seconds < _SKIP_POLL_SECONDS:
                 return []
             self._longest = max(self._longest, busy_seconds)
         events = super().select(timeout)
-        self._began_at = time.perf_counter()
+        self._started_at = time.perf_counter()
         return events
 
     def longest_seconds(self) -> float:
-        """Return how long the longest turn was since this was last asked."""
+        """Return the longest iteration since the previous call."""
         longest, self._longest = self._longest, 0.0
         return longest
 
     def new_loop(self) -> asyncio.AbstractEventLoop:
-        """Return a loop that is watched."""
-        return asyncio.SelectorEventLoop(self)
+        return _NodeLoop(self)
+
+
+class _NodeLoop(asyncio.SelectorEventLoop):
+    # A request reads the time twenty times, and asyncio wraps this function in a Python method.
+    time = staticmethod(time.monotonic)  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]

@@ -1,4 +1,4 @@
-"""The settings of one node: one table, from which flags, environment, file and docs follow."""
+"""The table of node settings, from which flags, variables, file keys and docs are derived."""
 
 import re
 from collections.abc import Callable
@@ -6,17 +6,18 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Final
 
+from raftq.common.addresses import Address, address_text, parse_address
 from raftq.protocol import limits
-from raftq.protocol.addresses import Address, address_text, parse_address
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import NAME_PATTERN
+from raftq.server.cross_site import ANY_HOST, authority_of
 
 _MEMBERS_MAX: Final = 7
 _EVERYWHERE: Final = ("0.0.0.0", "::")
 
 
 class BadSetting(ValueError):
-    """A value is not allowed; the text says what is."""
+    """A value is invalid. The message describes what was expected."""
 
 
 def _name(text: str) -> str:
@@ -35,11 +36,11 @@ def _address(text: str) -> Address:
     try:
         return parse_address(text)
     except InvalidRequest:
-        raise BadSetting("host:port with a port from 1 to 65535, like 127.0.0.1:7601") from None
+        raise BadSetting("host:port with a port from 1 to 65535, such as 127.0.0.1:7601") from None
 
 
 def _whole(text: str) -> int | None:
-    """Return a whole number, or None; Python refuses to read thousands of digits."""
+    """Parse a whole number, or return None. The digits are bounded because `int` limits them."""
     return int(text) if re.fullmatch("[0-9]{1,18}", text) else None
 
 
@@ -64,9 +65,19 @@ def _yes_or_no(text: str) -> bool:
     return text == "true"
 
 
+def _hosts(text: str) -> tuple[str, ...]:
+    hosts: list[str] = []
+    for entry in text.replace(",", " ").split():
+        host = entry if entry == ANY_HOST else authority_of(entry)
+        if host is None:
+            raise BadSetting("hosts separated by commas, such as queue.example.org,localhost:8080")
+        hosts.append(host)
+    return tuple(hosts)
+
+
 def _members(text: str) -> dict[str, Address]:
     allowed = (
-        "the ids and peer addresses of all members, this one included, like "
+        "the ids and peer addresses of all members, this one included, such as "
         f"n1=127.0.0.1:7621,n2=127.0.0.1:7622,n3=127.0.0.1:7623 (1 to {_MEMBERS_MAX} of them)"
     )
     members: dict[str, Address] = {}
@@ -81,7 +92,7 @@ def _members(text: str) -> dict[str, Address]:
     if len(members) > _MEMBERS_MAX:
         raise BadSetting(allowed)
     if len(set(members.values())) < len(members):
-        raise BadSetting(f"addresses that differ: {allowed}")
+        raise BadSetting(f"distinct addresses: {allowed}")
     return members
 
 
@@ -107,60 +118,63 @@ def _one_of(*allowed: str) -> Callable[[str], str]:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting: how it is called, parsed and explained. No default means it is required."""
+    """One setting with its parser and description. A setting without a default is required."""
 
     key: str
     parse: Callable[[str], object]
     text: str
     default: str | None = None
     is_switch: bool = False
-    """Whether its flag alone means `true`."""
+    """Whether the flag without a value means `true`."""
 
     @property
     def flag(self) -> str:
-        """Its name on the command line."""
         return "--" + self.key.replace("_", "-")
 
     @property
     def variable(self) -> str:
-        """Its name in the environment."""
         return "RAFTQ_" + self.key.upper()
 
 
 SETTINGS: Final = (
-    Setting("node_id", _name, "This node's id; it never changes."),
-    Setting("data_dir", _path, "The data folder; made if it does not exist."),
-    Setting("native", _address, "Where clients' native protocol is served.", "127.0.0.1:7601"),
-    Setting("http", _address, "Where HTTP is served.", "127.0.0.1:7611"),
-    Setting("peer", _address, "Where the other nodes connect to.", "127.0.0.1:7621"),
+    Setting("node_id", _name, "The id of this node. It must never change."),
+    Setting("data_dir", _path, "The data directory. It is created if necessary."),
+    Setting("native", _address, "The listen address for native clients.", "127.0.0.1:7601"),
+    Setting("http", _address, "The listen address for HTTP.", "127.0.0.1:7611"),
+    Setting("peer", _address, "The listen address for the other nodes.", "127.0.0.1:7621"),
     Setting(
         "advertise_native",
         _optional_address,
-        "What clients are told instead of `native`, if they reach this node another way. A node "
-        "that listens everywhere (0.0.0.0) tells them the host of its peer address.",
+        "The address given to clients instead of `native`. By default, a node that "
+        "listens on 0.0.0.0 advertises the host of its peer address.",
         "",
     ),
-    Setting("advertise_http", _optional_address, "What clients are told instead of `http`.", ""),
-    Setting("cluster", _members, "All members: `id=host:port,…` with their peer addresses."),
+    Setting(
+        "advertise_http", _optional_address, "The address given to clients instead of `http`.", ""
+    ),
+    Setting("cluster", _members, "The peer addresses of all members: `id=host:port,…`."),
     Setting(
         "election_timeout_ms",
         _number(100, 60_000),
-        "Silence of the leader after which a follower asks for votes (to twice this).",
+        "A follower starts an election when it receives nothing from the leader for one "
+        "to two times this long.",
         "500",
     ),
     Setting(
         "snapshot_entries",
         _number(10, 10_000_000),
-        "Log entries after which a snapshot is written.",
+        "The number of log entries between snapshots.",
         str(limits.SNAPSHOT_AFTER_ENTRIES),
     ),
     Setting(
         "drain_timeout_ms",
         _number(0, 600_000),
-        "How long a stopping node hands over and finishes calls.",
+        "The time a stopping node has to transfer leadership and finish its requests.",
         "10000",
     ),
-    Setting("log_level", _one_of("debug", "info", "warning", "error"), "What is logged.", "info"),
+    Setting(
+        "log_level", _one_of("debug", "info", "warning", "error"), "The minimum log level.", "info"
+    ),
     Setting(
         "log_format",
         _one_of("auto", "json", "text"),
@@ -170,8 +184,8 @@ SETTINGS: Final = (
     Setting(
         "peer_tls_ca",
         _optional_file,
-        "The CA that signed the certificates of all nodes, in PEM. With this, `peer_tls_cert` and "
-        "`peer_tls_key`, nodes prove to each other who they are.",
+        "The CA that signed all nodes' certificates, in PEM. Together with "
+        "`peer_tls_cert` and `peer_tls_key`, it enables mutual TLS between nodes.",
         "",
     ),
     Setting(
@@ -184,61 +198,81 @@ SETTINGS: Final = (
     Setting(
         "client_tls_cert",
         _optional_file,
-        "The certificate shown to clients, native and HTTP, who then must speak TLS.",
+        "The certificate for native and HTTP clients. Setting it makes TLS mandatory.",
         "",
     ),
     Setting("client_tls_key", _optional_file, "The private key of `client_tls_cert`.", ""),
     Setting(
         "tokens_file",
         _optional_file,
-        "Who may call this node: lines of `raftq token new`. Read again when it changes.",
+        "The accepted API tokens, as lines from `raftq token new`. It is reloaded when it changes.",
         "",
     ),
     Setting(
         "metrics_open",
         _yes_or_no,
-        "Whether `/metrics` is served without a token; it shows the names of queues.",
+        "Serve `/metrics` without a token. The metrics include queue names.",
         "false",
         is_switch=True,
     ),
     Setting(
+        "http_allowed_hosts",
+        _hosts,
+        "The proxies and aliases through which a node without tokens accepts HTTP requests, as "
+        "`host` or `host:port` separated by commas. `*` turns off the check of the `Host` header.",
+        "",
+    ),
+    Setting(
         "join",
         _yes_or_no,
-        "Join a cluster that exists: wait to be added with `raftq cluster add`. It counts only "
-        "while the data folder is made.",
+        "Wait to be added to an existing cluster with `raftq cluster add`. It only "
+        "applies when the data directory is created.",
         "false",
         is_switch=True,
     ),
     Setting(
         "insecure",
         _yes_or_no,
-        "Whether to listen beyond this machine without `peer_tls_*` or `tokens_file`.",
+        "Allow addresses other than loopback without `peer_tls_*` or `tokens_file`.",
         "false",
         is_switch=True,
     ),
     Setting(
         "expect_data",
         _yes_or_no,
-        "This node ran before: it does not start with an empty data folder.",
+        "Do not start if the data directory is empty.",
         "false",
         is_switch=True,
     ),
     Setting(
         "started_file",
         _optional_path,
-        "A file on another volume than the data. The first start makes it; while it is there, "
-        "`expect_data` is on.",
+        "A marker file on a different volume from the data. The first start creates it, "
+        "and `expect_data` is on while it exists.",
         "",
     ),
-    Setting("log_file", _optional_path, "Where to log instead of stderr; it can be rotated.", ""),
+    Setting(
+        "log_file", _optional_path, "Log to this file instead of stderr. It can be rotated.", ""
+    ),
+    Setting(
+        "history_days",
+        _number(0, limits.HISTORY_MS_MAX // limits.DAY_MS),
+        "How long finished tasks stay in the history, unless their queue has its own retention. "
+        "0 switches the history off.",
+        "7",
+    ),
+    Setting(
+        "history_mib",
+        _number(1, 10_000_000),
+        "The size limit of the history in MiB. The most frequent tasks are removed first.",
+        "1024",
+    ),
 )
 """Every setting of a node, in the order of the documentation."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """The parsed settings of a node."""
-
     node_id: str
     data_dir: Path
     native: Address
@@ -259,25 +293,27 @@ class NodeConfig:
     client_tls_key: Path | None = None
     tokens_file: Path | None = None
     metrics_open: bool = False
+    http_allowed_hosts: tuple[str, ...] = ()
     join: bool = False
     insecure: bool = False
     expect_data: bool = False
     started_file: Path | None = None
     log_file: Path | None = None
+    history_days: int = 7
+    history_mib: int = 1_024
     sources: dict[str, str] = field(default_factory=dict[str, str], compare=False)
-    """Where each value came from, in words."""
+    """A description of where each value came from."""
 
     @property
-    def facts(self) -> dict[str, str]:
-        """Addresses that the other nodes tell clients."""
+    def advertised_addresses(self) -> dict[str, str]:
+        """The addresses of this node that are given to clients."""
         return {
             "native": self._advertised(self.advertise_native, self.native),
             "http": self._advertised(self.advertise_http, self.http),
         }
 
     def _advertised(self, advertised: Address | None, bound: Address) -> str:
-        """Return where clients reach a listener: what listens everywhere has no address of its
-        own, and is reached at the host that the peers use."""
+        """Return a listener's public address. A wildcard host is replaced by the peer host."""
         host, port = bound
         if host in _EVERYWHERE:
             host = self.cluster[self.node_id][0]

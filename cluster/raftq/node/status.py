@@ -1,8 +1,9 @@
-"""What one node knows about the cluster, and what it finds wrong."""
+"""Build a node's view of the cluster, including the problems that it has found."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
+from raftq.consensus.divergence import DISPUTE_ADVICE
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.replica import RaftReplica
 from raftq.protocol.replies import ClusterStatus, Finding, NodeStatus
@@ -12,19 +13,19 @@ _RENEW_DAYS: Final = 14
 
 
 def cluster_status(replica: RaftReplica, own: Iterable[Finding] = ()) -> ClusterStatus:
-    """Return what this node knows about the cluster, with findings about itself."""
-    view, facts, moved = replica.view(), replica.member_facts(), _moved(replica)
+    """Return the cluster's status, with this node's `own` findings appended."""
+    view, metadata, moved = replica.view(), replica.member_metadata(), _moved(replica)
     nodes = [
         NodeStatus(
             id=node,
-            native_address=facts.get(node, {}).get("native", ""),
-            http_address=facts.get(node, {}).get("http", ""),
+            native_address=metadata.get(node, {}).get("native", ""),
+            http_address=metadata.get(node, {}).get("http", ""),
             peer_address=moved.get(node, member.address),
             role=_role(node, view.leader, view.reachable.get(node, False)),
             reachable=view.reachable.get(node, False),
             is_voter=member.is_voter,
-            trouble=view.troubles.get(node, ""),
-            version=facts.get(node, {}).get("version", ""),
+            trouble=view.problems.get(node, ""),
+            version=metadata.get(node, {}).get("version", ""),
         )
         for node, member in sorted(replica.members.members.items())
     ]
@@ -36,11 +37,19 @@ def cluster_status(replica: RaftReplica, own: Iterable[Finding] = ()) -> Cluster
         term=view.term,
         commit_index=view.commit_index,
         applied_index=view.applied_index,
-        state_hash=machine.state_hash,
+        state_hash=_state_hash(replica),
         nodes=nodes,
         time_ahead_ms=replica.time.ahead_ms,
-        findings=[*_of_cluster(replica, nodes), *_of_members(replica, nodes), *own],
+        findings=[*_cluster_findings(replica, nodes), *_member_findings(replica, nodes), *own],
     )
+
+
+def _state_hash(replica: RaftReplica) -> str:
+    """Return the hash at the applied index, which the state machine may already have passed."""
+    recorded = (
+        None if replica.is_between_entries else replica.state.hashes.at(replica.applied_index)
+    )
+    return replica.machine.state_hash if recorded is None else f"{recorded:016x}"
 
 
 def _role(node: str, leader: str | None, is_reachable: bool) -> str:
@@ -52,19 +61,23 @@ def _role(node: str, leader: str | None, is_reachable: bool) -> str:
 
 
 def _moved(replica: RaftReplica) -> dict[str, str]:
-    """Return where members are, if they and this node agree on it, and the list says otherwise."""
-    facts, configured = replica.member_facts(), replica.config.addresses
+    """Return peer addresses that a member and this node agree on, but the member list lacks."""
+    metadata, configured = replica.member_metadata(), replica.config.addresses
     return {
         node: address
         for node, member in replica.members.members.items()
-        if (address := facts.get(node, {}).get("peer"))
+        if (address := metadata.get(node, {}).get("peer"))
         and address == configured.get(node) != member.address
     }
 
 
-def _of_cluster(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[Finding]:
+def _cluster_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[Finding]:
     if replica.leadership.leader is None:
         yield _no_leader(replica, [each for each in nodes if each.is_voter])
+    if replica.divergence.is_suspended:
+        names = ", ".join(sorted([replica.config.node, *replica.divergence.disputing_peers]))
+        text = f"the states of {names} differ and none has a majority, so these nodes do not serve"
+        yield Finding("state_disputed", text, DISPUTE_ADVICE)
     if replica.time.ahead_ms:
         yield Finding(
             "time_ahead",
@@ -74,54 +87,61 @@ def _of_cluster(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[Findi
     if replica.leadership.has_founded_lately:
         yield Finding(
             "founded",
-            "this cluster was founded, empty, within the last hour",
-            "if it should have tasks: stop it, look at its volumes; --expect-data prevents this",
+            "this cluster was created empty within the last hour",
+            "if it should have tasks, stop it and check its volumes; --expect-data prevents this",
             is_note=True,
         )
 
 
 def _no_leader(replica: RaftReplica, voters: list[NodeStatus]) -> Finding:
-    membership, node = replica.parts.membership, replica.config.node
-    forgetful = set(membership.trust.untrusted)
+    membership, node = replica.membership, replica.config.node
+    on_probation = set(membership.trust.untrusted)
     if membership.probation.memory is Memory.LOST:
-        forgetful.add(node)
-    empty = [each.id for each in voters if each.id in forgetful]
+        on_probation.add(node)
+    empty = [each.id for each in voters if each.id in on_probation]
     away = ", ".join(each.id for each in voters if not each.reachable)
     text = "a majority of the nodes must be running and reach each other"
-    advice = f"bring {away} back" if away else "an election takes some seconds; ask again"
+    advice = f"bring {away} back" if away else "an election takes a few seconds; try again"
     if 2 * len(empty) >= len(voters):
-        text = f"{', '.join(empty)} began empty and may not vote, and the rest is no majority"
+        text = f"{', '.join(empty)} started empty and may not vote, and the rest are not a majority"
         advice = (
-            "stop them, and put their data back: mount their volumes, or `raftq restore` the "
-            "backup for all members; without one, `raftq recover` makes it of a survivor"
+            "stop them and restore their data: mount their volumes, or `raftq restore` "
+            "a backup for all members; `raftq recover` creates a backup from a survivor"
         )
     elif not membership.quorum.is_voter:
-        text = f"{node} is no member yet"
+        text = f"{node} is not a member yet"
         advice = f"`raftq cluster add {node} {replica.config.addresses.get(node, 'HOST:PORT')}`"
     elif membership.probation.waits_to_found:
-        text = f"the empty nodes wait some seconds to hear whether {away} has a cluster"
+        text = f"the empty nodes are waiting a few seconds in case {away} already has a cluster"
     return Finding("no_leader", f"no leader: {text}", advice)
 
 
-def _of_members(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[Finding]:
-    refusals, silent = replica.parts.links.refusals(), replica.leadership.silent()
+def _member_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[Finding]:
+    rejections, silent = replica.links.rejections(), replica.leadership.silent()
     for node in nodes:
-        if node.id in refusals:
-            text = f"{replica.config.node} has no link to {node.id}: {refusals[node.id]}"
-            yield Finding("refused", text, "the logs of both say `peer_refused`")
+        if node.id in replica.divergence.diverged_peers:
+            text = f"the state of {node.id} has diverged from that of the majority"
+            advice = (
+                f"rebuild {node.id} on an empty data directory; its log and "
+                "docs/operating/troubleshooting.md list the steps"
+            )
+            yield Finding("diverged", text, advice)
+        elif node.id in rejections:
+            text = f"{replica.config.node} has no link to {node.id}: {rejections[node.id]}"
+            yield Finding("refused", text, "look for `peer_refused` in the logs of both")
         elif not node.reachable:
             advice = (
-                f"start it, or mend the network; if it is gone: `raftq cluster remove {node.id}`"
+                f"start it, or fix the network; if it is gone: `raftq cluster remove {node.id}`"
             )
             yield Finding("away", f"{node.id} cannot be reached at {node.peer_address}", advice)
         elif node.trouble:
             yield Finding("trouble", f"{node.id}: {node.trouble}", "")
         elif node.id in silent:
-            advice = "its process or machine stands still: restart it"
+            advice = "its process or machine has stalled: restart it"
             yield Finding("silent", f"{node.id} does not answer the leader", advice)
     for member, address in _moved(replica).items():
         listed = replica.members.members[member].address
-        text = f"{member} is at {address}, and the member list says {listed}"
+        text = f"{member} is at {address}, but the member list has {listed}"
         yield Finding("moved", text, f"`raftq cluster add {member} {address}`")
 
 
@@ -132,17 +152,17 @@ def own_findings(
     certificates: Mapping[str, float],
     now: Callable[[], float],
 ) -> Iterator[Finding]:
-    """Return what is wrong with this node's machine, and its certificates by when they expire."""
-    refuses = "as the leader it refuses new tasks"
+    """Yield findings about this node's disk, memory and certificates (Unix expiry times)."""
+    effect = "as the leader it rejects new tasks"
     if disk_is_full:
-        advice = "give its volume more room, or work tasks off"
-        yield Finding("disk_full", f"the disk of {node} is nearly full: {refuses}", advice)
+        advice = "enlarge its volume, or process the backlog"
+        yield Finding("disk_full", f"the disk of {node} is nearly full: {effect}", advice)
     if memory_is_short:
-        advice = "give it more memory, or work tasks off"
-        yield Finding("memory_short", f"{node} is short of memory: {refuses}", advice)
+        advice = "add memory, or process the backlog"
+        yield Finding("memory_short", f"{node} is short of memory: {effect}", advice)
     for which, expires_at in certificates.items():
         days = (expires_at - now()) / _DAY_SECONDS
         if days < _RENEW_DAYS:
             when = "has expired" if days < 0 else f"expires in {days:.1f} days"
-            advice = "`raftq certs new` makes another, and SIGHUP has the node read it"
+            advice = "create a new one with `raftq certs new`, and send SIGHUP to the node"
             yield Finding("certificate", f"the {which} certificate of {node} {when}", advice)

@@ -1,10 +1,11 @@
-"""Check a backup and say what is in it: `python -m raftq.node.verify FILE [--json]`.
+"""Verify a backup and summarize its contents: `python -m raftq.node.verify FILE [--json]`.
 
-Reads every bit, loads the state as a node would, and checks its counts. Changes nothing.
+The whole file is read, loaded as a node would load it, and checked. It is not modified.
 """
 
 import argparse
 import json
+import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -13,7 +14,8 @@ import msgspec
 
 from raftq.consensus.state_machine.payload_store import PayloadStore
 from raftq.core.machine import Machine
-from raftq.node.runtime import start_again_with_asserts
+from raftq.history import backup_file
+from raftq.node.runtime import reexec_with_asserts
 from raftq.protocol.errors import CorruptRecord, StorageError
 from raftq.storage.backups import BackupMeta, read_backup
 from raftq.storage.files import Files, RealFiles
@@ -28,23 +30,21 @@ def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
     parser.add_argument("--json", action="store_true", help="print JSON")
     options = parser.parse_args(arguments)
     try:
-        facts = facts_of(*load_backup(RealFiles(), options.file))
+        meta, machine = load_backup(RealFiles(), options.file)
+        report = backup_report(meta, machine) | history_report(options.file, meta)
     except (OSError, StorageError) as error:
         print(f"raftq: {error}", file=sys.stderr)
         return 1
-    print_facts(facts, as_json=options.json, output=output)
+    print_fields(report, as_json=options.json, output=output)
     return 0
 
 
-# ---------------------------------------------------------------- for the other commands on backups
-
-
 def load_backup(files: Files, path: Path) -> tuple[BackupMeta, Machine]:
-    """Return what a backup describes and its machine, every bit and every count of it checked.
+    """Return a backup's metadata and state machine, after checking its checksums and invariants.
 
     Raises:
-        CorruptRecord: Something is wrong.
-        UnsupportedFormat: Another version of raftq wrote it.
+        CorruptRecord: The backup is damaged.
+        UnsupportedFormat: An incompatible version of raftq wrote it.
         OSError: It cannot be read.
     """
     meta, chunks, index = read_backup(files, path)
@@ -56,43 +56,60 @@ def load_backup(files: Files, path: Path) -> tuple[BackupMeta, Machine]:
     try:
         machine.check_invariants()
     except AssertionError as error:
-        raise _wrong(path, str(error)) from None
+        raise _inconsistent(path, str(error)) from None
     found = (machine.state_hash, machine.cluster_id)
     if found != (meta.state_hash, meta.cluster_id):
-        raise _wrong(path, f"it describes {meta.state_hash} of {meta.cluster_id} and holds {found}")
+        raise _inconsistent(
+            path, f"it describes {meta.state_hash} of {meta.cluster_id} and holds {found}"
+        )
     return meta, machine
+
+
+def history_report(backup: Path, meta: BackupMeta) -> dict[str, object]:
+    """Check and summarize the history beside a backup, if any, with the errors of `load_backup`."""
+    path = backup_file.path_beside(backup)
+    if not path.exists():
+        return {}
+    header = backup_file.Header(meta.cluster_id, meta.index)
+    return {"history_file": str(path), **backup_file.verify(path, header)}
 
 
 def _no_entry(index: int) -> bytes:
     raise AssertionError(f"a backup has no log entry {index}")
 
 
-def _wrong(path: Path, what: str) -> CorruptRecord:
-    return CorruptRecord(
-        f"{path} was not written as it should be: {what}; use another backup", path=str(path)
-    )
+def _inconsistent(path: Path, what: str) -> CorruptRecord:
+    return CorruptRecord(f"{path} is inconsistent: {what}; use another backup", path=str(path))
 
 
 def queue_counts(machine: Machine) -> dict[str, dict[str, int]]:
-    """Return the tasks of each queue by state, without zeros."""
+    """Return each queue's non-zero task counts by state."""
     return {
         name: {state: count for state, count in machine.queue(name).counts.items() if count}
         for name in machine.queues()
     }
 
 
-def facts_of(meta: BackupMeta, machine: Machine) -> dict[str, object]:
-    """Return a report on a backup."""
-    return {**msgspec.structs.asdict(meta), "queues": queue_counts(machine)}
+def backup_report(meta: BackupMeta, machine: Machine) -> dict[str, object]:
+    fields = msgspec.structs.asdict(meta) | group_fields(machine)
+    return {**fields, "queues": queue_counts(machine)}
 
 
-def print_facts(facts: Mapping[str, object], *, as_json: bool, output: Print) -> None:
-    """Print a report: as JSON, or as lines that end with the queues'."""
+def group_fields(machine: Machine) -> dict[str, object]:
+    """Return which group of an installation a backup holds, and which others it lists."""
+    groups = machine.groups
+    if groups.number:
+        return {"group": groups.number}
+    return {"group": 0, "extra_groups": groups.live} if groups.extra else {}
+
+
+def print_fields(report: Mapping[str, object], *, as_json: bool, output: Print) -> None:
+    """Print a report as JSON, or as one line per field and per queue."""
     if as_json:
-        output(json.dumps(facts))
+        output(json.dumps(report))
         return
-    width = max(len(name) for name in facts)
-    for name, value in facts.items():
+    width = max(len(name) for name in report)
+    for name, value in report.items():
         if isinstance(value, dict):
             for queue, counts in msgspec.convert(value, dict[str, dict[str, int]]).items():
                 words = ", ".join(f"{count} {state}" for state, count in counts.items())
@@ -102,5 +119,6 @@ def print_facts(facts: Mapping[str, object], *, as_json: bool, output: Print) ->
 
 
 if __name__ == "__main__":
-    start_again_with_asserts("raftq.node.verify")
+    reexec_with_asserts("raftq.node.verify")
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Exit quietly if the reader stops, like `head`.
     sys.exit(main())

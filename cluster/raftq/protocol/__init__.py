@@ -1,16 +1,12 @@
-"""The words that travel: limits, errors, messages, their bytes and their versions.
+"""Defines what clients and nodes must agree on: messages, encodings, errors, limits and versions.
 
-Owns every name, number and type that two processes (or two layers) must agree on. Does not own
-behaviour: nothing here opens a socket, keeps state or decides anything. Imports msgpack and
-msgspec only, so that the client library can be installed and read without the broker.
+This package performs no I/O and does not import the broker. A message is a msgspec struct that is
+encoded as a MessagePack array, `[tag, field, …]`. Trailing fields are optional, so a newer version
+can append one. msgspec validates ranges and patterns while it decodes, so a decoded message can be
+trusted (docs/decisions/0002-msgspec.md).
 
-A message is a msgspec struct, encoded as a MessagePack array, `[tag, field, …]`, with trailing
-fields optional, so a field can be added at the end without breaking anybody. Ranges and patterns
-are checked while decoding, in C: what has been decoded can be trusted. Why msgspec:
-docs/decisions/0002-msgspec.md.
-
-- A *command* changes the queue machine and is written to the log (`commands`).
-- A *call* is what a client asks for (`calls`): every command except `Lease`, whose call form
-  `LeaseCall` can also wait, and the reads.
-- A *reply* answers a call (`replies`); `operations` says which one.
+- A *command* changes the state machine and is written to the log (`commands`).
+- A *call* is a client's request (`calls`): a query, or any command except `Lease`, whose call form
+  `LeaseCall` can also wait.
+- A *reply* is the response to a call (`replies`); `operations` pairs them.
 """

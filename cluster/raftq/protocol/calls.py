@@ -1,11 +1,23 @@
-"""What a client can ask for: commands, reads, and changes of the cluster's members."""
+"""The requests that a client can send: commands, queries and membership changes."""
 
 from typing import Annotated, Final, TypeAlias, TypeGuard, get_args
 
 from msgspec import Meta, Struct
 
 from raftq.protocol import limits
-from raftq.protocol.commands import Ack, ControlCommand, Enqueue, Extend, Fail, Lease, Requeue
+from raftq.protocol.commands import (
+    Ack,
+    Checkpoint,
+    ControlCommand,
+    Enqueue,
+    Extend,
+    Fail,
+    Lease,
+    PrefetchCount,
+    Requeue,
+    Suspend,
+    WorkerLease,
+)
 from raftq.protocol.fields import (
     Consistency,
     Index,
@@ -23,13 +35,16 @@ from raftq.protocol.fields import (
     WaitMs,
     WorkerName,
 )
+from raftq.protocol.groups import GroupsCall
+from raftq.protocol.history import FindingsCall, HistoryCall, HistoryRead
 from raftq.protocol.options import TaskFilter, WorkerDescription
+from raftq.protocol.steps import StepsCall
 from raftq.protocol.topics import BindingsCall
 from raftq.protocol.values import ValuesCall
 
 
 class LeaseCall(Struct, array_like=True, frozen=True, tag=102, forbid_unknown_fields=True):
-    """Ask for leases, waiting up to `wait_ms` for a task to become ready."""
+    """Request leases, waiting up to `wait_ms` for a task to become ready."""
 
     queues: Queues
     count: LeaseCount
@@ -39,24 +54,68 @@ class LeaseCall(Struct, array_like=True, frozen=True, tag=102, forbid_unknown_fi
     wait_ms: WaitMs = 0
 
     def command(self) -> Lease:
-        """Return what is written to the log when there is something to grant."""
+        """Return the command that is written to the log when there is a task to grant."""
         return Lease(self.queues, self.count, self.lease_ms, self.worker, self.request_id)
 
 
-class TaskCall(Struct, array_like=True, frozen=True, tag=103, forbid_unknown_fields=True):
-    """Read one task."""
+class WorkerLeaseCall(LeaseCall, tag=45, frozen=True):
+    """Ask for a `WorkerLease`. A call that only prefetches never waits for a task."""
 
+    prefetch: PrefetchCount = 0
+    takes_steps: bool = False
+    linger_ms: WaitMs = 0
+    """Keep waiting until `count` tasks are ready, or the oldest has been ready for this long."""
+
+    @property
+    def start_count(self) -> int:
+        """The number of tasks that the worker can start now."""
+        return max(self.count - self.prefetch, 0)
+
+    def command(self) -> WorkerLease:
+        return WorkerLease(
+            self.queues,
+            self.count,
+            self.lease_ms,
+            self.worker,
+            self.request_id,
+            self.prefetch,
+            self.takes_steps,
+        )
+
+    def without_prefetch(self) -> LeaseCall:
+        """Return the call for older nodes: it asks for the tasks to start now, and at least one."""
+        count = max(self.start_count, 1)
+        return LeaseCall(
+            self.queues, count, self.lease_ms, self.worker, self.request_id, self.wait_ms
+        )
+
+
+class WatchCall(WorkerLeaseCall, tag=63, frozen=True):
+    """Wait until the same lease call could be granted, and grant nothing.
+
+    A worker watches many groups this way without reserving a slot for each.
+    """
+
+
+def is_prefetch_only(call: LeaseCall) -> bool:
+    """Return whether the caller has no free slot.
+
+    Such a call must not wait: a ready task that cannot be prefetched would wake it in a loop.
+    """
+    return isinstance(call, WorkerLeaseCall) and not call.start_count
+
+
+class TaskCall(Struct, array_like=True, frozen=True, tag=103, forbid_unknown_fields=True):
     task_id: TaskId
     consistency: Consistency = Consistency.LINEARIZABLE
     min_index: Index = 0
-    """See `ResultCall`."""
 
 
 class ResultCall(Struct, array_like=True, frozen=True, tag=110, forbid_unknown_fields=True):
-    """Read one task, waiting up to `wait_ms` for it to be over.
+    """Read one task, waiting up to `wait_ms` for it to finish.
 
-    `min_index` asks for a state at least as new as that of a log index that a reply told;
-    it lets any node answer, if `consistency` is stale.
+    `min_index` is a log index from an earlier reply. A stale read waits until the node has applied
+    that index, so any node can serve a client's own writes.
     """
 
     task_id: TaskId
@@ -66,10 +125,7 @@ class ResultCall(Struct, array_like=True, frozen=True, tag=110, forbid_unknown_f
 
 
 class TasksCall(Struct, array_like=True, frozen=True, tag=111, forbid_unknown_fields=True):
-    """List tasks in the order of their enqueue.
-
-    With `count_max` 0 they are counted only: a dry run of a sweep.
-    """
+    """List tasks in enqueue order. A `count_max` of 0 only counts them, for a dry run."""
 
     filter: TaskFilter
     after: Index = 0
@@ -78,7 +134,7 @@ class TasksCall(Struct, array_like=True, frozen=True, tag=111, forbid_unknown_fi
 
 
 class NewestTasksCall(Struct, array_like=True, frozen=True, tag=117, forbid_unknown_fields=True):
-    """List tasks, newest first; `before` is 0, or the `next_after` of the page before."""
+    """List tasks, newest first. `before` is 0, or the `next_after` of the previous page."""
 
     filter: TaskFilter
     before: Index = 0
@@ -87,20 +143,20 @@ class NewestTasksCall(Struct, array_like=True, frozen=True, tag=117, forbid_unkn
 
 
 class NamesCall(Struct, array_like=True, frozen=True, tag=118, forbid_unknown_fields=True):
-    """Read the counts of tasks by their names."""
+    """Read the statistics by task name."""
 
     consistency: Consistency = Consistency.LINEARIZABLE
 
 
 class WorkersCall(Struct, array_like=True, frozen=True, tag=119, forbid_unknown_fields=True):
-    """Read the workers, or those behind one. Only the leader knows what they announced."""
+    """List a page of workers. Only the leader receives their announcements."""
 
     consistency: Consistency = Consistency.LINEARIZABLE
     after: WorkerName | None = None
 
 
 class AnnounceWorker(Struct, array_like=True, frozen=True, tag=121, forbid_unknown_fields=True):
-    """Tell the leader that a worker lives, or leaves; nothing is written to the log."""
+    """Report to the leader that a worker is alive or is leaving. This does not write to the log."""
 
     worker: WorkerName
     about: WorkerDescription = WorkerDescription()
@@ -108,42 +164,49 @@ class AnnounceWorker(Struct, array_like=True, frozen=True, tag=121, forbid_unkno
 
 
 class WhyCall(Struct, array_like=True, frozen=True, tag=112, forbid_unknown_fields=True):
-    """Ask what holds a task back."""
+    """Ask why a task is not running."""
 
     task_id: TaskId
     consistency: Consistency = Consistency.LINEARIZABLE
 
 
-class PayloadCall(Struct, array_like=True, frozen=True, tag=116, forbid_unknown_fields=True):
-    """Read what a task asks for."""
+class ResumesCall(Struct, array_like=True, frozen=True, tag=90, forbid_unknown_fields=True):
+    """Count the cancelled tasks that would resume if some dead tasks were retried.
 
+    Those are the dead ones among `task_ids` or, without ids, the dead tasks that match the filter.
+    """
+
+    filter: TaskFilter = TaskFilter()
+    task_ids: Annotated[list[TaskId], Meta(max_length=limits.RESUMES_IDS_MAX)] = []
+    consistency: Consistency = Consistency.LINEARIZABLE
+
+
+class PayloadCall(Struct, array_like=True, frozen=True, tag=116, forbid_unknown_fields=True):
     task_id: TaskId
     consistency: Consistency = Consistency.LINEARIZABLE
 
 
 class QueueCall(Struct, array_like=True, frozen=True, tag=104, forbid_unknown_fields=True):
-    """Read the counts of one queue."""
-
     queue: QueueName
     consistency: Consistency = Consistency.LINEARIZABLE
 
 
 class QueuesCall(Struct, array_like=True, frozen=True, tag=113, forbid_unknown_fields=True):
-    """Read all queues, or those behind one."""
+    """List a page of queues."""
 
     consistency: Consistency = Consistency.LINEARIZABLE
     after: QueueName | None = None
 
 
 class SettingsCall(Struct, array_like=True, frozen=True, tag=114, forbid_unknown_fields=True):
-    """Read the quota of the cluster and all key limits, or those behind one."""
+    """Read the cluster's quota and a page of key limits."""
 
     consistency: Consistency = Consistency.LINEARIZABLE
     after: Key | None = None
 
 
 class SchedulesCall(Struct, array_like=True, frozen=True, tag=115, forbid_unknown_fields=True):
-    """Read all schedules, those behind one, or the one of a name."""
+    """List a page of schedules, or read one schedule by name."""
 
     name: ScheduleName | None = None
     consistency: Consistency = Consistency.LINEARIZABLE
@@ -151,7 +214,7 @@ class SchedulesCall(Struct, array_like=True, frozen=True, tag=115, forbid_unknow
 
 
 class ClusterCall(Struct, array_like=True, frozen=True, tag=105, forbid_unknown_fields=True):
-    """Read what the answering node knows about the cluster."""
+    """Read the responding node's view of the cluster."""
 
 
 ReadCall: TypeAlias = (
@@ -169,36 +232,36 @@ ReadCall: TypeAlias = (
     | WorkersCall
     | BindingsCall
     | ValuesCall
+    | StepsCall
+    | ResumesCall
+    | GroupsCall
 )
-"""What a node answers from its machine."""
-WaitingCall: TypeAlias = LeaseCall | ResultCall | ValuesCall
-"""A call that may wait at its node, on top of its deadline."""
+"""The queries that a node answers from its state machine."""
+WaitingCall: TypeAlias = LeaseCall | WorkerLeaseCall | WatchCall | ResultCall | ValuesCall
+"""The calls that may long-poll in addition to their timeout."""
 _WAITING: Final = get_args(WaitingCall)
 
 
 def may_wait(call: object) -> TypeGuard[WaitingCall]:
-    """Tell whether a call is one of those; `isinstance` takes five times as long to say no."""
+    """Return whether a call may long-poll. A failing `isinstance` would take five times as long."""
     return type(call) in _WAITING
 
 
 class AddMember(Struct, array_like=True, frozen=True, tag=106, forbid_unknown_fields=True):
-    """Add a node to the cluster; it becomes a voter when it has caught up.
-
-    Of a member, replace the address. Repeating it changes nothing.
-    """
+    """Add a node, which becomes a voter once it has caught up, or update a member's address."""
 
     id: MemberId
     peer_address: PeerAddress
 
 
 class RemoveMember(Struct, array_like=True, frozen=True, tag=107, forbid_unknown_fields=True):
-    """Remove a member from the cluster; repeating it changes nothing."""
+    """Remove a member from the cluster. This is idempotent."""
 
     id: MemberId
 
 
 class TransferLeadership(Struct, array_like=True, frozen=True, tag=108, forbid_unknown_fields=True):
-    """Hand leadership to a voter, or to the one that is furthest along."""
+    """Transfer leadership to the given voter, or to the one with the most complete log."""
 
     to: MemberId | None = None
 
@@ -208,13 +271,13 @@ class ResetTime(Struct, array_like=True, frozen=True, tag=109, forbid_unknown_fi
 
 
 class MemberCall(Struct, array_like=True, frozen=True, tag=125, forbid_unknown_fields=True):
-    """Ask one member, through any node, what it knows about the cluster."""
+    """Read one member's view of the cluster, through any node."""
 
     id: MemberId
 
 
 class ChangesCall(Struct, array_like=True, frozen=True, tag=126, forbid_unknown_fields=True):
-    """Ask one member, through any node, what its clients changed; behind a change's `number`."""
+    """Read one member's audit log after the entry numbered `after`, through any node."""
 
     id: MemberId
     after: Index = 0
@@ -224,10 +287,14 @@ MembersCall: TypeAlias = AddMember | RemoveMember | TransferLeadership | ResetTi
 Call: TypeAlias = (
     Enqueue
     | LeaseCall
+    | WorkerLeaseCall
+    | WatchCall
     | Ack
     | Fail
     | Requeue
     | Extend
+    | Suspend
+    | Checkpoint
     | ControlCommand
     | ReadCall
     | ClusterCall
@@ -235,6 +302,9 @@ Call: TypeAlias = (
     | AnnounceWorker
     | MemberCall
     | ChangesCall
+    | HistoryRead
+    | FindingsCall
+    | HistoryCall
 )
 
 
@@ -242,10 +312,10 @@ GIVE_UP: Final = "give_up"
 
 
 class GiveUp(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """End calls that run; `Done` answers, and nothing answers them."""
+    """Cancel calls in progress, which then get no response. The reply is `Done`."""
 
     timeout_ms: TimeoutMs
     ids: Annotated[
         list[Annotated[int, Meta(ge=0)]], Meta(max_length=limits.NATIVE_CALLS_IN_FLIGHT_MAX)
     ]
-    """Of requests on this connection. What is answered already does not matter."""
+    """Request ids on this connection. Ids that already have a response are ignored."""

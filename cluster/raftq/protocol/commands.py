@@ -1,4 +1,4 @@
-"""Commands: what changes the queue machine, and is written to the log."""
+"""The commands that change the state machine and are written to the log."""
 
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Final, TypeAlias
@@ -13,7 +13,6 @@ from raftq.protocol.fields import (
     DelayMs,
     ErrorText,
     Index,
-    Instant,
     Key,
     LeaseCount,
     LeaseMs,
@@ -28,79 +27,86 @@ from raftq.protocol.fields import (
     TaskId,
     TaskIds,
     TaskState,
+    Timestamp,
     Token,
     WorkerName,
 )
+from raftq.protocol.groups import (
+    CopySettings,
+    JoinGroup,
+    PreferLeader,
+    PutGroup,
+    RetireGroup,
+    SpreadQueue,
+)
+from raftq.protocol.history import Erase, ReportAttempts, RetryTask
 from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Quota, Schedule, TaskFilter
+from raftq.protocol.steps import SignalName, SignalValue, StepName, StepValue
 from raftq.protocol.topics import Bind, Publish, Unbind
-from raftq.protocol.values import AddToValue, DeleteValues, SetValue
+from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
+
+PrefetchCount: TypeAlias = Annotated[int, Meta(ge=0, le=limits.LEASES_PER_CALL_MAX)]
 
 
 class EnqueuePart(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Tasks of one queue."""
-
     queue: QueueName
     tasks: Annotated[list[NewTask], Meta(min_length=1, max_length=limits.TASKS_PER_ENQUEUE_MAX)]
 
 
 class AckItem(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """One lease to acknowledge, with the result to keep."""
-
     token: Token
     result: ResultBytes | None = None
     follow_ups: Annotated[list[EnqueuePart], Meta(max_length=limits.BATCHES_MAX)] = []
-    """Tasks to enqueue in the same log entry: with the result, or not at all."""
+    """Tasks that are enqueued atomically with the ack."""
 
 
 class FailItem(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """One lease whose run failed; the machine decides between retry and dead."""
+    """One lease whose attempt failed. The state machine retries the task or makes it dead."""
 
     token: Token
     error: ErrorText
     delay_ms: DelayMs | None = None
-    """The pause before the retry; None means the backoff, of a crash as of a failure."""
+    """The delay before the retry. None means the task's backoff, also after a crash."""
     is_final: bool = False
-    """Whether no retry can help: the task is dead."""
+    """Whether to make the task dead without a retry."""
     is_crash: bool = False
-    """Whether the worker's process died of it: counted as a crash, not as a failure."""
+    """Whether the worker's process died, which counts as a crash instead of a failure."""
 
 
 class RequeueItem(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """One lease to give back; burns no attempt."""
+    """One lease to release without using up an attempt."""
 
     token: Token
     delay_ms: DelayMs = 0
 
 
 class ExtendItem(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """One lease to prolong: its new deadline is `lease_ms` from now."""
+    """One lease to extend. Its new deadline is `lease_ms` from now."""
 
     token: Token
     lease_ms: LeaseMs
     progress: Progress | None = None
-    """What the worker has to say about how far it is; None leaves it as it is."""
+    """The task's new progress. None leaves it unchanged."""
 
 
 class Enqueue(Struct, array_like=True, frozen=True, tag=1, forbid_unknown_fields=True):
-    """Add tasks to a queue, all or none. Ids within one call must differ."""
+    """Add tasks to a queue atomically. Their ids must be distinct."""
 
     queue: QueueName
     tasks: Annotated[list[NewTask], Meta(min_length=1, max_length=limits.TASKS_PER_ENQUEUE_MAX)]
 
 
 class EnqueueParts(Struct, array_like=True, frozen=True, tag=8, forbid_unknown_fields=True):
-    """Add tasks to several queues, all or none; a task may depend on one before it.
-
-    They are answered in the order of the parts and their tasks.
-    """
+    """Add tasks to several queues atomically. A task may depend on an earlier one."""
 
     parts: Annotated[list[EnqueuePart], Meta(min_length=1, max_length=limits.BATCHES_MAX)]
 
 
 class Lease(Struct, array_like=True, frozen=True, tag=2, forbid_unknown_fields=True):
-    """Grant up to `count` leases from the queues, tried in the order given.
+    """Grant up to `count` leases from the queues, in the given order.
 
-    The same (`worker`, `request_id`) again returns the same leases that are still held.
+    A retry with the same `worker` and `request_id` returns those of the original leases that are
+    still held.
     """
 
     queues: Queues
@@ -110,73 +116,121 @@ class Lease(Struct, array_like=True, frozen=True, tag=2, forbid_unknown_fields=T
     request_id: RequestId
 
 
+class WorkerLease(Lease, tag=44, frozen=True):
+    """A `Lease` that distinguishes tasks to start now from tasks to prefetch (entry version 6).
+
+    Tasks are granted in the same order. Granting stops before the first task that would be
+    prefetched but must not wait, and after the first task whose previous attempt crashed.
+    """
+
+    prefetch: PrefetchCount
+    """How many of the `count` tasks would wait in the worker for a free slot."""
+    takes_steps: bool = False
+    """Whether the worker can continue a task that has recorded steps. No other lease gets one."""
+
+
 class Ack(Struct, array_like=True, frozen=True, tag=3, forbid_unknown_fields=True):
-    """Record tasks as done. Each item is judged on its own."""
+    """Record tasks as done. As in all settlements, each item succeeds or fails independently."""
 
     items: Annotated[list[AckItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)]
 
 
 class Fail(Struct, array_like=True, frozen=True, tag=4, forbid_unknown_fields=True):
-    """Record failed runs. Each item is judged on its own."""
+    """Record failed attempts."""
 
     items: Annotated[list[FailItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)]
 
 
 class Requeue(Struct, array_like=True, frozen=True, tag=5, forbid_unknown_fields=True):
-    """Give leases back. Each item is judged on its own."""
-
     items: Annotated[
         list[RequeueItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
     ]
 
 
 class Extend(Struct, array_like=True, frozen=True, tag=6, forbid_unknown_fields=True):
-    """Prolong leases. Each item is judged on its own."""
-
     items: Annotated[
         list[ExtendItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
     ]
 
 
-class FoundCluster(Struct, array_like=True, frozen=True, tag=7, forbid_unknown_fields=True):
-    """Give the cluster its identity; the first one counts, later ones change nothing.
+class Checkpoint(Struct, array_like=True, frozen=True, tag=51, forbid_unknown_fields=True):
+    """Record a step of a leased task, and enqueue its children in the same entry.
 
-    Proposed by a leader whose machine has none, so that a data folder can never be mistaken for
-    one of another cluster.
+    If the task has a step of this name, nothing changes and the reply has that step.
+    """
+
+    token: Token
+    name: StepName
+    value: StepValue
+    follow_ups: Annotated[list[EnqueuePart], Meta(max_length=limits.BATCHES_MAX)] = []
+
+
+class SuspendItem(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """One lease to end until a time, one of some signals, or the end of some tasks.
+
+    Whichever comes first is recorded as the step `name`, and the task is ready again.
+    """
+
+    token: Token
+    name: StepName
+    timeout_ms: DelayMs | None = None
+    until_ms: Timestamp = 0
+    signals: Annotated[list[SignalName], Meta(max_length=limits.SIGNALS_PER_WAIT_MAX)] = []
+    tasks: Annotated[list[TaskId], Meta(max_length=limits.STEP_CHILDREN_MAX)] = []
+
+
+class Suspend(Struct, array_like=True, frozen=True, tag=52, forbid_unknown_fields=True):
+    """Suspend tasks. An item that exceeds a limit is rejected, and its lease continues."""
+
+    items: Annotated[
+        list[SuspendItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
+    ]
+
+
+class Signal(Struct, array_like=True, frozen=True, tag=53, forbid_unknown_fields=True):
+    """Send a signal to an unfinished or dead task. It is kept until the task waits for it."""
+
+    id: TaskId
+    name: SignalName
+    value: SignalValue
+
+
+class FoundCluster(Struct, array_like=True, frozen=True, tag=7, forbid_unknown_fields=True):
+    """Assign the cluster its id. Only the first such command has an effect.
+
+    A leader proposes it while its state machine has no id. The id prevents a data directory from
+    being used in another cluster.
     """
 
     cluster_id: ClusterId
 
 
 class Cancel(Struct, array_like=True, frozen=True, tag=9, forbid_unknown_fields=True):
-    """Cancel tasks, waiting or leased. Each is judged on its own."""
+    """Cancel waiting or leased tasks. Each one succeeds or fails independently."""
 
     ids: TaskIds
 
 
 class Confirm(Struct, array_like=True, frozen=True, tag=10, forbid_unknown_fields=True):
-    """Let prepared tasks go on. Each is judged on its own."""
+    """Confirm prepared tasks. Each one succeeds or fails independently."""
 
     ids: TaskIds
 
 
 class Edit(Struct, array_like=True, frozen=True, tag=11, forbid_unknown_fields=True):
-    """Change a task that waits.
-
-    At most one of `delay_ms`, counted from now, and `not_before_at_ms` may be given.
-    """
+    """Change a waiting task. At most one of `delay_ms` and `not_before_at_ms` may be given."""
 
     id: TaskId
     delay_ms: DelayMs | None = None
-    not_before_at_ms: Instant | None = None
+    not_before_at_ms: Timestamp | None = None
     priority: Priority | None = None
 
 
 class Sweep(Struct, array_like=True, frozen=True, tag=12, forbid_unknown_fields=True):
-    """Do one thing with many tasks; the reply tells where the next sweep goes on.
+    """Apply a bulk action to one page of tasks. The reply specifies where the next page starts.
 
-    `after` is the sequence behind which it begins. Tasks enqueued after `until` (0: all there
-    are when it is applied) are left alone, so that a sweep in parts ends.
+    The page starts after the sequence number `after`. Tasks after `until` are skipped, so that the
+    action terminates while new tasks arrive; 0 stands for the newest task at this entry.
     """
 
     action: SweepAction
@@ -187,100 +241,126 @@ class Sweep(Struct, array_like=True, frozen=True, tag=12, forbid_unknown_fields=
         limits.TASKS_PER_SWEEP_MAX
     )
     to_queue: QueueName | None = None
-    """Of `move`."""
+    """The destination of a `move`."""
 
 
 class SetQueue(Struct, array_like=True, frozen=True, tag=13, forbid_unknown_fields=True):
-    """Change settings of a queue, which is created if it is new."""
+    """Change the settings of a queue, and create the queue if necessary."""
 
     queue: QueueName
     changes: QueueChanges
 
 
 class DeleteQueue(Struct, array_like=True, frozen=True, tag=19, forbid_unknown_fields=True):
-    """Take a queue without unfinished tasks from all lists, and drop its settings and bindings.
+    """Delete a queue that has no unfinished tasks, with its settings and bindings.
 
-    It is there again when it is used again.
+    Using the name again creates the queue again.
     """
 
     queue: QueueName
 
 
+class GroupSweep(Sweep, tag=60, frozen=True):
+    """A `Sweep` whose sender knows that it covers only one group's part of a spread queue."""
+
+
+class GroupSetQueue(SetQueue, tag=61, frozen=True):
+    """A `SetQueue` for the home group, whose sender then copies the settings to the others."""
+
+    revision_min: Index = 0
+    """Raises the revision, in case the home group was restored from an older backup."""
+
+
+class GroupDeleteQueue(DeleteQueue, tag=62, frozen=True):
+    """A `DeleteQueue` whose sender deletes a spread queue in every group."""
+
+
 class SetLimit(Struct, array_like=True, frozen=True, tag=14, forbid_unknown_fields=True):
-    """Set what holds for a limit key; a limit of nothing removes it."""
+    """Set the limit of a key. An empty limit removes it."""
 
     key: Key
     limit: KeyLimit
 
 
 class SetQuota(Struct, array_like=True, frozen=True, tag=15, forbid_unknown_fields=True):
-    """Set the quota of the cluster."""
-
     quota: Quota
 
 
 class SetSchedule(Struct, array_like=True, frozen=True, tag=16, forbid_unknown_fields=True):
     """Create or replace a schedule.
 
-    Setting what is set already changes nothing, so a program may do it at each start.
-    `next_at_ms` is the first tick, computed by the leader; a client leaves it 0.
+    Setting an identical schedule changes nothing, so a program may do it at every start. The leader
+    computes the first tick, `next_at_ms`; a client leaves it at 0.
     """
 
     name: ScheduleName
     schedule: Schedule
-    next_at_ms: Instant = 0
+    next_at_ms: Timestamp = 0
 
 
 class DeleteSchedule(Struct, array_like=True, frozen=True, tag=17, forbid_unknown_fields=True):
-    """Delete a schedule; tasks that it enqueued stay."""
+    """Delete a schedule. Tasks that it has already enqueued remain."""
 
     name: ScheduleName
 
 
 class FireSchedule(Struct, array_like=True, frozen=True, tag=18, forbid_unknown_fields=True):
-    """Enqueue the task of a tick. Proposed by the leader; a client cannot.
+    """Enqueue the task of a tick. Only the leader proposes it.
 
-    It changes nothing unless the schedule has this revision and waits for this tick: that makes
-    each tick fire once.
+    It has no effect unless the schedule has this revision and is waiting for this tick, so each
+    tick fires exactly once.
     """
 
     name: ScheduleName
     revision: Index
-    tick_at_ms: Instant
-    next_at_ms: Instant
-    """The tick after it; 0 if there is none."""
+    tick_at_ms: Timestamp
+    next_at_ms: Timestamp
+    """The following tick, or 0 if there is none."""
     task: NewTask | None
-    """None: the tick is left out."""
+    """None if the tick is skipped."""
     skipped: Count = 0
-    """Ticks that are left out between this one and the next."""
+    """The number of ticks that are skipped between this one and the next."""
 
 
 class SetTimeBack(Struct, array_like=True, frozen=True, tag=30, forbid_unknown_fields=True):
-    """Set wall time back to an instant. Proposed by the leader, alone; a client cannot."""
+    """Set wall time back. Only the leader proposes it, in an entry of its own."""
 
-    to_ms: Instant
-    ticks: Annotated[list[tuple[ScheduleName, Instant]], Meta(max_length=limits.SCHEDULES_MAX)] = []
-    """Schedules that wait for an earlier tick from now on."""
+    to_ms: Timestamp
+    ticks: Annotated[
+        list[tuple[ScheduleName, Timestamp]], Meta(max_length=limits.SCHEDULES_MAX)
+    ] = []
+    """The schedules whose next tick moves back, with that tick."""
+
+
+class StepTime(Struct, array_like=True, frozen=True, tag=40, forbid_unknown_fields=True):
+    """Step wall time forward without shortening any duration. Only the leader proposes it."""
+
+    to_ms: Timestamp
+    expected_ms: Timestamp = 0
+    """The size of a further step that the nodes are holding back."""
 
 
 WAITING: Final = (TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY)
-"""The states of tasks that have not begun, or wait for another attempt."""
+"""The states of tasks that wait for their first or next attempt."""
 SWEPT_STATES: Final[Mapping[SweepAction, tuple[TaskState, ...]]] = {
     SweepAction.CANCEL: (*WAITING, TaskState.LEASED, TaskState.DEAD),
     SweepAction.REDRIVE: (TaskState.DEAD,),
     SweepAction.DISCARD: (TaskState.DEAD,),
     SweepAction.MOVE: (*WAITING, TaskState.DEAD),
 }
-"""The states in which each action does anything."""
+"""The states to which each bulk action applies."""
 
 
 def swept_states(action: SweepAction, wanted: TaskFilter) -> list[TaskState]:
-    """Return the states of the tasks that a sweep would change; none if it would change none."""
+    """Return the states of the tasks that a bulk action with this filter would change."""
     acts_on = SWEPT_STATES[action]
     return [state for state in acts_on if not wanted.states or state in wanted.states]
 
 
-Settlement: TypeAlias = Ack | Fail | Requeue | Extend
+Settlement: TypeAlias = Ack | Fail | Requeue | Extend | Suspend
+GroupCommand: TypeAlias = (
+    PutGroup | JoinGroup | RetireGroup | SpreadQueue | CopySettings | PreferLeader
+)
 ControlCommand: TypeAlias = (
     EnqueueParts
     | Cancel
@@ -299,27 +379,40 @@ ControlCommand: TypeAlias = (
     | SetValue
     | AddToValue
     | DeleteValues
+    | SetResult
+    | ReportAttempts
+    | Erase
+    | RetryTask
+    | Signal
+    | GroupCommand
+    | GroupSweep
+    | GroupSetQueue
+    | GroupDeleteQueue
 )
-"""What clients may send beyond the life cycle."""
+"""The commands that clients may send in addition to enqueue, lease and the settlements."""
 Command: TypeAlias = (
     Enqueue
     | Lease
+    | WorkerLease
     | Ack
     | Fail
     | Requeue
     | Extend
+    | Suspend
+    | Checkpoint
     | FoundCluster
     | ControlCommand
     | FireSchedule
     | SetTimeBack
+    | StepTime
+    | ReleaseResults
 )
 
 
 def checked_follow_ups(parts: list[EnqueuePart]) -> list[EnqueuePart]:
-    """Return what an acknowledgement enqueues.
+    """Return the follow-ups of an ack, or raise InvalidRequest if there are too many.
 
-    Raises:
-        InvalidRequest: It is too much; the machine would refuse it without words.
+    The state machine would also reject them, but only with an error code.
     """
     count = sum(len(part.tasks) for part in parts)
     if count > limits.FOLLOW_UPS_MAX:
@@ -331,11 +424,11 @@ def checked_follow_ups(parts: list[EnqueuePart]) -> list[EnqueuePart]:
 
 
 def new_tasks(command: Command) -> Iterator[NewTask]:
-    """Yield every task that a command may create, or make copies of."""
+    """Yield every task that a command may create or publish."""
     match command:
         case Enqueue(tasks=tasks):
             yield from tasks
-        case EnqueueParts(parts=parts):
+        case EnqueueParts(parts=parts) | Checkpoint(follow_ups=parts):
             for part in parts:
                 yield from part.tasks
         case Ack(items=items):

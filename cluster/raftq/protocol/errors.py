@@ -1,37 +1,38 @@
-"""Every error a caller can meet, grouped by what the caller can do about it.
+"""Every error that a caller can receive, grouped by what the caller can do about it.
 
-The `code` of each class is stable and append-only: it is what travels on the wire. `facts` carries
-numbers and names (`retry_after_ms`, `path`, `offset`), never only the text.
+The `code` of each class is sent on the wire and never changes. Values that a program may need, such
+as `retry_after_ms`, `path` and `offset`, are passed as keyword arguments in addition to the
+message.
 """
 
 from collections.abc import Mapping
 from typing import ClassVar, Final, TypeAlias
 
-Fact: TypeAlias = int | str | None
+ErrorDetail: TypeAlias = int | str | None
 
 
 class RaftqError(Exception):
-    """Base of all errors of raftq.
+    """The base class of all raftq errors.
 
     Args:
-        message: What was wrong, what was expected, what to do.
-        facts: Values that a program may want; they travel with the error.
+        message: What was wrong, what was expected, and what to do.
+        **facts: Machine-readable details, which are sent with the error.
     """
 
     code: ClassVar[str] = "internal"
 
-    def __init__(self, message: str, /, **facts: Fact) -> None:
+    def __init__(self, message: str, /, **facts: ErrorDetail) -> None:
         super().__init__(message)
         self.message: Final = message
-        self.facts: Final[Mapping[str, Fact]] = facts
+        self.facts: Final[Mapping[str, ErrorDetail]] = facts
 
 
 class InternalError(RaftqError):
-    """A bug in raftq; the node logged it."""
+    """The request hit a bug in raftq. The node has logged it."""
 
 
 class RequestError(RaftqError):
-    """The call is wrong; repeating it unchanged cannot help. Nothing happened."""
+    """The request is invalid and had no effect. Retrying it unchanged will not help."""
 
 
 class InvalidRequest(RequestError):
@@ -47,77 +48,78 @@ class UnknownMethod(RequestError):
 
 
 class UnsupportedVersion(RequestError):
-    """The peer speaks a version that this side does not know."""
+    """The other side uses an unsupported protocol version."""
 
     code = "unsupported_version"
 
 
 class UnknownTask(RequestError):
-    """No such task, or it finished so long ago that it was forgotten."""
+    """The task does not exist, or it finished so long ago that no record of it remains."""
 
     code = "unknown_task"
 
 
 class PayloadTooLarge(RequestError):
-    """A payload, result or whole request is over its limit."""
+    """A payload, a result or the whole request exceeds its size limit."""
 
     code = "payload_too_large"
 
 
 class LeaseLost(RequestError):
-    """The lease was superseded, settled or never existed; the task is no longer this caller's."""
+    """The lease has expired, was settled or never existed. The caller no longer holds the task."""
 
     code = "lease_lost"
 
 
 class TaskCancelled(LeaseLost):
-    """The task was cancelled while this caller ran it: stop; its result is refused."""
+    """The task was cancelled while the caller was running it. Its result is rejected."""
 
     code = "cancelled"
 
 
 class ForgottenTask(UnknownTask):
-    """The task finished, and its outcome is not kept any more."""
+    """The task has finished, and its outcome has been evicted."""
 
     code = "forgotten_task"
 
 
 class UnknownSchedule(RequestError):
-    """There is no such schedule."""
+    """The schedule does not exist."""
 
     code = "unknown_schedule"
 
 
 class Conflict(RequestError):
-    """The same id was used before for something else, or what is asked contradicts what is."""
+    """The id was already used for something else, or the request conflicts with the current
+    state."""
 
     code = "conflict"
 
 
 class KeyTaken(Conflict):
-    """Another live task has the unique key; the text names it."""
+    """Another unfinished task has this unique key. The message names that task."""
 
     code = "key_taken"
 
 
 class EventsLost(RequestError):
-    """This node does not keep events from so far back; read the present state, then go on."""
+    """This node no longer has events that old. Read the current state, then subscribe again."""
 
     code = "events_lost"
 
 
 class Forbidden(RequestError):
-    """The credentials do not allow this."""
+    """The API token does not allow this operation."""
 
     code = "forbidden"
 
 
 class UnavailableError(RaftqError):
-    """Nothing happened; try again, perhaps on another node."""
+    """The request had no effect. Retry it, possibly on another node."""
 
 
 class NotLeader(UnavailableError):
-    """This node is not the leader (any more); `leader` names it if known."""
+    """This node is not the leader. `leader` names the leader if it is known."""
 
     code = "not_leader"
 
@@ -135,43 +137,43 @@ class NotReady(UnavailableError):
 
 
 class QueueFull(UnavailableError):
-    """A quota is used up; acks still pass. `retry_after_ms` says when to try again."""
+    """A quota is exhausted. Acks are still accepted. Retry after `retry_after_ms`."""
 
     code = "queue_full"
 
 
 class RateLimited(UnavailableError):
-    """Too many calls or connections; `retry_after_ms` says when to try again."""
+    """There are too many requests or connections. Retry after `retry_after_ms`."""
 
     code = "rate_limited"
 
 
 class DiskFull(UnavailableError):
-    """The leader's disk is nearly full: enqueues are refused, acks still pass."""
+    """The leader's disk is nearly full. Enqueues are rejected, and acks are still accepted."""
 
     code = "disk_full"
 
 
 class ShuttingDown(UnavailableError):
-    """The node is draining; use another."""
+    """The node is shutting down. Use another one."""
 
     code = "shutting_down"
 
 
 class OutcomeUnknown(RaftqError):
-    """It may have happened. Retry only with the same task id, token or request id."""
+    """The request may have been executed. Retry only with the same task id, token or request id."""
 
     code = "outcome_unknown"
 
 
 class CommitTimeout(OutcomeUnknown):
-    """The deadline passed before the entry was committed or refused."""
+    """The deadline passed before the entry was committed or rejected."""
 
     code = "commit_timeout"
 
 
 class ConnectionLost(OutcomeUnknown):
-    """The connection broke between the call and its answer."""
+    """The connection broke before the response arrived."""
 
     code = "connection_lost"
 
@@ -183,25 +185,25 @@ class LeadershipLost(OutcomeUnknown):
 
 
 class StorageError(RaftqError):
-    """This node must stop: its disk cannot be trusted."""
+    """This node must stop, because its storage cannot be trusted."""
 
     code = "storage"
 
 
 class CorruptRecord(StorageError):
-    """A stored record is damaged; `path` and `offset` say where."""
+    """A stored record is corrupt. `path` and `offset` locate it."""
 
     code = "corrupt_record"
 
 
 class UnsupportedFormat(StorageError):
-    """The data folder was written by an unknown version, another cluster or another node."""
+    """The data directory belongs to an unknown version, another cluster or another node."""
 
     code = "unsupported_format"
 
 
 class DataDirLocked(StorageError):
-    """Another process uses the data folder."""
+    """Another process is using the data directory."""
 
     code = "data_dir_locked"
 
@@ -213,30 +215,32 @@ class SyncFailed(StorageError):
 
 
 class RemovedFromCluster(StorageError):
-    """This node was removed from the cluster; its data folder is of no use there any more."""
+    """This node was removed from the cluster, and its data directory cannot rejoin."""
 
     code = "removed_from_cluster"
 
 
-def _leaves(base: type[RaftqError]) -> dict[str, type[RaftqError]]:
+def _classes_by_code(base: type[RaftqError]) -> dict[str, type[RaftqError]]:
     found = {base.code: base}
     for subclass in base.__subclasses__():
-        found.update((code, cls) for code, cls in _leaves(subclass).items() if code not in found)
+        found.update(
+            (code, cls) for code, cls in _classes_by_code(subclass).items() if code not in found
+        )
     return found
 
 
 ERRORS_BY_CODE: Final[Mapping[str, type[RaftqError]]] = {
-    **_leaves(RaftqError),
+    **_classes_by_code(RaftqError),
     InternalError.code: InternalError,
 }
 
 
-def error_from_code(code: str, message: str, facts: Mapping[str, Fact]) -> RaftqError:
-    """Return the typed error for a code that came over the wire.
+def error_from_code(code: str, message: str, details: Mapping[str, ErrorDetail]) -> RaftqError:
+    """Return the typed error for a code from the wire.
 
-    An unknown code (from a newer server) becomes `InternalError` with the code in its facts.
+    An unknown code from a newer server becomes `InternalError`, with the code in `unknown_code`.
     """
     cls = ERRORS_BY_CODE.get(code)
     if cls is None:
-        return InternalError(message, **{**facts, "unknown_code": code})
-    return cls(message, **facts)
+        return InternalError(message, **{**details, "unknown_code": code})
+    return cls(message, **details)

@@ -1,7 +1,4 @@
-"""The types of single fields: every range and pattern that a message is checked by.
-
-Ranges and patterns are checked while decoding, in C: what has been decoded can be trusted.
-"""
+"""The types of message fields, with the ranges and patterns that decoding validates."""
 
 from enum import StrEnum
 from typing import Annotated, Final, TypeAlias
@@ -17,16 +14,15 @@ TOPIC_PATTERN: Final = r"^[A-Za-z0-9_:@%~-]+(\.[A-Za-z0-9_:@%~-]+)*\Z"
 BINDING_PATTERN: Final = r"^([A-Za-z0-9_:@%~-]+|[*#])(\.([A-Za-z0-9_:@%~-]+|[*#]))*\Z"
 
 TaskId: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
-"""A UUIDv7 made by the producer, as 16 bytes: enqueue is idempotent by it."""
+"""A UUIDv7 that the producer generates. It makes an enqueue idempotent."""
 QueueName: TypeAlias = Annotated[str, Meta(pattern=NAME_PATTERN)]
 WorkerName: TypeAlias = Annotated[str, Meta(pattern=WORKER_PATTERN)]
 RequestId: TypeAlias = Annotated[str, Meta(pattern=WORKER_PATTERN)]
 MemberId: TypeAlias = Annotated[str, Meta(pattern=NAME_PATTERN)]
 PeerAddress: TypeAlias = Annotated[str, Meta(min_length=3, max_length=260)]
-"""`host:port`"""
 ClusterId: TypeAlias = Annotated[str, Meta(pattern=NAME_PATTERN)]
 Token: TypeAlias = Annotated[int, Meta(ge=1, le=limits.TOKEN_MAX)]
-"""Fencing token: one integer that grows over all leases of the cluster."""
+"""A fencing token, which increases across all leases of the cluster."""
 LeaseMs: TypeAlias = Annotated[int, Meta(ge=limits.LEASE_MS_MIN, le=limits.LEASE_MS_MAX)]
 DelayMs: TypeAlias = Annotated[int, Meta(ge=0, le=limits.DELAY_MS_MAX)]
 Priority: TypeAlias = Annotated[int, Meta(ge=0, le=limits.PRIORITY_MAX)]
@@ -41,14 +37,14 @@ Queues: TypeAlias = Annotated[
     list[QueueName], Meta(min_length=1, max_length=limits.QUEUES_PER_LEASE_MAX)
 ]
 Key: TypeAlias = Annotated[str, Meta(min_length=1, max_length=limits.KEY_CHARACTERS_MAX)]
-"""A unique, order, limit or fair key: any text of the application."""
-Instant: TypeAlias = Annotated[int, Meta(ge=0, le=limits.INSTANT_MS_MAX)]
-"""Wall time of the cluster in milliseconds since 1970; 0 means none."""
+"""A unique, order, limit or fair key, which can be any string."""
+Timestamp: TypeAlias = Annotated[int, Meta(ge=0, le=limits.INSTANT_MS_MAX)]
+"""The cluster's wall time in milliseconds since 1970, or 0 if it is not set."""
 Progress: TypeAlias = Annotated[bytes, Meta(max_length=limits.PROGRESS_BYTES_MAX)]
 AttemptsMaxOrDefault: TypeAlias = Annotated[int, Meta(ge=0, le=limits.ATTEMPTS_MAX_LIMIT)]
-"""0 means the queue's."""
+"""0 selects the queue's setting."""
 CrashesMax: TypeAlias = Annotated[int, Meta(ge=0, le=limits.CRASHES_MAX_LIMIT)]
-"""0 means the queue's."""
+"""0 selects the queue's setting."""
 ResultTtlMs: TypeAlias = Annotated[int, Meta(ge=0, le=limits.RESULT_TTL_MS_MAX)]
 BackoffMs: TypeAlias = Annotated[int, Meta(ge=0, le=limits.BACKOFF_MS_MAX)]
 TaskIds: TypeAlias = Annotated[
@@ -56,10 +52,9 @@ TaskIds: TypeAlias = Annotated[
 ]
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**53)]
 Index: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-"""Of a log entry."""
 ScheduleName: TypeAlias = Annotated[str, Meta(pattern=NAME_PATTERN)]
 TaskName: TypeAlias = Annotated[str, Meta(pattern=TASK_NAME_PATTERN)]
-"""What kind of task it is, like the name of a function; many tasks share one."""
+"""The kind of a task, usually the name of its function. Many tasks share one name."""
 Topic: TypeAlias = Annotated[
     str, Meta(pattern=TOPIC_PATTERN, max_length=limits.TOPIC_CHARACTERS_MAX)
 ]
@@ -70,8 +65,6 @@ TopicPattern: TypeAlias = Annotated[
 
 
 class TaskState(StrEnum):
-    """The states of a task."""
-
     SCHEDULED = "scheduled"
     BLOCKED = "blocked"
     READY = "ready"
@@ -82,64 +75,61 @@ class TaskState(StrEnum):
     EXPIRED = "expired"
 
 
-OVER_FOR_GOOD: Final = frozenset({TaskState.DONE, TaskState.CANCELLED, TaskState.EXPIRED})
+TERMINAL_STATES: Final = frozenset({TaskState.DONE, TaskState.CANCELLED, TaskState.EXPIRED})
 """The states that a task never leaves."""
-OVER: Final = OVER_FOR_GOOD | {TaskState.DEAD}
-"""The states in which nothing happens to a task by itself any more; a dead one can be redriven."""
+FINISHED_STATES: Final = TERMINAL_STATES | {TaskState.DEAD}
+"""The finished states. Only a manual retry takes a task out of `dead`."""
 
 
 class Consistency(StrEnum):
     """How fresh a read must be."""
 
     LINEARIZABLE = "linearizable"
-    """Reflects every write acknowledged before the read began, on any node."""
+    """The read reflects every write that was acknowledged before it started, on any node."""
     STALE = "stale"
-    """What the answering node has applied."""
+    """The read reflects what the responding node has applied."""
 
 
 class OnConflict(StrEnum):
-    """What an enqueue does when another live task has its unique key."""
+    """What an enqueue does when another unfinished task has its unique key."""
 
     REJECT = "reject"
-    """Refuse the whole enqueue with `key_taken`."""
+    """Reject the whole enqueue with `key_taken`."""
     EXISTING = "existing"
-    """Answer with the task that has the key; create none."""
+    """Return the task that has the key instead of creating one."""
     REPLACE = "replace"
-    """Cancel the task that has the key, if it is not being run, and take the key."""
+    """Cancel the task that has the key, unless it is running, and take over the key."""
 
 
 class OnParentFailure(StrEnum):
-    """What becomes of a task when one that it depends on does not succeed."""
+    """What happens to a task when one of its parents does not succeed."""
 
     CANCEL = "cancel"
     RUN = "run"
-    """Run all the same: the parent is over."""
+    """Run once the parent has finished, regardless of its outcome."""
     WAIT = "wait"
-    """Wait for a dead parent to be redriven; cancel if it never can be."""
+    """Wait until a dead parent is retried; cancel if it never can be."""
 
 
 class BackoffKind(StrEnum):
-    """How the pause before a retry grows with the number of failures n, from 1."""
+    """How the delay grows after failure n: base, base * n, or base * 2^(n-1)."""
 
     FIXED = "fixed"
-    """base"""
     LINEAR = "linear"
-    """base * n"""
     EXPONENTIAL = "exponential"
-    """base * 2^(n-1)"""
 
 
 class SweepAction(StrEnum):
-    """What a sweep does with each task that it finds."""
+    """What a bulk action does with each matching task."""
 
     CANCEL = "cancel"
-    """Cancel it, unless it is over."""
+    """Cancel the task."""
     REDRIVE = "redrive"
-    """Of a dead task: begin anew, with no failures."""
+    """Retry a dead task, with its failure count reset."""
     DISCARD = "discard"
-    """Of a dead task: give it up for good."""
+    """Discard a dead task permanently."""
     MOVE = "move"
-    """Of a task that is not leased and not over: into another queue."""
+    """Move a waiting or dead task to another queue."""
 
 
 class MissedRuns(StrEnum):
@@ -147,15 +137,15 @@ class MissedRuns(StrEnum):
 
     SKIP = "skip"
     ONE = "one"
-    """Run once, for the newest of them."""
+    """Run once, for the latest missed tick."""
     ALL = "all"
 
 
 class Overlap(StrEnum):
-    """What a schedule does at a tick while the task of an earlier one is not over."""
+    """What a schedule does at a tick while the task of an earlier tick is unfinished."""
 
     ALLOW = "allow"
     SKIP = "skip"
-    """Leave the tick out."""
+    """Skip the tick."""
     REPLACE = "replace"
     """Cancel the earlier task."""

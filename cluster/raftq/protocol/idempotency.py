@@ -1,9 +1,8 @@
-"""Marks: what tells the repetitions of one call from other calls that ask for the same.
+"""Idempotency keys, which distinguish a retry from a new request with the same content.
 
-An enqueue with new ids, a lease, an ack, a fail and a requeue are known again by the ids and tokens
-in them. Of every other call that changes something, a repetition looks like a second call. So who
-makes it gives it a mark, the same for all its tries, and the queue machine keeps the first answer.
-`operations.MARKED` says which calls need one.
+The retry of an enqueue, lease, ack, fail or requeue is recognized by its ids and tokens. Every
+other command carries a key that is the same for all of its attempts, and the state machine stores
+the first response under that key. The wire protocol calls the key a `mark`.
 """
 
 from collections.abc import Callable
@@ -12,65 +11,65 @@ from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct
 
-MARK_BYTES: Final = 16
-MarkId: TypeAlias = Annotated[bytes, Meta(min_length=MARK_BYTES, max_length=MARK_BYTES)]
+IDEMPOTENCY_KEY_BYTES: Final = 16
+IdempotencyKeyId: TypeAlias = Annotated[
+    bytes, Meta(min_length=IDEMPOTENCY_KEY_BYTES, max_length=IDEMPOTENCY_KEY_BYTES)
+]
 AgeMs: TypeAlias = Annotated[int, Meta(ge=0, le=2**53)]
 
 
-class Mark(Struct, array_like=True, frozen=True, gc=False):
-    """Stands beside a call, on the wire and between nodes."""
+class IdempotencyKey(Struct, array_like=True, frozen=True, gc=False):
+    """The idempotency key that accompanies a call, from a client and between nodes."""
 
-    id: MarkId
+    id: IdempotencyKeyId
     age_ms: AgeMs = 0
-    """How long ago the first try began; 0 in the first. An age and no instant: clocks differ."""
-
-
-def mark_of_key(*parts: bytes) -> Mark:
-    """Return the mark of a request that its sender gave a key.
-
-    Args:
-        parts: The key, and all that makes up the request: the same key with another request is
-            another call.
+    """The time since the first attempt. It is an age instead of a timestamp because clocks differ.
     """
-    digest = blake2b(digest_size=MARK_BYTES)
+    is_caller_key: bool = False
+    """Whether the caller chose the key and may retry with it without reporting an age."""
+
+
+def key_from_caller(*parts: bytes) -> IdempotencyKey:
+    """Hash a caller's key together with its request, so that another request gets another key."""
+    digest = blake2b(digest_size=IDEMPOTENCY_KEY_BYTES)
     for part in parts:
         digest.update(len(part).to_bytes(8, "big"))
         digest.update(part)
-    return Mark(digest.digest())
+    return IdempotencyKey(digest.digest(), is_caller_key=True)
 
 
-def new_mark(random_bits: Callable[[int], int]) -> Mark:
-    """Return the mark of a new call."""
-    return Mark(random_bits(8 * MARK_BYTES).to_bytes(MARK_BYTES, "big"))
+def new_idempotency_key(random_bits: Callable[[int], int]) -> IdempotencyKey:
+    return IdempotencyKey(
+        random_bits(8 * IDEMPOTENCY_KEY_BYTES).to_bytes(IDEMPOTENCY_KEY_BYTES, "big")
+    )
 
 
-class Marking:
-    """Gives each try of one call its mark.
+class IdempotencyKeySource:
+    """Provides the idempotency key for each attempt of one call, with its current age.
 
-    Args:
-        mark: Of the first try from here; None if the call has none.
-        clock: Seconds, of a clock that never goes back.
-        began_at: When the first try from here began by that clock, if not now.
+    `began_at` is the time of the first attempt on the monotonic `clock`; it defaults to now.
     """
 
-    __slots__ = ("_began_at", "_clock", "_mark")
+    __slots__ = ("_began_at", "_clock", "_idempotency_key")
 
     def __init__(
-        self, mark: Mark | None, clock: Callable[[], float], began_at: float | None = None
+        self,
+        idempotency_key: IdempotencyKey | None,
+        clock: Callable[[], float],
+        began_at: float | None = None,
     ) -> None:
-        self._mark = mark
+        self._idempotency_key = idempotency_key
         self._clock = clock
         self._began_at = clock() if began_at is None else began_at
 
-    def mark(self, may_have_happened: bool) -> Mark | None:
-        """Return the mark of a try.
-
-        Args:
-            may_have_happened: Whether an earlier try from here may have been done. If not, this one
-                is as good as the first.
-        """
-        mark = self._mark
-        if mark is None or not may_have_happened:
-            return mark
+    def idempotency_key(self, may_have_happened: bool) -> IdempotencyKey | None:
+        """Return the key. Its age only counts once an earlier attempt may have been executed."""
+        idempotency_key = self._idempotency_key
+        if idempotency_key is None or not may_have_happened:
+            return idempotency_key
         passed_ms = int((self._clock() - self._began_at) * 1_000)
-        return Mark(mark.id, mark.age_ms + passed_ms + 1)
+        return IdempotencyKey(
+            idempotency_key.id,
+            idempotency_key.age_ms + passed_ms + 1,
+            idempotency_key.is_caller_key,
+        )

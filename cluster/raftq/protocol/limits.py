@@ -1,4 +1,8 @@
-"""Every bound in raftq, by name. A number that limits something lives here or is configuration."""
+"""Every fixed limit of raftq. A number that limits something is either here or a setting.
+
+The docstrings of the limits that users can meet are published in docs/reference/limits.md.
+`LIMIT_GROUPS` in tests/tidy/reference.py selects them.
+"""
 
 from typing import Final
 
@@ -9,266 +13,363 @@ MINUTE_MS: Final = 60 * SECOND_MS
 HOUR_MS: Final = 60 * MINUTE_MS
 DAY_MS: Final = 24 * HOUR_MS
 
-# What a client may send.
+# Limits on requests.
 REQUEST_BYTES_MAX: Final = 16 * MIB
-"""One HTTP body or one native frame."""
+"""The size of one HTTP body or one native request."""
 REPLY_BYTES_MAX: Final = 32 * MIB
-"""One native frame from a node: the largest lease reply with room to spare."""
+"""One native frame from a node. It must fit the largest lease reply."""
 ROWS_PER_REPLY_MAX: Final = 10_000
-"""Queues, limits or schedules in one reply, because old clients take no more; the next page goes on
-behind."""
+"""Queues, limits or schedules in one page of a reply. Older clients accept no more."""
 FACTS_MAX: Final = 64
-"""Facts in one error on the wire."""
+"""Detail fields in one error on the wire."""
 PAYLOAD_BYTES_MAX: Final = 15 * MIB
+"""The payload of one task, which holds its serialized arguments."""
 RESULT_BYTES_MAX: Final = 1 * MIB
+"""The result of one task."""
 ERROR_TEXT_CHARACTERS_MAX: Final = 4_000
+"""The error message of one attempt."""
 NAME_CHARACTERS_MAX: Final = 128
+"""The name of a queue, task, schedule or worker."""
 TASKS_PER_ENQUEUE_MAX: Final = 10_000
+"""Tasks that one request enqueues on one queue, and tasks in one workflow."""
 QUEUES_PER_LEASE_MAX: Final = 32
+"""Queues in one lease request."""
 LEASES_PER_CALL_MAX: Final = 1_000
+"""Tasks that one request leases."""
 SETTLEMENTS_PER_CALL_MAX: Final = 10_000
 """Items in one batch of ack, fail, requeue or extend."""
 
 PRIORITY_MAX: Final = 9
+"""The lowest priority. 0 is the highest."""
 PRIORITY_DEFAULT: Final = 5
 ATTEMPTS_MAX_LIMIT: Final = 1_000
+"""The highest value of `max_attempts`."""
 ATTEMPTS_MAX_DEFAULT: Final = 5
 DELAY_MS_MAX: Final = 3_660 * DAY_MS
+"""The longest delay before a task starts."""
 LEASE_MS_MIN: Final = 100
+"""The shortest lease."""
 LEASE_MS_MAX: Final = 12 * HOUR_MS
+"""The longest lease. A task can run longer if its worker extends the lease."""
 LEASE_MS_DEFAULT: Final = 30 * SECOND_MS
 WAIT_MS_MAX: Final = 5 * MINUTE_MS
+"""How long one request can wait for a task, a result or a value (long polling)."""
 TIMEOUT_MS_MAX: Final = 10 * MINUTE_MS
+"""The longest timeout of one request."""
 TIMEOUT_MS_DEFAULT: Final = 10 * SECOND_MS
 TOKEN_MAX: Final = 2**63 - 1
 TOKENS_SKIPPED_BY_RESTORE: Final = 2**44
-"""Fencing tokens that a restored cluster leaves out at least, so that it never grants one that the
-old cluster granted after the backup. 300 restores, each of the one before, stay under 2^53, above
-which JSON numbers lose digits in some languages."""
+"""Fencing tokens that a restored cluster skips, so that it never reuses one that the old cluster
+granted after the backup. 170 successive restores stay below 2^52, where the tokens of extra groups
+begin."""
+TOKENS_SKIPPED_BY_GROUP_RESTORE: Final = 2**38
+"""The same for an extra group, whose smaller range of tokens is enough for 170 restores."""
+GROUPS_MAX: Final = 64
+"""The Raft groups of one installation, including the home group and retired groups."""
+SPREAD_QUEUES_MAX: Final = 256
+"""The queues that are spread over the groups of one installation."""
 
 KEY_CHARACTERS_MAX: Final = 256
-"""Of a unique, order, limit or fair key."""
+"""A unique, order, limit or fair key, a key of the key-value store, or an idempotency key."""
 PARENTS_MAX: Final = 1_000
 """Tasks that one task may depend on."""
 PARENTS_PER_CALL_MAX: Final = 200_000
-"""The same over all tasks of one call, which is decoded, and kept in the log, as a whole."""
+"""Dependencies of all tasks in one request, which is decoded and logged as a whole."""
 CHILDREN_MAX: Final = 10_000
 """Unfinished tasks that may depend on one task."""
 FOLLOW_UPS_MAX: Final = 1_000
 """Tasks that one acknowledgement may enqueue."""
 BATCHES_MAX: Final = 1_000
-"""Queues that one enqueue of several batches may name."""
+"""Queues to which one request enqueues tasks."""
 PROGRESS_BYTES_MAX: Final = 4 * KIB
+"""The progress that a running task reports."""
 TASKS_PER_CONTROL_MAX: Final = 1_000
-"""Ids in one cancel or confirm."""
+"""Tasks that one request cancels or confirms."""
 TASKS_PER_SWEEP_MAX: Final = 1_000
-"""Tasks that one sweep changes, or one page of a list shows; the next goes on behind."""
+"""Tasks in one page of a bulk action or a listing."""
 TASKS_LOOKED_AT_MAX: Final = 20_000
-"""Tasks that one sweep or page looks at: it is done in one turn of the loop."""
+"""Tasks that one page of a bulk action or a listing scans."""
 PARKED_PER_COMMAND_MAX: Final = 1_000
-"""Tasks that one command parks at their limit keys, or lets on from there."""
+"""Tasks that one command blocks on their limit keys, or releases from them."""
 DUE_PER_ENTRY_MAX: Final = 5_000
-"""Tasks that one log entry starts because their time has come; as many that it lets expire, and as
-many that it forgets. The next entries go on."""
+"""Tasks that one log entry makes ready, expires or evicts, each. Later entries handle the rest."""
 FORGOTTEN_AT_ONCE: Final = 500
 NEW_AT_ONCE: Final = 1_000
+NEW_OBJECTS_AT_ONCE: Final = 200
 SETTLED_AT_ONCE: Final = 1_000
-"""Tasks that are forgotten, created or settled together, before others may get their turn."""
+"""Tasks that are evicted, created or settled in one step, before the event loop can run."""
 CHILDREN_PER_ENTRY_MAX: Final = 5_000
-"""Children that one log entry tells that a parent is over; the next entries go on."""
+"""Children that one log entry notifies of a finished parent. Later entries handle the rest."""
 TIES_PER_ENTRY_MAX: Final = 100_000
-"""Parents that one log entry tells that a child is over; the next entries go on. One is a twentieth
-of the work of telling a child."""
+"""Parents that one log entry unlinks from a finished child. Each costs a twentieth of notifying a
+child."""
 BACKOFF_MS_MAX: Final = 30 * DAY_MS
+"""The longest backoff before a retry."""
 CRASHES_MAX_LIMIT: Final = 1_000
+"""The highest value of `max_crashes`."""
 RESULT_TTL_MS_MAX: Final = 30 * DAY_MS
+"""The longest result TTL."""
 INSTANT_MS_MAX: Final = 2**53
 CONFIRM_MS_MAX: Final = 7 * DAY_MS
+"""The longest time that a prepared task can wait for its confirmation."""
 WEIGHT_MAX: Final = 1_000
+"""The highest weight of a fair key."""
 FAIR_WEIGHTS_MAX: Final = 10_000
 """Fair keys of one queue that have a weight of their own."""
 RATE_MAX: Final = 1_000_000
+"""The highest number of tasks per period in a rate limit."""
 RATE_PERIOD_MS_MAX: Final = 1 * DAY_MS
+"""The longest period of a rate limit."""
 BURST_MAX: Final = 1_000_000
+"""The largest burst of a rate limit."""
 AGEING_MS_DEFAULT: Final = 1 * MINUTE_MS
-"""A task is taken before those of the next higher priority that became ready so much later."""
+"""The waiting time that counts as much as one priority level."""
 AGEING_MS_MAX: Final = 365 * DAY_MS
+"""The longest waiting time that can be set to count as one priority level."""
 LIMITS_MAX: Final = 10_000
-"""Limit keys with a limit of their own."""
+"""Limit keys that have a limit."""
 SCHEDULES_MAX: Final = 10_000
+"""Schedules in the cluster."""
 SCHEDULE_PAYLOAD_BYTES_MAX: Final = 64 * KIB
+"""The payload of a schedule's task."""
 SCHEDULE_TEXT_CHARACTERS_MAX: Final = 256
+"""A cron expression or the name of a time zone."""
 JITTER_MS_MAX: Final = 1 * DAY_MS
+"""The largest jitter of a schedule."""
 MISSED_RUNS_MAX: Final = 1_000
-"""Missed runs that a schedule with the policy `all` makes up for; older ones are skipped."""
+"""Missed ticks that a schedule with the policy `all` catches up on. Older ones are skipped."""
 EVENTS_KEPT_MAX: Final = 50_000
-"""Newest events that a node keeps for subscribers who come back."""
+"""Recent events that a node keeps for subscribers that reconnect."""
 SUBSCRIPTIONS_MAX: Final = 1_000
 """Subscriptions to events on one node."""
 SUBSCRIPTIONS_PER_CLIENT_MAX: Final = 500
-"""The same of one client: on one native connection, and over all connections of a Python client,
-which has one for each. So nobody takes the places of all others."""
+"""Subscriptions on one native connection, and of one Python client across its connections, so that
+one client cannot use up the node's limit."""
 EVENTS_PER_BATCH_MAX: Final = 200
-"""Events that one subscriber is told before others get their turn."""
+"""Events that one subscriber receives before the next subscriber is served."""
 EVENTS_UNSENT_BYTES_MAX: Final = 64 * KIB
-"""Bytes on their way to a subscriber above which it is told no more until it has taken some."""
+"""Unsent bytes above which a subscriber receives no more events until it has read some."""
 EVENT_MARK_MS: Final = 2 * SECOND_MS
-"""How long a subscriber hears nothing at most: then it is told how far it is."""
+"""The interval at which an idle subscriber receives its current position."""
 EVENTS_STALL_MS: Final = 20 * SECOND_MS
-"""How long a subscriber may take nothing of what it is told."""
+"""How long a subscriber may stop reading before it is disconnected."""
 FORGOTTEN_KEPT_MAX: Final = 50_000
-"""Forgotten tasks that are told from tasks that never were; at least half as many."""
+"""Evicted tasks that are distinguished from unknown ones. At least half as many are always known.
+"""
+
+STEPS_MAX: Final = 1_000
+"""Steps of one task, including its sleeps and waits."""
+STEP_BYTES_MAX: Final = 1 * MIB
+"""The names and values of all steps of one task."""
+SIGNAL_BYTES_MAX: Final = 64 * KIB
+"""The value of one signal."""
+SIGNALS_UNREAD_MAX: Final = 100
+"""Signals that one task has received and not yet waited for."""
+SIGNALS_PER_WAIT_MAX: Final = 16
+"""Signal names for which a task waits at a time."""
+STEP_CHILDREN_MAX: Final = 10_000
+"""Tasks that the steps of one task start or wait for. One step can start 1,000."""
+CHILD_RESULT_BYTES_MAX: Final = 1 * MIB
+"""Results of those tasks that are kept with it. Further ones last only for their result TTL."""
+DURABLE_BYTES_MAX: Final = 1_024 * MIB
+"""Steps and signals of all tasks, which every node holds in memory. Enqueues are rejected from
+15/16 of it, so that running tasks can finish."""
+RESUMES_IDS_MAX: Final = 10_000
+"""Task ids in one request that counts the tasks that a retry would resume."""
+PASSED_OVER_MS: Final = 250
+"""How long a task with steps waits after a worker that cannot run it asked for it."""
+DEBOUNCE_KEY_CHARACTERS_MAX: Final = 240
+"""A debounce key."""
+ATTEMPT_LOG_BYTES_MAX: Final = 16 * KIB
+"""The end of an attempt's log that the history keeps."""
+REPORTS_MAX: Final = 500
+"""Attempts about which one request reports."""
+CALL_SUMMARY_CHARACTERS_MAX: Final = 2_000
+"""The name and arguments of a task in the history. Each argument is cut at 500 characters."""
+SUMMARIZED_PAYLOAD_BYTES_MAX: Final = 1 * MIB
+"""The largest payload whose arguments the history shows and searches."""
+EDITED_PAYLOAD_BYTES_MAX: Final = 1 * MIB
+"""The payload with which a dead task is retried instead of its own."""
+SCHEDULE_RUNS_KEPT: Final = 20
+"""Runs of each schedule whose outcomes are kept regardless of the history's retention."""
+WORKFLOW_TASKS_SHOWN_MAX: Final = 20_000
+"""Tasks of one workflow in a reply."""
+HISTORY_MS_MAX: Final = 3_660 * DAY_MS
+"""The longest retention of history."""
+HISTORY_BACKLOG_BYTES_MAX: Final = 64 * MIB
+"""Records that wait in a node's memory to be written. Further ones leave a gap in its history."""
+RESULT_VALUE_BYTES_IN_MEMORY: Final = 32 * MIB
+"""Celery's and Dramatiq's results in memory, above which the oldest are kept only on disk."""
+RESULT_VALUE_MS_IN_MEMORY: Final = 2 * MINUTE_MS
+"""The minimum time for which such a result stays in memory, where a conditional write sees it."""
 
 MEMBERS_MAX: Final = 7
-"""Nodes in the cluster; each more makes every commit slower."""
-FOLDER_REPLACED_AFTER_MS: Final = 10 * SECOND_MS
-"""How long a member must have been out of the leader's reach before an empty data folder that goes
-by its id takes its place: longer than a restart."""
+"""Nodes in the cluster. Each additional node slows down every commit."""
+DIRECTORY_REPLACED_AFTER_MS: Final = 10 * SECOND_MS
+"""How long a member must be unreachable before an empty data directory with its id replaces it.
+This is longer than a restart."""
 
-# What the queue machine keeps.
+# Limits on the state machine.
 QUEUES_MAX: Final = 100_000
-"""Queues, with deleted ones that are not forgotten yet; one more is refused."""
+"""Queues, including deleted ones that are not evicted yet."""
+QUEUES_RESERVED: Final = 30_000
+"""Further queues that only follow-ups and schedules may create, so that accepted work continues."""
 DELETIONS_PER_FORGETTING: Final = 1_000
-"""After so many deletions, the deleted queues of which no task is remembered are forgotten."""
+"""Until a cluster is upgraded to entry version 6, it evicts deleted queues this rarely."""
 TOPIC_CHARACTERS_MAX: Final = 255
+"""The name of a topic."""
 BINDINGS_MAX: Final = 10_000
+"""Bindings in the cluster."""
 PUBLISHED_BYTES_MAX: Final = 1_024 * MIB
-"""A published payload times its listeners: it is kept once, but checked and counted for each."""
+"""A published payload times its subscribers. It is stored once, but counted for each copy."""
 VALUE_BYTES_MAX: Final = 8 * MIB
+"""One value in the key-value store."""
 VALUES_PER_CALL_MAX: Final = 1_000
+"""Keys that one request reads or deletes."""
 VALUES_KEPT_MAX: Final = 2_000_000
+"""Keys in the key-value store."""
 VALUE_BYTES_KEPT_MAX: Final = 1_024 * MIB
-"""All values with their keys, in the memory of each node; more are refused."""
+"""The size of the key-value store, including keys, which every node holds in memory."""
 TASK_NAMES_MAX: Final = 10_000
-"""Names that are counted. For one more, those without unfinished tasks are forgotten; if there are
-none, the new task has no name."""
+"""Task names in the statistics by name. For one more, names without unfinished tasks are evicted;
+if there are none, the new task keeps its name but is missing from the statistics."""
 CRASHES_MAX: Final = 10
-"""Leases of one task that may run out (the worker died) before the task is dead."""
+"""The default number of crashes after which a task is dead."""
 ERRORS_KEPT_PER_TASK: Final = 10
+"""Unsuccessful attempts in the history of one task. The newest are kept."""
 RESULT_RETENTION_MS: Final = 1 * HOUR_MS
+"""How long an outcome is kept by default."""
 RESULTS_KEPT_MAX: Final = 100_000
-"""Finished tasks that are remembered; the oldest is forgotten first."""
+"""Finished tasks in memory. Above this, the oldest is read from the history until its TTL ends."""
 RETRY_MEMORY_MS: Final = 2 * TIMEOUT_MS_DEFAULT
-"""Finished tasks can be read at least so long, however many they are and however short their own
-time is: a call that is repeated within its default deadline must find out what came of it."""
+"""The minimum time for which a finished task can be read, regardless of its TTL and of
+`RESULTS_KEPT_MAX`, so that a call that is retried within its default timeout finds the outcome."""
 TOMBSTONE_MS: Final = TIMEOUT_MS_MAX + 1 * MINUTE_MS
-"""Lease time for which it is remembered that a task is over, whatever became of its result: the
-longest deadline of a call, which may be repeated until then, and what clocks and links add."""
+"""How long the id of a finished task is recognized even if its outcome is evicted, in lease time.
+It is the longest request timeout, plus a margin for clocks and the network."""
 TOMBSTONES_KEPT_MAX: Final = 2_000_000
-"""Forgotten tasks of which that is remembered, at 60 bytes each; the oldest goes first."""
+"""Tombstones, at 60 bytes each. The oldest is evicted first."""
 TOMBSTONE_MS_MIN: Final = 1 * MINUTE_MS
-"""Lease time for which it is remembered however many they are."""
+"""The lease time for which a tombstone is kept even above `TOMBSTONES_KEPT_MAX`."""
 RESULT_BYTES_KEPT_MAX: Final = 256 * MIB
-"""Results and recorded errors of finished tasks; the oldest is forgotten first."""
+"""Results and recorded errors of finished tasks in memory. The oldest is evicted first."""
 LEASE_REPLY_BYTES_MAX: Final = 8 * MIB
-"""A lease call stops before its payloads pass this; the first task always fits."""
+"""Payloads in one lease response. The first task is granted regardless of its size."""
 LEASE_REQUESTS_KEPT_PER_WORKER: Final = 64
-"""Recent lease calls of one worker whose repetition returns the same leases."""
+"""Recent lease calls of one worker for which a retry returns the same leases."""
 LEASE_REQUESTS_KEPT_MAX: Final = 200_000
 LEASE_TOKENS_KEPT_MAX: Final = 1_000_000
-"""The same over all workers, in calls and in granted leases: the workers silent for longest are
-forgotten first."""
+"""Stored lease calls and their leases, across all workers. The longest idle worker is evicted
+first."""
 WORKER_FORGOTTEN_AFTER_MS: Final = 10 * MINUTE_MS
-"""Lease time after which the lease requests of a silent worker are forgotten."""
+"""The lease time after which the stored lease calls of an idle worker are evicted."""
 ANSWER_MEMORY_MS: Final = TIMEOUT_MS_MAX + 1 * MINUTE_MS
-"""Lease time for which the answer of a call is kept for its repetitions: longer than a call may
-take."""
+"""The lease time for which a response is stored for retries. It exceeds the longest timeout."""
 ANSWERS_KEPT_MAX: Final = 100_000
+"""Responses that are stored for retries. The oldest is evicted first."""
 ANSWER_BYTES_KEPT_MAX: Final = 32 * MIB
-"""The same over all calls, in number and in bytes; the oldest are forgotten first."""
+"""The total size of the stored responses. The oldest is evicted first."""
+USED_KEYS_MAX: Final = 5_000_000
+"""Idempotency keys of HTTP requests within `ANSWER_MEMORY_MS`; a request with one more is
+rejected."""
 LEASE_TIME_STEP_MAX_MS: Final = 60 * SECOND_MS
 """The most that one log entry may advance lease time."""
 
-# What a leader lets in.
+# Limits that the leader's admission control enforces.
 TASKS_LIVE_MAX: Final = 5_000_000
+"""Unfinished tasks in the cluster. Above this, enqueues are rejected with `queue_full`."""
 PAYLOAD_BYTES_LIVE_MAX: Final = 16_384 * MIB
-"""Payload bytes of unfinished tasks in the whole cluster; each node needs up to four times as much
-of its disk."""
+"""Payload bytes of all unfinished tasks. Each node needs up to four times as much disk space."""
 RETRY_AFTER_MS: Final = 1_000
-"""The advice given with `queue_full` and `disk_full`."""
+"""The retry delay that `queue_full` and `disk_full` suggest."""
 WAITERS_MAX: Final = 20_000
 """Lease calls that may wait on one node at a time."""
 WORKER_ANNOUNCE_MS: Final = 3 * SECOND_MS
-"""How often a worker tells the leader that it lives."""
+"""The interval at which a worker announces itself to the leader."""
 WORKER_LISTED_MS: Final = 10 * SECOND_MS
-"""How long it is listed after that."""
+"""How long a worker stays listed after an announcement."""
 WORKERS_LISTED_MAX: Final = 10_000
-"""Workers that a leader knows of; the one that was silent for longest makes room."""
+"""Workers that the leader lists. The longest idle worker is evicted first."""
 TASKS_LISTED_PER_WORKER_MAX: Final = 100
-"""Leased tasks that the list of workers shows of each, oldest first."""
+"""Leased tasks that the worker list shows for each worker, oldest first."""
 DISK_RESERVE_BYTES: Final = 256 * MIB
-"""Free space below which enqueues are refused, so that acks and compaction can go on."""
+"""Free space below which enqueues are rejected, so that acks and compaction can continue."""
 JOURNAL_RESERVE_BYTES: Final = 64 * MIB
-"""Free space that no snapshot and no backup takes: a node that cannot write its journal stops."""
+"""Free space that snapshots and backups never use, because a node stops if it cannot write its
+journal."""
 
-# Log entries and their replication.
+# Limits on log entries and replication.
 ENTRY_BYTES_TARGET: Final = 256 * KIB
-"""A proposal stops taking further commands once it holds this many bytes: one entry is applied in
-one turn of the loop."""
+"""The size at which an entry takes no more commands, so that applying it stays quick."""
 ENTRY_COMMANDS_MAX: Final = 2_000
 ENTRIES_IN_FLIGHT_MAX: Final = 4
 PROPOSALS_WAITING_MAX: Final = 50_000
+"""Commands waiting for a log entry before more are rejected; twice as many for lease, ack, fail,
+requeue and extend."""
 PROPOSAL_BYTES_WAITING_MAX: Final = 64 * MIB
-"""Bytes of commands waiting for a log entry before enqueues are refused; acks still pass."""
+"""Bytes of commands waiting for a log entry above which enqueues are rejected. Acks are still
+accepted."""
 MESSAGE_BYTES_TARGET: Final = 1 * MIB
 """A message to a follower takes no more entries once it holds this many bytes."""
 ENTRIES_PER_MESSAGE_MAX: Final = 1_000
 """Log entries in one message to a follower."""
 JOURNAL_BYTES_WAITING_MAX: Final = 64 * MIB
-"""Bytes that wait for the disk above which a follower takes no further entries."""
+"""Unsynced bytes above which a follower accepts no further entries."""
 WORK_PER_TURN: Final = 3_000
-"""Microseconds of work, as it was counted on a quiet machine, after which others get their turn of
-the loop, also in the middle of a log entry."""
+"""Estimated microseconds of work after which the state machine yields to the event loop, even in
+the middle of a log entry."""
 LOG_CACHE_BYTES: Final = 8 * MIB
-"""Newest log entries in memory; older ones are read from the disk."""
+"""Recent log entries in memory. Older ones are read from disk."""
 PAYLOAD_CACHE_BYTES: Final = 8 * MIB
-"""Payloads in memory: of the newest tasks, and of what was read last."""
+"""Payloads in memory, of the newest and the most recently read tasks."""
 PAYLOAD_CHUNK_BYTES: Final = 64 * KIB
-"""Payloads in one chunk of a snapshot, which is read as one."""
+"""Payload bytes in one snapshot chunk, which is read as a whole."""
 SNAPSHOT_BYTES_PER_TURN: Final = 4 * MIB
-"""Snapshot bytes that are sent to one follower before others get their turn of the loop."""
+"""Snapshot bytes that are sent to one follower in one event-loop iteration."""
 SNAPSHOT_PART_BYTES: Final = 256 * KIB
 """Snapshot bytes in one message to a follower."""
 BACKUP_PIECE_BYTES: Final = 256 * KIB
 """Bytes of a backup that a node reads and sends at a time."""
 BACKUP_PIPE_BYTES: Final = 1 * MIB
-"""Bytes of a backup that wait in the operating system to be read."""
+"""Bytes of a backup that the operating system's pipe buffers."""
 BACKUP_TIMEOUT_MS: Final = 1 * HOUR_MS
-"""How long one backup may take; while it runs, memory that changes is held twice."""
+"""How long one backup may take. While it runs, modified memory pages are held twice."""
 SNAPSHOT_AFTER_BYTES: Final = 64 * MIB
-"""Bytes that a new snapshot would free, after which one is written; or four times as many bytes of
-log since the last one."""
+"""A snapshot is written once it would free this many bytes, or once the log has grown by four times
+as much."""
 SNAPSHOT_AGAIN_AFTER_MS: Final = 5 * SECOND_MS
-"""Pause after a snapshot that failed, of a full disk for example: each attempt costs a fork, and
-much reading and writing."""
+"""The delay after a failed snapshot, because each attempt costs a fork and a lot of I/O."""
 SNAPSHOT_AT_STOP_ENTRIES: Final = 2_000
-"""Log entries since the last snapshot above which a node that is told to stop writes one: they take
-about a second to be applied again."""
+"""Log entries since the last snapshot above which a stopping node writes one. Replaying this many
+takes about a second."""
 SNAPSHOT_AFTER_ENTRIES: Final = 50_000
 """Log entries since the last snapshot after which a new one is written."""
 PEER_FRAME_BYTES_MAX: Final = 64 * MIB
 PEER_BUFFER_BYTES_MAX: Final = 4 * MIB
-"""Bytes waiting for one peer before replication to it pauses: it is slow, or so far behind that the
-leader would go on sending while everybody else waits."""
+"""Unsent bytes for one peer above which replication to it pauses, so that a slow or lagging peer
+does not delay the others."""
 
-# Clients' connections.
+# Limits on client connections.
 NATIVE_CALLS_IN_FLIGHT_MAX: Final = 10_000
 """Unanswered calls on one native connection; reading pauses at this number."""
-CONNECTIONS_PER_ADDRESS_MAX: Final = 1_000
+CONNECTIONS_PER_ADDRESS_MAX: Final = 2_000
+"""Connections from one IP address. Further ones are closed."""
 TOKENS_MAX: Final = 1_000
-"""Tokens in the tokens file of a node."""
+"""API tokens in a node's tokens file."""
 CERTIFICATE_WARNING_MS: Final = 14 * DAY_MS
-"""Rest of a certificate's life in which a node warns that it will expire."""
+"""How long before a certificate expires a node starts to warn."""
 HTTP_HEADER_BYTES_MAX: Final = 16 * KIB
+"""The request line and headers of an HTTP request. A larger request closes the connection."""
 HTTP_FIRST_REQUEST_TIMEOUT_MS: Final = 75 * SECOND_MS
-"""From a new connection to the end of its first request's headers. A load balancer may open
-connections before it needs them."""
+"""The time from a new connection to the end of its first request's headers. A load balancer may
+open connections before it needs them."""
 HTTP_IDLE_TIMEOUT_MS: Final = 620 * SECOND_MS
-"""From the end of one answer to the end of the next request's headers, however they drip. Longer
-than load balancers keep theirs: a request that crosses the node's close is a 502."""
+"""The time from the end of one response to the end of the next request's headers. It exceeds the
+idle timeouts of load balancers, which return 502 if a request crosses the node's close."""
 HTTP_BODY_TIMEOUT_MS: Final = 20 * SECOND_MS
-"""For a whole body, however it drips."""
+"""The time in which a client must send a request body, or read a response."""
 NATIVE_IDLE_TIMEOUT_MS: Final = 10 * MINUTE_MS
+"""How long a native connection without pending requests can be idle before it is closed."""
 HELLO_BYTES_MAX: Final = 64 * KIB
-"""What a client may send before its hello was accepted, calls sent along with it included."""
+"""Bytes that a client may send before its hello is accepted, including pipelined calls."""
 HELLO_TIMEOUT_MS: Final = 5 * SECOND_MS

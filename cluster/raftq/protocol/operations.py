@@ -1,7 +1,7 @@
-"""Every operation that a client can ask for, said once.
+"""Declares every operation once.
 
-From this table come the methods of the native protocol, the paths of the HTTP API, the OpenAPI
-document, and the replies that a client expects.
+The native methods, the HTTP routes, the OpenAPI document and the reply types that a client expects
+are all derived from this table.
 """
 
 from collections.abc import Mapping
@@ -23,17 +23,21 @@ from raftq.protocol.calls import (
     RemoveMember,
     ResetTime,
     ResultCall,
+    ResumesCall,
     SchedulesCall,
     SettingsCall,
     TaskCall,
     TasksCall,
     TransferLeadership,
+    WatchCall,
     WhyCall,
+    WorkerLeaseCall,
     WorkersCall,
 )
 from raftq.protocol.commands import (
     Ack,
     Cancel,
+    Checkpoint,
     Confirm,
     ControlCommand,
     DeleteQueue,
@@ -43,12 +47,50 @@ from raftq.protocol.commands import (
     EnqueueParts,
     Extend,
     Fail,
+    GroupDeleteQueue,
+    GroupSetQueue,
+    GroupSweep,
     Requeue,
     SetLimit,
     SetQueue,
     SetQuota,
     SetSchedule,
+    Signal,
+    Suspend,
     Sweep,
+)
+from raftq.protocol.groups import (
+    CopySettings,
+    GroupsCall,
+    GroupTable,
+    JoinGroup,
+    PreferLeader,
+    PutGroup,
+    RetireGroup,
+    SpreadQueue,
+)
+from raftq.protocol.history import (
+    Erase,
+    ErrorList,
+    ErrorsCall,
+    FindingsCall,
+    HistoryCall,
+    HistoryContent,
+    RecordCall,
+    ReportAttempts,
+    RetryTask,
+    ScheduleRuns,
+    ScheduleRunsCall,
+    SearchCall,
+    SearchPage,
+    Statistics,
+    StatisticsCall,
+    TaskFindings,
+    TaskReport,
+    Workflow,
+    WorkflowCall,
+    WorkflowList,
+    WorkflowsCall,
 )
 from raftq.protocol.replies import (
     ChangeList,
@@ -60,6 +102,7 @@ from raftq.protocol.replies import (
     QueueList,
     QueueStatus,
     Reply,
+    Resumes,
     ScheduleList,
     Settings,
     Settled,
@@ -70,22 +113,29 @@ from raftq.protocol.replies import (
     Why,
     WorkerList,
 )
+from raftq.protocol.steps import Recorded, StepList, StepsCall
 from raftq.protocol.topics import Bind, BindingList, BindingsCall, Publish, Published, Unbind
-from raftq.protocol.values import AddToValue, DeleteValues, SetValue, Sum, ValueList, ValuesCall
+from raftq.protocol.values import (
+    AddToValue,
+    DeleteValues,
+    SetResult,
+    SetValue,
+    Sum,
+    ValueList,
+    ValuesCall,
+)
 
 
 class Operation(NamedTuple):
-    """One thing that a client can ask for."""
-
     name: str
     """The method of the native protocol."""
     call: type[Call]
     reply: type[Reply]
     http: str = ""
-    """Its method, path and query. What these leave of the fields of the call is the body."""
+    """The HTTP method, path and query. The call's remaining fields form the body."""
     summary: str = ""
     part: str = ""
-    """The field of the reply that HTTP answers with; empty for all of it."""
+    """The field of the reply that HTTP returns, or empty for the whole reply."""
 
 
 _READ: Final = "?consistency&timeout_ms"
@@ -98,40 +148,84 @@ OPERATIONS: Final = (
               "POST /v1/tasks", "Enqueue tasks of several queues, all or none"),
     Operation("lease", LeaseCall, Leased,
               "POST /v1/queues/{queue}/leases", "Lease tasks"),
+    Operation("worker_lease", WorkerLeaseCall, Leased,
+              summary="Lease tasks to start now and tasks to prefetch"),
+    Operation("watch", WatchCall, Leased,
+              summary="Wait until tasks could be leased"),
     Operation("ack", Ack, Settled,
               "POST /v1/leases/{token}/ack", "Record a task as done"),
     Operation("fail", Fail, Settled,
-              "POST /v1/leases/{token}/fail", "Record a failed run"),
+              "POST /v1/leases/{token}/fail", "Record a failed attempt"),
     Operation("requeue", Requeue, Settled,
-              "POST /v1/leases/{token}/requeue", "Give a lease back"),
+              "POST /v1/leases/{token}/requeue", "Requeue a leased task"),
     Operation("extend", Extend, Settled,
-              "POST /v1/leases/{token}/extend", "Prolong a lease"),
+              "POST /v1/leases/{token}/extend", "Extend a lease"),
+    Operation("checkpoint", Checkpoint, Recorded,
+              summary="Record a step of a leased task"),
+    Operation("suspend", Suspend, Settled,
+              summary="End a lease until a time, a signal or the end of other tasks"),
 
     Operation("tasks", TasksCall, TaskPage,
               "GET /v1/tasks?filter&after&count_max&consistency&timeout_ms",
-              "List tasks in the order of their enqueue"),
+              "List tasks, oldest first"),
     Operation("newest_tasks", NewestTasksCall, TaskPage,
               "GET /v1/newest-tasks?filter&before&count_max&consistency&timeout_ms",
               "List tasks, newest first"),
     Operation("task_names", NamesCall, NameList,
-              f"GET /v1/task-names{_READ}", "Count tasks and their runs by name"),
+              f"GET /v1/task-names{_READ}", "Read statistics by task name"),
     Operation("task", TaskCall, TaskStatus,
               f"GET /v1/tasks/{{id}}{_READ}&min_index", "Read one task"),
     Operation("edit", Edit, Settled,
-              f"PATCH /v1/tasks/{{id}}{_WRITE}", "Edit a task that waits"),
+              f"PATCH /v1/tasks/{{id}}{_WRITE}", "Edit a waiting task"),
     Operation("result", ResultCall, TaskStatus,
               f"GET /v1/tasks/{{id}}/result{_READ}&min_index&wait_ms",
-              "Read one task, waiting for it to be over"),
+              "Read one task, waiting for it to finish"),
     Operation("why", WhyCall, Why,
-              f"GET /v1/tasks/{{id}}/why{_READ}", "What holds a task back?"),
+              f"GET /v1/tasks/{{id}}/why{_READ}", "Explain why a task is not running"),
     Operation("payload", PayloadCall, TaskPayload,
-              f"GET /v1/tasks/{{id}}/call{_READ}", "Read what a task asks for"),
+              f"GET /v1/tasks/{{id}}/call{_READ}", "Read the payload of a task"),
+    Operation("payload", PayloadCall, TaskPayload,
+              f"GET /v1/tasks/{{id}}/arguments{_READ}", "Read the arguments of a task as JSON"),
+    Operation("steps", StepsCall, StepList,
+              f"GET /v1/tasks/{{id}}/steps{_READ}", "Read the steps and signals of a task"),
+    Operation("signal", Signal, Done,
+              "POST /v1/tasks/{id}/signals", "Send a signal to a task"),
+    Operation("resumes", ResumesCall, Resumes,
+              "GET /v1/resumes?filter&task_ids&consistency&timeout_ms",
+              "Count the cancelled tasks that a retry would resume"),
     Operation("cancel", Cancel, Settled,
               "POST /v1/tasks/{id}/cancel", "Cancel a task"),
     Operation("confirm", Confirm, Settled,
-              "POST /v1/tasks/{id}/confirm", "Let a prepared task go on"),
+              "POST /v1/tasks/{id}/confirm", "Confirm a prepared task"),
     Operation("sweep", Sweep, Swept,
-              "POST /v1/sweeps", "Do one thing with many tasks"),
+              "POST /v1/sweeps", "Apply a bulk action to matching tasks"),
+    Operation("retry_task", RetryTask, Done,
+              "POST /v1/tasks/{id}/retry", "Retry a dead task, optionally with other arguments"),
+
+    Operation("search", SearchCall, SearchPage,
+              "GET /v1/search?name&queue&state&text&since_ms&until_ms&error_group&before&count_max"
+              "&timeout_ms", "Search finished and unfinished tasks"),
+    Operation("record", RecordCall, TaskReport,
+              "GET /v1/tasks/{id}/record?timeout_ms", "Read a task with its attempts and logs"),
+    Operation("erase", Erase, Done,
+              f"DELETE /v1/tasks/{{id}}/record{_WRITE}", "Erase the record of a finished task"),
+    Operation("statistics", StatisticsCall, Statistics,
+              "GET /v1/statistics?span&name&queue&timeout_ms",
+              "Read throughput, failures and percentiles by task name"),
+    Operation("errors", ErrorsCall, ErrorList,
+              "GET /v1/errors?span&name&queue&timeout_ms", "Read groups of errors"),
+    Operation("workflows", WorkflowsCall, WorkflowList,
+              "GET /v1/workflows?before&count_max&timeout_ms", "List workflows, newest first"),
+    Operation("workflow", WorkflowCall, Workflow,
+              "GET /v1/tasks/{id}/workflow?timeout_ms", "Read the workflow of a task"),
+    Operation("schedule_runs", ScheduleRunsCall, ScheduleRuns,
+              "GET /v1/schedules/{name}/runs?timeout_ms", "Read the latest runs of a schedule"),
+    Operation("findings", FindingsCall, TaskFindings,
+              "GET /v1/findings?timeout_ms", "Read the current problems with tasks"),
+    Operation("report_attempts", ReportAttempts, Done,
+              summary="Add logs and outcomes to the records of attempts"),
+    Operation("history", HistoryCall, HistoryContent,
+              summary="Copy the responding node's history"),
 
     Operation("queues", QueuesCall, QueueList,
               "GET /v1/queues?after_name&consistency&timeout_ms", "Read all queues"),
@@ -143,14 +237,14 @@ OPERATIONS: Final = (
     Operation("set_queue", SetQueue, Done,
               f"PATCH /v1/queues/{{queue}}/settings{_WRITE}", "Change settings of a queue"),
     Operation("sweep", Sweep, Swept,
-              "POST /v1/queues/{queue}/purge", "Cancel the tasks of a queue that have not begun"),
+              "POST /v1/queues/{queue}/purge", "Cancel the waiting tasks of a queue"),
     Operation("delete_queue", DeleteQueue, Done,
               f"DELETE /v1/queues/{{queue}}{_WRITE}", "Delete a queue without unfinished tasks"),
 
     Operation("publish", Publish, Published,
-              "POST /v1/topics/{topic}/publish", "Enqueue a task for each listener of a topic"),
+              "POST /v1/topics/{topic}/publish", "Enqueue a task for each subscriber of a topic"),
     Operation("bind", Bind, Done,
-              "POST /v1/queues/{queue}/bind", "Let a queue listen to topics"),
+              "POST /v1/queues/{queue}/bind", "Bind a queue to a topic pattern"),
     Operation("unbind", Unbind, Done,
               "POST /v1/queues/{queue}/unbind", "Remove a binding"),
     Operation("bindings", BindingsCall, BindingList,
@@ -159,7 +253,9 @@ OPERATIONS: Final = (
     Operation("values", ValuesCall, ValueList,
               f"GET /v1/values/{{key}}{_READ}&after&wait_ms", "Read a value, waiting for it"),
     Operation("set_value", SetValue, Done,
-              f"PUT /v1/values/{{key}}{_WRITE}", "Keep a value"),
+              f"PUT /v1/values/{{key}}{_WRITE}", "Set a value"),
+    Operation("set_result", SetResult, Done,
+              summary="Set a value that may move from memory to disk"),
     Operation("delete_values", DeleteValues, Done,
               f"DELETE /v1/values/{{key}}{_WRITE}", "Delete a value"),
     Operation("add_to_value", AddToValue, Sum,
@@ -169,7 +265,7 @@ OPERATIONS: Final = (
               "GET /v1/workers?after_worker&consistency&timeout_ms",
               "List the workers and what they run"),
     Operation("announce_worker", AnnounceWorker, Done,
-              "POST /v1/workers", "Tell that a worker lives, or leaves"),
+              "POST /v1/workers", "Announce a running or stopping worker"),
 
     Operation("settings", SettingsCall, Settings,
               f"GET /v1/quota{_READ}", "Read the quota of the cluster", part="quota"),
@@ -180,7 +276,7 @@ OPERATIONS: Final = (
     Operation("set_limit", SetLimit, Done,
               f"PUT /v1/limits/{{key}}{_WRITE}", "Limit the tasks of a key"),
     Operation("set_limit", SetLimit, Done,
-              f"DELETE /v1/limits/{{key}}{_WRITE}", "Let the tasks of a key start freely"),
+              f"DELETE /v1/limits/{{key}}{_WRITE}", "Remove the limit of a key"),
     Operation("schedules", SchedulesCall, ScheduleList,
               "GET /v1/schedules?after_name&consistency&timeout_ms", "Read all schedules"),
     Operation("schedules", SchedulesCall, ScheduleList,
@@ -191,29 +287,43 @@ OPERATIONS: Final = (
               f"DELETE /v1/schedules/{{name}}{_WRITE}", "Delete a schedule"),
 
     Operation("cluster", ClusterCall, ClusterStatus,
-              "GET /v1/cluster", "What the answering node knows of the cluster"),
+              "GET /v1/cluster", "Read the responding node's view of the cluster"),
     Operation("add_member", AddMember, ClusterStatus,
               "POST /v1/cluster/members", "Add a node"),
     Operation("remove_member", RemoveMember, ClusterStatus,
               f"DELETE /v1/cluster/members/{{member}}{_WRITE}", "Remove a member"),
     Operation("member", MemberCall, ClusterStatus,
-              "GET /v1/cluster/members/{member}/status?timeout_ms", "What one member knows"),
+              "GET /v1/cluster/members/{member}/status?timeout_ms", "Read one member's status"),
     Operation("changes", ChangesCall, ChangeList,
               "GET /v1/cluster/members/{member}/changes?after&timeout_ms",
-              "Who changed what through one member"),
+              "Read one member's audit log"),
     Operation("transfer_leadership", TransferLeadership, ClusterStatus,
-              "POST /v1/cluster/transfer-leader", "Hand leadership over"),
+              "POST /v1/cluster/transfer-leader", "Transfer leadership"),
     Operation("reset_time", ResetTime, ClusterStatus,
               "POST /v1/cluster/reset-time", "Set the cluster's time back to its clocks"),
+
+    Operation("groups", GroupsCall, GroupTable,
+              f"GET /v1/groups{_READ}", "Read the Raft groups and the spread queues"),
+    Operation("put_group", PutGroup, Done, summary="List an extra group, or change its entry"),
+    Operation("join_group", JoinGroup, Done, summary="Turn an unused cluster into an extra group"),
+    Operation("retire_group", RetireGroup, Done, summary="Close an empty extra group forever"),
+    Operation("prefer_leader", PreferLeader, Done, summary="Name the member that should lead"),
+    Operation("spread_queue", SpreadQueue, Done, summary="Declare a queue as spread"),
+    Operation("copy_settings", CopySettings, Done,
+              summary="Store the settings of a spread queue in an extra group"),
+    Operation("group_set_queue", GroupSetQueue, Done,
+              summary="Change the settings of a spread queue in the home group"),
+    Operation("group_sweep", GroupSweep, Swept,
+              summary="Apply a bulk action to one group's part of a spread queue"),
+    Operation("group_delete_queue", GroupDeleteQueue, Done,
+              summary="Delete one group's part of a spread queue"),
 )
 # fmt: on
-"""In the order of the OpenAPI document; some have several paths."""
+"""The order is that of the OpenAPI document. Some operations have several routes."""
 
 _OF_CALL: Final[Mapping[type[Call], Operation]] = {each.call: each for each in OPERATIONS}
 METHODS: Final[Mapping[str, type[Call]]] = {_OF_CALL[call].name: call for call in get_args(Call)}
 METHOD_OF: Final[Mapping[type[Call], str]] = {call: name for name, call in METHODS.items()}
 REPLY_OF: Final[Mapping[type[Call], type[Reply]]] = {each.call: each.reply for each in OPERATIONS}
-"""What answers a call, unless it is refused."""
-MARKED: Final = (Extend, *get_args(ControlCommand))
-"""Calls that need a mark, because nothing in them tells a repetition; see `idempotency`. An
-`Enqueue` is one if its ids may be known."""
+NEEDS_IDEMPOTENCY_KEY: Final = (Extend, *get_args(ControlCommand))
+"""The calls that need an idempotency key, because their content does not identify a retry."""

@@ -1,7 +1,7 @@
-"""What a task, a queue, a limit and a schedule can be told.
+"""The options of tasks, queues, limits and schedules.
 
-All but `NewTask` travel as maps in which defaults are left out: most tasks have few of many
-options, and a program in another language reads names.
+Except for `NewTask`, they are encoded as maps without their defaults, because most tasks set few
+options and names are easier to use from other languages.
 """
 
 from typing import Annotated, Final, TypeAlias
@@ -16,7 +16,6 @@ from raftq.protocol.fields import (
     Count,
     CrashesMax,
     DelayMs,
-    Instant,
     Key,
     MissedRuns,
     OnConflict,
@@ -29,17 +28,20 @@ from raftq.protocol.fields import (
     TaskId,
     TaskName,
     TaskState,
+    Timestamp,
 )
+from raftq.protocol.readable import UuidOf
 
 _DOUBLINGS_MAX: Final = limits.BACKOFF_MS_MAX.bit_length()
-"""A pause that was doubled so often is over every bound."""
+"""After this many doublings, any delay exceeds the maximum."""
 
 
 class Backoff(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The pause before a retry: `base_ms` as `kind` says, at most `max_ms`.
+    """The delay before a retry. It starts at `base_ms` and grows by `kind` up to `max_ms`.
 
-    The jitter takes up to `jitter_percent` of the pause away. It follows from task id and attempt,
-    so that every replica computes the same and many tasks that failed together are spread.
+    Jitter shortens the delay by up to `jitter_percent`, which spreads out tasks that failed
+    together. It is derived from the task id and the attempt, so all replicas compute the same
+    value.
     """
 
     base_ms: BackoffMs = 1_000
@@ -48,7 +50,7 @@ class Backoff(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tru
     jitter_percent: Annotated[int, Meta(ge=0, le=100)] = 20
 
     def pause_ms(self, number: int) -> int:
-        """Return the pause after the first, second, … failure, before the jitter."""
+        """Return the delay after failure `number`, counted from 1, without jitter."""
         match self.kind:
             case BackoffKind.FIXED:
                 pause = self.base_ms
@@ -59,54 +61,65 @@ class Backoff(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tru
         return min(pause, self.max_ms)
 
 
-class TaskOptions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Everything about a task that most tasks do without.
+DebounceKey: TypeAlias = Annotated[
+    str, Meta(min_length=1, max_length=limits.DEBOUNCE_KEY_CHARACTERS_MAX)
+]
+DEBOUNCE_PREFIX: Final = "debounce:"
+"""A debounced task is stored and shown with this and its debounce key as its order key."""
 
-    `expires_at_ms` and `expires_after_ms` (counted from the enqueue) drop a task that was not
-    leased by then; the earlier one counts.
+
+class TaskOptions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The less common options of a task.
+
+    A task expires if it has not been leased by `expires_at_ms` or within `expires_after_ms` of its
+    enqueue, whichever is earlier.
     """
 
-    expires_at_ms: Instant = 0
+    expires_at_ms: Timestamp = 0
     expires_after_ms: DelayMs = 0
     backoff: Backoff | None = None
-    """None means the queue's."""
+    """None selects the queue's backoff."""
     crashes_max: CrashesMax = 0
     unique_key: Key | None = None
     on_conflict: OnConflict = OnConflict.REJECT
     unique_ms: DelayMs = 0
-    """How long the key is taken from the enqueue on; 0 means until the task is over."""
+    """How long after the enqueue the key stays taken. 0 keeps it until the task has finished."""
     order_key: Key | None = None
     limit_key: Key | None = None
     fair_key: Key | None = None
     depends_on: Annotated[list[TaskId], Meta(max_length=limits.PARENTS_MAX)] = []
     on_parent_failure: OnParentFailure = OnParentFailure.CANCEL
     result_ttl_ms: ResultTtlMs = 0
-    """How long the outcome is kept, `RETRY_MEMORY_MS` at least; 0 means the queue's."""
+    """How long the outcome is kept, at least `RETRY_MEMORY_MS`. 0 selects the queue's setting."""
     confirm_within_ms: Annotated[int, Meta(ge=0, le=limits.CONFIRM_MS_MAX)] = 0
-    """Above 0 the task is prepared only, and must be confirmed in time."""
+    """If this is above 0, the task is only prepared and must be confirmed within this time."""
     check_queue: QueueName | None = None
-    """Where a prepared task goes that was not confirmed in time; None means that it expires."""
+    """The queue to which an unconfirmed task moves. If it is None, the task expires instead."""
     name: TaskName | None = None
-    """None means the function's, if the payload is an App's call."""
+    """Defaults to the function's name if the payload is an App's call."""
+    debounce_key: DebounceKey | None = None
+    """The task replaces the waiting tasks with this key, and runs after the running one."""
+    debounce_max_ms: DelayMs = 0
+    """The latest start, counted from the oldest of the replaced calls. 0 is unlimited."""
 
 
 class NewTask(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """A task to enqueue. `delay_ms` counts from the wall time of its log entry.
-
-    Of `delay_ms` and `not_before_at_ms` the later counts.
-    """
+    """A task to enqueue. It starts after `delay_ms` or at `not_before_at_ms`, whichever is
+    later."""
 
     id: TaskId
     payload: Payload
     priority: Priority = limits.PRIORITY_DEFAULT
     delay_ms: DelayMs = 0
     attempts_max: AttemptsMaxOrDefault = 0
-    not_before_at_ms: Instant = 0
+    not_before_at_ms: Timestamp = 0
     options: TaskOptions | None = None
+
+    uuid = UuidOf("id")
 
 
 class Rate(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A token bucket: `count` starts in each `per_ms`, and up to `burst` at once after a pause."""
+    """A token bucket that allows `count` starts per `per_ms`, and up to `burst` at once."""
 
     count: Annotated[int, Meta(ge=1, le=limits.RATE_MAX)]
     per_ms: Annotated[int, Meta(ge=1, le=limits.RATE_PERIOD_MS_MAX)] = 1_000
@@ -122,12 +135,12 @@ AgeingMs: TypeAlias = Annotated[int, Meta(ge=0, le=limits.AGEING_MS_MAX)]
 
 
 class QueueSettings(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """How a queue is run; the defaults are those of a queue that nobody set."""
+    """The settings of a queue, with the defaults of a new queue."""
 
     paused: bool = False
-    """While true nothing of it is leased; enqueues and settlements go on."""
+    """A paused queue grants no leases, but still accepts enqueues and settlements."""
     concurrency: Concurrency | None = None
-    """Tasks that may be leased at a time; None means any number."""
+    """The maximum number of tasks that are leased at a time. None means unlimited."""
     rate: Rate | None = None
     """How fast tasks may be leased."""
     attempts_max: Annotated[int, Meta(ge=1, le=limits.ATTEMPTS_MAX_LIMIT)] = (
@@ -139,19 +152,19 @@ class QueueSettings(Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
         limits.RESULT_RETENTION_MS
     )
     ageing_ms: AgeingMs = limits.AGEING_MS_DEFAULT
-    """How much waiting counts as much as one step of priority; 0 means that none does."""
+    """The waiting time that counts as much as one priority level. 0 turns ageing off."""
     tasks_max: Count | None = None
-    """Unfinished tasks that it may hold."""
+    """The maximum number of unfinished tasks."""
     payload_bytes_max: Count | None = None
-    """Payload bytes of its unfinished tasks."""
+    """The maximum size of the payloads of unfinished tasks."""
     enqueue_rate: Rate | None = None
     """How fast tasks may be enqueued."""
     fair_weights: Weights = {}
-    """Share of each fair key; a key that is not here has 1."""
+    """The share of each fair key. The default weight is 1."""
 
 
 class QueueChanges(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """New values of a queue's settings; what is left out stays as it is."""
+    """Changes to the settings of a queue. Omitted settings stay unchanged."""
 
     paused: bool | UnsetType = UNSET
     concurrency: Concurrency | UnsetType | None = UNSET
@@ -168,13 +181,15 @@ class QueueChanges(Struct, frozen=True, omit_defaults=True, forbid_unknown_field
     expires_unused_ms: Annotated[int, Meta(ge=1_000, le=limits.DELAY_MS_MAX)] | UnsetType | None = (
         UNSET
     )
-    """After so long without use it is deleted, with its tasks. Readers find it beside the settings,
-    in `QueueStatus`: released clients refuse settings that they do not know."""
+    """The queue and its tasks are deleted after this long without use. Replies carry it in
+    `QueueStatus` instead of the settings, because released clients reject unknown settings."""
+    history_ms: Annotated[int, Meta(ge=0, le=limits.HISTORY_MS_MAX)] | UnsetType | None = UNSET
+    """How long finished tasks stay in the history. 0 records nothing, and None selects each node's
+    setting. Replies carry it in `QueueStatus` too."""
 
 
 class Quota(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What the whole cluster may hold and take in; None means that only the program's own limits
-    hold."""
+    """Limits on the whole cluster. Where a field is None, only the built-in limit applies."""
 
     tasks_max: Count | None = None
     payload_bytes_max: Count | None = None
@@ -182,29 +197,27 @@ class Quota(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
 
 
 class KeyLimit(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What holds for all tasks of one limit key together, in whatever queues they are."""
+    """Limits on all tasks with one limit key, across all queues."""
 
     concurrency: Concurrency | None = None
     rate: Rate | None = None
 
 
 class Schedule(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """When a task is enqueued again and again, and what task.
-
-    Exactly one of `cron` and `every_ms` is set.
-    """
+    """A task that is enqueued periodically. Exactly one of `cron` and `every_ms` must be set."""
 
     queue: QueueName
     payload: Payload
     cron: Annotated[str, Meta(max_length=limits.SCHEDULE_TEXT_CHARACTERS_MAX)] | None = None
     """Five fields: minute, hour, day of the month, month, day of the week."""
     timezone: Annotated[str, Meta(max_length=limits.SCHEDULE_TEXT_CHARACTERS_MAX)] = "UTC"
-    """Of `cron`, as the IANA names it."""
+    """The IANA time zone in which `cron` is evaluated."""
     every_ms: Annotated[int, Meta(ge=1_000, le=limits.DELAY_MS_MAX)] | None = None
     missed: MissedRuns = MissedRuns.ONE
     overlap: Overlap = Overlap.ALLOW
     jitter_ms: Annotated[int, Meta(ge=0, le=limits.JITTER_MS_MAX)] = 0
-    """Each run starts up to so much later, by its tick and the schedule's name."""
+    """The maximum extra delay of each task, which is derived from the tick and the schedule's name.
+    """
     paused: bool = False
     priority: Priority = limits.PRIORITY_DEFAULT
     attempts_max: AttemptsMaxOrDefault = 0
@@ -212,7 +225,7 @@ class Schedule(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tr
 
 
 class TaskFilter(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Which tasks: those that match everything that is given."""
+    """Selects the tasks that match all given fields."""
 
     queue: QueueName | None = None
     states: Annotated[list[TaskState], Meta(max_length=16)] = []
@@ -221,10 +234,10 @@ class TaskFilter(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=
     limit_key: Key | None = None
     fair_key: Key | None = None
     priority: Priority | None = None
-    enqueued_before_ms: Instant = 0
-    enqueued_after_ms: Instant = 0
+    enqueued_before_ms: Timestamp = 0
+    enqueued_after_ms: Timestamp = 0
     error_contains: Annotated[str, Meta(max_length=256)] | None = None
-    """Text in the newest error."""
+    """A substring of the latest error."""
     name: TaskName | None = None
 
 
@@ -232,8 +245,8 @@ _Text: TypeAlias = Annotated[str, Meta(max_length=256)]
 
 
 class WorkerDescription(Struct, frozen=True, omit_defaults=True):
-    """What a worker says of itself; `app` is like `mail:app`, `slots` how many tasks it runs at a
-    time."""
+    """A worker's announcement. `app` is a target such as `mail:app`, and `slots` is its
+    concurrency."""
 
     host: _Text = ""
     process: Count = 0
@@ -242,4 +255,4 @@ class WorkerDescription(Struct, frozen=True, omit_defaults=True):
     raftq_version: _Text = ""
     queues: Annotated[list[QueueName], Meta(max_length=256)] = []
     slots: Count = 0
-    started_at_ms: Instant = 0
+    started_at_ms: Timestamp = 0

@@ -1,4 +1,4 @@
-"""Replies keep ids as bytes and instants as milliseconds; these show them as Python's own types."""
+"""Descriptors that present a reply's raw ids and millisecond timestamps as Python types."""
 
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -8,7 +8,7 @@ _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 class UuidOf:
-    """An attribute that is the UUID of the field with this name."""
+    """Presents the named bytes field as a UUID."""
 
     def __init__(self, field: str) -> None:
         self._field = field
@@ -18,7 +18,7 @@ class UuidOf:
 
 
 class TimeOf:
-    """An attribute that is the time, in UTC, of the field with this name; None if that is."""
+    """Presents the named timestamp field as a datetime in UTC, or as None if it is not set."""
 
     def __init__(self, field: str) -> None:
         self._field = field

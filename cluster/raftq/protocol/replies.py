@@ -1,7 +1,4 @@
-"""What calls are answered; `operations` says which by what.
-
-The docstrings of the types are also what the OpenAPI document says of the answers over HTTP.
-"""
+"""The replies to calls. Their class docstrings also appear in the OpenAPI document."""
 
 from typing import TypeAlias
 
@@ -9,6 +6,8 @@ from msgspec import Struct
 
 from raftq.protocol.errors import RaftqError, error_from_code
 from raftq.protocol.fields import QueueName, TaskId, TaskState
+from raftq.protocol.groups import GroupTable
+from raftq.protocol.history import HistoryReply
 from raftq.protocol.options import (
     KeyLimit,
     QueueSettings,
@@ -18,12 +17,13 @@ from raftq.protocol.options import (
     WorkerDescription,
 )
 from raftq.protocol.readable import TimeOf, UuidOf
+from raftq.protocol.steps import Recorded, RecordedStep, StepList
 from raftq.protocol.topics import BindingList, Published
 from raftq.protocol.values import Sum, ValueList
 
 
 class EnqueuedTask(Struct, array_like=True, frozen=True, gc=False):
-    """A task after enqueue; `created` is false if it existed under this id."""
+    """An enqueued task. `created` is false if a task with this id already existed."""
 
     id: TaskId
     state: TaskState
@@ -41,87 +41,93 @@ class LeasedTask(Struct, array_like=True, frozen=True, gc=False):
     attempt: int
     payload: bytes
     lease_ms: int
-    """From the grant."""
+    """The duration of the lease, counted from when it was granted."""
     must_begin: bool = True
-    """It may have an expiry, which its lease ends, or bear few crashes: lease none like it ahead.
-    Older nodes do not tell, so it holds unless a node says otherwise."""
+    """Whether its expiry, crash limit, rate or concurrency limit rules out prefetching it. The
+    oldest nodes do not send this field, so the default is the safe value."""
+    crashes: int = 0
+    """How many of the earlier attempts crashed. Only `worker_lease` sets the crash fields."""
+    needs_isolation: bool = False
+    """Whether the previous attempt crashed, so that the task should run on its own."""
+    dies_on_crash: bool = False
+    """Whether one more crash makes the task dead."""
+    has_steps: bool = False
+    """Whether the task has recorded steps, which the worker must read before it runs one."""
 
     uuid = UuidOf("task_id")
 
 
 class SettledTask(Struct, array_like=True, frozen=True, gc=False):
-    """The outcome of one item: the task's state, or the error code that refused it."""
+    """The result of one item: the task's new state, or the code of the error that rejected it."""
 
     state: TaskState | None
     error_code: str = ""
 
 
 class Enqueued(Struct, array_like=True, frozen=True, tag=1):
-    """Answers an enqueue, in the order of its tasks; `index` is that of the log entry."""
+    """The enqueued tasks, in the order of the request. `index` is the index of the log entry."""
 
     tasks: list[EnqueuedTask]
     index: int = 0
-    """The log index of the entry; a read that gives it as `min_index` sees these tasks."""
+    """A read with this `min_index` sees these tasks."""
 
 
 class Leased(Struct, array_like=True, frozen=True, tag=2):
-    """Answers a lease call; empty if no task became ready in time."""
+    """The granted leases. The list is empty if no task became ready in time."""
 
     leases: list[LeasedTask]
     is_repeat: bool = False
-    """The request was granted before: these are the leases of it that are still held, if any."""
+    """Whether this was a retry, so that these are the original leases that are still held."""
 
 
 class Settled(Struct, array_like=True, frozen=True, tag=3):
-    """What became of each item of a call, in their order."""
+    """The result of each item, in the order of the request."""
 
     items: list[SettledTask]
     index: int = 0
 
 
 class Rejected(Struct, array_like=True, frozen=True, tag=4):
-    """The whole command was refused and changed nothing; `code` is one of `errors`."""
+    """The command was rejected and changed nothing. `code` identifies a class in `errors`."""
 
     code: str
     message: str
     retry_after_ms: int = 0
-    """When another try may succeed; 0 if none can tell."""
+    """The delay after which a retry may succeed, or 0 if that is unknown."""
 
     def error(self) -> RaftqError:
-        """Return it as the error that the command's caller gets."""
-        facts = {"retry_after_ms": self.retry_after_ms} if self.retry_after_ms else {}
-        return error_from_code(self.code, self.message, facts)
+        details = {"retry_after_ms": self.retry_after_ms} if self.retry_after_ms else {}
+        return error_from_code(self.code, self.message, details)
 
 
 class Founded(Struct, array_like=True, frozen=True, tag=7):
-    """The identity of the cluster that counts."""
+    """The id that the cluster has been assigned."""
 
     cluster_id: str
 
 
 class Done(Struct, array_like=True, frozen=True, tag=8):
-    """Whether something was set that was not so before, and the log index of that."""
+    """Whether the command changed anything, and the index of its log entry."""
 
     is_changed: bool
     index: int = 0
-    """The log index of the entry."""
 
 
 class Swept(Struct, array_like=True, frozen=True, tag=9):
-    """What a sweep changed, or would change, and how it goes on; `next_after` is null at its end.
+    """How many tasks one page of a bulk action changed, or would change in a dry run.
 
-    `until` and `index` are null for a dry run.
+    `next_after` is null after the last page. `until` and `index` are null in a dry run.
     """
 
     tasks: int
     next_after: int | None
     until: int
-    """What the next one must give as `until`."""
+    """Pass this as `until` for the next page."""
     index: int = 0
 
 
 class Attempt(Struct, array_like=True, frozen=True, gc=False):
-    """One run that did not succeed."""
+    """An attempt that did not succeed."""
 
     number: int
     worker: str
@@ -133,21 +139,22 @@ class Attempt(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Cause(Struct, array_like=True, frozen=True):
-    """The task whose end had others cancelled that waited for it."""
+    """The task whose failure caused its descendants to be cancelled."""
 
     id: TaskId
     queue: QueueName
     state: TaskState
     error: str = ""
-    """Its newest reason of failure."""
+
+    uuid = UuidOf("id")
 
 
 class TaskStatus(Struct, array_like=True, frozen=True, tag=103):
-    """One task; `result` and `progress` are null if there is none, or if it is not UTF-8 text.
+    """The status of a task. `result` and `progress` are null if they are absent or not UTF-8.
 
-    `lag_ms` tells how old a stale answer may be; it is null in others. `cause` is there for a task
-    that was cancelled because another did not succeed: the one with which it began. If `is_call`,
-    `result_value` and `progress_value` are what an App's function returned and reported.
+    `lag_ms` is the maximum age of a stale read, and null for other reads. `cause` is present if the
+    task was cancelled because an ancestor did not succeed. If `is_call` is true, `result_value` and
+    `progress_value` hold the decoded values of an App's function.
     """
 
     id: TaskId
@@ -155,41 +162,42 @@ class TaskStatus(Struct, array_like=True, frozen=True, tag=103):
     state: TaskState
     priority: int
     failures: int
-    """Runs that ended with `fail`."""
+    """The number of attempts that failed."""
     crashes: int
-    """Leases that ran out."""
+    """The number of attempts whose worker died or whose lease expired."""
     attempts: int
-    """Runs begun, without those that were given back."""
+    """The number of attempts that were started, excluding requeued ones."""
     attempts_max: int
     token: int | None
     """The newest lease's fencing token; None before the first lease."""
     result: bytes | None
     errors: list[str]
-    """The newest reasons of failure, oldest first."""
+    """The latest errors, oldest first."""
     not_before_at_ms: int
     enqueued_at_ms: int
     finished_at_ms: int | None
     history: list[Attempt] = []
-    """The newest attempts that did not succeed, oldest first."""
+    """The latest unsuccessful attempts, oldest first."""
     progress: bytes | None = None
-    """What the newest lease told last."""
     worker: str | None = None
-    """Who runs it, or ran it last, if that is known."""
+    """The worker that runs the task or ran it last, if known."""
     options: TaskOptions | None = None
     sequence: int = 0
-    """Its place among all tasks of the cluster, from 1."""
+    """The task's position among all tasks of the cluster, from 1."""
     applied_index: int = 0
-    """The log index of the state that this was read from."""
+    """The log index of the state from which this status was read."""
     lag_ms: int | None = None
-    """Of a stale read: how long ago this node last heard that it was up to date, at most; None if
-    the read is not stale."""
     cause: Cause | None = None
-    """Of a task that was cancelled because another did not succeed: the one that began it."""
     name: str | None = None
     leased_at_ms: int | None = None
-    """Since when `worker` has it."""
     is_call: bool = False
     """Whether it is an App's call whose result and progress are MessagePack."""
+    is_resumable: bool = False
+    """Whether it was cancelled by the death of an ancestor, and resumes if that is retried."""
+    replaced_by: TaskId | None = None
+    """If it was cancelled by debouncing, a newer call whose outcome stands for this one's."""
+    steps: list[RecordedStep] = []
+    """Only the history stores the steps here. Replies leave it empty; see `StepsCall`."""
 
     uuid = UuidOf("id")
     enqueued_at = TimeOf("enqueued_at_ms")
@@ -199,84 +207,98 @@ class TaskStatus(Struct, array_like=True, frozen=True, tag=103):
 
 
 class TaskPayload(Struct, array_like=True, frozen=True, tag=116):
-    """What a task asks for."""
+    """The payload of a task."""
 
     id: TaskId
     payload: bytes | None
-    """None if the task is over for good: then it is not kept."""
+    """None if the task is done, cancelled or expired, because the payload is then deleted."""
+
+    uuid = UuidOf("id")
 
 
 class TaskPage(Struct, array_like=True, frozen=True, tag=111):
-    """Tasks in the order of their enqueue; `next_after` is null when all were looked at."""
+    """A page of tasks in enqueue order. `next_after` is null on the last page."""
 
     tasks: list[TaskStatus]
     matched: int
-    """How many of those looked at match; more than `tasks` if only counted."""
+    """How many of the scanned tasks match. It exceeds `len(tasks)` if they were only counted."""
     next_after: int | None
-    """What the next call must give as `after`; None if all were looked at."""
 
 
 class Reason(Struct, array_like=True, frozen=True):
-    """One rule that holds a task back."""
+    """One reason why a task is not running."""
 
     rule: str
-    """`not_before`, `parents`, `order_key`, `limit_key`, `unconfirmed`, `priority`, `behind`,
-    `paused`, `queue_concurrency`, `queue_rate`, `given_back`, `leased`, `over` or `nothing`."""
+    """`not_before`, `sleep`, `signal`, `tasks`, `parents`, `order_key`, `limit_key`, `unconfirmed`,
+    `behind`, `paused`, `queue_concurrency`, `queue_rate`, `given_back`, `leased`, `over` or
+    `nothing`."""
     text: str
     facts: dict[str, int | str | list[str]]
 
 
 class Why(Struct, array_like=True, frozen=True, tag=112):
-    """What holds a task back; the first reason is the one that must go first."""
+    """The reasons why a task is not running. The first one must be resolved first."""
 
     id: TaskId
     state: TaskState
     reasons: list[Reason]
 
+    uuid = UuidOf("id")
+
+
+class Resumes(Struct, array_like=True, frozen=True, tag=90):
+    """How many dead tasks a retry would cover, and how many of their descendants would resume."""
+
+    dead: int
+    descendants: int
+    resumable: int = 0
+    """The descendants that a discard would cancel permanently. This includes those that another
+    dead task keeps cancelled, such as a join with two dead parents."""
+
 
 class QueueStatus(Struct, array_like=True, frozen=True, tag=104):
-    """Tasks of a queue for each state; of its settings those that are not the defaults."""
+    """A queue's number of tasks in each state, and the settings that differ from the defaults."""
 
     queue: QueueName
     enqueued: int
     counts: dict[str, int]
     settings: QueueSettings = QueueSettings()
     payload_bytes: int = 0
-    """Of unfinished tasks."""
+    """The payload bytes of unfinished tasks."""
     oldest_ready_at_ms: int | None = None
-    """When the task that is given out next became ready."""
+    """When the next task to be leased became ready."""
     expires_unused_ms: int | None = None
+    retrying: int = 0
+    """How many of the scheduled, blocked and ready tasks have had a failed attempt."""
+    history_ms: int | None = None
 
 
 class QueueList(Struct, array_like=True, frozen=True, tag=113):
-    """Queues, oldest first; `next_after` is null when these are the last."""
+    """A page of queues, oldest first. `next_after` is null on the last page."""
 
     queues: list[QueueStatus]
     next_after: str | None = None
-    """What the next call must give as `after`; None if these are the last."""
 
 
 class LimitStatus(Struct, array_like=True, frozen=True):
-    """A limit key that is set or in use; `parked` tasks wait for it."""
+    """A limit key that has a limit or is in use. `parked` counts the tasks that it blocks."""
 
     key: str
     limit: KeyLimit
     leased: int
     parked: int
-    """Tasks that wait for the key."""
 
 
 class Settings(Struct, array_like=True, frozen=True, tag=114):
-    """Limit keys, in their order; `next_after` is null when these are the last."""
+    """A page of limit keys, sorted by key. `next_after` is null on the last page."""
 
     quota: Quota
     limits: list[LimitStatus]
     next_after: str | None = None
-    """What the next call must give as `after`; None if these are the last."""
 
 
 class ScheduleStatus(Struct, array_like=True, frozen=True):
-    """One schedule and where it stands."""
+    """A schedule with its next tick and its counters."""
 
     name: str
     schedule: Schedule
@@ -286,22 +308,22 @@ class ScheduleStatus(Struct, array_like=True, frozen=True):
     last_task: TaskId | None
     runs: int
     skipped: int
-    """Ticks that were left out: missed, or because of an overlap."""
+    """The number of ticks that were missed or skipped because of an overlap."""
 
 
 class ScheduleList(Struct, array_like=True, frozen=True, tag=115):
-    """Schedules, by name; `next_after` is null when these are the last."""
+    """A page of schedules, sorted by name. `next_after` is null on the last page."""
 
     schedules: list[ScheduleStatus]
     next_after: str | None = None
-    """What the next call must give as `after`; None if these are the last."""
 
 
 class NameStatus(Struct, array_like=True, frozen=True):
-    """The tasks of one name: `unfinished` (`dead` among them) now, the rest since it is known.
+    """The statistics of one task name.
 
-    `runs` have ended, `failures` of them by an error or a crash. `wait_ms` is how long all of them
-    together were due before their leases, `run_ms` how long these lasted.
+    `unfinished` and `dead` are current counts, and `unfinished` includes `dead`. The others are
+    totals: `runs` counts completed attempts, `failures` those that failed or crashed, `wait_ms` the
+    time that they waited while due, and `run_ms` the time that they were leased.
     """
 
     name: str
@@ -315,7 +337,7 @@ class NameStatus(Struct, array_like=True, frozen=True):
 
 
 class NameList(Struct, array_like=True, frozen=True, tag=118):
-    """The names of tasks, in their order."""
+    """The statistics of all task names, sorted by name."""
 
     names: list[NameStatus]
 
@@ -328,11 +350,13 @@ class HeldTask(Struct, array_like=True, frozen=True, gc=False):
     name: str | None
     leased_at_ms: int
 
+    uuid = UuidOf("id")
+
 
 class WorkerStatus(Struct, array_like=True, frozen=True):
-    """One worker, and the oldest of the tasks that it has `leased`.
+    """A worker and the oldest of the tasks that it has leased.
 
-    `about` and `silent_ms` are null for one that holds leases and does not announce itself.
+    `about` and `silent_ms` are null for a worker that holds leases but does not announce itself.
     """
 
     worker: str
@@ -343,32 +367,32 @@ class WorkerStatus(Struct, array_like=True, frozen=True):
 
 
 class WorkerList(Struct, array_like=True, frozen=True, tag=119):
-    """Workers, by name; `next_after` is null when these are the last."""
+    """A page of workers, sorted by name. `next_after` is null on the last page."""
 
     workers: list[WorkerStatus]
     next_after: str | None = None
 
 
 class NodeStatus(Struct, array_like=True, frozen=True):
-    """One member as the answering node sees it."""
+    """One member, as the responding node sees it."""
 
     id: str
     native_address: str
     http_address: str
     peer_address: str
     role: str
-    """`leader`, `follower`, `candidate` or, for a member out of reach, `unknown`."""
+    """`leader`, `follower`, `candidate`, or `unknown` if the member is unreachable."""
     reachable: bool
     is_voter: bool = True
-    """False for a learner: it gets the log, and counts in no majority until it has caught up."""
+    """False for a learner, which receives the log but is not part of any quorum."""
     trouble: str = ""
-    """What is wrong with it, in words; empty if nothing is known to be."""
+    """A health warning, or empty if none is known."""
     version: str = ""
-    """Of its raftq; empty if it has not told."""
+    """The member's raftq version, or empty if it has not reported one."""
 
 
 class Finding(Struct, array_like=True, frozen=True):
-    """Something that an operator should know, and what to do; a note need not be a fault."""
+    """A problem that an operator should know about, with advice. A note may be harmless."""
 
     code: str
     text: str
@@ -377,7 +401,7 @@ class Finding(Struct, array_like=True, frozen=True):
 
 
 class ClusterStatus(Struct, array_like=True, frozen=True, tag=105):
-    """What the answering node knows about the cluster."""
+    """The responding node's view of the cluster."""
 
     cluster_id: str
     node: str
@@ -388,14 +412,13 @@ class ClusterStatus(Struct, array_like=True, frozen=True, tag=105):
     state_hash: str
     nodes: list[NodeStatus]
     time_ahead_ms: int = 0
-    """How far the cluster's time is ahead of its members' clocks; only the leader knows."""
+    """How far the cluster's time is ahead of the members' clocks. Only the leader reports it."""
     findings: list[Finding] = []
-    """Of the answering node."""
     disk_free_bytes: int | None = None
 
 
 class Change(Struct, array_like=True, frozen=True):
-    """Who changed what, when, from where; `outcome` is `ok` or `outcome_unknown`."""
+    """An entry of the audit log. `outcome` is `ok` or `outcome_unknown`."""
 
     number: int
     at_ms: int
@@ -407,14 +430,14 @@ class Change(Struct, array_like=True, frozen=True):
 
 
 class ChangeList(Struct, array_like=True, frozen=True, tag=126):
-    """The newest changes through one node since its start, oldest first."""
+    """The latest entries of one node's audit log, oldest first."""
 
     changes: list[Change]
 
 
-KeptReply: TypeAlias = Enqueued | Settled | Rejected | Done | Swept | Published | Sum
-"""What is kept for the repetitions of a call."""
-CommandReply: TypeAlias = KeptReply | Leased | Founded
+StoredReply: TypeAlias = Enqueued | Settled | Rejected | Done | Swept | Published | Sum
+"""The replies that are stored for retries."""
+CommandReply: TypeAlias = StoredReply | Leased | Founded | Recorded
 ReadReply: TypeAlias = (
     TaskStatus
     | QueueStatus
@@ -428,12 +451,15 @@ ReadReply: TypeAlias = (
     | WorkerList
     | BindingList
     | ValueList
+    | StepList
+    | Resumes
+    | GroupTable
 )
-Reply: TypeAlias = CommandReply | ReadReply | ClusterStatus | ChangeList
+Reply: TypeAlias = CommandReply | ReadReply | ClusterStatus | ChangeList | HistoryReply
 
 
 class HelloReply(Struct, array_like=True, frozen=True):
-    """What a node answers to `hello`: who it is and where the others are."""
+    """The reply to `hello`: the node's identity and the addresses of the other members."""
 
     version: int
     node: str
@@ -441,6 +467,10 @@ class HelloReply(Struct, array_like=True, frozen=True):
     leader: str | None
     nodes: list[NodeStatus]
     takes_marks: bool = False
-    """Whether a request may have a mark; nodes before it was known refuse one."""
+    """Whether a request may carry an idempotency key. Older nodes reject one."""
     takes_give_up: bool = False
-    """Whether there is the method `give_up`."""
+    """Whether the node supports the method `give_up`."""
+    group: int = 0
+    """The number of the node's Raft group. The home group has 0."""
+    has_groups: bool = False
+    """Whether this home group lists extra groups. The notification `groups` announces changes."""

@@ -1,6 +1,7 @@
-"""Topics: their messages, which pattern matches which topic, and what a listener's copy is.
+"""The messages of topics, the matching of patterns, and the copies that a publish creates.
 
-A listener is a queue, or a named task in a queue. Replicas apply these rules, so they never change.
+A subscriber (`listener`) is a queue, or a named task in a queue. Replicas apply these rules, so
+they must never change.
 """
 
 from hashlib import blake2b
@@ -25,16 +26,16 @@ from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.readable import UuidOf
 
 FAMILY_BYTES: Final = 8
-"""The ids of all copies of one task begin alike."""
+"""The ids of all copies of one published task share a prefix of this length."""
 _UUID_VERSION: Final = 8
 _NO_OPTIONS: Final = TaskOptions()
 
 
 class Binding(Struct, array_like=True, frozen=True):
-    """A queue that listens to the topics of a pattern.
+    """Subscribes a queue to the topics that match a pattern.
 
-    The other fields hold for its copies, unless their publisher says otherwise. With `name` among
-    the options, it is a listener beside others of the same queue.
+    The other fields are defaults for its copies, which the publisher can override. A binding with a
+    `name` in its options is a separate subscriber within the queue.
     """
 
     queue: QueueName
@@ -46,26 +47,26 @@ class Binding(Struct, array_like=True, frozen=True):
 
     @property
     def name(self) -> str | None:
-        """Of its copies."""
+        """The task name of its copies."""
         return None if self.options is None else self.options.name
 
     @property
     def listener(self) -> str:
-        """Who gets one copy, however many of its patterns match."""
+        """The subscriber, which gets one copy even if several of its patterns match."""
         return self.queue if self.name is None else f"{self.queue}/{self.name}"
 
     @property
     def key(self) -> str:
-        """What tells it from all others, and gives them their order."""
+        """The unique key by which bindings are identified and sorted."""
         return f"{self.listener} {self.pattern}"
 
 
 class Bind(Binding, array_like=True, frozen=True, tag=31, forbid_unknown_fields=True):
-    """Add a binding, or replace that of the same listener and pattern."""
+    """Add a binding, or replace the one with the same subscriber and pattern."""
 
 
 class Unbind(Struct, array_like=True, frozen=True, tag=32, forbid_unknown_fields=True):
-    """Remove a binding; the copies that it brought stay."""
+    """Remove a binding. Its existing copies remain."""
 
     queue: QueueName
     pattern: TopicPattern
@@ -73,7 +74,7 @@ class Unbind(Struct, array_like=True, frozen=True, tag=32, forbid_unknown_fields
 
 
 class Publish(Struct, array_like=True, frozen=True, tag=33, forbid_unknown_fields=True):
-    """Enqueue a copy of a task for each listener of a topic, all or none."""
+    """Atomically enqueue a copy of a task for each subscriber of a topic."""
 
     topic: Topic
     task: NewTask
@@ -83,14 +84,14 @@ BindingKey = Annotated[str, Meta(max_length=1_024)]
 
 
 class BindingsCall(Struct, array_like=True, frozen=True, tag=122, forbid_unknown_fields=True):
-    """Read all bindings, or those behind one."""
+    """List a page of bindings."""
 
     consistency: Consistency = Consistency.LINEARIZABLE
     after: BindingKey | None = None
 
 
 class Copy(Struct, array_like=True, frozen=True, gc=False):
-    """The task of one listener; `created` is false if it existed."""
+    """The task of one subscriber. `created` is false if it already existed."""
 
     id: TaskId
     state: TaskState
@@ -102,23 +103,24 @@ class Copy(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Published(Struct, array_like=True, frozen=True, tag=10):
-    """One task for each listener, perhaps none; `index` is that of the log entry."""
+    """One task for each subscriber, if there are any. `index` is the index of the log entry."""
 
     tasks: list[Copy]
     index: int = 0
 
 
 class BindingList(Struct, array_like=True, frozen=True, tag=122):
-    """Bindings, by their listeners; `next_after` is null when these are the last."""
+    """A page of bindings, sorted by subscriber. `next_after` is null on the last page."""
 
     bindings: list[Binding]
     next_after: str | None = None
 
 
 def matches(pattern: str, topic: str) -> bool:
-    """Tell whether a pattern matches a topic, in a time that grows with the sum of their words."""
+    """Return whether a pattern matches a topic, in time linear in the number of their words."""
     words = topic.split(".")
-    # Bit n: the first n words are matched.
+    # This simulates all matches at once: bit n of `reached` is set if the pattern so far can match
+    # the first n words.
     places = {"*": (1 << len(words)) - 1}
     for at, word in enumerate(words):
         places[word] = places.get(word, 0) | 1 << at
@@ -129,24 +131,24 @@ def matches(pattern: str, topic: str) -> bool:
 
 
 def family_of(published_id: TaskId) -> bytes:
-    """Return how the ids of a published task's copies begin."""
+    """Return the id prefix that the copies of a published task share."""
     head = bytearray(blake2b(published_id, digest_size=FAMILY_BYTES).digest())
     head[6] = _UUID_VERSION << 4 | head[6] & 0x0F
     return bytes(head)
 
 
 def is_copy(task_id: TaskId) -> bool:
-    """Tell whether an id is like that of a copy."""
+    """Return whether an id has the form of a copy's id."""
     return task_id[6] >> 4 == _UUID_VERSION
 
 
 def are_siblings(one: TaskId, other: TaskId) -> bool:
-    """Tell whether two ids are like those of copies of one task."""
+    """Return whether two ids have the form of copies of one task."""
     return is_copy(one) and one[:FAMILY_BYTES] == other[:FAMILY_BYTES]
 
 
 def copy_for(binding: Binding, task: NewTask) -> NewTask:
-    """Return a listener's copy; publishing the same id again gives the same."""
+    """Return a subscriber's copy. Publishing the same id again produces the same copy."""
     tail = bytearray(blake2b(task.id + binding.listener.encode(), digest_size=8).digest())
     tail[0] = 0x80 | tail[0] & 0x3F  # The variant of a UUID.
     return NewTask(
@@ -164,7 +166,7 @@ def _options(binding: Binding, published: TaskOptions) -> TaskOptions:
     fields = structs.asdict(published)
     given = {name: each for name, each in fields.items() if each != getattr(_NO_OPTIONS, name)}
     given["name"] = binding.name or published.name
-    # Keys hold in the whole cluster: the copies would refuse, or wait for, each other.
+    # Keys are cluster-wide, so without a suffix the copies would conflict with each other.
     for name in ("unique_key", "order_key"):
         if name in given:
             key = f"{given[name]}@{binding.listener}"

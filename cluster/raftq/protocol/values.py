@@ -1,4 +1,4 @@
-"""The messages of values: bytes and counters by key, replicated like tasks, kept for a time."""
+"""The messages of the key-value store, which holds replicated bytes and counters with a TTL."""
 
 from typing import Annotated, Final, TypeAlias
 
@@ -13,7 +13,7 @@ Keys: TypeAlias = Annotated[list[Key], Meta(min_length=1, max_length=limits.VALU
 
 
 class SetValue(Struct, array_like=True, frozen=True, tag=34, forbid_unknown_fields=True):
-    """Keep a value for `ttl_ms`; 0 means until it is deleted."""
+    """Set a value that expires after `ttl_ms`. A TTL of 0 means that it never expires."""
 
     key: Key
     ttl_ms: DelayMs
@@ -21,8 +21,25 @@ class SetValue(Struct, array_like=True, frozen=True, tag=34, forbid_unknown_fiel
     if_absent: bool = False
 
 
+class SetResult(SetValue, tag=49, frozen=True):
+    """Set a value that may later move from memory to the nodes' history (entry version 6).
+
+    Reads find it there until it expires. `if_absent` and counters see only what is in memory.
+    """
+
+
+class ReleaseResults(Struct, array_like=True, frozen=True, tag=50, forbid_unknown_fields=True):
+    """Drop results from memory that were written after one log index and up to another.
+
+    Only the leader proposes it, once a majority has those entries durably in its history.
+    """
+
+    after: Index
+    through: Index
+
+
 class AddToValue(Struct, array_like=True, frozen=True, tag=35, forbid_unknown_fields=True):
-    """Add to a value that is a decimal number, or to 0, unless the sum is out of the bounds."""
+    """Add to a decimal counter, which starts at 0, unless the sum would be out of bounds."""
 
     key: Key
     amount: Number
@@ -32,13 +49,11 @@ class AddToValue(Struct, array_like=True, frozen=True, tag=35, forbid_unknown_fi
 
 
 class DeleteValues(Struct, array_like=True, frozen=True, tag=36, forbid_unknown_fields=True):
-    """Delete the values that these keys have."""
-
     keys: Keys
 
 
 class ValuesCall(Struct, array_like=True, frozen=True, tag=123, forbid_unknown_fields=True):
-    """Read the values that were written behind a log index; wait up to `wait_ms` for one."""
+    """Read the values written after a log index, waiting up to `wait_ms` for one."""
 
     keys: Keys
     after: Index = 0
@@ -47,7 +62,8 @@ class ValuesCall(Struct, array_like=True, frozen=True, tag=123, forbid_unknown_f
 
 
 class Sum(Struct, array_like=True, frozen=True, tag=11):
-    """The new value; `number` is null if it would be out of the bounds, and nothing changed."""
+    """The counter's new value. `number` is null if the sum was out of bounds and nothing
+    changed."""
 
     number: int | None
     index: int = 0
@@ -65,5 +81,5 @@ class ValueList(Struct, array_like=True, frozen=True, tag=123):
 
     values: list[Value]
     keys_read: int
-    """Fewer than were asked for if the reply is full."""
+    """This is less than the number of requested keys if the reply is full."""
     index: int = 0

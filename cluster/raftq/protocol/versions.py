@@ -1,39 +1,40 @@
-"""Versions of everything that is written down or sent."""
+"""The versions of all protocols and stored formats."""
 
 from collections.abc import Mapping
 from typing import Final
 
 NATIVE_PROTOCOL_VERSION: Final = 1
-"""Sent in the client's hello; a node answers an unknown one with `unsupported_version`."""
+"""A client sends this in its hello. A node rejects an unknown one with `unsupported_version`."""
 
 PEER_PROTOCOL_VERSION: Final = 1
-"""Sent in a peer's hello; nodes of different peer versions do not talk."""
+"""A peer sends this in its hello. Nodes with different versions do not connect."""
 
-ENTRY_VERSION: Final = 5
-"""The newest version of log entries, whose first field it is; a node stops rather than apply an
-unknown one. While a cluster is upgraded, old and new nodes apply the same entries and must come to
-the same state: so what an entry does never changes, but for entries of a new version."""
-ENTRY_VERSIONS_READABLE: Final = (2, 3, 4, 5)
-ENTRY_VERSION_THAT_REMEMBERS: Final = 3
-"""From this one on the state keeps the first answers of repeated calls (`idempotency`) and a
-tombstone of each task that is over, and a member list names data folders."""
+ENTRY_VERSION: Final = 6
+"""The newest log entry version. A node stops instead of applying an unknown one. During an upgrade,
+old and new nodes apply the same entries and must reach the same state, so the effect of an entry of
+an existing version must never change."""
+ENTRY_VERSIONS_READABLE: Final = (2, 3, 4, 5, 6)
+ENTRY_VERSION_WITH_IDEMPOTENCY: Final = 3
+"""This version adds stored responses for retries, tombstones, and data directory ids in member
+lists."""
 ENTRY_VERSION_WITH_NAMES: Final = 4
-"""From this one on new tasks have names, and queues can be deleted."""
+"""This version adds task names and the deletion of queues."""
 ENTRY_VERSION_WITH_TOPICS: Final = 5
-"""From this one on there are topics, values and queues that expire; deleted ones are forgotten."""
+"""This version adds topics, the key-value store, expiring queues and the eviction of deleted
+queues."""
+ENTRY_VERSION_6: Final = 6
+"""Guards the state machine rules that came with version 6; `storage/DESIGN.md` lists them."""
 
 DATA_FORMAT_VERSION: Final = 1
-"""Written in a data folder when it is made; checked before anything else in it is read."""
+"""It is written when a data directory is created, and checked before anything else is read."""
 
-SNAPSHOT_FORMAT_VERSION: Final = 6
-"""The newest that is written in snapshot files."""
-SNAPSHOT_FORMATS_READABLE: Final = (3, 4, 5, 6)
+SNAPSHOT_FORMAT_VERSION: Final = 7
+SNAPSHOT_FORMATS_READABLE: Final = (3, 4, 5, 6, 7)
 
-BACKUP_FORMAT_VERSION: Final = 6
-"""The newest that is written in backup files; a backup may be read long after the cluster that it
-was taken of. Its state is that of a snapshot of the same version."""
-BACKUP_FORMATS_READABLE: Final = (3, 4, 5, 6)
+BACKUP_FORMAT_VERSION: Final = 7
+"""A backup holds the same state as a snapshot of the same version, and may be read years later."""
+BACKUP_FORMATS_READABLE: Final = (3, 4, 5, 6, 7)
 
-STATE_FORMATS: Final[Mapping[int, int]] = {2: 3, 3: 4, 4: 5, 5: 6}
-"""Which format of snapshots and backups holds a state, by the greatest version of the entries that
-led to it: nodes that know no newer entries must be able to read it."""
+STATE_FORMATS: Final[Mapping[int, int]] = {2: 3, 3: 4, 4: 5, 5: 6, 6: 7}
+"""The snapshot and backup format for each highest applied entry version. A node that knows no newer
+entries must be able to read that format."""

@@ -1,4 +1,4 @@
-"""People's words and ours, for every way in: states, options of other task queues, names."""
+"""Maps the terms that users know from other task queues to raftq's, for parsing and for errors."""
 
 from collections.abc import Iterable
 from enum import StrEnum
@@ -23,25 +23,25 @@ PATTERN_WORDS: Final = {
     BINDING_PATTERN: "words between dots, like orders.*, where * is one word and # any number",
     WORKER_PATTERN: "1 to 128 letters (A to Z), digits or any of ._:@/-, and no spaces",
 }
-"""What a name of each pattern has."""
-_SAME_STATES: Final = {
+"""A description of each name pattern, for error messages."""
+_STATE_SYNONYMS: Final = {
     **dict.fromkeys(("running", "started", "active"), TaskState.LEASED),
     **dict.fromkeys(("succeeded", "success", "completed"), TaskState.DONE),
     **dict.fromkeys(("canceled", "revoked"), TaskState.CANCELLED),
     "delayed": TaskState.SCHEDULED,
 }
-_UNCLEAR_STATES: Final = {
+_AMBIGUOUS_STATES: Final = {
     **dict.fromkeys(
         ("failed", "failure", "error", "retry", "retrying"),
-        "a task that failed for good is 'dead', one that waits for a retry 'scheduled'",
+        "a task without attempts left is 'dead', and one that waits for a retry is 'scheduled'",
     ),
     **dict.fromkeys(
         ("pending", "waiting", "queued"),
         "a task waits as 'ready' for a worker, as 'scheduled' for its time, or as 'blocked'",
     ),
 }
-"""Words for more than one state. They are not guessed at, because filters also cancel."""
-_ELSEWHERE: Final = {
+"""Ambiguous words. They are rejected instead of guessed, because a filter can cancel tasks."""
+_FOREIGN_OPTIONS: Final = {
     "countdown": "delay",
     "eta": "not_before",
     "at": "not_before",
@@ -78,34 +78,32 @@ _ELSEWHERE: Final = {
     "actor_name": "name",
     "description": "name",
 }
-"""What options are called in Celery, RQ, Dramatiq and others, and here."""
+"""The names of options in Celery, RQ, Dramatiq and others, with their equivalents here."""
 
 
-def own_word(keyword: str) -> str:
-    """Return what an option of another task queue is called here; any other word as it is."""
-    return _ELSEWHERE.get(keyword, keyword)
+def translate_option_name(keyword: str) -> str:
+    """Return raftq's name for another task queue's option. Other words are returned unchanged."""
+    return _FOREIGN_OPTIONS.get(keyword, keyword)
 
 
 def one_of(kind: type[E], word: object, what: str = "choice") -> E:
-    """Return the member that a word names, in any case; raise InvalidRequest if there is none."""
+    """Return the enum member with this case-insensitive name, or raise InvalidRequest."""
     try:
         return kind(str(word).strip().lower())
     except ValueError:
-        raise InvalidRequest(f"{word!r} is no {what}; there are {', '.join(kind)}") from None
+        raise InvalidRequest(
+            f"{word!r} is not a {what}; expected one of {', '.join(kind)}"
+        ) from None
 
 
 def states_of(texts: Iterable[object]) -> list[TaskState]:
-    """Return the states that words name, each once; a text may have several.
-
-    Raises:
-        InvalidRequest: A word is no state; the text has the right one.
-    """
-    # An empty text stays, and is refused: without any state a filter would match all tasks.
+    """Parse state names, separated by commas or spaces; raise InvalidRequest for an unknown one."""
+    # An empty string is rejected, because a filter without states would match all tasks.
     words = [word for text in texts for word in str(text).replace(",", " ").split() or [""]]
     return list(dict.fromkeys(map(_state, words)))
 
 
 def _state(word: str) -> TaskState:
-    if advice := _UNCLEAR_STATES.get(word.lower()):
-        raise InvalidRequest(f"{word!r} is no state; {advice}")
-    return _SAME_STATES.get(word.lower()) or one_of(TaskState, word, "state")
+    if advice := _AMBIGUOUS_STATES.get(word.lower()):
+        raise InvalidRequest(f"{word!r} is not a state; {advice}")
+    return _STATE_SYNONYMS.get(word.lower()) or one_of(TaskState, word, "state")

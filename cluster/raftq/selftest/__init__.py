@@ -1,6 +1,6 @@
-"""Fault injection tests of raftq itself, for those who work on it: `raftq sim` and `raftq chaos`.
+"""Tests of raftq itself: `raftq sim`, `raftq chaos` and `raftq bench`.
 
-`simulation` runs whole clusters in virtual time, `chaos` real processes. Both record what clients
-and nodes saw (`history`, `facts`), and `checks` compares that with what raftq promises. Nothing
-that runs in production imports this package.
+`simulation` runs whole clusters in virtual time, and `chaos` runs real processes. Both record what
+clients and nodes observed, and `checks` compares those records with raftq's guarantees. Production
+code never imports this package.
 """

@@ -1,9 +1,8 @@
-"""What clients saw: every call with its times, its outcome and its reply.
+"""What clients observed: every call with its times, outcome and reply.
 
-Times are milliseconds of one clock, the harness's, which never goes back: virtual time in a
-simulation, one monotonic clock in a test of real processes. A call takes effect somewhere between
-`invoked_at_ms` and `ended_at_ms`; one whose outcome is unknown may take effect at any time after
-it was invoked, or never.
+Times are milliseconds on the harness's monotonic clock, which is virtual in a simulation. A call
+takes effect between `invoked_at_ms` and `ended_at_ms`. If its outcome is unknown, it may take
+effect at any time after its invocation, or never.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -19,26 +18,22 @@ from raftq.protocol.replies import Reply
 
 
 class Outcome(StrEnum):
-    """How a call ended, as far as its client knows."""
-
     OK = "ok"
-    """There is a reply. Items of a settlement may still have been refused one by one."""
+    """The call returned a reply. Individual items of a settlement may still be rejected."""
     REFUSED = "refused"
-    """A request error: the call as a whole did nothing."""
+    """The request was rejected and had no effect."""
     UNAVAILABLE = "unavailable"
-    """The cluster could not serve it: it did nothing."""
+    """The cluster could not serve the request, which had no effect."""
     UNKNOWN = "unknown"
-    """It may have happened, may still happen, or never will."""
+    """The call may have taken effect, may do so later, or may never do so."""
     NEVER_ENDED = "never_ended"
-    """The harness stopped, or the client died, before there was an answer."""
+    """The harness stopped or the client died before the response arrived."""
 
 
-class Operation(Struct):
-    """One call of one client. Filled in by `History`; read by the checks."""
-
+class RecordedCall(Struct):
     client: str
     number: int
-    """Of the call in its history, from 0, in the order of invocation."""
+    """The call's position in the history, from 0."""
     call: Call
     invoked_at_ms: float
     ended_at_ms: float | None = None
@@ -48,11 +43,10 @@ class Operation(Struct):
 
     @property
     def may_have_happened(self) -> bool:
-        """False only if the cluster said that nothing happened."""
+        """False only if the cluster reported that the call had no effect."""
         return self.outcome not in (Outcome.REFUSED, Outcome.UNAVAILABLE)
 
-    def ended_before(self, other: "Operation") -> bool:
-        """Return whether this call had ended when the other was invoked."""
+    def ended_before(self, other: "RecordedCall") -> bool:
         return self.ended_at_ms is not None and self.ended_at_ms < other.invoked_at_ms
 
     def __str__(self) -> str:
@@ -65,37 +59,31 @@ class Operation(Struct):
 
 
 class History:
-    """All calls of a run, in the order in which they were invoked.
-
-    Args:
-        now_ms: The harness's clock.
-    """
+    """All calls of a run in order of invocation, timed by the clock `now_ms`."""
 
     def __init__(self, now_ms: Callable[[], float] = lambda: 0.0) -> None:
         self.now_ms = now_ms
-        self.operations: list[Operation] = []
+        self.operations: list[RecordedCall] = []
 
     def __len__(self) -> int:
         return len(self.operations)
 
-    def __iter__(self) -> Iterator[Operation]:
+    def __iter__(self) -> Iterator[RecordedCall]:
         return iter(self.operations)
 
-    def invoke(self, client: str, call: Call) -> Operation:
-        """Record that a client begins a call; hand the result to `ok` or `fail` later."""
-        operation = Operation(client, len(self.operations), call, self.now_ms())
+    def invoke(self, client: str, call: Call) -> RecordedCall:
+        """Record the start of a call. Pass the result to `ok` or `fail` later."""
+        operation = RecordedCall(client, len(self.operations), call, self.now_ms())
         self.operations.append(operation)
         return operation
 
-    def ok(self, operation: Operation, reply: Reply) -> None:
-        """Record the reply of a call."""
+    def ok(self, operation: RecordedCall, reply: Reply) -> None:
         operation.ended_at_ms = self.now_ms()
         operation.outcome = Outcome.OK
         operation.reply = reply
 
-    def fail(self, operation: Operation, error: BaseException) -> None:
-        """Record the error that a call ended with. Whatever is not known to have done nothing
-        (a broken connection, a cancelled wait, a bug) is an unknown outcome."""
+    def fail(self, operation: RecordedCall, error: BaseException) -> None:
+        """Record a failed call. The outcome is unknown unless the error rules out any effect."""
         operation.ended_at_ms = self.now_ms()
         operation.error_code = error.code if isinstance(error, RaftqError) else type(error).__name__
         match error:
@@ -108,21 +96,15 @@ class History:
 
 
 _encode: Final = msgspec.json.Encoder().encode
-_decoder: Final = msgspec.json.Decoder(Operation)
+_decoder: Final = msgspec.json.Decoder(RecordedCall)
 
 
-def dump_history(history: Iterable[Operation]) -> Iterator[bytes]:
-    """Yield a history as JSON lines, each ending in a newline."""
+def dump_history(history: Iterable[RecordedCall]) -> Iterator[bytes]:
     for operation in history:
         yield _encode(operation) + b"\n"
 
 
 def load_history(lines: Iterable[bytes]) -> History:
-    """Return the history that was dumped.
-
-    Raises:
-        msgspec.MsgspecError: A line is no operation.
-    """
     history = History()
     history.operations.extend(_decoder.decode(line) for line in lines if line.strip())
     return history

@@ -1,23 +1,23 @@
-"""A disk in memory that forgets exactly what was not synced.
+"""An in-memory disk that loses exactly what was not synced.
 
-Fault model, written down before the fake:
+The fault model is:
 
-- A **file** has what its process sees, and what is durable. `sync` makes the first the second. A
-  crash keeps of the bytes between them: nothing, everything, or an arbitrary part: some prefix,
-  and of that any pages, the others being zeros (pages reach a disk in any order).
-- A **name** (made by creating, renaming or removing a file) is durable after `sync_folder`; syncing
-  the file is not enough. A crash keeps any of the changes since, each whole or not at all.
-- A **failed sync** has lost its pages: they are clean, read well until the crash, by any process,
-  and are zeros after it, though later syncs of the file succeed (what Linux does). Only the same
-  bytes written to another file can become durable. Of a folder it has lost the changes of names: a
-  name can become durable by another change.
+- A **file** has visible content and durable content, and `sync` makes the visible content durable.
+  A crash keeps none, all or a random part of the unsynced bytes. A random part is a prefix in which
+  any page may be zeros, because pages reach a disk in any order.
+- A **directory change** (create, rename or remove) is durable after `sync_directory`; syncing the
+  file is not enough. A crash keeps any subset of the unsynced changes, each atomically.
+- A **failed sync** loses its pages, as on Linux. They remain readable until the crash and are zeros
+  after it, even if later syncs succeed. Only a copy in another file can become durable. A failed
+  directory sync loses its changes, but a later change can make the name durable.
+- **Padding** is a run of zeros at the end of a file. Adding or removing it is durable after `sync`.
 - A **lying sync** succeeds without making anything durable.
-- A **full disk** takes the part of a write that fits, then raises ENOSPC.
-- A **power cut** may come before any step; each byte of a write, each sync, each change of a name
-  is one. A **killed process** loses nothing: open its files again on the same disk.
-- Synced bytes only change by `flip_bit`, and files only go for good by `lose`.
+- A **full disk** accepts the part of a write that fits, then raises ENOSPC.
+- A **power cut** can occur before any step. Each written byte, sync and directory change is one
+  step. A **killed process** loses nothing: reopen its files on the same disk.
+- Synced bytes change only through `flip_bit`, and synced files vanish only through `lose`.
 
-Owns no randomness: an arbitrary part is chosen by the `random.Random` that the caller passes.
+All randomness comes from the `random.Random` that the caller passes.
 """
 
 import errno
@@ -33,20 +33,22 @@ _ENDLESS: Final = 2**62
 
 
 class Keep(Enum):
-    """What a crash keeps of everything that was not synced, if not an arbitrary part."""
+    """How much unsynced data survives a crash."""
 
     NOTHING = "nothing"
     EVERYTHING = "everything"
 
 
 class PowerCut(Exception):
-    """The power went here; `MemoryFiles.crash` returns the disk that the next start finds."""
+    """Raised at a power cut. `MemoryFiles.crash` then returns the disk after the reboot."""
 
 
 @dataclass(slots=True, eq=False)
 class _Inode:
     content: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
+    padded_to: int = 0
+    durable_padded_to: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,43 +65,42 @@ class _NameChange:
 
 
 class MemoryReadableFile:
-    """A file of a `MemoryFiles`, open for reading."""
-
     descriptor = -1
 
     def __init__(self, inode: _Inode) -> None:
         self._inode = inode
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """Return what the process sees, also when the file has no name any more."""
-        return bytes(self._inode.content[offset : offset + size])
+        found = bytes(self._inode.content[offset : offset + size])
+        return found.ljust(min(size, self._inode.padded_to - offset), b"\0")
 
     def close(self) -> None:
         """Do nothing."""
 
 
 class MemoryFile:
-    """An open file of a `MemoryFiles`."""
-
     def __init__(self, disk: "MemoryFiles", path: Path, inode: _Inode) -> None:
         self._disk = disk
         self._path = path
         self._inode = inode
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Append the bytes, or the part that fits before the power cut or on the disk."""
-        room = len(data)
+        """Append the bytes, or as many as fit before the power cut or the end of the disk."""
+        fitting = len(data)
         if self._disk.capacity_bytes is not None:
-            room = min(room, self._disk.capacity_bytes - self._disk.used_bytes())
-        steps = self._disk.take_steps(room)
+            fitting = min(fitting, self._disk.capacity_bytes - self._disk.used_bytes())
+        steps = self._disk.take_steps(fitting)
         self._inode.content += data[:steps]
-        if steps < room:
+        if steps < fitting:
             raise PowerCut
-        if room < len(data):
+        if fitting < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
+    def pad(self, size: int) -> None:
+        self._disk.step()
+        self._inode.padded_to = size and len(self._inode.content) + size
+
     def sync(self) -> None:
-        """Make the content durable, unless the disk fails or lies."""
         self._disk.step()
         durable, content = self._inode.durable, self._inode.content
         try:
@@ -109,13 +110,14 @@ class MemoryFile:
             raise
         if not self._disk.is_lying(self._path):
             durable += content[len(durable) :]
+            self._inode.durable_padded_to = self._inode.padded_to
 
     def close(self) -> None:
         """Do nothing: closing makes nothing durable."""
 
 
 Kept: TypeAlias = Keep | Random
-"""What a crash keeps; a Random chooses an arbitrary part."""
+"""What survives a crash. A `Random` selects a random part."""
 
 
 def _no_fault(_: Path) -> None:
@@ -123,84 +125,69 @@ def _no_fault(_: Path) -> None:
 
 
 def _honest(_: Path) -> bool:
-    """Let every sync do what it says."""
     return False
 
 
 class MemoryFiles:
-    """`Files` in memory; folders exist when something is in them.
+    """An in-memory `Files`. Directories exist implicitly.
 
-    Args:
-        page_bytes: The unit in which unsynced bytes persist out of order.
+    `page_bytes` is the unit in which unsynced bytes persist out of order.
     """
 
     def __init__(self, page_bytes: int = 16) -> None:
         self.page_bytes = page_bytes
         self.steps = 0
-        """Steps so far: bytes written, syncs and changes of names."""
+        """The number of written bytes, syncs and directory changes so far."""
         self.steps_max: int | None = None
-        """Step before which the power is cut; None for never."""
+        """The power is cut after this many steps, unless it is None."""
         self.capacity_bytes: int | None = None
-        """Size of the disk; None for endless."""
         self.before_sync: Callable[[Path], None] = _no_fault
-        """Called by each sync with its file or folder: may wait (slow disk) or raise OSError."""
+        """Called with the path of each sync. It may block or raise OSError."""
         self.is_lying: Callable[[Path], bool] = _honest
-        """Asked by each sync whether to do nothing."""
+        """Decides whether a sync silently does nothing."""
         self._names: dict[Path, _Inode] = {}
         self._durable_names: dict[Path, _Inode] = {}
         self._changes: dict[Path, list[_NameChange]] = {}
 
-    # ------------------------------------------------------------ Files
-
     def open_append(self, path: Path) -> MemoryFile:
-        """Open a file, creating it if it is missing."""
         if path not in self._names:
             self._change(path.parent, None, path, _Inode())
         return MemoryFile(self, path, self._names[path])
 
     def open_read(self, path: Path) -> MemoryReadableFile:
-        """Open a file for reading."""
         return MemoryReadableFile(self._inode(path))
 
     def read(self, path: Path) -> bytes:
-        """Return what the process sees of a file, for tests."""
         return bytes(self._inode(path).content)
 
-    def names(self, folder: Path) -> list[str]:
-        """Return the names that the process sees."""
-        return sorted(path.name for path in list(self._names) if path.parent == folder)
+    def names(self, directory: Path) -> list[str]:
+        return sorted(path.name for path in list(self._names) if path.parent == directory)
 
     def rename(self, old: Path, new: Path) -> None:
-        """Rename a file within its folder."""
-        assert old.parent == new.parent, "only renames within a folder are modelled"
+        assert old.parent == new.parent, "only renames within a directory are modelled"
         self._change(old.parent, old, new, self._inode(old))
 
     def remove(self, path: Path) -> None:
-        """Remove a name."""
         self._change(path.parent, path, None, self._inode(path))
 
-    def sync_folder(self, folder: Path) -> None:
-        """Make the names in a folder durable."""
+    def sync_directory(self, directory: Path) -> None:
         self.step()
         try:
-            self.before_sync(folder)
+            self.before_sync(directory)
         except OSError:
-            self._changes.pop(folder, None)
+            self._changes.pop(directory, None)
             raise
-        if not self.is_lying(folder):
-            for change in self._changes.pop(folder, []):
+        if not self.is_lying(directory):
+            for change in self._changes.pop(directory, []):
                 change.apply(self._durable_names)
 
-    def free_bytes(self, folder: Path) -> int:
-        """Return what is left of the capacity."""
+    def free_bytes(self, directory: Path) -> int:
         return _ENDLESS if self.capacity_bytes is None else self.capacity_bytes - self.used_bytes()
 
-    # ------------------------------------------------------------ faults
-
     def crash(self, keep: Kept) -> "MemoryFiles":
-        """Return the disk as the next start finds it, everything on it durable, without faults.
+        """Return a new, fault-free disk with the content that survives a crash.
 
-        This disk stays as it is: one run can be tried with several outcomes.
+        This disk is unchanged, so one run can be tested with several outcomes.
         """
         names = dict(self._durable_names)
         for changes in self._changes.values():
@@ -210,6 +197,12 @@ class MemoryFiles:
         after = MemoryFiles(self.page_bytes)
         for path, inode in names.items():
             after.put(path, self._surviving_bytes(inode, keep))
+            is_kept = keep is Keep.EVERYTHING
+            if isinstance(keep, Random) and inode.padded_to != inode.durable_padded_to:
+                is_kept = keep.random() < 0.5
+            survivor = after._inode(path)
+            survivor.padded_to = inode.padded_to if is_kept else inode.durable_padded_to
+            survivor.durable_padded_to = survivor.padded_to
         return after
 
     def _surviving_bytes(self, inode: _Inode, keep: Kept) -> bytes:
@@ -228,37 +221,32 @@ class MemoryFiles:
         return bytes(survived)
 
     def flip_bit(self, path: Path, bit: int) -> None:
-        """Damage one bit of a file, durably."""
         inode = self._inode(path)
         inode.content[bit // 8] ^= 1 << bit % 8
         if bit // 8 < len(inode.durable):
             inode.durable[bit // 8] ^= 1 << bit % 8
 
     def lose(self, path: Path) -> None:
-        """Remove a file durably, as somebody does who looks for room."""
+        """Remove a file durably, as an operator who frees space might."""
         for change in self._changes.pop(path.parent, []):
             change.apply(self._durable_names)
         del self._names[path]
         self._durable_names.pop(path, None)
 
     def put(self, path: Path, content: bytes) -> None:
-        """Place a durable file on the disk."""
         inode = _Inode(bytearray(content), bytearray(content))
         self._names[path] = self._durable_names[path] = inode
 
-    # ------------------------------------------------------------ counting
-
     def used_bytes(self) -> int:
-        """Return the bytes in all files."""
         return sum(len(inode.content) for inode in self._names.values())
 
     def step(self) -> None:
-        """Pass one step, or cut the power before it."""
+        """Take one step, or raise `PowerCut`."""
         if self.take_steps(1) == 0:
             raise PowerCut
 
     def take_steps(self, wanted: int) -> int:
-        """Pass as many steps as are left before the power cut; return how many."""
+        """Take up to `wanted` steps before the power cut, and return how many were taken."""
         taken = wanted if self.steps_max is None else min(wanted, self.steps_max - self.steps)
         self.steps += taken
         return taken
@@ -269,9 +257,9 @@ class MemoryFiles:
         return self._names[path]
 
     def _change(
-        self, folder: Path, removed: Path | None, added: Path | None, inode: _Inode
+        self, directory: Path, removed: Path | None, added: Path | None, inode: _Inode
     ) -> None:
         self.step()
         change = _NameChange(removed, added, inode)
         change.apply(self._names)
-        self._changes.setdefault(folder, []).append(change)
+        self._changes.setdefault(directory, []).append(change)

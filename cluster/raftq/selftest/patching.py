@@ -1,4 +1,4 @@
-"""Replacing attributes of production code from the outside, for the length of a block."""
+"""Temporarily replaces attributes of production code."""
 
 import builtins
 from collections.abc import Callable, Generator, Iterable
@@ -7,18 +7,14 @@ from types import FunctionType
 from typing import Any, Final, TypeAlias
 
 Patch: TypeAlias = tuple[object, str, object]
-"""(module or class, name, what stands there meanwhile)"""
+"""(module or class, attribute name, replacement)"""
 
 _MISSING: Final = object()
 
 
 @contextmanager
 def patched(patches: Iterable[Patch]) -> Generator[None]:
-    """Put each value in its place; restore what was there before.
-
-    Raises:
-        AttributeError: There is no such name: the code has changed, and the patch must follow.
-    """
+    """Apply patches during the block. A missing attribute raises AttributeError."""
     kept: list[Patch] = []
     try:
         for target, name, value in patches:
@@ -36,22 +32,14 @@ def patched(patches: Iterable[Patch]) -> Generator[None]:
 
 
 def original(target: object, name: str) -> object:
-    """Return what stands at a name now, for a patch that goes on to call it.
-
-    Raises:
-        AttributeError: There is no such name: the code has changed, and the patch must follow.
-    """
+    """Return an attribute's current value, for a patch that wraps it."""
     if name not in vars(target):
         raise AttributeError(f"{target!r} has no {name!r} of its own")
     return vars(target)[name]
 
 
 class WatchedPatches:
-    """Patches that notice when the code around them has changed.
-
-    Args:
-        patches: Of one mutation.
-    """
+    """Wraps the patches of a mutation to detect those that no longer match the code."""
 
     def __init__(self, patches: Iterable[Patch]) -> None:
         self._unused: set[str] = set()
@@ -59,24 +47,24 @@ class WatchedPatches:
         self.patches: Final = [self._watched(*patch) for patch in patches]
 
     def stale(self) -> list[str]:
-        """Say which patches nothing has called, and which fail because they expect other code."""
+        """Describe the patches that were never called or failed because the code has changed."""
         unused = [f"nothing called {name}" for name in sorted(self._unused)]
         return unused + [f"{name} raised {error}" for name, error in self._errors.items()]
 
     def _watched(self, target: object, name: str, value: object) -> Patch:
         where = f"{getattr(target, '__name__', target)}.{name}"
         if isinstance(value, property) and value.fget is not None:
-            return target, name, property(self._noting(where, value.fget), value.fset)
+            return target, name, property(self._tracked(where, value.fget), value.fset)
         if isinstance(value, staticmethod):
-            return target, name, staticmethod(self._noting(where, value.__func__))
+            return target, name, staticmethod(self._tracked(where, value.__func__))
         if isinstance(value, FunctionType):
-            return target, name, self._noting(where, value)
+            return target, name, self._tracked(where, value)
         return target, name, value
 
-    def _noting(self, where: str, function: Any) -> Callable[..., Any]:
+    def _tracked(self, where: str, function: Any) -> Callable[..., Any]:
         self._unused.add(where)
 
-        def noted(*arguments: Any, **named: Any) -> Any:
+        def wrapper(*arguments: Any, **named: Any) -> Any:
             self._unused.discard(where)
             try:
                 return function(*arguments, **named)
@@ -85,11 +73,10 @@ class WatchedPatches:
                     self._errors.setdefault(where, repr(error))
                 raise
 
-        return noted
+        return wrapper
 
 
 def _raised_in(error: BaseException) -> str:
-    """Return the file whose code raised an error."""
     trace = error.__traceback__
     assert trace is not None
     while trace.tb_next is not None:

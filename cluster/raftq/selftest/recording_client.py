@@ -1,7 +1,7 @@
 """The real client, with every call recorded.
 
-The seam is the one method that all calls of `AsyncClient` go through, so retries inside the
-client are part of one operation, as they are for the program that uses it.
+It overrides the one method through which all calls of `AsyncClient` pass. Internal retries are
+therefore part of a single operation, as they are for an application.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,8 +18,6 @@ R = TypeVar("R", bound=Reply)
 
 
 class RecordingClient(AsyncClient):
-    """An `AsyncClient` that writes a history; `name` is the operations' client."""
-
     def __init__(
         self,
         history: History,

@@ -1,7 +1,7 @@
-"""Client programs that put load on a cluster, simulated or real.
+"""Client programs that put load on a simulated or real cluster.
 
-Every call is recorded. They are ill-behaved on purpose, in every way that the promises allow:
-repeat calls with the same ids, settle leases that they lost, die or pause in the middle of a task.
+Every call is recorded. The programs misbehave in every way that the guarantees allow: they repeat
+calls with the same ids, settle leases that they have lost, and die or pause during a task.
 """
 
 import asyncio
@@ -28,61 +28,57 @@ _TOKENS_KEPT: Final = 30
 _LARGE_RESULT_BYTES: Final = 2_000
 
 _LATE_REPEATS: Final = 0.2
-"""How often a producer repeats an enqueue whose tasks may be done and pushed out by then."""
+"""The probability of retrying an old enqueue, whose tasks may have been evicted by then."""
 
 _ENQUEUES_KEPT: Final = 60
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """How busy the clients are; times in seconds."""
+    """The number and pace of the clients. Times are in seconds."""
 
     producers: int = 2
     workers: int = 2
     runners: int = 1
-    """Workers that use `raftq.worker.Worker`."""
+    """Workers that use the production `Worker`."""
     readers: int = 1
     levels: tuple[Consistency, ...] = (Consistency.LINEARIZABLE, Consistency.STALE)
-    """What readers ask for. A stale read may go to any node, and tells who leads."""
+    """The consistency of reads. A stale read may go to any node, and reveals the leader."""
     patient: int = 0
-    """Workers that hold a task for long and must not lose it."""
+    """Workers that keep extending a lease and must never lose it."""
     patient_lease: float = 0.7
     keepers: int = 0
-    """Clients that know what each of their calls must be told."""
+    """Bookkeepers, which know the correct response to each of their calls."""
     pause: float = 0.05
-    """Between two calls of one client, on average."""
+    """The mean time between two calls of one client."""
     call_timeout: float = 2.0
     lease: float = 2.0
     work: float = 0.08
     delay_max: float = 2.0
     large_results: float = 0.0
-    """Which part of the acks has one; ten of them are as much as a cluster keeps. Above 0,
-    producers also repeat calls late."""
+    """The fraction of acks with a large result, ten of which fill the result storage. If it is
+    above 0, producers also retry old enqueues."""
 
 
 @dataclass(slots=True)
 class ClientContext:
-    """What a client program has."""
-
     client: RecordingClient
     random: Random
     name: str
     is_stopping: Callable[[], bool]
 
     async def pause(self, mean: float) -> None:
-        """Wait for a random time."""
         await asyncio.sleep(self.random.expovariate(1 / mean))
 
 
 class KnownTasks:
-    """Ids of tasks that producers made, for readers to ask about."""
+    """Recently enqueued task ids, which readers query."""
 
     def __init__(self) -> None:
         self.ids: deque[bytes] = deque(maxlen=200)
 
 
 def producer(load: Load, known: KnownTasks) -> Callable[[ClientContext], Awaitable[None]]:
-    """Return a program that enqueues tasks of every kind."""
 
     async def run(context: ClientContext) -> None:
         random, number = context.random, 0
@@ -108,17 +104,17 @@ def producer(load: Load, known: KnownTasks) -> Callable[[ClientContext], Awaitab
 
 def _new_task(context: ClientContext, load: Load, number: int) -> NewTask:
     random = context.random
-    is_delayed = random.random() < 0.15
+    is_scheduled = random.random() < 0.15
     return context.client.new_task(
         f"{context.name}/{number}".encode() + random.randbytes(random.choice((0, 20, 200))),
         priority=random.choice((0, 5, 5, 5, 9)),
-        delay=random.uniform(0.01, load.delay_max) if is_delayed else 0,
+        delay=random.uniform(0.01, load.delay_max) if is_scheduled else 0,
         attempts_max=random.choice((1, 2, 5)),
     )
 
 
 async def _enqueue(context: ClientContext, queue: str, tasks: list[NewTask]) -> None:
-    """Enqueue; repeat after an unknown outcome, and sometimes for no reason."""
+    """Enqueue, and retry after an unknown outcome or occasionally without a reason."""
     for _ in range(3):
         try:
             await context.client.enqueue_many(queue, tasks)
@@ -130,7 +126,7 @@ async def _enqueue(context: ClientContext, queue: str, tasks: list[NewTask]) -> 
 
 
 def worker(load: Load) -> Callable[[ClientContext], Awaitable[None]]:
-    """Return a program that leases tasks and treats them in every legal and illegal way."""
+    """Return a program that leases tasks and settles them in valid and invalid ways."""
 
     async def run(context: ClientContext) -> None:
         random, client = context.random, context.client
@@ -182,7 +178,7 @@ async def _treat(context: ClientContext, load: Load, lease: LeasedTask) -> None:
                 await asyncio.sleep(load.lease * random.uniform(0.2, 0.7))
             await client.ack(lease.token)
         elif fate < 0.98:
-            # As if this worker had been frozen: it acks when another may have the task.
+            # Act like a frozen worker whose lease may have expired.
             await asyncio.sleep(load.lease * random.uniform(0.9, 2.5))
             await client.ack(lease.token, b"late")
 
@@ -193,7 +189,6 @@ def _result(random: Random, load: Load) -> bytes:
 
 
 def runner(load: Load) -> Callable[[ClientContext], Awaitable[None]]:
-    """Return a program that is a worker as `raftq.worker` runs it."""
 
     async def run(context: ClientContext) -> None:
         async def handle(run: Run) -> bytes:
@@ -210,8 +205,9 @@ def runner(load: Load) -> Callable[[ClientContext], Awaitable[None]]:
             lease=load.lease,
             drain_timeout=1.0,
             prefetch=None,
-            about=None,  # It would tell the real process id and time.
+            about=None,  # The description would contain the real pid and time.
             name=context.name,
+            clock=asyncio.get_running_loop().time,
         )
         running = asyncio.create_task(worker.run())
         while not context.is_stopping():
@@ -223,12 +219,7 @@ def runner(load: Load) -> Callable[[ClientContext], Awaitable[None]]:
 
 
 def patient(load: Load, on_robbed: Callable[[str], None]) -> Callable[..., Awaitable[None]]:
-    """Return a program that extends a short lease in time, again and again.
-
-    Args:
-        load: How long things take.
-        on_robbed: Called with words when a lease that was extended in time is lost.
-    """
+    """Return a program that keeps extending a short lease, and reports if it is lost anyway."""
     lease = load.patient_lease
 
     async def hold(context: ClientContext, held: LeasedTask) -> None:
@@ -255,7 +246,6 @@ def patient(load: Load, on_robbed: Callable[[str], None]) -> Callable[..., Await
 
 
 def reader(load: Load, known: KnownTasks) -> Callable[[ClientContext], Awaitable[None]]:
-    """Return a program that looks at tasks and queues."""
 
     async def run(context: ClientContext) -> None:
         random, client = context.random, context.client
@@ -273,12 +263,12 @@ def reader(load: Load, known: KnownTasks) -> Callable[[ClientContext], Awaitable
 
 
 def _newer(random: Random, ids: deque[bytes]) -> bytes:
-    """Return one of the ids, more often a newer one."""
+    """Return a random id, with a bias towards newer ones."""
     return ids[-1 - int(len(ids) * random.random() ** 3)]
 
 
 def drainer(load: Load) -> Callable[[ClientContext], Awaitable[None]]:
-    """Return a program that works until no task is left, then ends."""
+    """Return a program that processes tasks until none are left."""
 
     async def run(context: ClientContext) -> None:
         client = context.client

@@ -1,5 +1,5 @@
-"""What clients reach on a node: native RPC, HTTP, long polls, forwarding, metrics.
+"""The client-facing side of a node: native RPC, HTTP, long polls, forwarding and metrics.
 
-Owns connections, admission and waiting; not the order of commands (`raftq.consensus`) nor their
-meaning (`raftq.core`). Every node serves every call.
+This package handles connections, admission control and waiting. `raftq.consensus` orders the
+commands, and `raftq.core` executes them. Every node serves every call.
 """

@@ -1,4 +1,4 @@
-"""What a leader checks before it proposes a client's command: room for it, and its sense."""
+"""The capacity and validity checks that a leader runs before it proposes a client's command."""
 
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias, TypeGuard, get_args
@@ -10,14 +10,21 @@ from raftq.protocol import limits
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import (
     Ack,
+    Checkpoint,
     ControlCommand,
     DeleteQueue,
     Edit,
     Enqueue,
     EnqueueParts,
+    GroupCommand,
+    GroupDeleteQueue,
+    GroupSetQueue,
+    GroupSweep,
     SetQueue,
     SetSchedule,
     Settlement,
+    Signal,
+    Suspend,
     Sweep,
     new_tasks,
 )
@@ -28,27 +35,49 @@ from raftq.protocol.errors import (
     NotReady,
     QueueFull,
     RateLimited,
+    UnavailableError,
 )
+from raftq.protocol.fields import TERMINAL_STATES
+from raftq.protocol.groups import SpreadQueue
+from raftq.protocol.history import Erase, ReportAttempts, RetryTask
 from raftq.protocol.options import NewTask, TaskOptions
-from raftq.protocol.topics import Bind, Publish, Unbind
-from raftq.protocol.values import AddToValue, DeleteValues, SetValue
-from raftq.protocol.versions import ENTRY_VERSION_WITH_NAMES, ENTRY_VERSION_WITH_TOPICS
+from raftq.protocol.replies import Enqueued, EnqueuedTask
+from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, Unbind, copy_for, matches
+from raftq.protocol.values import AddToValue, DeleteValues, SetResult, SetValue
+from raftq.protocol.versions import (
+    ENTRY_VERSION_6,
+    ENTRY_VERSION_WITH_NAMES,
+    ENTRY_VERSION_WITH_TOPICS,
+)
 from raftq.server.schedules import first_tick
 from raftq.server.schedules.cron import five_fields
 
-ClientCommand: TypeAlias = Enqueue | Settlement | ControlCommand
-"""What clients may propose as it is. A lease has a call form, and only a leader fires schedules."""
+ClientCommand: TypeAlias = Enqueue | Settlement | Checkpoint | ControlCommand
+"""The calls that go into the log directly. A lease arrives as a `LeaseCall`, and only the leader
+fires schedules."""
 _COMMANDS: Final = frozenset(get_args(ClientCommand))
+_CONTROL_MESSAGE_BYTES_MAX: Final = 16 * limits.KIB
+_CONTROL_BACKLOG_MAX: Final = 100
+_DURABLE_BYTES_FOR_ENQUEUES: Final = limits.DURABLE_BYTES_MAX // 16 * 15
+_VERSION_6_FEATURES: Final[dict[type, str]] = {
+    ReportAttempts: "recording logs",
+    Signal: "a signal",
+    Erase: "erasing a task",
+    RetryTask: "retrying a single task",
+    **dict.fromkeys(
+        (*get_args(GroupCommand), GroupSweep, GroupSetQueue, GroupDeleteQueue),
+        "a group or a spread queue",
+    ),
+}
 
 
 def is_command(call: Call) -> TypeGuard[ClientCommand]:
-    """Tell whether a call is written to the log as it is."""
     return type(call) in _COMMANDS
 
 
 _NEEDS_ALL_NODES: Final = (
     "needs every node to run this version of raftq: finish the upgrade, or start the node that is "
-    "away"
+    "down"
 )
 
 
@@ -58,59 +87,78 @@ def admit(
     wall_ms: Callable[[], int],
     disk_is_full: Callable[[], bool] = lambda: False,
     memory_is_short: Callable[[], bool] = lambda: False,
+    has_reserve: Callable[[], bool] = lambda: False,
 ) -> ClientCommand:
-    """Return a command as it is to be proposed.
+    """Validate a client's command and return it in the form in which it is proposed.
 
     Args:
-        command: What a client asks for.
-        machine: The leader's.
-        wall_ms: Returns the cluster's wall time.
-        disk_is_full: Tells whether enqueues must be refused to keep room for acks.
-        memory_is_short: The same of memory.
+        disk_is_full: Returns whether the remaining disk space is reserved for acks.
+        memory_is_short: Returns whether the remaining memory is reserved for acks.
+        has_reserve: Returns whether the control messages of workers can still be stored.
 
     Raises:
-        QueueFull, DiskFull, RateLimited: There is no room for new tasks.
-        InvalidRequest: It is too much for one call, contradicts itself, or changes nothing.
-        Conflict, NotReady: Not all nodes would understand it.
+        QueueFull, DiskFull, RateLimited: There is no capacity for new tasks.
+        InvalidRequest: The command is too large, contradicts itself, or changes nothing.
+        Conflict, NotReady: Some nodes are too old to apply the command.
     """
     version = machine.entry_version
-    if type(command) is Enqueue and _is_plain(command):  # Most of all calls.
-        _check_room(machine, command.tasks, disk_is_full, memory_is_short)
+    if type(command) is Enqueue and _is_plain(command):  # The most common call.
+        _check_capacity(
+            machine, command, len(command.tasks), disk_is_full, memory_is_short, has_reserve
+        )
         return command
     if version < ENTRY_VERSION_WITH_TOPICS:
-        # Workers wait for these, as when the last node of a new cluster starts late.
-        if what := _part_of_topics(command):
+        # NotReady makes workers retry, for example if a new cluster's last node starts late.
+        if what := _topics_feature(command):
             raise NotReady(f"{what} {_NEEDS_ALL_NODES}")
-        # These travel with the calls of others, which must not wait.
-        if version < ENTRY_VERSION_WITH_NAMES and (what := _part_of_names(command)):
+        # These are batched with other callers' requests, so they fail instead of being retried.
+        if version < ENTRY_VERSION_WITH_NAMES and (what := _names_feature(command)):
             raise Conflict(f"{what} {_NEEDS_ALL_NODES}")
+    if version < ENTRY_VERSION_6:
+        if type(command) is SetResult:
+            command = SetValue(*structs.astuple(command))
+        elif isinstance(command, Checkpoint | Suspend):
+            raise NotReady(f"a durable step {_NEEDS_ALL_NODES}")
+        elif what := _version_6_feature(command):
+            raise Conflict(f"{what} {_NEEDS_ALL_NODES}")
+    if isinstance(command, SetSchedule | Bind | Publish) and _has_debounce(command):
+        raise InvalidRequest("a schedule, a binding or a published task cannot be debounced")
     for queue in target_queues(command):
         if queue in (".", "..") and not machine.has_queue(queue):
-            raise InvalidRequest(f"no URL would reach a queue named {queue!r}; choose another name")
+            raise InvalidRequest(f"queue name {queue!r} is not valid in a URL; choose another name")
     match command:
         case Enqueue(tasks=tasks):
             _check_parents(tasks)
-            _check_room(machine, tasks, disk_is_full, memory_is_short)
+            _check_capacity(
+                machine, command, len(tasks), disk_is_full, memory_is_short, has_reserve
+            )
         case EnqueueParts() | Publish():
             tasks = list(new_tasks(command))
             _check_parents(tasks)
-            _check_room(machine, tasks, disk_is_full, memory_is_short)
+            _check_capacity(
+                machine, command, len(tasks), disk_is_full, memory_is_short, has_reserve
+            )
         case Ack(items=items):
             if any([each.follow_ups for each in items]):
                 _check_parents(new_tasks(command))
+        case Checkpoint():
+            _check_parents(new_tasks(command))
+        case Signal():
+            if error := shortage_error(disk_is_full, memory_is_short):
+                raise error
         case SetSchedule(schedule=schedule):
             now_ms = max(wall_ms(), machine.wall_now_ms)
-            if schedule.cron is not None:  # Stored as a leader of any version reads it.
+            if schedule.cron is not None:  # Store the expanded form, which every version reads.
                 schedule = structs.replace(schedule, cron=five_fields(schedule.cron))
             return structs.replace(
                 command, schedule=schedule, next_at_ms=first_tick(schedule, now_ms)
             )
-        # Smaller ones pass as the results in acks do: without them Celery's workers drain nothing.
+        # A smaller value may be the result of a task, so `Reserve` decides on it.
         case SetValue(value=value) if len(value) > limits.RESULT_BYTES_MAX:
-            if shortage := _shortage(disk_is_full, memory_is_short):
-                raise shortage[0](shortage[1], retry_after_ms=limits.RETRY_AFTER_MS)
+            if error := shortage_error(disk_is_full, memory_is_short):
+                raise error
         case Bind(options=options) if options is not None:
-            _check_listener(options)
+            _check_binding_options(options)
         case Edit():
             _check_edit(command)
         case _:
@@ -122,10 +170,10 @@ def _is_plain(command: Enqueue) -> bool:
     return command.queue[0] != "." and not [True for each in command.tasks if each.options]
 
 
-def _part_of_topics(command: ClientCommand) -> str | None:
-    """Return what of a command the entries of an older version cannot hold.
+def _topics_feature(command: ClientCommand) -> str | None:
+    """Return the feature of a command that needs `ENTRY_VERSION_WITH_TOPICS`, if there is one.
 
-    An older node would refuse the whole entry, which newer ones apply.
+    An older node would reject the whole log entry, while newer nodes would apply it.
     """
     if isinstance(command, Bind | Unbind | Publish):
         return "a topic"
@@ -136,8 +184,22 @@ def _part_of_topics(command: ClientCommand) -> str | None:
     return None
 
 
-def _part_of_names(command: ClientCommand) -> str | None:
-    """Return the same of the version before that."""
+def _version_6_feature(command: ClientCommand) -> str | None:
+    """Return the feature of a command that needs `ENTRY_VERSION_6`, if there is one."""
+    if isinstance(command, SetQueue) and command.changes.history_ms is not UNSET:
+        return "the retention of a queue's history"
+    if _has_debounce(command):
+        return "debouncing"
+    return _VERSION_6_FEATURES.get(type(command))
+
+
+def _has_debounce(command: ClientCommand) -> bool:
+    options = [command.options] if isinstance(command, Bind) else _options(command)
+    return any(each and (each.debounce_key or each.debounce_max_ms) for each in options)
+
+
+def _names_feature(command: ClientCommand) -> str | None:
+    """Return the feature of a command that needs `ENTRY_VERSION_WITH_NAMES`, if there is one."""
     if isinstance(command, DeleteQueue):
         return "deleting a queue"
     if isinstance(command, Sweep) and command.filter.name is not None:
@@ -162,8 +224,10 @@ def target_queues(command: ClientCommand) -> list[str | None]:
             queues = [command.queue]
         case Ack():
             queues = [part.queue for item in command.items for part in item.follow_ups]
-        case EnqueueParts():
-            queues = [part.queue for part in command.parts]
+        case EnqueueParts(parts=parts) | Checkpoint(follow_ups=parts):
+            queues = [part.queue for part in parts]
+        case SpreadQueue():
+            queues = [command.spread.queue]
         case SetSchedule():
             queues = [command.schedule.queue]
         case Sweep():
@@ -173,72 +237,139 @@ def target_queues(command: ClientCommand) -> list[str | None]:
     return queues and queues + [options.check_queue for options in _options(command)]
 
 
-def _check_room(
+def _check_capacity(
     machine: Machine,
-    tasks: list[NewTask],
+    command: Enqueue | EnqueueParts | Publish,
+    count: int,
     disk_is_full: Callable[[], bool],
     memory_is_short: Callable[[], bool],
+    has_reserve: Callable[[], bool],
 ) -> None:
-    """Refuse new tasks over the limits; everything that makes room always passes.
-
-    A repetition passes too: its caller must learn that the tasks are there.
-    """
+    """Reject new tasks above the limits. A command whose tasks all exist is a retry, and passes."""
     live_tasks, live_bytes = machine.live_tasks, machine.live_payload_bytes
-    error: type[QueueFull | DiskFull | RateLimited] = QueueFull
-    if live_tasks + len(tasks) > limits.TASKS_LIVE_MAX:
-        reason = (
-            f"the cluster holds {live_tasks} unfinished tasks; the limit is "
-            f"{limits.TASKS_LIVE_MAX}: wait for workers to catch up"
+    error: UnavailableError | None
+    if live_tasks + count > limits.TASKS_LIVE_MAX:
+        error = _cluster_full(
+            f"the cluster holds {live_tasks} unfinished tasks", limits.TASKS_LIVE_MAX
         )
     elif live_bytes > limits.PAYLOAD_BYTES_LIVE_MAX:
-        reason = (
-            f"unfinished tasks hold {live_bytes} payload bytes; the limit is "
-            f"{limits.PAYLOAD_BYTES_LIVE_MAX}: wait for workers to catch up"
-        )
-    elif shortage := _shortage(disk_is_full, memory_is_short):
-        error, reason = shortage
+        usage = f"unfinished tasks hold {live_bytes} payload bytes"
+        error = _cluster_full(usage, limits.PAYLOAD_BYTES_LIVE_MAX)
+    elif machine.durable_bytes > _DURABLE_BYTES_FOR_ENQUEUES:
+        usage = f"the steps and signals of unfinished tasks hold {machine.durable_bytes} bytes"
+        error = _cluster_full(usage, limits.DURABLE_BYTES_MAX)
     else:
+        error = shortage_error(disk_is_full, memory_is_short)
+    if error is None or response_if_stored(command, machine) is not None:
         return
-    if any(machine.task(task.id) is None for task in tasks):
-        raise error(reason, retry_after_ms=limits.RETRY_AFTER_MS)
+    if not (has_reserve() and _is_control_message(command, machine)):
+        raise error
 
 
-def _shortage(
+def _is_control_message(command: Enqueue | EnqueueParts | Publish, machine: Machine) -> bool:
+    """Return whether a command is one small message for temporary queues that are nearly empty.
+
+    A Celery worker exchanges such messages with its peers, and does not start if that fails.
+    """
+    if isinstance(command, Publish):
+        task = command.task
+        queues = [each.queue for each in _matching_bindings(command.topic, machine)]
+    elif isinstance(command, Enqueue) and len(command.tasks) == 1:
+        task, queues = command.tasks[0], [command.queue]
+    else:
+        return False
+    return len(task.payload) <= _CONTROL_MESSAGE_BYTES_MAX and all(
+        queue in machine.expiring_queues and _unfinished(queue, machine) < _CONTROL_BACKLOG_MAX
+        for queue in queues
+    )
+
+
+def _unfinished(queue: str, machine: Machine) -> int:
+    counts = machine.queue(queue).counts
+    return sum([count for state, count in counts.items() if state not in TERMINAL_STATES])
+
+
+def _matching_bindings(topic: str, machine: Machine) -> list[Binding]:
+    return [each for each in machine.bindings.candidates(topic) if matches(each.pattern, topic)]
+
+
+def _cluster_full(usage: str, limit: int) -> QueueFull:
+    return QueueFull(
+        f"{usage}; the limit is {limit}: wait for workers to catch up, or discard dead tasks",
+        retry_after_ms=limits.RETRY_AFTER_MS,
+    )
+
+
+def shortage_error(
     disk_is_full: Callable[[], bool], memory_is_short: Callable[[], bool]
-) -> tuple[type[DiskFull | RateLimited], str] | None:
+) -> UnavailableError | None:
     if disk_is_full():
-        return DiskFull, "the leader's disk is nearly full: free some space on it"
+        text = "the leader's disk is nearly full: free some space on it"
+        return DiskFull(text, retry_after_ms=limits.RETRY_AFTER_MS)
     if memory_is_short():
-        advice = "wait for workers to catch up, or give the nodes more"
-        return RateLimited, f"the leader's memory is nearly used up: {advice}"
+        advice = "wait for workers to catch up, or give the nodes more memory"
+        text = f"the leader's memory is nearly used up: {advice}"
+        return RateLimited(text, retry_after_ms=limits.RETRY_AFTER_MS)
     return None
 
 
+def response_if_stored(command: ClientCommand, machine: Machine) -> Enqueued | Published | None:
+    """Return the response to an enqueue or a publish whose tasks all exist, or else None.
+
+    Raises:
+        Conflict: Another task has one of the ids.
+    """
+    match command:
+        case Enqueue():
+            requested = ((command.queue, task) for task in command.tasks)
+        case EnqueueParts():
+            requested = ((part.queue, task) for part in command.parts for task in part.tasks)
+        case Publish():
+            return _stored_copies(command, machine)
+        case _:
+            return None
+    found: list[EnqueuedTask] = []
+    for queue, task in requested:
+        if (existing := machine.existing_task(queue, task)) is None:
+            return None
+        found.append(existing)
+    return Enqueued(found)
+
+
+def _stored_copies(command: Publish, machine: Machine) -> Published | None:
+    copies: dict[str, Copy] = {}
+    for binding in sorted(_matching_bindings(command.topic, machine), key=lambda each: each.key):
+        if binding.listener not in copies:
+            task = machine.existing_task(binding.queue, copy_for(binding, command.task))
+            if task is None:
+                return None
+            copies[binding.listener] = Copy(task.id, task.state, False, binding.queue, binding.name)
+    return Published(list(copies.values())) if copies else None
+
+
 def _check_parents(tasks: Iterable[NewTask]) -> None:
-    """Refuse tasks that depend on too many others, all taken together."""
     count = 0
     for task in tasks:
         if task.options is not None:
             count += len(task.options.depends_on)
     if count > limits.PARENTS_PER_CALL_MAX:
         raise InvalidRequest(
-            f"the tasks of one call depend on at most {limits.PARENTS_PER_CALL_MAX} others, all "
-            f"taken together, not on {count}: enqueue fewer at a time"
+            f"the tasks of one call may have at most {limits.PARENTS_PER_CALL_MAX} parents in "
+            f"total, but these have {count}: enqueue fewer at a time"
         )
 
 
-def _check_listener(options: TaskOptions) -> None:
-    """Refuse options of a binding by which later publishes would fail for all listeners."""
+def _check_binding_options(options: TaskOptions) -> None:
+    """Reject binding options that would make later publishes fail for all listeners."""
     if options.depends_on or options.confirm_within_ms or options.check_queue:
         raise InvalidRequest("depends_on and confirm_within are for the publisher, not a binding")
     if options.unique_key or options.unique_ms:
-        raise InvalidRequest("a unique key is for the publisher, not a binding")
+        raise InvalidRequest("a unique key is an option for the publisher, not for a binding")
 
 
 def _check_edit(command: Edit) -> None:
-    """Refuse an edit that contradicts itself, or changes nothing."""
     times = [each for each in (command.delay_ms, command.not_before_at_ms) if each is not None]
     if len(times) > 1:
         raise InvalidRequest("an edit takes either delay_ms or not_before_at_ms, not both")
     if not times and command.priority is None:
-        raise InvalidRequest("an edit takes delay_ms, not_before_at_ms or priority; none is given")
+        raise InvalidRequest("an edit takes delay_ms, not_before_at_ms or priority; none was given")

@@ -1,9 +1,11 @@
-"""Who changed what through this node: each change is a line of the log, and the newest are kept."""
+"""The audit trail of a node: every administrative change is logged, and the newest are kept."""
 
 import asyncio
 import logging
+import re
 from collections import deque
 from collections.abc import Callable
+from itertools import takewhile
 from typing import Final
 from uuid import UUID
 
@@ -11,63 +13,127 @@ import msgspec
 from msgspec import structs
 
 from raftq.protocol.calls import Call
-from raftq.protocol.commands import Cancel, Edit, SetSchedule, Sweep
+from raftq.protocol.commands import Cancel, DeleteQueue, Edit, SetQueue, SetSchedule, Signal, Sweep
 from raftq.protocol.errors import OutcomeUnknown
+from raftq.protocol.fields import SweepAction
+from raftq.protocol.history import Erase, HistoryCall, RetryTask
 from raftq.protocol.operations import METHOD_OF
+from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import Change, ChangeList, Done, Reply, Swept
+from raftq.protocol.topics import Bind, Unbind
+from raftq.server.history.local import History
 
 _log = logging.getLogger(__name__)
-_KEPT: Final = 1_000
-_CHARACTERS_KEPT: Final = 500
+_CHANGES_MAX: Final = 1_000
+_SIGNALS_MAX: Final = 200
+"""Signals are kept apart, so that a program with an operator's token displaces no other change."""
+_CHARACTERS_MAX: Final = 500
+_COPY_MS: Final = 600_000
+_TRANSIENT_QUEUE: Final = re.compile(
+    r"\.pidbox(-[0-9a-f]{20})?$"  # A reply queue or mailbox of Celery's remote control.
+    r"|\.subscriber-[0-9a-f]{16}$"  # One connection's subscription to a fanout exchange.
+    r"|(^|\.)(celeryev|bcast)\.[0-9a-f-]{36}$"  # A receiver of events or broadcasts.
+)
+_RPC_QUEUE: Final = re.compile(r"(^|\.)[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f-]{21}$")
+"""Celery derives the name of an `rpc://` result queue from the process, as a name-based UUID."""
+_CELERY_PATTERN: Final = re.compile(r"kombu\.([^.]*:)?(pidbox(-[0-9a-f]{20})?|celeryev)\.")
 
 
 class Audit:
-    """The record of one node.
-
-    Args:
-        wall_ms: Returns the cluster's time.
-    """
-
-    def __init__(self, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, wall_ms: Callable[[], int], history: History | None = None) -> None:
         self._wall_ms = wall_ms
-        self._changes: deque[Change] = deque(maxlen=_KEPT)
+        self._history = history
+        self._changes: deque[Change] = deque(maxlen=_CHANGES_MAX)
+        self._signals: deque[Change] = deque(maxlen=_SIGNALS_MAX)
         self._number = 0
 
+    async def restore(self) -> None:
+        """Load the changes from before this start."""
+        for topic, kept in (("audit", self._changes), ("signals", self._signals)):
+            stored: list[Change] = await self._history.notes(topic, Change) if self._history else []
+            by_number = {each.number: each for each in (*stored, *kept)}
+            kept.clear()
+            kept.extend(by_number[each] for each in sorted(by_number))
+            self._number = max([self._number, *by_number])
+
     def after(self, number: int) -> ChangeList:
-        """Return the changes behind one."""
-        return ChangeList([each for each in self._changes if each.number > number])
+        newer = [each for each in (*self._changes, *self._signals) if each.number > number]
+        return ChangeList(sorted(newer, key=lambda each: each.number))
 
     def record(self, who: str, host: str, operation: str, what: str, outcome: str = "ok") -> None:
-        """Record a change."""
         at_ms = self._wall_ms()
-        self._number = max(self._number + 1, at_ms)  # So that numbers go on behind a restart.
-        kept = what[:_CHARACTERS_KEPT]
-        self._changes.append(Change(self._number, at_ms, who, host, operation, kept, outcome))
-        facts = {"who": who, "client": host, "operation": operation, "what": what}
-        _log.info("changed", extra={**facts, "outcome": outcome})
+        # Deriving the number from the time keeps it increasing across restarts.
+        self._number = max(self._number + 1, at_ms)
+        change = Change(self._number, at_ms, who, host, operation, what[:_CHARACTERS_MAX], outcome)
+        is_signal = operation == "signal"
+        topic, kept = ("signals", self._signals) if is_signal else ("audit", self._changes)
+        kept.append(change)
+        if self._history is not None:
+            self._history.add_note(topic, change, kept.maxlen or 0)
+        details = {"who": who, "client": host, "operation": operation, "what": what}
+        _log.info("changed", extra={**details, "outcome": outcome})
 
     def on_answer(self, who: str, host: str, call: Call, answer: "asyncio.Future[Reply]") -> None:
-        """Record a call that changed something, or may have: also if its client hung up."""
+        """Record a call that changed something or may have, even if its client disconnected."""
         operation = METHOD_OF[type(call)]
-        if answer.cancelled() or isinstance(answer.exception(), OutcomeUnknown):
-            self.record(who, host, operation, _described(call), OutcomeUnknown.code)
+        if isinstance(call, HistoryCall):
+            self._record_copy(who, host, operation)
+        elif _is_housekeeping(call):
+            details = {"who": who, "client": host, "operation": operation, "what": _describe(call)}
+            _log.debug("transient_queue_request", extra=details)
+        elif answer.cancelled() or isinstance(answer.exception(), OutcomeUnknown):
+            self.record(who, host, operation, _describe(call), OutcomeUnknown.code)
         elif answer.exception() is None:
             match answer.result():
                 case Done(is_changed=False) | Swept(tasks=0):
                     pass
                 case Swept(tasks=tasks):
-                    self.record(who, host, operation, f"{_described(call)} tasks={tasks}")
+                    self.record(who, host, operation, f"{_describe(call)} tasks={tasks}")
                 case _:
-                    self.record(who, host, operation, _described(call))
+                    self.record(who, host, operation, _describe(call))
+
+    def _record_copy(self, who: str, host: str, operation: str) -> None:
+        """Record a copy of the history once, because its pages would displace all real changes."""
+        since_ms = self._wall_ms() - _COPY_MS
+        recent = takewhile(lambda each: each.at_ms > since_ms, reversed(self._changes))
+        if not any((each.who, each.operation) == (who, operation) for each in recent):
+            self.record(who, host, operation, "")
 
 
-def _described(call: Call) -> str:
-    """Return what a call names and sets; never a payload."""
+def _is_housekeeping(call: Call) -> bool:
+    """Return whether a call only sets up or removes one of Celery's transient queues.
+
+    Every `celery inspect ping` does both, and a health check would soon displace all real changes.
+    The rule depends on the queue's name, so it cannot be used to hide a change to another queue.
+    """
+    match call:
+        case SetQueue(queue=queue, changes=changes):
+            expiry = QueueChanges(result_ttl_ms=1_000, expires_unused_ms=changes.expires_unused_ms)
+            return changes == expiry and bool(
+                _TRANSIENT_QUEUE.search(queue) or _RPC_QUEUE.search(queue)
+            )
+        case Bind(queue=queue, pattern=pattern) | Unbind(queue=queue, pattern=pattern):
+            return bool(_TRANSIENT_QUEUE.search(queue) and _CELERY_PATTERN.match(pattern))
+        case DeleteQueue(queue=queue):
+            return bool(_TRANSIENT_QUEUE.search(queue))
+        case Sweep(action=SweepAction.CANCEL, filter=selection):
+            return bool(_TRANSIENT_QUEUE.search(selection.queue or ""))
+        case _:
+            return False
+
+
+def _describe(call: Call) -> str:
+    """Format the arguments of a call, without its payload."""
     fields = structs.asdict(call)
     if isinstance(call, Cancel):
         fields["ids"] = [UUID(bytes=each) for each in call.ids]
-    elif isinstance(call, Edit):
+    elif isinstance(call, Edit | Erase):
         fields["id"] = UUID(bytes=call.id)
+    elif isinstance(call, RetryTask):
+        is_edited = call.payload is not None
+        fields = {"id": UUID(bytes=call.id), "is_edited": is_edited, "from_step": call.from_step}
+    elif isinstance(call, Signal):
+        fields = {"id": UUID(bytes=call.id), "name": call.name}
     elif isinstance(call, SetSchedule):
         fields = {"name": call.name, "schedule": structs.replace(call.schedule, payload=b"")}
     elif isinstance(call, Sweep):

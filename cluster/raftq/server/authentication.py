@@ -1,55 +1,51 @@
-"""Who is let in at both listeners: bearer tokens, of which a node knows only hashes.
+"""Bearer-token authentication for both listeners. A node stores only the hashes of tokens.
 
-A tokens file has one token a line, `name:sha256-of-the-token` in hex, as `raftq token new` prints
-it. Empty lines, and lines that begin with `#`, are passed over. A name may stand on several lines,
-so that a client's new token can be let in before its old one is taken out.
+A tokens file has one `name:sha256-in-hex` line per token, as printed by `raftq token new`. Empty
+lines and lines that start with `#` are ignored. A name may appear on several lines, so a client's
+new token can be added before its old one is removed.
 
-Tokens that fail are counted by listener and reason. Of whom they come is only written to the log,
-now and then: no table here grows with what strangers do.
+Failures are counted by listener and reason. The client's address is only logged, at a limited rate,
+so unauthenticated clients cannot make any table grow.
 """
 
 import hmac
 import logging
 import ssl
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from raftq.common.text_files import NotUtf8, content_lines, decode_text
 from raftq.protocol import limits
-from raftq.protocol.credentials import token_hash
+from raftq.protocol.auth.credentials import token_hash
+from raftq.protocol.auth.grants import ANYBODY, Grant, parse_grant
 from raftq.protocol.errors import Forbidden
-from raftq.protocol.grants import ANYBODY, Grant, parse_grant
-from raftq.protocol.text_files import NotUtf8, content_lines, decode_text
+from raftq.server.cross_site import CrossSitePolicy
 
 _log = logging.getLogger(__name__)
 
-_LOG_PAUSE_SECONDS: Final = 10.0
+_LOG_INTERVAL_SECONDS: Final = 10.0
 _OPEN_PATHS: Final = frozenset(
     {"/livez", "/readyz", "/", "/page/page.js", "/page/page.css", "/page/session"}
 )
+_PROBE_PATHS: Final = frozenset({"/livez", "/readyz"})
+_STATIC_PATHS: Final = frozenset({"/", "/page/page.js", "/page/page.css"})
+"""Other sites may link to these, and a dashboard requests them from other nodes in a failover."""
 _METRICS_PATH: Final = "/metrics"
 _SCHEME: Final = "bearer "
 _FILE_BYTES_MAX: Final = 1 * limits.MIB
-MISSING: Final = "this node asks for a token and none was given"
+MISSING: Final = "this node requires an API token, and none was given"
 UNKNOWN: Final = "the token is not known on this node"
-_ADVICE: Final = "; `raftq token new` makes one, and docs/operating/security.md says where it goes"
-
-
-# ---------------------------------------------------------------- the tokens file
+_ADVICE: Final = "; create one with `raftq token new` (see docs/operating/security.md)"
 
 
 class BadTokensFile(ValueError):
-    """A tokens file cannot be used; the text names the line, but nothing that stands in it."""
+    """A tokens file is unusable. The message has the line number, but never the line's content."""
 
 
 def parse_tokens(text: str) -> tuple[Grant, ...]:
-    """Return what a tokens file grants.
-
-    Raises:
-        BadTokensFile: A line is malformed.
-    """
     grants: list[Grant] = []
     for number, line in content_lines(text):
         try:
@@ -66,14 +62,7 @@ def _has_expired(grant: Grant) -> bool:
 
 
 class TokenFile:
-    """The tokens of a file, kept up to date.
-
-    Args:
-        path: The file.
-
-    Raises:
-        BadTokensFile: It cannot be read or is malformed.
-    """
+    """A tokens file that is reloaded when it changes. It must be valid initially."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -81,20 +70,15 @@ class TokenFile:
         self._grants = _read(path)
         self._expired = 0
         self.on_change: list[Callable[[], None]] = []
-        """Called after the tokens have changed."""
 
     def check(self, token: str | None) -> Grant:
-        """Return what a token grants.
-
-        Raises:
-            Forbidden: There is none, or it is not in the file.
-        """
+        """Return a token's grant, or raise `Forbidden` if it is missing, unknown or expired."""
         if not token:
             raise Forbidden(MISSING + _ADVICE)
         found: Grant | None = None
         offered = token_hash(token)
         for grant in self._grants:
-            # Every line is compared, so that the time tells nothing about which one fits.
+            # Compare every line, so that the timing does not reveal which one matches.
             if hmac.compare_digest(grant.hash, offered):
                 found = grant
         if found is None:
@@ -104,17 +88,17 @@ class TokenFile:
         return found
 
     def grants(self, grant: Grant) -> bool:
-        """Tell whether a grant still stands."""
+        """Return whether a grant is still in the file and has not expired."""
         return grant in self._grants and not _has_expired(grant)
 
     def refresh(self, *, force: bool = False) -> None:
-        """Read the file again if it has changed, or in any case.
+        """Reload the file if it has changed, or unconditionally with `force`.
 
-        A file that is gone or malformed changes nothing but the log: a slip of an editor must not
-        lock everybody out.
+        A missing or malformed file is only logged, so that an editing mistake does not lock out
+        every client.
         """
         if self._expired != sum(map(_has_expired, self._grants)):
-            self._tell_change()
+            self._notify_change()
         stamp = _stamp(self._path)
         if stamp == self._seen and not force:
             return
@@ -125,16 +109,16 @@ class TokenFile:
             _log.error("tokens_file_refused", extra={"path": str(self._path), "error": str(error)})
             return
         _log.info("tokens_file_read", extra={"tokens": len(self._grants)})
-        self._tell_change()
+        self._notify_change()
 
-    def _tell_change(self) -> None:
+    def _notify_change(self) -> None:
         self._expired = sum(map(_has_expired, self._grants))
-        for tell in self.on_change:
-            tell()
+        for callback in self.on_change:
+            callback()
 
 
 def _stamp(path: Path) -> tuple[int, int, int] | None:
-    """Return what differs when a file was written or replaced."""
+    """Return a value that changes whenever the file is written or replaced."""
     try:
         found = path.stat()
     except OSError:
@@ -149,110 +133,118 @@ def _read(path: Path) -> tuple[Grant, ...]:
     except OSError as error:
         raise BadTokensFile(f"{path} cannot be read: {error}") from None
     if len(content) > _FILE_BYTES_MAX:
-        raise BadTokensFile(f"{path} is over {_FILE_BYTES_MAX} bytes")
+        raise BadTokensFile(f"{path} is larger than {_FILE_BYTES_MAX} bytes")
     try:
         return parse_tokens(decode_text(content))
     except (NotUtf8, BadTokensFile) as error:
         raise BadTokensFile(f"{path}: {error}") from None
 
 
-# ---------------------------------------------------------------- at the listeners
-
-
 @dataclass(frozen=True, slots=True)
 class Access:
-    """What clients must bring; by default nothing.
-
-    Without `tokens` everybody is let in. `tls` is that of both listeners.
-    """
+    """The access control of both listeners. Without `tokens`, every client is accepted."""
 
     tokens: TokenFile | None = None
     metrics_open: bool = False
     tls: ssl.SSLContext | None = None
+    cross_site: CrossSitePolicy = field(default_factory=CrossSitePolicy)
+    ca: Path | None = None
+    """The CA by which the dashboard verifies the nodes of other groups."""
 
 
 class Authenticator:
-    """Lets clients in.
+    """Authenticates clients.
 
     Args:
-        access: What they must bring.
-        count_refusal: Called with listener and reason.
-        clock: Monotonic seconds.
+        count_rejection: Called with the listener and the reason.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
         self,
         access: Access,
-        count_refusal: Callable[[str, str], None],
+        count_rejection: Callable[[str, str], None],
         clock: Callable[[], float],
     ) -> None:
         self.tokens: Final = access.tokens
+        self.cross_site: Final = access.cross_site
+        self._any_host_paths = (
+            _PROBE_PATHS | {_METRICS_PATH} if access.metrics_open else _PROBE_PATHS
+        )
         open_paths = _OPEN_PATHS | {_METRICS_PATH} if access.metrics_open else _OPEN_PATHS
         self._open_paths = open_paths
-        self._count_refusal = count_refusal
+        self._count_rejection = count_rejection
         self._clock = clock
         self._silent_until = 0.0
-        self._not_logged = 0
+        self._suppressed = 0
 
     def authenticate(self, token: str | None, listener: str, host: str) -> Grant:
-        """Return what a client may do.
-
-        Raises:
-            Forbidden: The token is missing or not known here.
-        """
+        """Return a client's grant, or raise `Forbidden` if its token is missing or invalid."""
         if self.tokens is None:
             return ANYBODY
         try:
             return self.tokens.check(token)
         except Forbidden:
             reason = "unknown" if token else "missing"
-            self._count_refusal(listener, reason)
-            self.log_refusal(listener, f"token {reason}", host)
+            self._count_rejection(listener, reason)
+            self.log_rejection(listener, f"token {reason}", host)
             raise
 
     def authenticate_request(self, path: str, authorization: str | None, host: str) -> None:
-        """Let an HTTP request in; all but the probes and the page's own files needs a token.
+        """Raise `Forbidden` unless an HTTP request has a valid token or is for a public path.
 
-        Args:
-            path: As it came, before any routing, so that nothing unforeseen is open.
-            authorization: The header of that name.
-            host: Whose request it is.
-
-        Raises:
-            Forbidden: The token is missing or not known here.
+        `path` is the raw path before routing, so that no route is public by accident.
         """
         if not self.is_open(path):
             self.authenticate(_bearer(authorization), "http", host)
 
+    def reject_foreign_page(self, path: str, headers: Mapping[str, str], client: str) -> None:
+        """Reject an HTTP request that may come from a foreign web page.
+
+        A node with tokens needs no such check, because a foreign page has no token.
+
+        Raises:
+            Forbidden: The request's host or origin does not belong to this node.
+        """
+        path = path.partition("?")[0]
+        if self.tokens is not None or path in self._any_host_paths:
+            return
+        if self.cross_site.is_foreign_host(headers.get("Host")):
+            reason, what = "foreign_host", f"for the host {headers['Host']!r:.100}"
+        elif path not in _STATIC_PATHS and self.cross_site.is_foreign_page(headers):
+            origin = headers.get("Origin", "another site")
+            reason, what = "foreign_origin", f"from a web page of {origin:.100}"
+        else:
+            return
+        self._count_rejection("http", reason)
+        self.log_rejection("http", f"request {what}", client)
+        raise Forbidden(
+            f"a node without tokens rejects requests {what}; if that is your proxy or another "
+            "name of this node, add it to the node's setting http_allowed_hosts"
+        )
+
     def is_open(self, path: str) -> bool:
-        """Tell whether a path is served without a token."""
         return path.partition("?")[0] in self._open_paths
 
     def grant_of(self, authorization: str | None) -> Grant:
-        """Return what an HTTP request that was let in was granted, for `is_valid`.
-
-        Raises:
-            Forbidden: Its token does not count any more.
-        """
+        """Return the grant of an authenticated request, or raise `Forbidden` if it was revoked."""
         return ANYBODY if self.tokens is None else self.tokens.check(_bearer(authorization))
 
     def is_valid(self, grant: Grant) -> bool:
-        """Tell whether what a client was let in by is still granted."""
         return self.tokens is None or self.tokens.grants(grant)
 
-    def log_refusal(self, listener: str, reason: str, host: str) -> None:
-        """Log why somebody is sent away, unless that was done a moment ago."""
+    def log_rejection(self, listener: str, reason: str, host: str) -> None:
+        """Log why a client was rejected, at most once per `_LOG_INTERVAL_SECONDS`."""
         now = self._clock()
         if now < self._silent_until:
-            self._not_logged += 1
+            self._suppressed += 1
             return
-        facts = {"listener": listener, "reason": reason, "client": host}
-        _log.warning("client_refused", extra={**facts, "more_since_last": self._not_logged})
-        self._silent_until, self._not_logged = now + _LOG_PAUSE_SECONDS, 0
+        details = {"listener": listener, "reason": reason, "client": host}
+        _log.warning("client_refused", extra={**details, "more_since_last": self._suppressed})
+        self._silent_until, self._suppressed = now + _LOG_INTERVAL_SECONDS, 0
 
 
 def _bearer(authorization: str | None) -> str | None:
-    """Return the token of a header; another scheme counts as none."""
     if authorization is None or authorization[: len(_SCHEME)].lower() != _SCHEME:
         return None
     return authorization[len(_SCHEME) :].strip() or None

@@ -1,7 +1,6 @@
-"""Backups of the running cluster, taken on this node: begun at one log index, read piece by piece.
+"""Online backups, which a child process writes from the state at one log index.
 
-Owns the one backup that may run, and its child process: killed and reaped whatever ends it. Does
-not own how a backup is sent (`http.py`).
+The child is always killed and reaped, however the backup ends. `http.backup` streams the result.
 """
 
 import asyncio
@@ -25,18 +24,11 @@ _POLL_SECONDS: Final = 0.01
 
 
 class BackupFailed(Exception):
-    """The backup is incomplete: its process ended early, or it took too long."""
+    """The backup is incomplete, because its process exited early or it timed out."""
 
 
 class Backups:
-    """Takes backups, one at a time: each may double the memory that this node needs.
-
-    Args:
-        replica: This node's replica.
-        service: Knows what was acknowledged.
-        wall_ms: The wall clock.
-        version: Of raftq.
-    """
+    """Runs one backup at a time, because each may double the node's memory use."""
 
     def __init__(
         self, replica: Replica, service: Service, wall_ms: Callable[[], int], version: str
@@ -48,16 +40,16 @@ class Backups:
         self._running: Backup | None = None
 
     async def begin(self, consistency: Consistency, deadline: float) -> "Backup":
-        """Begin a backup of this node's machine; the caller must `end` it.
+        """Start a backup of this node's state machine. The caller must call `end` on the result.
 
         Args:
-            consistency: If linearizable, it holds every write that was acknowledged before this
-                call; stale asks nobody, and works without a majority.
-            deadline: Until when this node may wait to have those writes.
+            consistency: A linearizable backup contains every write acknowledged before this call. A
+                stale one contacts no other node and works without a quorum.
+            deadline: The event-loop time until which this node may wait for those writes.
 
         Raises:
-            RateLimited: Another one runs.
-            NoLeader, NotReady: This node did not learn or get those writes in time.
+            RateLimited: Another backup is running.
+            NoLeader, NotReady: This node did not catch up in time.
         """
         loop = asyncio.get_running_loop()
         if consistency is Consistency.LINEARIZABLE:
@@ -65,7 +57,7 @@ class Backups:
         await self._replica.between_entries()
         if self._running is not None:
             raise RateLimited(
-                "a backup of this node is being taken; ask another node, or try again later",
+                "this node is already taking a backup; use another node, or try again later",
                 retry_after_ms=limits.RETRY_AFTER_MS,
             )
         machine, view = self._replica.machine, self._replica.view()
@@ -81,24 +73,23 @@ class Backups:
     async def _catch_up(self, deadline: float) -> None:
         loop = asyncio.get_running_loop()
         index = await self._service.acknowledged_index(deadline)
-        # Asked again and again, because a snapshot that arrives from the leader tells nobody.
+        # Poll, because installing a snapshot from the leader triggers no callback.
         while (applied := self._replica.applied_index) < index:
             if loop.time() >= deadline:
-                raise NotReady(f"this node has applied {applied}, and lags behind {index}")
+                raise NotReady(
+                    f"this node is catching up: it has applied entry {applied} of {index}"
+                )
             await asyncio.sleep(_POLL_SECONDS)
 
     def _on_end(self) -> None:
         self._running = None
 
     async def stop(self) -> None:
-        """End a running backup; its caller sees that it is incomplete."""
         if self._running is not None:
             await self._running.end()
 
 
 class Backup:
-    """One backup that is being taken."""
-
     def __init__(
         self, meta: BackupMeta, child: BackupChild, ends_at: float, on_end: Callable[[], None]
     ) -> None:
@@ -110,43 +101,38 @@ class Backup:
         self._reaping: asyncio.Task[bool] | None = None
 
     async def read(self) -> bytes:
-        """Return the next bytes of the file; nothing at its end.
-
-        Raises:
-            BackupFailed: What was read is not the whole file.
-        """
+        """Return the next chunk, or `b""` at the end. Raise `BackupFailed` if it is incomplete."""
         if asyncio.get_running_loop().time() >= self._ends_at:
-            raise BackupFailed(f"it took longer than {limits.BACKUP_TIMEOUT_MS} ms")
+            raise BackupFailed(f"the backup took longer than {limits.BACKUP_TIMEOUT_MS} ms")
         try:
             return await self._pipe.read_bytes(limits.BACKUP_PIECE_BYTES, partial=True)
         except StreamClosedError:
             if await self._reaped():
                 return b""
-        raise BackupFailed("the process that wrote it ended early; stderr may say why")
+        raise BackupFailed("the backup process exited early; see the node's stderr")
 
     def cancel(self) -> None:
-        """Give the backup up; `read` fails from now on."""
         self._child.kill()
         self._pipe.close()
 
     async def end(self) -> None:
-        """Return when the child is gone, however far it came."""
+        """Abort the backup if it is still running, and wait for the child to exit."""
         self.cancel()
         await self._reaped()
 
     async def _reaped(self) -> bool:
-        """Return whether the child wrote everything, once it is gone."""
+        """Wait for the child to exit, and return whether it wrote the whole backup."""
         if self._reaping is None:
             self._reaping = asyncio.ensure_future(self._reap())
         return await asyncio.shield(self._reaping)
 
     async def _reap(self) -> bool:
-        # The child of a large node needs a moment to give its memory back; the loop goes on.
+        # The child of a large node takes a while to free its memory, so do not block on it.
         try:
             while (succeeded := self._child.poll()) is None:
                 await asyncio.sleep(_POLL_SECONDS)
         except CorruptRecord as error:
-            # A payload that nobody asked for yet. The node stops when somebody does.
+            # The corrupt payload has not been requested yet. The node stops when it is.
             _log.critical("backup_met_damage", exc_info=error)
             succeeded = False
         self._on_end()

@@ -1,35 +1,42 @@
-"""Long polls: lease calls that wait in the leader's memory for a task to become ready.
+"""Long polling: lease calls that wait in the leader's memory for a task to become ready.
 
-A waiter is first in, first out on each of its queues. A task that becomes ready wakes exactly as
-many waiters as it can serve; their leases are proposed in one turn of the loop and so share a log
-entry. A waiter whose task is just being enqueued shares the enqueue's own entry, so it has the task
-after one round of replication and not two. An empty poll never reaches the log. A repeated call,
-known by its worker and request id, is never made to wait for what it was granted already, and it
-takes the place of the one that waits.
+Each queue serves its waiters in FIFO order. When tasks become ready, only as many waiters wake as
+can be served. Their leases are proposed in the same event-loop iteration and share a log entry. If
+a task is being enqueued, the waiter's lease joins the enqueue's own entry, which takes one round of
+replication instead of two. An empty poll never reaches the log.
+
+A call for a batch *lingers*: it stays in its place, and later waiters may pass it, until its batch
+is full or old enough.
+
+A retry is recognized by its worker and request id. It replaces the earlier call if that is still
+waiting, and it never waits for leases that were already granted.
 """
 
 import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Iterable, Sequence
-
-from msgspec import structs
+from typing import Final
 
 from raftq.consensus.contract import Replica
 from raftq.core.state.effects import Applied
 from raftq.protocol import limits
-from raftq.protocol.calls import LeaseCall
+from raftq.protocol.calls import LeaseCall, WatchCall, WorkerLeaseCall, is_prefetch_only
 from raftq.protocol.commands import Enqueue, EnqueueParts, Requeue, RequeueItem
 from raftq.protocol.errors import NotLeader, RaftqError, RateLimited
 from raftq.protocol.fields import QueueName
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Leased, Reply
+from raftq.protocol.versions import ENTRY_VERSION_6
+from raftq.server.lingering import linger_ends_at_ms, linger_ms_of
+from raftq.server.watchers import Watchers
+
+_TIMER_SLACK_SECONDS: Final = 0.002
+"""Wall time has whole milliseconds, which must not move a timer on every enqueue."""
 
 
 class _Waiter:
-    """One lease call and what it is promised."""
-
-    __slots__ = ("call", "deadline", "future", "request", "timer", "wait_ends_at")
+    __slots__ = ("call", "deadline", "future", "linger_ms", "request", "timer", "wait_ends_at")
 
     def __init__(
         self,
@@ -37,8 +44,10 @@ class _Waiter:
         deadline: float,
         wait_ends_at: float,
         future: "asyncio.Future[Reply]",
+        linger_ms: int,
     ) -> None:
         self.call = call
+        self.linger_ms = linger_ms
         self.request = (call.worker, call.request_id)
         self.deadline = deadline
         self.wait_ends_at = wait_ends_at
@@ -46,49 +55,59 @@ class _Waiter:
         self.timer: asyncio.TimerHandle | None = None
 
 
-class _Tries:
-    """The tries of one request whose lease is in the log, but not applied yet."""
+class _Proposals:
+    """The proposals for one request id that have not been applied yet."""
 
-    __slots__ = ("in_flight", "unheard")
+    __slots__ = ("in_flight", "undelivered")
 
     def __init__(self) -> None:
         self.in_flight = 0
-        self.unheard: Leased | None = None
-        """Granted to one of them, and told to none."""
+        self.undelivered: Leased | None = None
+        """Leases that were granted to one of the proposals but returned to no caller."""
 
 
 class LeaseWaiters:
-    """The lease calls of one node while it leads."""
-
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._loop = asyncio.get_running_loop()
-        self._lines: dict[QueueName, deque[_Waiter]] = {}
-        self._promised: dict[QueueName, int] = {}
-        """Ready tasks that proposed leases will take; not to be promised twice."""
-        self._proposed: dict[tuple[str, str], _Tries] = {}
+        self._waiters_by_queue: dict[QueueName, deque[_Waiter]] = {}
+        self._reserved: dict[QueueName, int] = {}
+        """The number of ready tasks per queue that proposed leases are going to take."""
+        self._proposed: dict[tuple[str, str], _Proposals] = {}
         self._waiting: dict[tuple[str, str], _Waiter] = {}
+        self._linger_timers: dict[QueueName, asyncio.TimerHandle] = {}
+        self._watchers = Watchers(self._free, self._is_servable)
         self.waiting = 0
 
     def lease(
         self, call: LeaseCall, deadline: float, wait_ends_at: float
     ) -> "asyncio.Future[Reply]":
-        """Grant leases now, or wait for tasks until `wait_ends_at`; the future gets a `Leased`,
-        empty if none came.
+        """Grant leases now, or wait for tasks until `wait_ends_at`.
 
-        Cancel the future to give up waiting.
+        The future resolves to a `Leased`, which is empty if no task arrived. Cancel it to stop
+        waiting.
 
         Raises:
-            NotLeader: This node does not lead.
-            RateLimited: Too many calls wait.
+            NotLeader: This node is not the leader.
+            RateLimited: Too many calls are waiting.
         """
         if not self._replica.is_leader:
-            raise NotLeader("this node does not lead")
-        waiter = _Waiter(call, deadline, wait_ends_at, self._loop.create_future())
+            raise NotLeader("this node is not the leader")
+        if type(call) is WatchCall:
+            return self._watchers.watch(call, wait_ends_at)
+        may_grant, linger_ms = True, linger_ms_of(call)
+        if is_prefetch_only(call):
+            wait_ends_at = self._loop.time()
+        is_upgrading = self._replica.machine.entry_version < ENTRY_VERSION_6
+        if is_upgrading and isinstance(call, WorkerLeaseCall):
+            # Some nodes cannot apply a `WorkerLease` yet, so nothing is prefetched.
+            may_grant = call.start_count > 0
+            call = call.without_prefetch()
+        waiter = _Waiter(call, deadline, wait_ends_at, self._loop.create_future(), linger_ms)
         self._supersede(waiter)
         if self._was_granted(waiter):
             self._propose(waiter, [])
-        elif self._can_serve(waiter):
+        elif may_grant and self._can_serve(call) and not (linger_ms and self._lingers(waiter)):
             self._propose(waiter, self._reserve(call))
         elif self._loop.time() >= wait_ends_at:
             waiter.future.set_result(Leased([]))
@@ -97,35 +116,67 @@ class LeaseWaiters:
         return waiter.future
 
     def is_polled(self, queue: QueueName) -> bool:
-        """Tell whether a call waits for a task of a queue, or is being granted one."""
-        return queue in self._lines or queue in self._promised
+        """Return whether a call is waiting on a queue or is being granted one of its tasks."""
+        polled = self._waiters_by_queue, self._reserved, self._watchers.by_queue
+        return any(queue in each for each in polled)
 
     def _free(self, queue: QueueName, coming: int = 0) -> int:
-        return self._replica.machine.ready_count(queue, coming) - self._promised.get(queue, 0)
+        return self._replica.machine.ready_count(queue, coming) - self._reserved.get(queue, 0)
 
     def _was_granted(self, waiter: _Waiter) -> bool:
-        """Tell whether this call is a repetition whose leases exist or are about to."""
+        """Return whether this call is a retry whose leases are granted or proposed."""
         machine = self._replica.machine
         return waiter.request in self._proposed or machine.remembers_request(*waiter.request)
 
     def _supersede(self, waiter: _Waiter) -> None:
-        """End the wait of an earlier try of the same call: nobody hears its answer any more."""
+        """End the wait of the call that this one retries, whose response would not be read."""
         earlier = self._waiting.get(waiter.request)
         if earlier is not None:
-            self._leave(earlier)
+            self._remove(earlier)
             if not earlier.future.done():
                 earlier.future.set_result(Leased([]))
 
-    def _can_serve(self, waiter: _Waiter) -> bool:
-        return any(self._free(queue) > 0 for queue in waiter.call.queues)
+    def _can_serve(self, call: LeaseCall) -> bool:
+        return any(self._free(queue) > 0 for queue in call.queues)
 
-    # ------------------------------------------------------------ waiting
+    def _is_servable(self, call: LeaseCall) -> bool:
+        linger_ms = linger_ms_of(call)
+        return self._can_serve(call) and not (linger_ms and self._call_lingers(call, linger_ms))
+
+    def _lingers(self, waiter: _Waiter) -> bool:
+        return self._call_lingers(waiter.call, waiter.linger_ms)
+
+    def _call_lingers(self, call: LeaseCall, linger_ms: int) -> bool:
+        """Return whether a call waits for more tasks, and if so, check again when its time ends."""
+        if sum(max(self._free(queue), 0) for queue in set(call.queues)) >= call.count:
+            return False
+        if any(queue in self._reserved for queue in call.queues):
+            return True  # The oldest tasks are about to be leased, and that triggers a new check.
+        ends_at_ms = linger_ends_at_ms(self._replica.machine, call, linger_ms)
+        left_ms = 0 if ends_at_ms is None else ends_at_ms - self._replica.wall_ms
+        if left_ms <= 0:
+            return False
+        check_at = self._loop.time() + min(left_ms, linger_ms) / 1_000
+        for queue in call.queues:
+            timer = self._linger_timers.get(queue)
+            if timer is None or check_at < timer.when() - _TIMER_SLACK_SECONDS:
+                if timer is not None:
+                    timer.cancel()
+                self._linger_timers[queue] = self._loop.call_at(check_at, self._end_linger, queue)
+        return True
+
+    def _end_linger(self, queue: QueueName) -> None:
+        del self._linger_timers[queue]
+        self.on_ready([queue])
+
+    def _first_not_lingering(self, waiters: Iterable[_Waiter]) -> _Waiter | None:
+        return next((x for x in waiters if not (x.linger_ms and self._lingers(x))), None)
 
     def _wait(self, waiter: _Waiter, *, at_front: bool) -> None:
         if self.waiting >= limits.WAITERS_MAX:
             waiter.future.set_exception(
                 RateLimited(
-                    f"{limits.WAITERS_MAX} lease calls are waiting on this node already",
+                    f"{limits.WAITERS_MAX} lease calls are already waiting on this node",
                     retry_after_ms=limits.RETRY_AFTER_MS,
                 )
             )
@@ -134,16 +185,15 @@ class LeaseWaiters:
         self.waiting += 1
         self._waiting[waiter.request] = waiter
         for queue in dict.fromkeys(waiter.call.queues):
-            line = self._lines.setdefault(queue, deque())
+            waiters = self._waiters_by_queue.setdefault(queue, deque())
             if at_front:
-                line.appendleft(waiter)
+                waiters.appendleft(waiter)
             else:
-                line.append(waiter)
+                waiters.append(waiter)
         waiter.timer = self._loop.call_at(waiter.wait_ends_at, self._end_wait, waiter)
-        waiter.future.add_done_callback(lambda _: self._leave(waiter))
+        waiter.future.add_done_callback(lambda _: self._remove(waiter))
 
-    def _leave(self, waiter: _Waiter) -> None:
-        """Take a waiter out of its lines, whatever ended its wait."""
+    def _remove(self, waiter: _Waiter) -> None:
         if waiter.timer is None:
             return
         waiter.timer.cancel()
@@ -151,124 +201,126 @@ class LeaseWaiters:
         self.waiting -= 1
         del self._waiting[waiter.request]
         for queue in dict.fromkeys(waiter.call.queues):
-            line = self._lines[queue]
-            line.remove(waiter)
-            if not line:
-                del self._lines[queue]
+            waiters = self._waiters_by_queue[queue]
+            waiters.remove(waiter)
+            if not waiters:
+                del self._waiters_by_queue[queue]
 
     def _end_wait(self, waiter: _Waiter) -> None:
         if not waiter.future.done():
             waiter.future.set_result(Leased([]))
 
     def on_applied(self, applied: Applied) -> None:
-        """Serve who waits for what an entry made ready, unless its lease would run out as well."""
+        """Serve the waiters of queues with newly ready tasks, except unresponsive workers."""
         if applied.lapsed:
-            self._forsake(applied.lapsed)
+            self._drop_waiters_of(applied.lapsed)
         self.on_ready(applied.ready)
 
-    def _forsake(self, workers: Sequence[str]) -> None:
-        """End the waits of workers whose leases ran out.
+    def _drop_waiters_of(self, workers: Sequence[str]) -> None:
+        """End the waits of workers whose leases expired.
 
-        They are dead or frozen: what they were granted now would run out as well. One that lives
-        after all asks again.
+        Such a worker is probably dead or frozen, so a new lease would expire too. If it is alive,
+        it polls again.
         """
         gone = set(workers)
         for waiter in [each for each in self._waiting.values() if each.call.worker in gone]:
-            self._leave(waiter)
+            self._remove(waiter)
             self._end_wait(waiter)
 
-    # ------------------------------------------------------------ serving
-
     def on_ready(self, queues: Iterable[QueueName]) -> None:
-        """Serve the waiters of queues that gained ready tasks."""
         for queue in queues:
-            while self._free(queue) > 0 and (line := self._lines.get(queue)):
-                waiter = line[0]
-                self._leave(waiter)
+            while self._free(queue) > 0 and (waiters := self._waiters_by_queue.get(queue)):
+                waiter = self._first_not_lingering(waiters) if waiters[0].linger_ms else waiters[0]
+                if waiter is None:
+                    break
+                self._remove(waiter)
                 if not waiter.future.done():
                     self._propose(waiter, self._reserve(waiter.call))
+            if queue in self._watchers.by_queue:
+                self._watchers.on_ready(queue)
 
     def on_enqueue(self, command: Enqueue | EnqueueParts) -> None:
-        """Serve waiters with tasks that were proposed in this turn of the loop.
+        """Propose leases for tasks whose enqueue was proposed in this event-loop iteration.
 
-        Nothing is promised: whoever finds no task after all waits on, at the front of the line.
+        Nothing is reserved. A waiter that gets no task returns to the front of its queues.
         """
         if not self.waiting:
             return
         for queue, tasks in _parts(command):
-            if queue not in self._lines:
+            if queue not in self._waiters_by_queue:
                 continue
-            left = self._free(queue, coming=sum(map(_is_ready_at_once, tasks)))
-            while left > 0 and (line := self._lines.get(queue)):
-                waiter = line[0]
-                self._leave(waiter)
+            left = self._free(queue, coming=sum(map(_is_ready_immediately, tasks)))
+            while left > 0 and (waiters := self._waiters_by_queue.get(queue)):
+                waiter = waiters[0]
+                if waiter.linger_ms and left < waiter.call.count:
+                    break
+                self._remove(waiter)
                 if not waiter.future.done():
                     left -= waiter.call.count
                     self._propose(waiter, [])
 
-    def _propose(self, waiter: _Waiter, promises: list[tuple[QueueName, int]]) -> None:
-        """Propose a waiter's lease; `promises` are the tasks reserved for it."""
+    def _propose(self, waiter: _Waiter, reservations: list[tuple[QueueName, int]]) -> None:
         try:
             proposed = self._replica.propose(waiter.call.command(), waiter.deadline)
         except RaftqError as error:
-            self._release(promises)
+            self._release(reservations)
             waiter.future.set_exception(error)
             return
-        self._proposed.setdefault(waiter.request, _Tries()).in_flight += 1
-        proposed.add_done_callback(lambda done: self._on_granted(waiter, promises, done))
+        self._proposed.setdefault(waiter.request, _Proposals()).in_flight += 1
+        proposed.add_done_callback(lambda done: self._on_granted(waiter, reservations, done))
 
     def _reserve(self, call: LeaseCall) -> list[tuple[QueueName, int]]:
-        promises: list[tuple[QueueName, int]] = []
+        reservations: list[tuple[QueueName, int]] = []
         missing = call.count
         for queue in call.queues:
             taken = min(max(self._free(queue), 0), missing)
             if taken:
                 missing -= taken
-                promises.append((queue, taken))
-                self._promised[queue] = self._promised.get(queue, 0) + taken
-        return promises
+                reservations.append((queue, taken))
+                self._reserved[queue] = self._reserved.get(queue, 0) + taken
+        return reservations
 
-    def _release(self, promises: list[tuple[QueueName, int]]) -> None:
-        for queue, taken in promises:
-            self._promised[queue] -= taken
-            if not self._promised[queue]:
-                del self._promised[queue]
+    def _release(self, reservations: list[tuple[QueueName, int]]) -> None:
+        for queue, taken in reservations:
+            self._reserved[queue] -= taken
+            if not self._reserved[queue]:
+                del self._reserved[queue]
 
     def _on_granted(
         self,
         waiter: _Waiter,
-        promises: list[tuple[QueueName, int]],
+        reservations: list[tuple[QueueName, int]],
         proposed: "asyncio.Future[Reply]",
     ) -> None:
-        self._release(promises)
-        tries = self._proposed[waiter.request]
-        tries.in_flight -= 1
-        if not tries.in_flight:
+        self._release(reservations)
+        proposals = self._proposed[waiter.request]
+        proposals.in_flight -= 1
+        if not proposals.in_flight:
             del self._proposed[waiter.request]
         error = proposed.exception()
         if error is None:
-            self._on_reply(waiter, tries, proposed.result())
+            self._on_reply(waiter, proposals, proposed.result())
         elif not waiter.future.cancelled():
             waiter.future.set_exception(error)
-        if not tries.in_flight and tries.unheard is not None:
-            self._give_back(tries.unheard)
-        # Reservations were generous: what is left can serve somebody who waits. That may be this
-        # caller, who found nothing and stood in no line when a task came.
+        if not proposals.in_flight and proposals.undelivered is not None:
+            self._requeue(proposals.undelivered)
+        # The lease may have taken fewer tasks than were reserved, so serve the waiters again. They
+        # may include this caller, which was not waiting on any queue when a task arrived.
         self.on_ready(waiter.call.queues)
 
-    def _on_reply(self, waiter: _Waiter, tries: _Tries, reply: Reply) -> None:
-        """Answer the caller, or remember what a caller that is gone was granted.
+    def _on_reply(self, waiter: _Waiter, proposals: _Proposals, reply: Reply) -> None:
+        """Respond to the caller, or record the leases that a disconnected caller was granted.
 
-        What is granted again may have been heard the first time: it is not taken away.
+        Leases in the reply to a retry are never requeued, because the first reply may have arrived.
         """
         if not waiter.future.cancelled():
-            tries.unheard = None
+            proposals.undelivered = None
             self._answer(waiter, reply)
         elif isinstance(reply, Leased) and reply.leases and not reply.is_repeat:
-            tries.unheard = reply
+            proposals.undelivered = reply
 
-    def _give_back(self, granted: Leased) -> None:
-        """Requeue leases whose caller is gone: their tasks need not wait for the lease's end."""
+    def _requeue(self, granted: Leased) -> None:
+        """Requeue the leases of a disconnected caller, instead of waiting for them to expire."""
         if self._replica.is_leader:
             items = [RequeueItem(lease.token) for lease in granted.leases]
             deadline = self._loop.time() + limits.TIMEOUT_MS_DEFAULT / 1_000
@@ -279,19 +331,22 @@ class LeaseWaiters:
     def _answer(self, waiter: _Waiter, reply: Reply) -> None:
         assert isinstance(reply, Leased)
         if reply.leases or reply.is_repeat or self._loop.time() >= waiter.wait_ends_at:
-            must_begin = self._replica.machine.must_begin
-            for each in reply.leases:  # Made for this answer, and seen by nobody yet.
-                structs.force_setattr(each, "must_begin", must_begin(each.token))
+            isolates = isinstance(waiter.call, WorkerLeaseCall)
+            self._replica.machine.add_worker_hints(reply, isolates=isolates)
             waiter.future.set_result(reply)
         elif not self._replica.is_leader:
             waiter.future.set_exception(NotLeader("this node lost leadership"))
         else:
-            self._wait(waiter, at_front=True)
+            # A call that has passed over a task with steps must let the next one try, or it would
+            # pass over that task forever.
+            takes_steps = isinstance(waiter.call, WorkerLeaseCall) and waiter.call.takes_steps
+            self._wait(waiter, at_front=takes_steps or not self._replica.machine.durable_bytes)
 
     def fail_all(self) -> None:
-        """Send every waiter elsewhere: this node does not lead any more."""
-        for line in list(self._lines.values()):
-            for waiter in list(line):
+        """Fail every waiter with `NotLeader`, so that it is retried on the new leader."""
+        self._watchers.fail_all()
+        for waiters in list(self._waiters_by_queue.values()):
+            for waiter in list(waiters):
                 if not waiter.future.done():
                     waiter.future.set_exception(NotLeader("this node lost leadership"))
 
@@ -302,8 +357,7 @@ def _parts(command: Enqueue | EnqueueParts) -> list[tuple[QueueName, list[NewTas
     return [(part.queue, part.tasks) for part in command.parts]
 
 
-def _is_ready_at_once(task: NewTask) -> bool:
-    """Tell whether nothing that the task itself says holds it back."""
+def _is_ready_immediately(task: NewTask) -> bool:
     if task.delay_ms or task.not_before_at_ms:
         return False
     options = task.options

@@ -1,4 +1,4 @@
-"""Reads: what they are answered from this node's machine, and how old the answer may be."""
+"""Executes queries on this node's state machine, at the requested consistency."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -8,8 +8,10 @@ from msgspec import structs
 
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
+from raftq.consensus.long_reads import LongReads
+from raftq.core.commands.group_rules import other_group_error
 from raftq.core.machine import Machine
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.calls import (
     Call,
     NamesCall,
@@ -19,6 +21,7 @@ from raftq.protocol.calls import (
     QueuesCall,
     ReadCall,
     ResultCall,
+    ResumesCall,
     SchedulesCall,
     SettingsCall,
     TaskCall,
@@ -29,17 +32,21 @@ from raftq.protocol.calls import (
 from raftq.protocol.errors import (
     ForgottenTask,
     InvalidRequest,
+    NotLeader,
     RaftqError,
     UnknownSchedule,
     UnknownTask,
 )
-from raftq.protocol.fields import Consistency, TaskId
+from raftq.protocol.fields import Consistency, TaskId, TaskState
+from raftq.protocol.groups import GroupsCall
 from raftq.protocol.replies import (
     LimitStatus,
     NameList,
     QueueList,
     QueueStatus,
     ReadReply,
+    Reply,
+    Resumes,
     ScheduleList,
     ScheduleStatus,
     Settings,
@@ -48,19 +55,22 @@ from raftq.protocol.replies import (
     WorkerList,
     WorkerStatus,
 )
+from raftq.protocol.steps import StepsCall
 from raftq.protocol.topics import Binding, BindingList, BindingsCall
-from raftq.protocol.values import ValuesCall
-from raftq.server.long_reads import LongReads
-from raftq.server.result_waiters import ResultWaiters, is_over
+from raftq.protocol.values import ValueList, ValuesCall
+from raftq.protocol.wire import codec
+from raftq.server.history.local import History
+from raftq.server.history.lookups import Lookups
+from raftq.server.result_waiters import ResultWaiters, is_finished
 from raftq.server.value_waiters import ValueWaiters, read_values
 from raftq.server.workers import Workers
 
 T = TypeVar("T", QueueStatus, LimitStatus, ScheduleStatus, WorkerStatus, Binding)
-NO_SUCH_TASK: Final = "there is no such task, or it finished long ago and was forgotten"
-_ROWS_AT_ONCE: Final = 200
-"""Rows of a list that are made before others may get their turn of the loop."""
+NO_SUCH_TASK: Final = "there is no such task, or it finished long ago and was evicted"
+_ROWS_PER_STEP: Final = 200
+"""The number of rows that a listing builds before it yields to the event loop."""
 _STATUS_BYTES: Final = 1_000
-"""What a task's status takes, at least about, beside the bytes and texts in it."""
+"""An upper estimate of the size of a task's status, without its variable-length fields."""
 _READS: Final = frozenset(get_args(ReadCall))
 _LISTS: Final = (
     BindingsCall,
@@ -71,62 +81,90 @@ _LISTS: Final = (
     NewestTasksCall,
     NamesCall,
     WorkersCall,
+    ResumesCall,
 )
-"""What costs the more, the more there is."""
+"""The queries whose cost grows with the size of the state."""
 
 
 def is_read(call: Call) -> TypeGuard[ReadCall]:
-    """Tell whether a call is answered from a machine."""
     return type(call) in _READS
 
 
 class Queries:
-    """The reads of one node.
-
-    Args:
-        replica: This node's replica.
-    """
-
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, history: History | None = None) -> None:
         self._replica = replica
+        self._lookups = Lookups(replica, history or History(replica, None))
         self._loop = asyncio.get_running_loop()
         self.results = ResultWaiters(replica)
         self.values = ValueWaiters(replica)
         self.workers = Workers(lambda: int(self._loop.time() * 1_000))
-        self._is_waiting_over = False
+        self._is_shutting_down = False
         self._lists: LongReads[ReadReply] = LongReads(replica)
 
     def end_waits(self) -> None:
-        """Let no call wait any longer; each is told the present state."""
-        self._is_waiting_over = True
+        """Make all waiting and future long polls return the current state immediately."""
+        self._is_shutting_down = True
         self.results.end_all()
         self.values.end_all()
 
     async def here(self, call: ReadCall) -> ReadReply:
-        """Answer from what is applied here; the replica must be between entries.
-
-        Raises:
-            RequestError: There is no such thing, or too much of it.
-        """
+        """Execute a query on the local state. The replica must not be in the middle of an entry."""
         if type(call) in _LISTS:
             return await self._lists.run(lambda machine: read(machine, self.workers, call))
-        reply = read(self._replica.machine, self.workers, call, self._replica.applied_index)
+        index = self._replica.applied_index
+        try:
+            reply = read(self._replica.machine, self.workers, call, index)
+        except UnknownTask:
+            if not isinstance(call, TaskCall | ResultCall):
+                raise
+            if (evicted := await self._lookups.outcome(call.task_id)) is None:
+                raise
+            reply = evicted
+        if isinstance(call, ValuesCall) and isinstance(reply, ValueList):
+            return await self._lookups.with_released(call, reply)
         if not isinstance(reply, TaskStatus):
             return reply
         lag_ms = self._lag_ms() if call.consistency is Consistency.STALE else None
-        index = self._replica.applied_index
         return structs.replace(reply, applied_index=index, lag_ms=lag_ms)
 
     async def stale(self, call: ReadCall, deadline: float) -> ReadReply:
-        """Answer from what is applied here, once it is as new as the call asks for.
-
-        Raises:
-            NotReady: It was not by the deadline.
-        """
+        """Execute a query locally once its `min_index` is applied, or raise `NotReady`."""
         if isinstance(call, TaskCall) and call.min_index:
+            await self._replica.between_entries()  # This applies a follower's pending batch.
             await self.results.until_applied(call.min_index, deadline)
         await self._replica.between_entries()
         return await self.here(call)
+
+    def final_outcome(self, call: ResultCall) -> "asyncio.Future[Reply] | None":
+        """On the leader, wait for an outcome that can never change, which needs no read barrier.
+
+        Returns None if the call needs `result`. The future fails with `NotLeader` if that turns out
+        later, because the wait has timed out, or the task is dead and could be retried.
+        """
+        replica = self._replica
+        may_serve = replica.is_leader and replica.is_between_entries and not self._is_shutting_down
+        if not may_serve or not call.wait_ms or call.consistency is Consistency.STALE:
+            return None
+        status = replica.machine.task(call.task_id)
+        if status is None or _may_be_retried(status):
+            return None
+        answer: asyncio.Future[Reply] = self._loop.create_future()
+
+        def end(found: TaskStatus | None) -> None:
+            if answer.done():
+                return
+            if found is None or _may_be_retried(found):
+                answer.set_exception(NotLeader("the task must be read after a read barrier"))
+            else:
+                answer.set_result(found)
+
+        index = replica.applied_index
+        if is_finished(status):
+            end(structs.replace(status, applied_index=index))
+        else:
+            ends_at = self._loop.time() + call.wait_ms / 1_000
+            self.results.watch(call.task_id, index, ends_at, answer, end)
+        return answer
 
     async def result(
         self,
@@ -134,45 +172,40 @@ class Queries:
         read_task: Callable[[TaskCall], Awaitable[TaskStatus]],
         wait_ends_at: float,
     ) -> TaskStatus:
-        """Read a task until it is over or the wait has ended; in between, wait on this node.
+        """Return a task's status when it has finished, or at the event-loop time `wait_ends_at`.
 
-        What is told at the end of a vain wait is read anew, so that a node that has lost touch
-        with the others tells nothing old as new.
-
-        Args:
-            call: What is asked.
-            read_task: Reads the task as its call says, here or on the leader.
-            wait_ends_at: The loop-clock instant at which the wait ends.
+        The waiting happens on this node, but `read_task` reads locally or on the leader, as the
+        call's consistency requires. The status is read again after a timeout, so that a partitioned
+        node does not present old state as current.
         """
         task_call = TaskCall(call.task_id, call.consistency, call.min_index)
         while True:
             status = await read_task(task_call)
-            if is_over(status) or self._is_waiting_over or self._loop.time() >= wait_ends_at:
+            if is_finished(status) or self._is_shutting_down or self._loop.time() >= wait_ends_at:
                 return status
-            found = await self.results.until_over(call.task_id, status.applied_index, wait_ends_at)
+            found = await self.results.until_finished(
+                call.task_id, status.applied_index, wait_ends_at
+            )
             if found is not None:
                 is_stale = call.consistency is Consistency.STALE
                 return structs.replace(found, lag_ms=self._lag_ms() if is_stale else None)
 
     def _lag_ms(self) -> int:
-        """Return how old what is applied here may be."""
+        """Return an upper bound on the staleness of the local state."""
         replica = self._replica
         lag_ms = replica.view().lag_ms
         if lag_ms is not None:
             return lag_ms
-        # No leader was heard yet: it is as old as the newest entry.
+        # No leader has made contact yet, so the state is as old as its newest entry.
         return max(replica.wall_ms - replica.machine.wall_now_ms, 0)
 
 
-# ---------------------------------------------------------------- from the machine
-
-
 def read(machine: Machine, workers: Workers, call: ReadCall, index: int = 0) -> ReadReply:
-    """Answer a read from what is applied, which is the log up to an index.
+    """Execute a query on a state machine that has applied the log up to `index`.
 
     Raises:
-        UnknownTask, ForgottenTask, UnknownSchedule: There is none.
-        InvalidRequest: There is no queue behind which a list goes on.
+        UnknownTask, ForgottenTask, UnknownSchedule: The task or schedule does not exist.
+        InvalidRequest: The queue that the page cursor names does not exist.
     """
     match call:
         case TaskCall() | ResultCall():
@@ -180,14 +213,16 @@ def read(machine: Machine, workers: Workers, call: ReadCall, index: int = 0) -> 
         case QueueCall():
             return machine.queue(call.queue)
         case TasksCall():
-            return _fitting(machine.tasks_page(call.filter, call.after, call.count_max))
+            return _truncate(machine.tasks_page(call.filter, call.after, call.count_max))
         case NewestTasksCall():
-            return _fitting(machine.newest_tasks_page(call.filter, call.before, call.count_max))
+            return _truncate(machine.newest_tasks_page(call.filter, call.before, call.count_max))
         case ValuesCall():
             return read_values(machine, call, index)
         case BindingsCall():
-            behind = (each for each in machine.bindings.rows() if each.key > (call.after or ""))
-            return BindingList(*_page(behind, lambda each: each.key))
+            remaining = (each for each in machine.bindings.rows() if each.key > (call.after or ""))
+            return BindingList(*_page(remaining, lambda each: each.key))
+        case GroupsCall():
+            return machine.group_table()
         case NamesCall():
             return NameList(machine.names())
         case WorkersCall():
@@ -198,6 +233,13 @@ def read(machine: Machine, workers: Workers, call: ReadCall, index: int = 0) -> 
             if why is None:
                 raise _not_found(machine, call.task_id)
             return why
+        case StepsCall():
+            steps = machine.steps(call.task_id)
+            if steps is None:
+                raise _not_found(machine, call.task_id)
+            return steps
+        case ResumesCall():
+            return _resumes(machine, call)
         case PayloadCall():
             payload = machine.payload(call.task_id)
             if payload is None:
@@ -213,12 +255,22 @@ def read(machine: Machine, workers: Workers, call: ReadCall, index: int = 0) -> 
             assert_never(call)
 
 
-def found_task(machine: Machine, task_id: TaskId) -> TaskStatus:
-    """Return the status of a task.
+def _may_be_retried(status: TaskStatus) -> bool:
+    return status.state is TaskState.DEAD or status.is_resumable
 
-    Raises:
-        UnknownTask, ForgottenTask: There is none, or none any more.
-    """
+
+def _resumes(machine: Machine, call: ResumesCall) -> Resumes:
+    if not call.task_ids:
+        may_be_dead = not call.filter.states or TaskState.DEAD in call.filter.states
+        wanted = structs.replace(call.filter, states=[TaskState.DEAD])
+        dead = list(machine.search(wanted)) if may_be_dead else []
+    else:
+        tasks = map(machine.record_of, dict.fromkeys(call.task_ids))
+        dead = [each for each in tasks if each is not None and each.state is TaskState.DEAD]
+    return Resumes(len(dead), len(machine.resumed_by(dead)), machine.count_resumable(dead))
+
+
+def found_task(machine: Machine, task_id: TaskId) -> TaskStatus:
     status = machine.task(task_id)
     if status is None:
         raise _not_found(machine, task_id)
@@ -227,58 +279,60 @@ def found_task(machine: Machine, task_id: TaskId) -> TaskStatus:
 
 def _not_found(machine: Machine, task_id: TaskId) -> RaftqError:
     if machine.was_forgotten(task_id):
-        return ForgottenTask("the task finished, and its outcome is not kept any more")
+        return ForgottenTask("the task finished, but its outcome has been evicted")
+    if (group := machine.groups.other_group(task_id)) is not None:
+        return other_group_error(task_id, group)
     return UnknownTask(NO_SUCH_TASK)
 
 
 def _queues(machine: Machine, after: str | None) -> QueueList:
     names = machine.queues()
     if after is not None and after not in names:
-        raise InvalidRequest(f"there is no queue {after} behind which the list could go on")
+        raise InvalidRequest(f"invalid page cursor: there is no queue {after}")
     first = 0 if after is None else names.index(after) + 1
     return QueueList(*_page(map(machine.queue, names[first:]), lambda each: each.queue))
 
 
 def _settings(machine: Machine, after: str | None) -> Settings:
     settings = machine.settings()
-    behind = [each for each in settings.limits if after is None or each.key > after]
-    return Settings(settings.quota, *_page(behind, lambda each: each.key))
+    remaining = [each for each in settings.limits if after is None or each.key > after]
+    return Settings(settings.quota, *_page(remaining, lambda each: each.key))
 
 
 def _schedules(machine: Machine, name: str | None, after: str | None) -> ScheduleList:
     found = machine.schedule_list(name).schedules
     if name is not None and not found:
         raise UnknownSchedule(f"there is no schedule {name}")
-    behind = [each for each in found if after is None or each.name > after]
-    return ScheduleList(*_page(behind, lambda each: each.name))
+    remaining = [each for each in found if after is None or each.name > after]
+    return ScheduleList(*_page(remaining, lambda each: each.name))
 
 
 def _page(items: Iterable[T], name_of: Callable[[T], str]) -> tuple[list[T], str | None]:
-    """Return as many items as fit in a reply, one at least, and what the next page is behind."""
+    """Return as many items as fit in a reply (at least one), and the next page's cursor."""
     page: list[T] = []
-    room = limits.LEASE_REPLY_BYTES_MAX
+    bytes_left = limits.LEASE_REPLY_BYTES_MAX
     for count, item in enumerate(items):
-        if not count % _ROWS_AT_ONCE:
+        if not count % _ROWS_PER_STEP:
             pause()
-        room -= len(codec.encode(item))
-        if page and (room < 0 or len(page) >= limits.ROWS_PER_REPLY_MAX):
+        bytes_left -= len(codec.encode(item))
+        if page and (bytes_left < 0 or len(page) >= limits.ROWS_PER_REPLY_MAX):
             return page, name_of(page[-1])
         page.append(item)
     return page, None
 
 
-def _fitting(page: TaskPage) -> TaskPage:
-    """Return as much of a page as fits in a reply; the next one goes on behind it."""
-    room = limits.LEASE_REPLY_BYTES_MAX
+def _truncate(page: TaskPage) -> TaskPage:
+    """Truncate a page to what fits in a reply, and move its cursor accordingly."""
+    bytes_left = limits.LEASE_REPLY_BYTES_MAX
     for count, task in enumerate(page.tasks):
-        room -= _size(task)
-        if room < 0 and count:
+        bytes_left -= _size(task)
+        if bytes_left < 0 and count:
             return TaskPage(page.tasks[:count], count, page.tasks[count - 1].sequence)
     return page
 
 
 def _size(task: TaskStatus) -> int:
-    """Return about how many bytes a status takes; characters of texts count as most they can."""
+    """Estimate the encoded size of a status, counting four bytes per character."""
     size = _STATUS_BYTES + len(task.result or b"") + len(task.progress or b"")
     size += 4 * sum(map(len, task.errors))
     size += sum(4 * len(attempt.error) + 300 for attempt in task.history)

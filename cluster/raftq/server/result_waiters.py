@@ -1,12 +1,14 @@
-"""Calls that wait on this node until a task is over, or until it has applied a log entry.
+"""Calls that wait until a task has finished or a log entry has been applied.
 
-They wait for what this node applies, on the leader as on any other, so that a change of leader
-changes nothing for them. Nothing here is in the log. What is applied is told entry by entry, but
-for entries that come with a snapshot: after one, everything that is waited for is looked at again.
+They wait on this node's own state machine, whether or not it is the leader, so a leader change does
+not affect them. Waiting writes nothing to the log. The replica reports every applied entry, except
+those that arrive inside a snapshot, so all waits are checked again after a snapshot.
 """
 
 import asyncio
-from typing import Final
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -14,97 +16,100 @@ from raftq.consensus.contract import Replica
 from raftq.core.state.effects import Applied
 from raftq.protocol import limits
 from raftq.protocol.errors import NotReady, RateLimited
-from raftq.protocol.fields import OVER, TaskId
+from raftq.protocol.fields import FINISHED_STATES, TaskId
 from raftq.protocol.replies import TaskStatus
 
-_LOOK_AGAIN_SECONDS: Final = 0.5
-"""How late a snapshot may be noticed that no entry follows."""
+_CHECK_INTERVAL_SECONDS: Final = 0.5
+"""The longest delay in detecting a snapshot that is not followed by an entry."""
 
 
-def is_over(status: TaskStatus) -> bool:
-    """Tell whether a task has ended, for good or until somebody redrives it."""
-    return status.state in OVER
+def is_finished(status: TaskStatus) -> bool:
+    """Return whether a task has finished. A dead task counts, although it can be retried."""
+    return status.state in FINISHED_STATES
 
 
 class _Wait:
-    """One call; its future gets the status of the task that is over, or None."""
+    """One waiting call. `end` receives the finished task's status, or None."""
 
-    __slots__ = ("after_index", "future", "task_id")
+    __slots__ = ("after_index", "end", "task_id")
 
     def __init__(
-        self, task_id: TaskId, after_index: int, future: "asyncio.Future[TaskStatus | None]"
+        self, task_id: TaskId, after_index: int, end: Callable[[TaskStatus | None], None]
     ) -> None:
         self.task_id = task_id
         self.after_index = after_index
-        self.future = future
-
-    def end(self, status: TaskStatus | None) -> None:
-        if not self.future.done():
-            self.future.set_result(status)
+        self.end = end
 
 
 class ResultWaiters:
-    """The waits of one node, for results and for log entries.
-
-    Args:
-        replica: This node's replica.
-    """
-
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._loop = asyncio.get_running_loop()
         self._base_index = replica.base_index
         self._waits: dict[TaskId, list[_Wait]] = {}
         self._entries: dict[asyncio.Future[None], int] = {}
-        """Who waits for a log index."""
-        self._watch: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
         self.waiting = 0
-        """Calls that wait."""
 
-    # ------------------------------------------------------------ waiting
-
-    async def until_over(
+    async def until_finished(
         self, task_id: TaskId, after_index: int, ends_at: float
     ) -> TaskStatus | None:
-        """Wait until a task is over, and return its status at that log entry.
+        """Wait until a task has finished, and return its status at that log entry.
 
         Args:
-            task_id: Which task.
-            after_index: A log index at which the task was not over.
-            ends_at: The loop-clock instant at which the wait ends.
+            after_index: A log index at which the task had not finished.
+            ends_at: The event-loop time at which the wait ends.
 
         Returns:
-            None if the wait ended, or the task was lost sight of: read it again.
+            None if the wait timed out or the task was evicted. The caller should read it again.
 
         Raises:
-            RateLimited: Too many calls wait.
+            RateLimited: Too many calls are waiting.
         """
-        self._count_in()
-        wait = _Wait(task_id, after_index, self._loop.create_future())
+        future: asyncio.Future[TaskStatus | None] = self._loop.create_future()
+
+        def end(status: TaskStatus | None) -> None:
+            if not future.done():
+                future.set_result(status)
+
+        self.watch(task_id, after_index, ends_at, future, end)
+        return await future
+
+    def watch(
+        self,
+        task_id: TaskId,
+        after_index: int,
+        ends_at: float,
+        until: "asyncio.Future[Any]",
+        end: Callable[[TaskStatus | None], None],
+    ) -> None:
+        """Pass what `until_finished` would return to `end`, possibly repeatedly, until a future is
+        done."""
+        self._add_waiter()
+        wait = _Wait(task_id, after_index, end)
         self._waits.setdefault(task_id, []).append(wait)
-        timer = self._loop.call_at(ends_at, wait.end, None)
-        try:
-            # Entries after the index may have been applied here before this call.
-            self._look_at(wait)
-            return await wait.future
-        finally:
-            timer.cancel()
-            self._count_out()
-            waits = self._waits[task_id]
-            waits.remove(wait)
-            if not waits:
-                del self._waits[task_id]
+        timer = self._loop.call_at(ends_at, end, None)
+        until.add_done_callback(partial(self._remove, wait, timer))
+        self._check(wait)  # Entries after `after_index` may already have been applied.
+
+    def _remove(self, wait: _Wait, timer: asyncio.TimerHandle, _done: object) -> None:
+        timer.cancel()
+        self._remove_waiter()
+        waits = self._waits[wait.task_id]
+        waits.remove(wait)
+        if not waits:
+            del self._waits[wait.task_id]
 
     async def until_applied(self, index: int, deadline: float) -> None:
         """Wait until this node has applied a log entry.
 
         Raises:
-            NotReady: It had not by the deadline.
-            RateLimited: Too many calls wait.
+            NotReady: The deadline passed first.
+            RateLimited: Too many calls are waiting.
         """
         if self._replica.applied_index >= index:
             return
-        self._count_in()
+        self._add_waiter()
         future: asyncio.Future[None] = self._loop.create_future()
         self._entries[future] = index
         try:
@@ -113,53 +118,52 @@ class ResultWaiters:
         except TimeoutError:
             applied = self._replica.applied_index
             raise NotReady(
-                f"this node has applied the log up to entry {applied}, and not up to {index}; "
-                "ask another node, or try again"
+                f"this node has applied the log up to entry {applied}, not up to {index}; "
+                "use another node, or try again"
             ) from None
         finally:
-            self._count_out()
+            self._remove_waiter()
             del self._entries[future]
 
     def end_all(self) -> None:
-        """End every wait for a task now; its caller is told the present state."""
+        """End every wait for a task, so that its caller returns the current status."""
         for waits in self._waits.values():
             for wait in waits:
                 wait.end(None)
 
-    def _count_in(self) -> None:
+    def _add_waiter(self) -> None:
         if self.waiting >= limits.WAITERS_MAX:
             raise RateLimited(
-                f"{limits.WAITERS_MAX} calls are waiting on this node for results already",
+                f"{limits.WAITERS_MAX} calls are already waiting for results on this node",
                 retry_after_ms=limits.RETRY_AFTER_MS,
             )
         self.waiting += 1
-        if self._watch is None:
-            self._watch = self._loop.call_later(_LOOK_AGAIN_SECONDS, self._watch_over)
+        if self._check_timer is None:
+            self._check_timer = self._loop.call_later(
+                _CHECK_INTERVAL_SECONDS, self._run_periodic_check
+            )
 
-    def _count_out(self) -> None:
+    def _remove_waiter(self) -> None:
         self.waiting -= 1
-        if not self.waiting and self._watch is not None:
-            self._watch.cancel()
-            self._watch = None
-
-    # ------------------------------------------------------------ being woken
+        if not self.waiting and self._check_timer is not None:
+            self._check_timer.cancel()
+            self._check_timer = None
 
     def on_applied(self, applied: Applied) -> None:
-        """Wake who waits for this entry, or for a task that is over by it."""
         if not self.waiting:
             return
-        self._notice_snapshot()
+        self._detect_snapshot()
         for task_id in applied.finished:
             for wait in self._waits.get(task_id, ()):
                 if applied.index > wait.after_index:
-                    wait.end(self._over(task_id, applied.index))
+                    wait.end(self._finished_status(task_id, applied.index))
         if self._entries:
             self._wake(applied.index)
 
-    def _over(self, task_id: TaskId, index: int) -> TaskStatus | None:
-        """Return the status of a task that is over, as it is now: it may be forgotten soon."""
+    def _finished_status(self, task_id: TaskId, index: int) -> TaskStatus | None:
+        """Return the status of a finished task. It is read now, because it may be evicted soon."""
         status = self._replica.machine.task(task_id)
-        if status is None or not is_over(status):
+        if status is None or not is_finished(status):
             return None
         return structs.replace(status, applied_index=index)
 
@@ -168,27 +172,27 @@ class ResultWaiters:
             if wanted <= index and not future.done():
                 future.set_result(None)
 
-    def _watch_over(self) -> None:
-        """Notice what no entry tells: a snapshot, and entries that are not the machine's."""
-        self._watch = self._loop.call_later(_LOOK_AGAIN_SECONDS, self._watch_over)
-        self._notice_snapshot()
+    def _run_periodic_check(self) -> None:
+        """Detect what `on_applied` does not report: snapshots, and entries without commands."""
+        self._check_timer = self._loop.call_later(_CHECK_INTERVAL_SECONDS, self._run_periodic_check)
+        self._detect_snapshot()
         if self._entries:
             self._wake(self._replica.applied_index)
 
-    def _notice_snapshot(self) -> None:
-        """Look at every wait again if the machine was replaced."""
+    def _detect_snapshot(self) -> None:
+        """Check every wait again if a snapshot has replaced the state machine."""
         if self._replica.base_index == self._base_index:
             return
         self._base_index = self._replica.base_index
         for waits in self._waits.values():
             for wait in waits:
-                self._look_at(wait)
+                self._check(wait)
 
-    def _look_at(self, wait: _Wait) -> None:
-        """End a wait whose task is over, or gone, in a state newer than the wait began with."""
+    def _check(self, wait: _Wait) -> None:
+        """End a wait if its task has finished or disappeared after the wait's index."""
         index = self._replica.applied_index
         if index <= wait.after_index:
             return
         status = self._replica.machine.task(wait.task_id)
-        if status is None or is_over(status):
-            wait.end(self._over(wait.task_id, index))
+        if status is None or is_finished(status):
+            wait.end(self._finished_status(wait.task_id, index))

@@ -1,8 +1,9 @@
-"""Repeat a call until its deadline, and never say "nothing happened" of one that may have.
+"""Retries a call until its deadline, and tracks whether it may have taken effect.
 
-Every call that changes something is known again by its ids, its tokens or its mark, so after a
-change of leader or a broken link it is simply tried again, and hears what the first try came to.
-Once a try may have taken effect, no later refusal may be reported as if nothing had happened.
+Every command is idempotent through its task ids, fencing tokens or idempotency key. After a leader
+change or a lost connection it is therefore sent again, and it returns the response of the original
+request. Once any request may have taken effect, a later rejection must be reported as an unknown
+outcome, because a rejection promises that nothing happened.
 """
 
 import asyncio
@@ -23,24 +24,17 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.replies import Reply
 
-REPEATED: Final = (NotLeader, NoLeader, LeadershipLost, ConnectionLost)
-"""Errors after which a call is tried again."""
-_PAUSE_SECONDS: Final = 0.015
-"""The base of the jittered pause between two tries."""
+RETRYABLE_ERRORS: Final = (NotLeader, NoLeader, LeadershipLost, ConnectionLost)
+_DELAY_SECONDS: Final = 0.015
+"""The mean delay between two requests; jitter varies it by 50%."""
 
 
 class Retries:
-    """Repeats the calls of one node.
-
-    Args:
-        random: Jitter.
-    """
-
     def __init__(self, random: Random) -> None:
         self._random = random
         self._loop = asyncio.get_running_loop()
         self.shut_down_at: float | None = None
-        """When this node stops, if it is about to: no call waits for a leader for longer."""
+        """When this node will stop, if it is shutting down. No call is retried after that."""
 
     async def until_answered(
         self,
@@ -50,24 +44,24 @@ class Retries:
         changes_something: bool,
         may_have_happened: bool = False,
     ) -> Reply:
-        """Return the first answer.
+        """Call `attempt` until it returns a response.
 
         Args:
-            attempt: Makes one try; is told whether an earlier one may have taken effect.
-            deadline: The loop-clock instant at which the caller gives up.
-            changes_something: Whether the call's outcome can matter when no answer comes.
-            may_have_happened: Whether it was tried before, with an unknown outcome.
+            attempt: Sends one request. Its argument is whether an earlier one may have succeeded.
+            deadline: The event-loop time at which the caller gives up.
+            changes_something: Whether the call has side effects.
+            may_have_happened: Whether the call was sent before, with an unknown outcome.
 
         Raises:
-            NoLeader: Nothing happened by the deadline.
-            ShuttingDown: Nothing happened, and this node stops.
-            CommitTimeout: It may have happened; repeat with the same ids.
-            RaftqError: What the call itself met.
+            NoLeader: The deadline passed, and the call had no effect.
+            ShuttingDown: This node is stopping, and the call had no effect.
+            CommitTimeout: The call may have taken effect. Retry it with the same ids.
+            RaftqError: The call itself failed.
         """
         while True:
             try:
                 return await attempt(may_have_happened)
-            except REPEATED as error:
+            except RETRYABLE_ERRORS as error:
                 if changes_something and isinstance(error, OutcomeUnknown):
                     may_have_happened = True
                 last: RaftqError = error.with_traceback(None)
@@ -79,14 +73,14 @@ class Retries:
                 if may_have_happened:
                     raise _unknown(error) from None
                 raise
-            pause = _PAUSE_SECONDS * (0.5 + self._random.random())
-            ends_at = self._loop.time() + pause
+            delay = _DELAY_SECONDS * (0.5 + self._random.random())
+            ends_at = self._loop.time() + delay
             if ends_at >= deadline:
                 raise _at_deadline(last, may_have_happened)
             if self.shut_down_at is not None and ends_at >= self.shut_down_at:
-                stopped = ShuttingDown(f"this node stops; use another one ({last.message})")
+                stopped = ShuttingDown(f"this node is shutting down; use another ({last.message})")
                 raise _unknown(last) if may_have_happened else stopped
-            await asyncio.sleep(pause)
+            await asyncio.sleep(delay)
 
 
 def _at_deadline(last: RaftqError, may_have_happened: bool) -> RaftqError:
@@ -94,12 +88,12 @@ def _at_deadline(last: RaftqError, may_have_happened: bool) -> RaftqError:
         return _unknown(last)
     if isinstance(last, NoLeader):
         return last
-    return NoLeader(f"no leader answered before the deadline ({last.message})")
+    return NoLeader(f"no leader responded before the deadline ({last.message})")
 
 
 def _unknown(last: RaftqError) -> OutcomeUnknown:
     if isinstance(last, OutcomeUnknown):
         return last
     return CommitTimeout(
-        f"an earlier try may have succeeded; repeat with the same ids ({last.message})"
+        f"an earlier request may have succeeded; retry with the same ids ({last.message})"
     )

@@ -1,22 +1,22 @@
-"""Execute one call on any node: here if this node leads, else at the leader.
+"""Executes a call on any node: locally on the leader, and by forwarding on a follower.
 
-On the leader a command is admitted and proposed, a lease may wait, a read is confirmed by a quorum
-first. On another node the call is forwarded; only a wait for a result stays here, and only a read
-that may be stale is answered here.
+The leader admits and proposes commands, holds long polls, and confirms its leadership with a quorum
+before a read. A follower forwards everything except stale reads and waits for results.
 """
 
 import asyncio
 import logging
+import sys
 from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
 
 from msgspec import structs
 
+from raftq.common.addresses import address_text, parse_address
 from raftq.consensus.contract import Replica, ReplicaView
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
-from raftq.protocol.addresses import address_text, parse_address
 from raftq.protocol.calls import (
     AddMember,
     AnnounceWorker,
@@ -33,47 +33,69 @@ from raftq.protocol.calls import (
     TransferLeadership,
     may_wait,
 )
-from raftq.protocol.commands import Enqueue, EnqueueParts
+from raftq.protocol.commands import DeleteQueue, Enqueue, EnqueueParts, GroupDeleteQueue
 from raftq.protocol.errors import (
     Conflict,
+    InvalidRequest,
     NotLeader,
     NotReady,
+    RaftqError,
     ShuttingDown,
 )
 from raftq.protocol.fields import Consistency
-from raftq.protocol.idempotency import Mark, Marking, new_mark
-from raftq.protocol.operations import MARKED
+from raftq.protocol.groups import PutGroup, SpreadQueue
+from raftq.protocol.history import Coverage, FindingsCall, HistoryCall, HistoryRead, TaskFindings
+from raftq.protocol.idempotency import IdempotencyKey, IdempotencyKeySource, new_idempotency_key
+from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY
 from raftq.protocol.replies import ClusterStatus, Leased, Reply, TaskStatus
 from raftq.protocol.values import ValuesCall
-from raftq.server.admission import ClientCommand, admit, is_command, target_queues
+from raftq.server.admission import ClientCommand, admit, is_command
 from raftq.server.audit import Audit
 from raftq.server.events.hub import EventHub
+from raftq.server.first_responses import answer_retry
+from raftq.server.history.answers import Answers
+from raftq.server.history.findings import TaskProblems
+from raftq.server.history.link import HistoryConfig
+from raftq.server.history.local import History, peer_call_of
 from raftq.server.lease_waiters import LeaseWaiters
+from raftq.server.preferred_leader import PreferredLeader
 from raftq.server.queries import Queries, is_read
 from raftq.server.queue_expiry import QueueExpiry
+from raftq.server.reserve import Reserve
 from raftq.server.retries import Retries
 from raftq.server.schedules import Firing
 from raftq.server.schedules.time_back import time_back_command
 
 _log = logging.getLogger(__name__)
 
-_HANDOVER_SECONDS: Final = 3.0
+_TRANSFER_TIMEOUT_SECONDS: Final = 3.0
+_GROUP_CHANGES: Final = frozenset({PutGroup, SpreadQueue})
+_CHANGES_NOTHING: Final = (
+    ClusterCall
+    | AnnounceWorker
+    | MemberCall
+    | ChangesCall
+    | HistoryRead
+    | FindingsCall
+    | HistoryCall
+)
 
 
 def wait_seconds(call: Call) -> float:
-    """Return how long a call may wait on top of its deadline."""
+    """Return how long a call may long-poll in addition to its timeout."""
     return call.wait_ms / 1_000 if may_wait(call) else 0.0
 
 
 class Service:
-    """Executes calls; implements `ReplicaListener` and gives the replica its call handler.
+    """Executes calls. It implements `ReplicaListener` and handles the calls forwarded to this node.
 
     Args:
-        replica: This node's replica.
-        cluster_status: Returns what this node knows about the cluster.
-        disk_is_full: Tells whether enqueues must be refused to keep room for acks.
-        random: Jitter.
-        memory_is_short: The same of memory.
+        cluster_status: Returns this node's view of the cluster.
+        disk_is_full: Returns whether the remaining disk space is reserved for acks.
+        random: The source of retry jitter and idempotency keys.
+        memory_is_short: Returns whether the remaining memory is reserved for acks.
+        spare_bytes: Returns how much disk and memory workers may still use; see `Reserve`.
+        history_config: Where and how long finished tasks are kept. None keeps no history.
     """
 
     def __init__(
@@ -83,117 +105,132 @@ class Service:
         disk_is_full: Callable[[], bool],
         random: Random,
         memory_is_short: Callable[[], bool] = lambda: False,
+        spare_bytes: Callable[[], int] = lambda: sys.maxsize,
+        history_config: HistoryConfig | None = None,
     ) -> None:
         self._replica = replica
         self._cluster_status = cluster_status
         self._disk_is_full = disk_is_full
         self._memory_is_short = memory_is_short
+        self._reserve = Reserve(disk_is_full, memory_is_short, spare_bytes)
         self._random = random
         self._loop = asyncio.get_running_loop()
         self._retries = Retries(random)
         self.waiters = LeaseWaiters(replica)
-        self.audit = Audit(lambda: replica.wall_ms)
+        self.history = History(replica, history_config)
+        self.audit = Audit(lambda: replica.wall_ms, self.history)
         self.firing = Firing(replica)
-        self.queries = Queries(replica)
-        self._expiry = QueueExpiry(replica, self.waiters.is_polled)
+        self.queries = Queries(replica, self.history)
+        self._expiry = QueueExpiry(replica, self.waiters.is_polled, self.queries.workers)
+        self._preferred_leader = PreferredLeader(replica)
+        self._answers = Answers(replica, self.history, self.catch_up)
+        self.problems = TaskProblems(replica, self.history, self._expiry.served)
         self.events = EventHub(replica, self.acknowledged_index)
         self._forwarded_polls: set[asyncio.Future[Reply]] = set()
         self.calls_running = 0
-        """By `execute`."""
+        """The number of unfinished `execute` calls."""
         self.on_leader: list[Callable[[ReplicaView], None]] = []
-        """Called when the leader changes, as this node sees it."""
+        self.on_groups_changed: list[Callable[[], None]] = []
         replica.attach(self, self.lead)
 
     # ------------------------------------------------------------ shutting down
 
     @property
     def is_shutting_down(self) -> bool:
-        """Whether this node is about to stop."""
         return self._retries.shut_down_at is not None
 
     def shut_down(self, deadline: float) -> None:
-        """End long polls at once, and every other call by the deadline.
+        """End long polls immediately, and all other calls by the deadline.
 
-        A poll is asked once more without waiting, so that a lease which was granted in this very
-        moment still reaches its caller.
+        Each poll is sent once more without waiting, so that a lease that was just granted still
+        reaches its caller.
         """
         self._retries.shut_down_at = deadline
         self.waiters.fail_all()
         self.queries.end_waits()
-        self._expiry.reset()
-        self.events.close(ShuttingDown("this node stops; use another one"))
+        self._expiry.stop()
+        self._preferred_leader.close()
+        self.events.close(ShuttingDown("this node is shutting down; use another one"))
         for poll in self._forwarded_polls:
             poll.cancel()
 
     # ------------------------------------------------------------ any node
 
-    def mark_for(self, call: Call) -> Mark | None:
-        """Return a new mark for a call whose caller gave none, if it needs one: this node may have
-        to repeat it."""
-        return new_mark(self._random.getrandbits) if type(call) in MARKED else None
+    def idempotency_key_for(self, call: Call) -> IdempotencyKey | None:
+        """Generate an idempotency key if a call needs one for this node to retry it safely."""
+        return (
+            new_idempotency_key(self._random.getrandbits)
+            if type(call) in NEEDS_IDEMPOTENCY_KEY
+            else None
+        )
 
     def begin(
-        self, call: Call, deadline: float, mark: Mark | None = None
+        self, call: Call, deadline: float, idempotency_key: IdempotencyKey | None = None
     ) -> "asyncio.Future[Reply] | None":
-        """Make the first try of a call that needs no task for it: a command, or a long poll here.
+        """Start a command, a lease or a wait for a result without the cost of an asyncio task.
 
-        What the future gets may be one of `retries.REPEATED`. Then the caller gives the call to
-        `execute`, with the same mark. None: only `execute` can do this call.
+        Returns None for calls that only `execute` can handle. If the future fails with one of
+        `retries.RETRYABLE_ERRORS`, the caller passes the call to `execute` with the same key.
 
         Raises:
-            NotLeader, NoLeader: Nothing happened; it is for `execute`.
-            RaftqError: The call itself met it; nothing happened.
+            NotLeader, NoLeader: The call had no effect. Pass it to `execute`.
+            RaftqError: The call was rejected and had no effect.
         """
         if is_command(call):
             if self._replica.is_leader:
-                return self.propose(call, deadline, mark)
-            return self._replica.forward(call, deadline, mark)
+                return self.propose(call, deadline, idempotency_key)
+            return self._replica.forward(call, deadline, idempotency_key)
         if isinstance(call, LeaseCall) and call.wait_ms and self._replica.is_leader:
             return None if self.is_shutting_down else self._lease(call, deadline)
+        if isinstance(call, ResultCall):
+            return self.queries.final_outcome(call)
         return None
 
     async def execute(
         self,
         call: Call,
         deadline: float,
-        mark: Mark | None = None,
+        idempotency_key: IdempotencyKey | None = None,
         *,
         began_at: float | None = None,
         may_have_happened: bool = False,
     ) -> Reply:
-        """Execute a client's call, again and again until it is answered.
+        """Execute a client's call, and retry it until it has a response.
 
         Args:
-            call: What is asked.
-            deadline: The loop-clock instant at which the caller gives up.
-            mark: Tells the call's repetitions; made here if it needs one and has none.
-            began_at: When its first try began, if not now: long polls wait and marks age from then.
-            may_have_happened: Whether it was tried before, with an unknown outcome.
+            deadline: The event-loop time at which the caller gives up.
+            mark: The idempotency key. One is generated if the call needs it.
+            began_at: When the call was first sent, if that was earlier. Long polls and the age of
+                the idempotency key are measured from then.
+            may_have_happened: Whether the call was sent before, with an unknown outcome.
 
         Raises:
-            NotReady: This node has not applied by then what a stale read asked for.
+            NotReady: This node did not apply the entry that a stale read requires in time.
             RaftqError: See `Retries.until_answered`.
         """
         self.calls_running += 1
         try:
             began_at = self._loop.time() if began_at is None else began_at
             wait_ends_at = began_at + wait_seconds(call)
-            marking = Marking(mark or self.mark_for(call), self._loop.time, began_at)
+            key_source = IdempotencyKeySource(
+                idempotency_key or self.idempotency_key_for(call), self._loop.time, began_at
+            )
             return await self._retries.until_answered(
-                lambda is_repeat: self._try(call, deadline, wait_ends_at, marking.mark(is_repeat)),
+                lambda is_repeat: self._try(
+                    call, deadline, wait_ends_at, key_source.idempotency_key(is_repeat)
+                ),
                 deadline,
-                changes_something=not is_read(call)
-                and not isinstance(call, ClusterCall | AnnounceWorker | MemberCall | ChangesCall),
+                changes_something=not is_read(call) and not isinstance(call, _CHANGES_NOTHING),
                 may_have_happened=may_have_happened,
             )
         finally:
             self.calls_running -= 1
 
     async def acknowledged_index(self, deadline: float) -> int:
-        """Return a log index by which every write was applied that was acknowledged before now.
+        """Ask the leader for a log index that covers every write acknowledged so far.
 
         Raises:
-            NoLeader, ShuttingDown: No leader said so by the deadline.
+            NoLeader, ShuttingDown: No leader responded by the deadline.
         """
         found = await self._retries.until_answered(
             lambda _: self._try_leader(ClusterCall(), deadline), deadline, changes_something=False
@@ -202,30 +239,41 @@ class Service:
         return found.applied_index
 
     async def catch_up(self, deadline: float) -> None:
-        """Return when this node's machine has all that was acknowledged before now."""
-        await self.queries.results.until_applied(await self.acknowledged_index(deadline), deadline)
+        """Wait until this node has applied every write acknowledged so far."""
+        index = await self.acknowledged_index(deadline)
+        await self._replica.between_entries()  # This applies a follower's pending batch.
+        await self.queries.results.until_applied(index, deadline)
         await self._replica.between_entries()
 
     @property
     def machine(self) -> Machine:
-        """This node's replicated state."""
         return self._replica.machine
 
     async def _ask_member(self, call: MemberCall | ChangesCall, deadline: float) -> Reply:
         status = self._cluster_status()
         if call.id == status.node:
             return status if isinstance(call, MemberCall) else self.audit.after(call.after)
-        # One that tells no version does not know these calls.
+        # A node that reports no version is too old to support these calls.
         if not any(each.id == call.id and each.reachable and each.version for each in status.nodes):
-            raise Conflict(f"{call.id} is no member, cannot be reached, or runs an older version")
+            raise Conflict(f"{call.id} is not a member, is unreachable, or runs an older version")
         try:
             async with asyncio.timeout_at(deadline):
                 return await self._replica.ask(call.id, call, deadline)
         except TimeoutError:
-            raise Conflict(f"{call.id} does not answer") from None
+            raise Conflict(f"{call.id} did not respond in time") from None
+
+    async def _read_history(self, call: HistoryCall, deadline: float) -> Reply:
+        wanted = peer_call_of(call)
+        await self._replica.between_entries()  # This applies a follower's pending batch.
+        await self.queries.results.until_applied(wanted.min_index, deadline)
+        return await self.history.serve(wanted.request)
 
     async def _try(
-        self, call: Call, deadline: float, wait_ends_at: float, mark: Mark | None = None
+        self,
+        call: Call,
+        deadline: float,
+        wait_ends_at: float,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> Reply:
         if isinstance(call, ResultCall):
             return await self.queries.result(
@@ -235,6 +283,16 @@ class Service:
             return self._cluster_status()
         if isinstance(call, MemberCall | ChangesCall):
             return await self._ask_member(call, deadline)
+        if isinstance(call, HistoryRead):
+            return await self._answers.answer(call)
+        if isinstance(call, HistoryCall):
+            return await self._read_history(call, deadline)
+        if isinstance(call, FindingsCall):
+            try:
+                return await self._try_leader(call, deadline)
+            except InvalidRequest:  # The call is valid, so the leader does not know it.
+                notice = "The leader runs an older version of raftq, which reports no findings."
+                return TaskFindings([], Coverage(notice=notice, is_available=False))
         if isinstance(call, LeaseCall):
             return await self._try_lease(call, deadline, wait_ends_at)
         if isinstance(call, ValuesCall) and call.wait_ms:
@@ -243,7 +301,7 @@ class Service:
             )
         if is_read(call) and call.consistency is Consistency.STALE:
             return await self.queries.stale(call, deadline)
-        return await self._try_leader(call, deadline, mark)
+        return await self._try_leader(call, deadline, idempotency_key)
 
     async def _read_task(self, call: TaskCall, deadline: float) -> TaskStatus:
         is_stale = call.consistency is Consistency.STALE
@@ -251,13 +309,15 @@ class Service:
         assert isinstance(status, TaskStatus)
         return status
 
-    async def _try_leader(self, call: Call, deadline: float, mark: Mark | None = None) -> Reply:
+    async def _try_leader(
+        self, call: Call, deadline: float, idempotency_key: IdempotencyKey | None = None
+    ) -> Reply:
         if self._replica.is_leader:
-            return await self.lead(call, deadline, mark)
-        return await self._replica.forward(call, deadline, mark)
+            return await self.lead(call, deadline, idempotency_key)
+        return await self._replica.forward(call, deadline, idempotency_key)
 
     async def _try_lease(self, call: LeaseCall, deadline: float, wait_ends_at: float) -> Reply:
-        """Try a lease call with what is left of its wait: nothing, while shutting down."""
+        """Send a lease call with its remaining wait time, which is zero during shutdown."""
         left_ms = max(int((wait_ends_at - self._loop.time()) * 1_000), 0)
         call = structs.replace(call, wait_ms=0 if self.is_shutting_down else left_ms)
         if self._replica.is_leader:
@@ -271,23 +331,25 @@ class Service:
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if self.is_shutting_down and task is not None and not task.cancelling():
-                raise NotLeader("this node stops waiting") from None
+                raise NotLeader("this node is shutting down") from None
             raise
         finally:
             self._forwarded_polls.discard(poll)
 
     # ------------------------------------------------------------ the leader
 
-    def lead(self, call: Call, deadline: float, mark: Mark | None = None) -> Awaitable[Reply]:
-        """Execute a call here, as the leader; never forward it. A command needs no task for that.
+    def lead(
+        self, call: Call, deadline: float, idempotency_key: IdempotencyKey | None = None
+    ) -> Awaitable[Reply]:
+        """Execute a call as the leader, without forwarding. A command needs no asyncio task.
 
         Raises:
-            NotLeader: This node does not lead. Raised here or when it is awaited.
+            NotLeader: This node is not the leader. It may also be raised by the awaitable.
         """
         if is_command(call):
             if not self._replica.is_leader:
-                raise NotLeader("this node does not lead")
-            return self.propose(call, deadline, mark)
+                raise NotLeader("this node is not the leader")
+            return self.propose(call, deadline, idempotency_key)
         return self._lead(call, deadline)
 
     async def _lead(self, call: Call, deadline: float) -> Reply:
@@ -295,44 +357,56 @@ class Service:
             leased = await self._lease(call, deadline)
             assert isinstance(leased, Leased)
             if not leased.leases and call.wait_ms == 0:
-                # An answer that nothing waits must not come from a deposed leader.
+                # A deposed leader must not report that the queues are empty.
                 await self._replica.read_barrier(deadline)
             return leased
         if is_read(call):
             await self._replica.read_barrier(deadline)
             return await self.queries.here(call)
         if isinstance(call, ClusterCall):
-            # Clients' own are answered where they arrive; a node asks the leader for its word.
+            # Only `acknowledged_index` gets here; a client's ClusterCall is served locally.
             await self._replica.read_barrier(deadline)
             return self._cluster_status()
         if isinstance(call, AnnounceWorker):
             if not self._replica.is_leader:
-                raise NotLeader("this node does not lead")
+                raise NotLeader("this node is not the leader")
+            self._expiry.use(call.about.queues)
             return self.queries.workers.announce(call)
         if isinstance(call, MemberCall | ChangesCall):
             return await self._ask_member(call, deadline)
+        if isinstance(call, HistoryCall):
+            return await self._read_history(call, deadline)
+        if isinstance(call, FindingsCall):
+            await self._replica.read_barrier(deadline)
+            return await self.problems.find(call.scope)
         assert isinstance(call, MembersCall), "every call is of one of these kinds"
         return await self._change_members(call, deadline)
 
     def propose(
-        self, command: ClientCommand, deadline: float, mark: Mark | None = None
+        self, command: ClientCommand, deadline: float, idempotency_key: IdempotencyKey | None = None
     ) -> "asyncio.Future[Reply]":
         """Admit a command on the leader and replicate it.
 
         Raises:
-            RaftqError: See `admit` and `Replica.propose`; nothing happened.
+            RaftqError: The command was rejected and had no effect; see `admit`.
         """
         replica = self._replica
-        command = admit(
-            command,
-            replica.machine,
-            lambda: replica.wall_ms,
-            self._disk_is_full,
-            self._memory_is_short,
-        )
-        proposed = replica.propose(command, deadline, mark)
-        if self._expiry.unused_ms:
-            self._expiry.use(target_queues(command))
+        try:
+            command = admit(
+                command,
+                replica.machine,
+                lambda: replica.wall_ms,
+                self._disk_is_full,
+                self._memory_is_short,
+                self._reserve.is_available,
+            )
+            command = self._reserve.admit(command, replica.machine)
+            if type(command) is DeleteQueue or type(command) is GroupDeleteQueue:
+                self._expiry.check_deletion(command.queue)
+            proposed = replica.propose(command, deadline, idempotency_key)
+        except RaftqError as rejection:
+            return answer_retry(replica, command, deadline, idempotency_key, rejection)
+        self._expiry.on_proposed(command)
         if self.waiters.waiting and isinstance(command, Enqueue | EnqueueParts):
             self.waiters.on_enqueue(command)
         return proposed
@@ -342,10 +416,10 @@ class Service:
         return self.waiters.lease(call, deadline, self._loop.time() + call.wait_ms / 1_000)
 
     async def _change_members(self, call: MembersCall, deadline: float) -> ClusterStatus:
-        """Execute a call about the members, and answer with how they are now."""
+        """Execute a cluster administration call, and return the resulting status."""
         replica = self._replica
         if not replica.is_leader:
-            raise NotLeader("this node does not lead")
+            raise NotLeader("this node is not the leader")
         match call:
             case AddMember(id=node, peer_address=address):
                 await replica.add_member(node, address_text(parse_address(address)), deadline)
@@ -356,37 +430,53 @@ class Service:
                     lambda to: time_back_command(replica.machine, to), deadline
                 )
             case TransferLeadership(to=to):
-                # Nothing is proposed meanwhile, so a handover that cannot succeed must end soon.
-                ends_at = min(deadline, self._loop.time() + _HANDOVER_SECONDS)
+                # Nothing is proposed during a transfer, so one that cannot succeed must end soon.
+                ends_at = min(deadline, self._loop.time() + _TRANSFER_TIMEOUT_SECONDS)
                 if not await replica.transfer_leadership(ends_at, to):
-                    # Not an error that clients repeat: each try holds up all calls.
+                    # Clients do not retry a Conflict. Each retry would stall all other calls.
                     if replica.is_leader:
                         who = f"{to} did not take" if to else "no other voter took"
                         raise Conflict(f"{who} over; {replica.view().node} still leads")
-                    raise NotReady(f"{to or 'no other voter'} cannot take over now; try again")
+                    who = f"{to} cannot" if to else "no other voter can"
+                    raise NotReady(f"{who} take over now; try again")
         return self._cluster_status()
 
     # ------------------------------------------------------------ ReplicaListener
 
+    @property
+    def has_waiters(self) -> bool:
+        queries = self.queries
+        return bool(
+            queries.results.waiting or queries.values.waiting or self.events.has_subscribers
+        )
+
     def on_applied(self, applied: Applied) -> None:
-        """Wake who waits for a task, or for what became of one; keep its events."""
+        # The recorder may pause, so it goes first: nobody learns of an entry before it has ended.
+        if (applied.outcomes or applied.history_events) and self.history.recorder is not None:
+            self.history.recorder.on_applied(applied)
         self.events.on_applied(applied)
         self.waiters.on_applied(applied)
         self.queries.results.on_applied(applied)
         if applied.written:
             self.queries.values.wake(applied.written)
-        self._expiry.watch()
+        self._expiry.on_applied(applied)
+        self._preferred_leader.on_applied()
+        if self._replica.machine.groups.extra and not _GROUP_CHANGES.isdisjoint(
+            map(type, applied.commands)
+        ):
+            for listener in self.on_groups_changed:
+                listener()
 
     def on_leader_changed(self, view: ReplicaView) -> None:
-        """Send waiting leases to the new leader, and tell the clients and the log."""
         _log.info("leader_changed", extra={"leader": view.leader, "term": view.term})
         if not view.is_leader:
             self.waiters.fail_all()
-        self._expiry.reset()
-        self._expiry.watch()
+        self._expiry.on_leader_changed()
+        self._preferred_leader.restart()
         for listener in self.on_leader:
             listener(view)
 
     def on_schedules_due(self) -> None:
-        """Fire the schedules whose tick has come."""
-        self.firing.fire()
+        """Fire the schedules that are due, unless there is no capacity for their tasks."""
+        if self._reserve.is_available():
+            self.firing.fire()

@@ -1,4 +1,4 @@
-"""How a listener sends clients away: with a word, and none that is already connected."""
+"""Closes connections and listeners without resetting clients."""
 
 import asyncio
 import socket
@@ -13,52 +13,50 @@ from raftq.consensus.peers.socket_stream import SocketStream
 from raftq.protocol import limits
 from raftq.protocol.errors import RateLimited
 
-_LAST_WORDS_SECONDS: Final = 1.0
+_LINGER_SECONDS: Final = 1.0
 _READ_BYTES: Final = 64 * limits.KIB
 
 
 def too_many_connections(host: str) -> RateLimited:
-    """Return the error of one connection too many."""
     return RateLimited(
-        f"this node has {limits.CONNECTIONS_PER_ADDRESS_MAX} connections from {host} already: "
-        "close some, or share them (a client needs one)",
+        f"this node already has {limits.CONNECTIONS_PER_ADDRESS_MAX} connections from {host}: "
+        "close some, or share them (a client needs only one)",
         retry_after_ms=limits.RETRY_AFTER_MS,
     )
 
 
-async def send_away(stream: Stream, last_words: bytes) -> None:
-    """Say something, and close the connection when the client had a moment to hear it.
+async def close_with_message(stream: Stream, message: bytes) -> None:
+    """Send a final message, and close the connection once the client has had time to read it.
 
-    Closing with unread bytes resets the connection, and the client would not hear why.
+    Closing a socket with unread input resets the connection, and the client would lose the message.
     """
     with suppress(StreamClosedError, TimeoutError):
-        async with asyncio.timeout(_LAST_WORDS_SECONDS):
+        async with asyncio.timeout(_LINGER_SECONDS):
             stream.set_nodelay(True)
-            await write_out(stream, last_words)
-            _end_output(stream)
+            await write_out(stream, message)
+            _half_close(stream)
             while True:
                 await stream.read_bytes(_READ_BYTES, partial=True)
     stream.close()
 
 
-def _end_output(stream: Stream) -> None:
-    """Let the client see the end now. Not with TLS, which Python cannot close by half."""
+def _half_close(stream: Stream) -> None:
+    """Half-close the connection, unless it uses TLS, for which Python does not support that."""
     if type(stream) in (IOStream, SocketStream) and not stream.closed():
-        with suppress(OSError):  # The client is gone already.
+        with suppress(OSError):  # The client has already disconnected.
             cast(Any, stream).socket.shutdown(socket.SHUT_WR)
 
 
-class PoliteServer(TCPServer):
-    """A TCP server that takes the connections waiting in the kernel before it stops listening.
+class DrainingTcpServer(TCPServer):
+    """A TCP server that accepts the connections in the kernel's backlog before it stops listening.
 
-    The kernel has completed them; closing the listening socket would reset them, after their
-    clients may have sent a call.
+    Their handshakes are complete, and their clients may already have sent a request. Closing the
+    listening socket would reset them.
     """
 
     def stop(self) -> None:
-        """Stop listening."""
         for listener in self._sockets.values():
-            with suppress(OSError):  # BlockingIOError: nobody waits any more.
+            with suppress(OSError):  # BlockingIOError means that the backlog is empty.
                 while True:
                     connection, address = listener.accept()
                     self._handle_connection(connection, address)

@@ -1,4 +1,4 @@
-"""Reads of values, and calls that wait on this node until one is written."""
+"""Reads of the key-value store, and long polls that wait for a key to be written."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -10,88 +10,99 @@ from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.errors import RateLimited
+from raftq.protocol.fields import Consistency
 from raftq.protocol.replies import Reply
 from raftq.protocol.values import Value, ValueList, ValuesCall
 
 _READ_AGAIN_SECONDS: Final = 2.0
-"""How late it is noticed that a value came with a snapshot, or that this node lost touch."""
+"""The longest delay in detecting a value that arrived in a snapshot, or a network partition."""
 
 
 def read_values(machine: Machine, call: ValuesCall, index: int = 0) -> ValueList:
-    """Return as many values as fit in a reply."""
     values: list[Value] = []
-    room = limits.LEASE_REPLY_BYTES_MAX
+    bytes_left = limits.LEASE_REPLY_BYTES_MAX
+    after = 0 if _is_from_another_cluster(call, index) else call.after
     for count, key in enumerate(call.keys):
-        if room < 0:
+        if bytes_left < 0:
             return ValueList(values, count, index)
         kept = machine.values.get(key, machine.wall_now_ms)
-        if kept is not None and kept.index > call.after:
+        if kept is not None and kept.index > after:
             values.append(Value(key, kept.value))
-            room -= kept.size_bytes
+            bytes_left -= kept.size_bytes
     return ValueList(values, len(call.keys), index)
 
 
+def _is_from_another_cluster(call: ValuesCall, read_index: int) -> bool:
+    """Return whether `after` is an index that this cluster has not reached.
+
+    That happens when a new cluster replaces another one at the same addresses. A stale read cannot
+    detect it, because its node may just be lagging.
+    """
+    return call.after > read_index > 0 and call.consistency is not Consistency.STALE
+
+
 class ValueWaiters:
-    """The waits of one node; a change of leader changes nothing for them."""
+    """The long polls of one node. A leader change does not affect them."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._loop = asyncio.get_running_loop()
         self._waits: dict[str, dict[asyncio.Future[None], None]] = {}
-        self._waiting = 0
-        self._is_over = False
+        self.waiting = 0
+        self._is_shutting_down = False
 
     async def wait(
         self, call: ValuesCall, read: Callable[[ValuesCall], Awaitable[Reply]], ends_at: float
     ) -> ValueList:
-        """Read, as fresh as the call asks, until there is a value or the wait has ended.
+        """Read at the call's consistency until a value exists or the wait times out.
 
         Raises:
-            RateLimited: Too many calls wait.
+            RateLimited: Too many calls are waiting.
         """
         while True:
             found = await read(structs.replace(call, wait_ms=0))
             assert isinstance(found, ValueList)
             left = ends_at - self._loop.time()
-            if found.values or left <= 0 or self._is_over:
+            if found.values or left <= 0 or self._is_shutting_down:
                 return found
-            if newer := await self._here(call, found.index):
+            if _is_from_another_cluster(call, found.index):
+                call = structs.replace(call, after=0)
+            if newer := await self._read_locally(call, found.index):
                 return newer
             await self._until_written(call.keys, min(left, _READ_AGAIN_SECONDS))
-            if newer := await self._here(call, found.index):
+            if newer := await self._read_locally(call, found.index):
                 return newer
 
-    async def _here(self, call: ValuesCall, read_index: int) -> ValueList | None:
-        """Return this node's values, if it has some and is further than the last read."""
+    async def _read_locally(self, call: ValuesCall, read_index: int) -> ValueList | None:
+        """Return the local values, if there are any and this node is ahead of the last read."""
         await self._replica.between_entries()
         found = read_values(self._replica.machine, call, self._replica.applied_index)
         return found if found.values and found.index > read_index else None
 
     async def _until_written(self, keys: list[str], seconds: float) -> None:
-        if self._waiting >= limits.WAITERS_MAX:
-            text = f"{limits.WAITERS_MAX} calls are waiting on this node for values already"
+        if self.waiting >= limits.WAITERS_MAX:
+            text = f"{limits.WAITERS_MAX} calls are already waiting for values on this node"
             raise RateLimited(text, retry_after_ms=limits.RETRY_AFTER_MS)
         written: asyncio.Future[None] = self._loop.create_future()
         for key in keys:
             self._waits.setdefault(key, {})[written] = None
-        self._waiting += 1
+        self.waiting += 1
         try:
             await asyncio.wait([written], timeout=seconds)
         finally:
-            self._waiting -= 1
+            self.waiting -= 1
             for key in set(keys):
                 del self._waits[key][written]
                 if not self._waits[key]:
                     del self._waits[key]
 
     def wake(self, keys: Iterable[str]) -> None:
-        """Wake who waits for one of these."""
         for key in keys:
             for written in self._waits.get(key, ()):
                 if not written.done():
                     written.set_result(None)
 
     def end_all(self) -> None:
-        """Let no call wait any longer."""
-        self._is_over = True
+        """Make all waiting and future long polls return immediately."""
+        self._is_shutting_down = True
         self.wake(self._waits)

@@ -1,7 +1,7 @@
-"""The workers that announced themselves to this leader lately.
+"""The workers that recently announced themselves to this leader.
 
-Not replicated: an idle worker writes nothing to the log, and a new leader hears from all of them
-within `WORKER_ANNOUNCE_MS`. What they have leased is in the machine.
+The list is not replicated, so an idle worker writes nothing to the log. A new leader receives all
+announcements within `WORKER_ANNOUNCE_MS`. The workers' leases are in the state machine.
 """
 
 from collections import OrderedDict
@@ -15,46 +15,41 @@ from raftq.protocol.replies import Done, HeldTask, WorkerStatus
 
 
 class Workers:
-    """The workers that live.
-
-    Args:
-        now_ms: Reads a clock that never goes back.
-    """
+    """The live workers. `now_ms` must be a monotonic clock."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._heard: OrderedDict[str, tuple[int, WorkerDescription]] = OrderedDict()
-        """When and what, the one that is silent for longest first."""
+        self._announced: OrderedDict[str, tuple[int, WorkerDescription]] = OrderedDict()
+        """The time and content of each worker's last announcement, oldest first."""
 
     def announce(self, call: AnnounceWorker) -> Done:
-        """Note a worker; the answer tells whether it came or went by this."""
-        self._forget_silent()
-        was_listed = self._heard.pop(call.worker, None) is not None
+        """Record an announcement. The reply reports whether the worker joined or left."""
+        self._expire()
+        was_listed = self._announced.pop(call.worker, None) is not None
         if not call.is_leaving:
-            self._heard[call.worker] = self._now_ms(), call.about
-            if len(self._heard) > limits.WORKERS_LISTED_MAX:
-                self._heard.popitem(last=False)
+            self._announced[call.worker] = self._now_ms(), call.about
+            if len(self._announced) > limits.WORKERS_LISTED_MAX:
+                self._announced.popitem(last=False)
         return Done(was_listed == call.is_leaving)
 
     def descriptions(self) -> list[WorkerDescription]:
-        """Return what those that live said of themselves."""
-        self._forget_silent()
-        return [about for _, about in self._heard.values()]
+        self._expire()
+        return [about for _, about in self._announced.values()]
 
     def statuses(
         self, held: Mapping[str, list[HeldTask]], after: str | None
     ) -> Iterator[WorkerStatus]:
-        """Yield the workers that live or hold leases, by name, behind one."""
-        self._forget_silent()
-        for worker in sorted(each for each in {*self._heard, *held} if each > (after or "")):
-            at_ms, about = self._heard.get(worker, (None, None))
+        """Yield the workers that are live or hold leases, in name order, starting after `after`."""
+        self._expire()
+        for worker in sorted(each for each in {*self._announced, *held} if each > (after or "")):
+            at_ms, about = self._announced.get(worker, (None, None))
             silent_ms = None if at_ms is None else self._now_ms() - at_ms
             tasks = held.get(worker, [])
             count = limits.TASKS_LISTED_PER_WORKER_MAX
             oldest = nsmallest(count, tasks, key=lambda each: each.leased_at_ms)
             yield WorkerStatus(worker, about, silent_ms, len(tasks), oldest)
 
-    def _forget_silent(self) -> None:
+    def _expire(self) -> None:
         oldest_ms = self._now_ms() - limits.WORKER_LISTED_MS
-        while self._heard and next(iter(self._heard.values()))[0] < oldest_ms:
-            self._heard.popitem(last=False)
+        while self._announced and next(iter(self._announced.values()))[0] < oldest_ms:
+            self._announced.popitem(last=False)

@@ -1,33 +1,46 @@
-"""For tests of programs that use raftq.
+"""Helpers for testing programs that use raftq.
 
-`App.testing()` gives a `Testing`, on a cluster in memory (`memory`); `pytest_plugin` has fixtures
-for that and for a cluster of real nodes.
+`app.testing()` returns a `Testing` session, which connects an App to an in-memory cluster with a
+virtual clock. Tasks run only when the test asks for it. `LocalCluster` starts real node processes,
+for tests of failover or of a real worker. With pytest, the fixtures `raftq_app` and `raftq_cluster`
+provide the two.
 
-The names below are imported when they are used: a test run that needs none of them pays nothing.
+Example:
+    >>> from raftq.worker import App
+    >>> app = App()
+    >>> @app.task(name="add")
+    ... def add(a: int, b: int) -> int:
+    ...     return a + b
+    >>> with app.testing() as testing:
+    ...     job = add.enqueue(1, 2)
+    ...     _ = testing.run_pending()
+    ...     job.result()
+    3
+
+The exported names are imported on first use, so test runs that do not need them start no slower.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from raftq.cli.local_cluster import LocalCluster
+    from raftq.app.testing.records import EnqueuedCall, RunRecord
+    from raftq.app.testing.session import Testing
+    from raftq.local_cluster import LocalCluster
     from raftq.testing.memory.broker import MemoryBroker
-    from raftq.worker.testing.records import EnqueuedCall, RunRecord
-    from raftq.worker.testing.session import Testing
 
 _HOMES: Final = {
-    "EnqueuedCall": "raftq.worker.testing.records",
-    "LocalCluster": "raftq.cli.local_cluster",
+    "EnqueuedCall": "raftq.app.testing.records",
+    "LocalCluster": "raftq.local_cluster",
     "MemoryBroker": "raftq.testing.memory.broker",
-    "RunRecord": "raftq.worker.testing.records",
-    "Testing": "raftq.worker.testing.session",
+    "RunRecord": "raftq.app.testing.records",
+    "Testing": "raftq.app.testing.session",
 }
 
 __all__ = ["EnqueuedCall", "LocalCluster", "MemoryBroker", "RunRecord", "Testing"]
 
 
 def __getattr__(name: str) -> object:
-    """Import what is asked for."""
     if name in _HOMES:
         found: object = getattr(import_module(_HOMES[name]), name)
         return found

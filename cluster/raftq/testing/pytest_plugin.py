@@ -1,7 +1,6 @@
-"""Fixtures for users' tests; pytest finds them by itself where raftq is installed.
+"""Pytest fixtures, which pytest discovers automatically when raftq is installed.
 
-`raftq_app` is an App on a cluster in memory, `raftq_cluster` a cluster of real nodes. Whatever they
-need is imported when a test asks for them: pytest loads this module in every run.
+Pytest loads this module in every run, so each fixture imports what it needs lazily.
 """
 
 from collections.abc import Generator
@@ -12,39 +11,52 @@ import pytest
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from raftq.cli.local_cluster import LocalCluster
+    from raftq.app.testing.session import Testing
+    from raftq.local_cluster import LocalCluster
     from raftq.worker import App
-    from raftq.worker.testing.session import Testing
 
 _OPTION = "raftq_app"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Declare the ini option."""
     parser.addini(_OPTION, "The App of the fixture raftq_app, as MODULE:NAME.", default="")
 
 
 @pytest.fixture
 def raftq_app_path(request: pytest.FixtureRequest) -> "str | App":
-    """Where the App of `raftq_app` is, as `module:name`; override it to return that, or the App."""
+    """Return the App for `raftq_app`, or its location as "module:name".
+
+    Defaults to the ini option `raftq_app`. Override this fixture to choose the App in code.
+    """
     return str(request.config.getini(_OPTION))
 
 
 @pytest.fixture
 def raftq_start() -> "datetime | None":
-    """Wall time at the start of each test, with a time zone; None is the real one. Override it."""
+    """Return the virtual clock's initial time. Defaults to None, which means the real time.
+
+    Override this fixture to return a timezone-aware datetime.
+    """
     return None
 
 
 @pytest.fixture
 def raftq_app(raftq_app_path: "str | App", raftq_start: "datetime | None") -> Generator["Testing"]:
-    """The App on a cluster in memory that the test drives: `run_pending`, `advance`, …"""
+    """Connect the App to a new in-memory cluster, and yield the `Testing` session.
+
+    Example::
+
+        def test_welcome_mail(raftq_app):
+            job = send.enqueue("a@example.org")
+            raftq_app.run_pending()
+            assert job.result() == "sent"
+    """
     with _app(raftq_app_path).testing(raftq_start) as testing:
         yield testing
 
 
 def _app(path: "str | App") -> "App":
-    from raftq.worker.apps.loading import load_app
+    from raftq.app.application.loading import load_app
 
     if not isinstance(path, str):
         return path
@@ -58,7 +70,11 @@ def _app(path: "str | App") -> "App":
 
 @pytest.fixture(scope="session")
 def raftq_cluster() -> Generator["LocalCluster"]:
-    """Three real nodes on free ports, for the whole session; `addresses` is for clients."""
+    """Yield a `LocalCluster` of three real nodes, shared by the whole test session.
+
+    Pass `raftq_cluster.addresses` to a client or an App. The nodes and their data are removed when
+    the session ends, even if it is killed.
+    """
     from raftq.testing.real_cluster import real_cluster
 
     with real_cluster() as cluster:

@@ -1,7 +1,7 @@
-"""A process that outlives a test session and takes away the nodes that it left behind.
+"""A watchdog that removes the nodes of a test session that was killed.
 
-`python -m raftq.testing.watch FOLDER PID…` waits for the end of its input. If the session did not
-say before that it ended well, it was killed: then the nodes with data in the folder are, too.
+`python -m raftq.testing.watch DIRECTORY PID…` reads stdin until it is closed. Unless the session
+wrote `ENDED`, it then kills the nodes and deletes the directory.
 """
 
 import os
@@ -13,38 +13,35 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raftq.cli.local_cluster import NODE_PROGRAM
+from raftq.local_cluster import NODE_PROGRAM
 
 ENDED: Final = "ended"
-"""What a session says that has stopped its nodes itself."""
+"""What the session writes after it has stopped its nodes."""
 _PROCESSES: Final = Path("/proc")
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Watch over a session.
-
-    Args:
-        arguments: The folder of the nodes' data, and the nodes that were started first.
-    """
-    folder, *first = arguments
+    directory, *first = arguments
     if sys.stdin.read() == ENDED:
         return
-    for process in _nodes(folder) if _PROCESSES.is_dir() else map(int, first):
+    for process in _nodes(directory) if _PROCESSES.is_dir() else map(int, first):
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(process, signal.SIGKILL)
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
 
 
-def _nodes(folder: str) -> list[int]:
-    """Return the processes that are nodes with data in a folder: also those started again since.
+def _nodes(directory: str) -> list[int]:
+    """Return the pids of the nodes whose data is in a directory, including restarted ones.
 
-    Looked up by their command lines, because ids are used again.
+    They are found by their command lines, because pids are reused.
     """
     found: list[int] = []
     for file in _PROCESSES.glob("[0-9]*/cmdline"):
         with suppress(OSError):
             words = file.read_bytes().decode(errors="replace").split("\0")
-            if NODE_PROGRAM[-1] in words and any(word.startswith(f"{folder}/") for word in words):
+            if NODE_PROGRAM[-1] in words and any(
+                word.startswith(f"{directory}/") for word in words
+            ):
                 found.append(int(file.parent.name))
     return found
 

@@ -1,8 +1,8 @@
-"""The main job: survey the standard library on three nodes, and kill some of them in the middle.
+"""Process the standard library's files on a three-node cluster, and kill a node along the way.
 
-Starts three nodes and three workers as processes, enqueues one task for each file, sends SIGKILL
-to the leader when a third is done, starts it again when two thirds are done, and compares every
-recorded result with a direct computation. Exit code 1 if a figure is off.
+The demo starts three nodes and three workers, and enqueues one task per file. By default it sends
+SIGKILL to the leader when a third of the tasks are done, and restarts it at two thirds. It then
+verifies every result, and exits with status 1 if a task was lost or recorded twice.
 """
 
 import argparse
@@ -25,18 +25,18 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from survey import library_files, survey
 from worker import QUEUE
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.client import AsyncClient, TaskState
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 PACE_SECONDS: Final = 0.004
-"""Between two enqueues, so that the job lasts long enough to be disturbed."""
-PATIENCE_SECONDS: Final = 100.0
+"""The delay between two enqueues, so that the workload is still running when a node is killed."""
+TIMEOUT_SECONDS: Final = 100.0
 STOP_SECONDS: Final = 20.0
 
 
 @dataclass(slots=True)
 class Job:
-    """What was asked for and what was seen."""
+    """The enqueued tasks, their progress and the time of the kill."""
 
     files: dict[UUID, Path] = field(default_factory=dict[UUID, Path])
     accepted_at: list[float] = field(default_factory=list[float])
@@ -46,35 +46,35 @@ class Job:
 
     @property
     def failover_ms(self) -> float | None:
-        """From the kill to the next accepted enqueue."""
+        """The time from the kill to the next successful enqueue."""
         after = [at for at in self.accepted_at if at > self.gone_at]
         return (after[0] - self.killed_at) * 1_000 if self.gone_at and after else None
 
 
 async def produce(client: AsyncClient, files: list[Path], job: Job) -> None:
-    """Enqueue one task for each file, one after the other."""
+    """Enqueue one task for each file, one at a time."""
     for path in files:
-        task = await client.enqueue(QUEUE, str(path).encode(), timeout=PATIENCE_SECONDS)
+        task = await client.enqueue(QUEUE, str(path).encode(), timeout=TIMEOUT_SECONDS)
         job.files[UUID(bytes=task.id)] = path
         job.accepted_at.append(time.monotonic())
         await asyncio.sleep(PACE_SECONDS)
 
 
 async def watch(client: AsyncClient, total: int, job: Job, progress: Progress) -> None:
-    """Follow the queue until all tasks are done."""
+    """Update the progress bar until all tasks are done."""
     bar = progress.add_task("surveyed", total=total)
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while job.done < total and time.monotonic() < deadline:
-        counts = (await client.queue(QUEUE, timeout=PATIENCE_SECONDS)).counts
+        counts = (await client.queue(QUEUE, timeout=TIMEOUT_SECONDS)).counts
         job.done = counts["done"]
         progress.update(bar, completed=job.done)
         await asyncio.sleep(0.05)
 
 
-async def disturb(
+async def kill_and_restart(
     cluster: LocalCluster, which: str, total: int, at: float, job: Job, progress: Progress
 ) -> None:
-    """Kill nodes when a part of the job is done; start them again later."""
+    """Kill nodes when the fraction `at` of the tasks is done, and restart them later."""
     while job.done < total * at:
         await asyncio.sleep(0.01)
     leader = await asyncio.to_thread(cluster.wait_leader)
@@ -103,22 +103,22 @@ def choose(cluster: LocalCluster, leader: NodeProcess, which: str) -> list[NodeP
 
 
 def reap(victims: list[NodeProcess]) -> None:
-    """Wait until the killed processes are gone."""
+    """Wait until the killed processes have exited."""
     for victim in victims:
         victim.kill()
 
 
 @contextmanager
-def workers(cluster: LocalCluster, folder: Path) -> Generator[list[Path]]:
-    """Run one worker for each node, which knows only that node at first."""
-    witnesses = [folder / f"accepted-{node.id}" for node in cluster.nodes]
+def workers(cluster: LocalCluster, directory: Path) -> Generator[list[Path]]:
+    """Run one worker per node. Each is given only that node's address."""
+    ack_logs = [directory / f"accepted-{node.id}" for node in cluster.nodes]
     program = str(Path(__file__).with_name("worker.py"))
     running = [
-        subprocess.Popen([sys.executable, program, node.native, str(witness)])
-        for node, witness in zip(cluster.nodes, witnesses, strict=True)
+        subprocess.Popen([sys.executable, program, node.native, str(ack_log)])
+        for node, ack_log in zip(cluster.nodes, ack_logs, strict=True)
     ]
     try:
-        yield witnesses
+        yield ack_logs
     finally:
         for process in running:
             process.terminate()
@@ -126,15 +126,15 @@ def workers(cluster: LocalCluster, folder: Path) -> Generator[list[Path]]:
             process.wait(STOP_SECONDS)
 
 
-async def check(client: AsyncClient, job: Job, witnesses: list[Path]) -> dict[str, int]:
-    """Compare what the cluster recorded with a direct computation."""
+async def check(client: AsyncClient, job: Job, ack_logs: list[Path]) -> dict[str, int]:
+    """Compare the cluster's results with results that are computed locally."""
     results = 0
     for task_id, path in job.files.items():
         status = await client.task(task_id)
         results += status.state is TaskState.DONE and status.result == survey(path)
     tokens: dict[str, set[str]] = {}
-    for witness in witnesses:
-        for line in witness.read_text().splitlines() if witness.exists() else []:
+    for ack_log in ack_logs:
+        for line in ack_log.read_text().splitlines() if ack_log.exists() else []:
             task, token = line.split()
             tokens.setdefault(task, set()).add(token)
     enqueued = (await client.queue(QUEUE)).enqueued
@@ -147,25 +147,27 @@ async def check(client: AsyncClient, job: Job, witnesses: list[Path]) -> dict[st
     }
 
 
-async def run(cluster: LocalCluster, arguments: argparse.Namespace, folder: Path) -> bool:
-    """Do the job; return whether every figure is right."""
+async def run(cluster: LocalCluster, arguments: argparse.Namespace, directory: Path) -> bool:
+    """Run the workload, and return whether every check passed."""
     files = library_files()[: arguments.files]
     job = Job()
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
-    with workers(cluster, folder) as witnesses:
+    with workers(cluster, directory) as ack_logs:
         async with AsyncClient(cluster.addresses, name="demo") as client:
             print(f"{len(files)} files to survey; nodes: {cluster.addresses}")
             with Progress(*columns, TimeElapsedColumn(), console=Console()) as progress:
-                async with asyncio.timeout(PATIENCE_SECONDS), asyncio.TaskGroup() as group:
+                async with asyncio.timeout(TIMEOUT_SECONDS), asyncio.TaskGroup() as group:
                     group.create_task(produce(client, files, job))
                     group.create_task(watch(client, len(files), job, progress))
                     group.create_task(
-                        disturb(cluster, arguments.kill, len(files), arguments.at, job, progress)
+                        kill_and_restart(
+                            cluster, arguments.kill, len(files), arguments.at, job, progress
+                        )
                     )
-            figures = await check(client, job, witnesses)
+            figures = await check(client, job, ack_logs)
     failover = job.failover_ms
-    words = ", ".join(f"{name} {value}" for name, value in figures.items())
-    print(f"{words}, failover {'-' if failover is None else f'{failover:.0f}'} ms")
+    summary = ", ".join(f"{name} {value}" for name, value in figures.items())
+    print(f"{summary}, failover {'-' if failover is None else f'{failover:.0f}'} ms")
     return (
         failover is not None
         and figures["tasks"] == figures["results"] == len(files)
@@ -174,18 +176,20 @@ async def run(cluster: LocalCluster, arguments: argparse.Namespace, folder: Path
 
 
 def main() -> None:
-    """Read the options and run."""
+    """Parse the options and run the demo."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--files", type=int, default=None, help="survey only so many files")
+    parser.add_argument("--files", type=int, default=None, help="process only this many files")
     parser.add_argument("--kill", choices=("leader", "follower", "all"), default="leader")
-    parser.add_argument("--at", type=float, default=1 / 3, help="part of the job done at the kill")
+    parser.add_argument(
+        "--at", type=float, default=1 / 3, help="the fraction of tasks to finish before the kill"
+    )
     arguments = parser.parse_args()
     with (
-        tempfile.TemporaryDirectory(prefix="raftq-demo-") as folder,
-        LocalCluster(Path(folder)) as cluster,
+        tempfile.TemporaryDirectory(prefix="raftq-demo-") as directory,
+        LocalCluster(Path(directory)) as cluster,
     ):
-        is_right = asyncio.run(run(cluster, arguments, Path(folder)))
-    sys.exit(0 if is_right else 1)
+        passed = asyncio.run(run(cluster, arguments, Path(directory)))
+    sys.exit(0 if passed else 1)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What a worker computes about one source file; the demo's final check computes it again."""
+"""The demo's workload: statistics about a source file. The final check recomputes them."""
 
 import hashlib
 import json
@@ -9,13 +9,13 @@ from pathlib import Path
 def survey(path: Path) -> bytes:
     """Return the file's name, lines, words and SHA-256 as JSON."""
     content = path.read_bytes()
-    facts = {
+    statistics = {
         "name": path.name,
         "lines": content.count(b"\n"),
         "words": len(content.split()),
         "sha256": hashlib.sha256(content).hexdigest(),
     }
-    return json.dumps(facts).encode()
+    return json.dumps(statistics).encode()
 
 
 def library_files() -> list[Path]:

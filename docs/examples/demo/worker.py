@@ -1,7 +1,7 @@
-"""One worker of the demo: `python worker.py ADDRESS WITNESS_FILE`.
+"""A worker of the demo: `python worker.py ADDRESS ACK_LOG`.
 
-Surveys the file that each task names and acks the facts as its result. The witness file gets one
-line, `task token`, for each ack that the cluster accepted: the demo counts them.
+It computes statistics about the file that each task names. It appends the task id and fencing token
+of each accepted ack to ACK_LOG, so that the demo can detect a task that was recorded twice.
 """
 
 import asyncio
@@ -19,29 +19,29 @@ from raftq.worker import Run, Worker
 QUEUE = "survey"
 
 
-class WitnessClient(AsyncClient):
-    """A client that writes down every accepted ack."""
+class AckLoggingClient(AsyncClient):
+    """A client that logs every accepted ack."""
 
-    def __init__(self, address: str, witness: TextIO) -> None:
+    def __init__(self, address: str, ack_log: TextIO) -> None:
         super().__init__(address, name="demo-worker")
         self.task_ids: dict[int, bytes] = {}
-        self._witness = witness
+        self._ack_log = ack_log
 
     async def ack_many(
         self, items: Sequence[AckItem], *, timeout: Duration | None = None
     ) -> list[SettledTask]:
-        """Ack, and note what was accepted."""
+        """Ack the tasks, and log the acks that the cluster accepted."""
         settled = await super().ack_many(items, timeout=timeout)
         for item, outcome in zip(items, settled, strict=True):
             if outcome.state is TaskState.DONE:
-                print(self.task_ids[item.token].hex(), item.token, file=self._witness, flush=True)
+                print(self.task_ids[item.token].hex(), item.token, file=self._ack_log, flush=True)
         return settled
 
 
-async def main(address: str, witness_file: str) -> None:
-    """Work until SIGTERM."""
-    with open(witness_file, "a") as witness:
-        client = WitnessClient(address, witness)
+async def main(address: str, ack_log_file: str) -> None:
+    """Run tasks until SIGTERM."""
+    with open(ack_log_file, "a") as ack_log:
+        client = AckLoggingClient(address, ack_log)
 
         async def handle(run: Run) -> bytes:
             client.task_ids[run.token] = run.task_id

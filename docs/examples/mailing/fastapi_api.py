@@ -1,4 +1,4 @@
-"""Mails by FastAPI: `uvicorn fastapi_api:api`, beside `raftq worker mailing:app`."""
+"""A FastAPI service. Run `uvicorn fastapi_api:api` and `raftq worker mailing:app`."""
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -9,12 +9,12 @@ from fastapi.responses import JSONResponse
 from mailing import app, send_mail
 from pydantic import BaseModel
 
-from raftq.client import Conflict, OutcomeUnknown, TaskState, UnavailableError, UnknownTask
+from raftq import Conflict, OutcomeUnknown, TaskState, UnavailableError, UnknownTask
 
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncGenerator[None]:
-    """Close, when the server ends, what the App has opened."""
+    """Close the App's connections when the server shuts down."""
     async with app:
         yield
 
@@ -23,14 +23,14 @@ api = FastAPI(lifespan=lifespan)
 
 
 class Mail(BaseModel):
-    """What a client sends."""
+    """The body of a request."""
 
     address: str
     subject: str
 
 
 class MailState(BaseModel):
-    """What became of it."""
+    """The state and result of a mail's task."""
 
     state: TaskState
     result: str | None = None
@@ -38,31 +38,31 @@ class MailState(BaseModel):
 
 @api.put("/mails/{id}", status_code=202)
 async def put_mail(id: UUID, mail: Mail) -> dict[str, bool | None]:
-    """Enqueue a mail; the client chose its id, so repeating the request is one mail."""
+    """Enqueue a mail. The client chooses the id, so a retried request is deduplicated."""
     job = await send_mail.options(id=id).aenqueue(mail.address, mail.subject)
     return {"created": job.created}
 
 
 @api.get("/mails/{id}")
 async def get_mail(id: UUID) -> MailState:
-    """Return a mail's state, and the result once there is one."""
+    """Return the task's state, and its result once it is done."""
     job = send_mail.job(id)
     try:
         status = await job.astatus()
     except UnknownTask:
-        raise HTTPException(404, "there is no such mail, or it was sent over an hour ago") from None
+        raise HTTPException(404, "unknown mail, or its result has expired") from None
     is_done = status.state is TaskState.DONE
     return MailState(state=status.state, result=await job.aresult() if is_done else None)
 
 
 @api.exception_handler(Conflict)
-def refuse_conflict(_: Request, error: Exception) -> JSONResponse:
-    """Another mail has this id."""
+def handle_conflict(_: Request, error: Exception) -> JSONResponse:
+    """Respond with 409 if a different mail already has this id."""
     return JSONResponse({"detail": str(error)}, 409)
 
 
 @api.exception_handler(UnavailableError)
 @api.exception_handler(OutcomeUnknown)
-def ask_to_repeat(_: Request, error: Exception) -> JSONResponse:
-    """The cluster did not answer in time; the same request again is safe."""
+def handle_outage(_: Request, error: Exception) -> JSONResponse:
+    """Respond with 503 if the cluster is unavailable. The client can safely retry."""
     return JSONResponse({"detail": str(error)}, 503, {"Retry-After": "1"})

@@ -1,4 +1,4 @@
-"""Mails by Flask: `flask --app flask_site run`, beside `raftq worker mailing:app`."""
+"""A Flask site. Run `flask --app flask_site run` and `raftq worker mailing:app`."""
 
 from uuid import UUID
 
@@ -6,14 +6,14 @@ from flask import Blueprint, Flask, request
 from flask.typing import ResponseReturnValue
 from mailing import send_mail
 
-from raftq.client import Conflict, OutcomeUnknown, TaskState, UnavailableError, UnknownTask
+from raftq import Conflict, OutcomeUnknown, TaskState, UnavailableError, UnknownTask
 
 mails = Blueprint("mails", __name__, url_prefix="/mails")
 
 
 @mails.put("/<uuid:id>")
 def put_mail(id: UUID) -> ResponseReturnValue:
-    """Enqueue a mail; the client chose its id, so repeating the request is one mail."""
+    """Enqueue a mail. The client chooses the id, so a retried request is deduplicated."""
     form = request.form
     job = send_mail.options(id=id).enqueue(form["address"], form["subject"])
     return {"created": job.created}, 202
@@ -21,7 +21,7 @@ def put_mail(id: UUID) -> ResponseReturnValue:
 
 @mails.get("/<uuid:id>")
 def get_mail(id: UUID) -> ResponseReturnValue:
-    """Return a mail's state, and the result once there is one."""
+    """Return the task's state, and its result once it is done."""
     job = send_mail.job(id)
     status = job.status()
     is_done = status.state is TaskState.DONE
@@ -29,26 +29,26 @@ def get_mail(id: UUID) -> ResponseReturnValue:
 
 
 @mails.errorhandler(UnknownTask)
-def tell_unknown(error: UnknownTask) -> ResponseReturnValue:
-    """There is no such mail, or it was sent over an hour ago."""
+def handle_unknown_task(error: UnknownTask) -> ResponseReturnValue:
+    """Respond with 404 if the mail is unknown or its result has expired."""
     return {"detail": str(error)}, 404
 
 
 @mails.errorhandler(Conflict)
-def refuse_conflict(error: Conflict) -> ResponseReturnValue:
-    """Another mail has this id."""
+def handle_conflict(error: Conflict) -> ResponseReturnValue:
+    """Respond with 409 if a different mail already has this id."""
     return {"detail": str(error)}, 409
 
 
 @mails.errorhandler(UnavailableError)
 @mails.errorhandler(OutcomeUnknown)
-def ask_to_repeat(error: Exception) -> ResponseReturnValue:
-    """The cluster did not answer in time; the same request again is safe."""
+def handle_outage(error: Exception) -> ResponseReturnValue:
+    """Respond with 503 if the cluster is unavailable. The client can safely retry."""
     return {"detail": str(error)}, 503, {"Retry-After": "1"}
 
 
 def create_app() -> Flask:
-    """Return the site; the App of the tasks needs no set-up."""
+    """Create the Flask application. The raftq App needs no initialization."""
     site = Flask(__name__)
     site.register_blueprint(mails)
     return site

@@ -1,11 +1,11 @@
-"""The App of the programs beside it; `raftq worker mailing:app` runs its tasks."""
+"""The tasks that the examples in this directory share. Run `raftq worker mailing:app`."""
 
-from raftq.worker import App, current
+from raftq import App, current
 
-app = App()  # At RAFTQ_ADDRESSES, else at the nodes of `raftq dev`.
+app = App()  # Connects to RAFTQ_ADDRESSES, or else to `raftq dev`.
 
 
-@app.task(queue="mail", attempts_max=5, timeout="30s")
+@app.task(queue="mail", max_attempts=5, timeout="30s")
 async def send_mail(address: str, subject: str) -> str:
     """Pretend to send a mail."""
     current().logger.info("sending")
@@ -14,5 +14,5 @@ async def send_mail(address: str, subject: str) -> str:
 
 @app.task(queue="texts")
 def count_words(text: str) -> int:
-    """Count the words of a text."""
+    """Count the words in a string."""
     return len(text.split())

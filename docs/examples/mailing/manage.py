@@ -1,4 +1,4 @@
-"""Django's commands for `mailsite`: `python manage.py migrate`, `runserver`, …"""
+"""Django's command-line utility for `mailsite`."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""Count the words of many texts: `python script.py`, beside `raftq worker mailing:app`."""
+"""Count words in parallel. Run `raftq worker mailing:app` and `python script.py`."""
 
 from mailing import app, count_words
 
@@ -6,7 +6,7 @@ TEXTS = [" ".join(["word"] * length) for length in range(1, 101)]
 
 
 def main() -> None:
-    """Enqueue with one call, take results as they come, and close nothing: the exit does."""
+    """Enqueue a batch and read results as they arrive. The App closes itself at exit."""
     jobs = app.enqueue_many([count_words.draft(text) for text in TEXTS])
     total = 0
     for number, job in enumerate(app.as_completed(jobs, timeout="1m"), start=1):

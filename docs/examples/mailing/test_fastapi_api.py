@@ -1,4 +1,4 @@
-"""Tests of `fastapi_api`, on a cluster in memory: no nodes, no worker."""
+"""Tests of `fastapi_api` with an in-memory cluster. They need no nodes or workers."""
 
 from uuid import uuid4
 
@@ -6,13 +6,13 @@ import pytest
 from fastapi.testclient import TestClient
 from fastapi_api import api
 
-from raftq.client import NoLeader
+from raftq import NoLeader
 from raftq.testing import Testing
 
 MAIL = {"address": "a@example.org", "subject": "Hello"}
 
 
-def test_a_mail_is_sent_and_its_result_told(raftq_app: Testing) -> None:
+def test_a_mail_is_sent_and_its_result_is_returned(raftq_app: Testing) -> None:
     path = f"/mails/{uuid4()}"
     with TestClient(api) as client:
         assert client.put(path, json=MAIL).json() == {"created": True}
@@ -21,7 +21,7 @@ def test_a_mail_is_sent_and_its_result_told(raftq_app: Testing) -> None:
         assert client.get(path).json() == {"state": "done", "result": "Hello to a@example.org"}
 
 
-def test_a_request_that_is_repeated_is_one_mail(raftq_app: Testing) -> None:
+def test_a_retried_request_is_deduplicated(raftq_app: Testing) -> None:
     path = f"/mails/{uuid4()}"
     with TestClient(api) as client:
         assert client.put(path, json=MAIL).json() == {"created": True}
@@ -30,18 +30,18 @@ def test_a_request_that_is_repeated_is_one_mail(raftq_app: Testing) -> None:
     assert len(raftq_app.run_pending()) == 1
 
 
-def test_a_mail_that_nobody_asked_for_is_not_found(raftq_app: Testing) -> None:
+def test_an_unknown_mail_returns_404(raftq_app: Testing) -> None:
     with TestClient(api) as client:
         assert client.get(f"/mails/{uuid4()}").status_code == 404
 
 
-def test_a_cluster_that_is_away_is_a_reason_to_repeat(
+def test_an_unavailable_cluster_returns_503(
     raftq_app: Testing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def away() -> None:
+    async def unavailable() -> None:
         raise NoLeader("there is no leader")
 
-    monkeypatch.setattr(raftq_app.app.access, "client", away)
+    monkeypatch.setattr(raftq_app.app.access, "client", unavailable)
     with TestClient(api) as client:
-        answer = client.put(f"/mails/{uuid4()}", json=MAIL)
-    assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
+        response = client.put(f"/mails/{uuid4()}", json=MAIL)
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "1")

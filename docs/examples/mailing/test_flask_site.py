@@ -1,4 +1,4 @@
-"""Tests of `flask_site`, on a cluster in memory: no nodes, no worker."""
+"""Tests of `flask_site` with an in-memory cluster. They need no nodes or workers."""
 
 from uuid import uuid4
 
@@ -11,7 +11,7 @@ from raftq.testing import Testing
 MAIL = {"address": "a@example.org", "subject": "Hello"}
 
 
-def test_a_mail_is_sent_and_its_result_told(raftq_app: Testing) -> None:
+def test_a_mail_is_sent_and_its_result_is_returned(raftq_app: Testing) -> None:
     path, client = f"/mails/{uuid4()}", create_app().test_client()
     assert client.put(path, data=MAIL).json == {"created": True}
     assert client.get(path).json == {"state": "ready", "result": None}
@@ -19,7 +19,7 @@ def test_a_mail_is_sent_and_its_result_told(raftq_app: Testing) -> None:
     assert client.get(path).json == {"state": "done", "result": "Hello to a@example.org"}
 
 
-def test_a_request_that_is_repeated_is_one_mail(raftq_app: Testing) -> None:
+def test_a_retried_request_is_deduplicated(raftq_app: Testing) -> None:
     path, client = f"/mails/{uuid4()}", create_app().test_client()
     assert client.put(path, data=MAIL).json == {"created": True}
     assert client.put(path, data=MAIL).json == {"created": False}
@@ -27,16 +27,16 @@ def test_a_request_that_is_repeated_is_one_mail(raftq_app: Testing) -> None:
     assert len(raftq_app.run_pending()) == 1
 
 
-def test_a_mail_that_nobody_asked_for_is_not_found(raftq_app: Testing) -> None:
+def test_an_unknown_mail_returns_404(raftq_app: Testing) -> None:
     assert create_app().test_client().get(f"/mails/{uuid4()}").status_code == 404
 
 
-def test_a_doubtful_outcome_is_a_reason_to_repeat(
+def test_an_unknown_outcome_returns_503(
     raftq_app: Testing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def lose(call: object) -> None:
-        raise ConnectionLost("it may have happened")
+    def disconnect(call: object) -> None:
+        raise ConnectionLost("the request may have been executed")
 
-    monkeypatch.setattr(raftq_app.app.access, "run", lose)
-    answer = create_app().test_client().put(f"/mails/{uuid4()}", data=MAIL)
-    assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
+    monkeypatch.setattr(raftq_app.app.access, "run", disconnect)
+    response = create_app().test_client().put(f"/mails/{uuid4()}", data=MAIL)
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "1")

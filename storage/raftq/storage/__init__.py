@@ -1,6 +1,6 @@
-"""The bytes that survive: journal, vote, snapshots and the data folder that holds them.
+"""The files of a node: the journal, the vote, snapshots and the data directory.
 
-Owns every file of a node and the promise that what was reported durable is there after any crash,
-or that the damage is reported. Does not own what the bytes mean: log entries and snapshot chunks
-are opaque here, and when to sync, cut or snapshot is decided by consensus. See storage/DESIGN.md.
+Data that was reported durable is present after any crash, or else its corruption is reported. Log
+entries and snapshot chunks are opaque here, and `raftq.consensus` decides when to sync, truncate or
+snapshot. See storage/DESIGN.md.
 """

@@ -1,8 +1,7 @@
-"""Backup files: the machine's dump at one log index, in one file that stands for itself.
+"""The backup format: a self-contained dump of the state machine at one log index.
 
-Owns the file's format. Does not own the chunks' meaning, nor how a backup is taken or restored. A
-backup knows nothing of Raft: no vote, no log, no entry. Invariant: a file that reads to its end
-without an error is bit for bit what was written; see docs/decisions/0006-backup-and-restore.md.
+A backup contains no Raft state. A file that is read to its end without an error is exactly what was
+written. See docs/decisions/0006-backup-and-restore.md.
 """
 
 from collections.abc import Iterable, Iterator
@@ -26,27 +25,26 @@ from raftq.storage.record_chain import (
 
 
 class BackupMeta(msgspec.Struct, frozen=True):
-    """What a backup holds and where it comes from; stored with its field names."""
+    """The metadata of a backup, which is stored with its field names."""
 
     index: int
-    """The log index that the dump reflects: every entry up to it, and none after it."""
+    """The dump reflects every log entry up to this index, and no later one."""
     term: int
-    """The newest term that the node knew when it was taken; for people only."""
+    """The node's term when the backup was taken. It is informational."""
     state_hash: str
     cluster_id: str
-    """The cluster that it was taken of; a restored one gets another id."""
+    """The source cluster. A restored cluster gets a new id."""
     node: str
-    """The node that it was taken on."""
     taken_at_ms: int
-    """By that node's wall clock; for people only."""
+    """The node's wall clock. It is informational."""
     raftq_version: str
     is_recovered: bool = False
-    """Made of the files of a node that had lost its majority: it may lack acknowledged writes."""
+    """Whether it was recovered from a node without a quorum, so it may lack acknowledged writes."""
 
 
 def _damaged(path: Path, offset: int, what: str) -> CorruptRecord:
     return CorruptRecord(
-        f"{path} is damaged at byte {offset}: {what}. Nothing of it can be trusted; use another "
+        f"{path} is damaged at byte {offset}: {what}. None of it can be trusted; use another "
         "backup",
         path=str(path),
         offset=offset,
@@ -59,13 +57,8 @@ _FORMAT: Final = ChainFormat("backup", BACKUP_HEADER, BACKUP_FORMATS_READABLE, _
 def encode_backup(
     meta: BackupMeta, chunks: Iterable[Chunk], version: int = BACKUP_FORMAT_VERSION
 ) -> Iterator[bytes]:
-    """Yield the bytes of a backup file, in pieces of about a mebibyte.
-
-    Args:
-        meta: Describes it.
-        chunks: The machine's dump.
-        version: The format that the dump has.
-    """
+    """Yield the bytes of a backup in pieces of about 1 MiB. `version` is the format of the
+    chunks."""
     return encode_chain(_FORMAT, version, meta.index, meta.term, meta, chunks)
 
 
@@ -76,23 +69,21 @@ def write_backup(
     chunks: Iterable[Chunk],
     version: int = BACKUP_FORMAT_VERSION,
 ) -> None:
-    """Write a backup file, durably and verified, in place of a file of that name. Blocks.
-
-    See `encode_backup` for the arguments.
+    """Write, verify and durably rename a backup file, replacing any existing one. This blocks.
 
     Raises:
-        OSError: The disk did not take it.
-        CorruptRecord: It read back wrong.
+        OSError: The write failed.
+        CorruptRecord: The verification failed.
     """
     temporary = write_large(files, path, encode_backup(meta, chunks, version))
     for _ in read_backup_records(files, temporary):
         pass
     files.rename(temporary, path)
-    files.sync_folder(path.parent)
+    files.sync_directory(path.parent)
 
 
 def is_backup(files: Files, path: Path) -> bool:
-    """Tell whether a file begins like a backup, whatever its name."""
+    """Return whether a file starts with a backup header."""
     file = files.open_read(path)
     try:
         return file.read_at(0, len(BACKUP_HEADER)) == BACKUP_HEADER
@@ -101,22 +92,15 @@ def is_backup(files: Files, path: Path) -> bool:
 
 
 class OpenBackup(NamedTuple):
-    """A backup that is being read."""
-
     meta: BackupMeta
     chunks: Iterator[bytes]
-    """Those without a key; only reading them to the end verifies the file."""
+    """The unkeyed chunks. The file is verified only once they have been read to the end."""
     keyed: ChunkIndex
-    """Reads the others, after that; to be closed."""
+    """Reads the keyed chunks after that. The caller must close it."""
 
 
 def read_backup(files: Files, path: Path) -> OpenBackup:
-    """Open a backup.
-
-    Raises:
-        CorruptRecord: It is damaged. Also raised while reading the chunks.
-        UnsupportedFormat: Another version of raftq wrote it.
-    """
+    """Open a backup. It and its chunks raise CorruptRecord or UnsupportedFormat if unreadable."""
     index = ChunkIndex(_FORMAT, files, path)
     try:
         records = index.read_all()
@@ -128,10 +112,9 @@ def read_backup(files: Files, path: Path) -> OpenBackup:
 
 
 def read_backup_records(files: Files, path: Path) -> Iterator[Record]:
-    """Yield the records of a backup, the description's first; verifies as it goes."""
+    """Yield and verify the records of a backup, starting with its metadata."""
     return read_chain(_FORMAT, files, path)
 
 
 def decode_backup_meta(path: Path, record: Record) -> BackupMeta:
-    """Return the description in a backup's first record."""
     return decode_description(_FORMAT, path, record, BackupMeta)

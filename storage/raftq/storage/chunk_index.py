@@ -1,8 +1,6 @@
-"""The chunks with keys of one chain of records, read one at a time.
+"""Random access to the keyed chunks of a snapshot or backup.
 
-Owns the open file and where each chunk begins. Does not own what the chunks hold. Invariants: the
-file stays readable when another one takes its name; a chunk that is not what was written is
-reported, never returned.
+The file is held open, so it stays readable after another file replaces it. Every read is verified.
 """
 
 from array import array
@@ -23,15 +21,7 @@ from raftq.storage.record_chain import ChainFormat, read_open_chain
 
 
 class ChunkIndex:
-    """A chain of records that is held open.
-
-    20 bytes of memory for each chunk.
-
-    Args:
-        kind: Of the file.
-        files: The disk.
-        path: Where the file is now.
-    """
+    """An open chain of records, with an index that takes 20 bytes for each keyed chunk."""
 
     def __init__(self, kind: ChainFormat, files: Files, path: Path) -> None:
         self._kind = kind
@@ -41,31 +31,22 @@ class ChunkIndex:
         self._offsets: array[int] = array("Q")
         self._seeds: array[int] = array("I")
         self._end = 0
-        """Of the last chunk."""
 
     @property
     def descriptor(self) -> int:
-        """The file's, which a forked child must inherit."""
+        """The file descriptor, which a forked child must inherit."""
         return self._file.descriptor
 
     @property
     def keyed_bytes(self) -> int:
-        """Bytes of all chunks that have a key."""
         return self._end - self._offsets[0] if self._offsets else 0
 
     def close(self) -> None:
-        """Release the file."""
         self._file.close()
 
     def read_all(self) -> Iterator[Record]:
-        """Yield the description's record, then those of the chunks without a key.
-
-        Read to the end, it has verified every byte of the file, and knows where each chunk is.
-
-        Raises:
-            CorruptRecord: Anything is damaged.
-            UnsupportedFormat: Another version of raftq wrote the file.
-        """
+        """Yield the metadata record and the unkeyed chunks, verifying and indexing the whole
+        file."""
         seed = 0
         for record in read_open_chain(self._kind, self._file, self._path):
             if record.tag == SNAPSHOT_CHUNK and record.term:
@@ -75,12 +56,9 @@ class ChunkIndex:
             seed = record.checksum
 
     def read_heads(self) -> Iterator[None]:
-        """Learn where each chunk is from the records' heads, one for each step.
+        """Build the index from the record headers alone, yielding after each record.
 
-        For a file that was verified when it was written: cheap, and in as many steps as one likes.
-
-        Raises:
-            CorruptRecord: A head is damaged.
+        This is a cheap alternative to `read_all` for a file that was verified when it was written.
         """
         offset = seed = 0
         while True:
@@ -109,15 +87,11 @@ class ChunkIndex:
         self._end = end
 
     def position_of(self, key: int) -> int:
-        """Return the number of the chunk that has what belongs to a key; -1 if none has."""
+        """Return the position of the chunk that covers a key, or -1 if there is none."""
         return bisect_right(self._keys, key) - 1
 
     def read(self, position: int) -> bytes:
-        """Return a chunk.
-
-        Raises:
-            CorruptRecord: It is damaged; the node must stop.
-        """
+        """Return a chunk. If this raises CorruptRecord, the node must stop."""
         offset, is_last = self._offsets[position], position + 1 == len(self._offsets)
         end = self._end if is_last else self._offsets[position + 1]
         data = self._read_at(offset, end - offset)

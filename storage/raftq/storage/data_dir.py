@@ -1,10 +1,8 @@
-"""The data folder of one node: its lock, its identity and where the rest lies.
+"""The data directory of a node: its layout, its lock and its identity file.
 
-Owns the lock file, the identity file and the making of a folder. Does not own the contents of the
-journal, vote and snapshot files, nor the judgement what must be there (`required_files`).
-Invariants: one process at a time; the identity is written when the folders are there, and nothing
-else before it, so a half-made folder is made again and one that lost its identity is refused;
-nothing in a folder is read before its format was checked.
+Only one process uses a directory at a time. In a new directory the identity is written after the
+subdirectories and before any data, so an interrupted creation is repeated, while a directory that
+has lost its identity is rejected. Nothing is read before its format version has been checked.
 """
 
 import fcntl
@@ -44,8 +42,8 @@ __all__ = [
     "VOTE_NAME",
     "DataDir",
     "Identity",
-    "filled_folder",
-    "locked_folder",
+    "filled_directory",
+    "locked_directory",
     "new_identity",
     "no_identity",
     "open_identity",
@@ -55,40 +53,48 @@ __all__ = [
 
 LOCK_NAME: Final = "lock"
 IDENTITY_NAME: Final = "identity"
-_FOLDER_MODE: Final = 0o700
+_DIRECTORY_MODE: Final = 0o700
+HISTORY_NAME: Final = "history"
+"""The directory of the history of tasks, which a node can do without."""
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Whose folder this is; stored as JSON, for people who look into the file."""
+    """Identifies the owner of a data directory. It is stored as JSON so that operators can read
+    it."""
 
     node_id: str
     members: list[str]
-    """The ids of the members that this node was first started with; a list in the log is newer."""
+    """The member ids at the first start. A member list in the log supersedes them."""
     cluster_id: str | None = None
     addresses: list[str] = []
-    """Their peer addresses, in the same order; empty if they were not told."""
+    """Their peer addresses in the same order, or empty if they are unknown."""
     is_joining: bool = False
-    """Made by a node that joins a cluster: it is no member before the log says so."""
+    """Whether the node joined an existing cluster, so that only the log can make it a member."""
     is_on_probation: bool = False
-    """It began empty in a cluster that exists: it may have forgotten votes, and must not vote."""
+    """Whether it started empty in an existing cluster. It may have lost votes, so it must not vote.
+    """
     votes_after_term: int = 0
-    """It may vote in later terms only."""
-    folder_id: str = ""
-    """Tells this folder from every other that goes by the same node id."""
+    """The node may vote only in later terms."""
+    directory_id: str = msgspec.field(default="", name="folder_id")
+    """Distinguishes this directory from others with the same node id."""
     must_have: list[str] = []
-    """Files without which this folder is not whole; see `required_files`."""
+    """The files without which this directory is incomplete; see `required_files`."""
 
 
 class DataDir:
-    """An open, locked data folder. Open one with `DataDir.open`."""
+    """An open, locked data directory.
+
+    The methods that change the identity block until it is durable. If they raise SyncFailed, the
+    node must stop.
+    """
 
     def __init__(self, files: Files, path: Path, lock: int, identity: Identity) -> None:
         self._files = files
         self._lock = lock
         self._identity = identity
         self.path: Final = path
-        self.journal_folder: Final = path / JOURNAL_NAME
-        self.snapshot_folder: Final = path / SNAPSHOTS_NAME
+        self.journal_directory: Final = path / JOURNAL_NAME
+        self.snapshot_directory: Final = path / SNAPSHOTS_NAME
         self.vote_path: Final = path / VOTE_NAME
 
     @classmethod
@@ -101,29 +107,24 @@ class DataDir:
         is_joining: bool = False,
         files: Files | None = None,
     ) -> "DataDir":
-        """Lock a node's folder and check that it is this node's; make it if it is empty.
+        """Lock a directory and check that it belongs to this node, or initialize it if it is empty.
 
-        Args:
-            path: The folder; missing parents are made.
-            node_id: This node.
-            members: Ids of all members of the cluster, in any order, or their peer addresses by
-                id. They are only stored, and only when the folder is made: see `check_members`.
-            is_joining: Whether the node joins a cluster that exists, if the folder is made now.
-            files: The disk of the identity file; the real one if None.
+        `members` (ids, or peer addresses by id) and `is_joining` are only stored in a new
+        directory.
 
         Raises:
-            DataDirLocked: Another process uses the folder.
-            UnsupportedFormat: It belongs to another node, cluster or version, or is no data folder.
-            CorruptRecord: Its identity is damaged, or something is missing.
-            SyncFailed: The node must not start.
+            DataDirLocked: Another process is using the directory.
+            UnsupportedFormat: It belongs to another node or version, or is not a data directory.
+            CorruptRecord: Its identity is corrupt, or a file is missing.
+            SyncFailed: A write failed.
         """
         files = files or RealFiles()
         if not path.is_dir():
-            _make_folder(path)
+            _make_directory(path)
         lock = _take_lock(path / LOCK_NAME)
         try:
             if IDENTITY_NAME not in files.names(path):
-                _make(files, path, new_identity(node_id, members, is_joining=is_joining))
+                _initialize(files, path, new_identity(node_id, members, is_joining=is_joining))
             for name in (JOURNAL_NAME, SNAPSHOTS_NAME):
                 if not (path / name).is_dir():
                     raise missing(path, name)
@@ -134,25 +135,17 @@ class DataDir:
         return cls(files, path, lock, identity)
 
     def close(self) -> None:
-        """Release the lock."""
         os.close(self._lock)
 
     def free_bytes(self) -> int:
-        """Return the space that is left for this process on the folder's file system."""
         return self._files.free_bytes(self.path)
 
     @property
     def cluster_id(self) -> str | None:
-        """The cluster this folder belongs to, once that is recorded."""
         return self._identity.cluster_id
 
     def record_cluster_id(self, cluster_id: str) -> None:
-        """Return once the cluster's identity is durable in the folder. Blocks.
-
-        Raises:
-            UnsupportedFormat: The folder belongs to another cluster.
-            SyncFailed: The node must stop.
-        """
+        """Store the cluster id; raise UnsupportedFormat if the directory has a different one."""
         if self.cluster_id == cluster_id:
             return
         if self.cluster_id is not None:
@@ -160,36 +153,28 @@ class DataDir:
         self._store(msgspec.structs.replace(self._identity, cluster_id=cluster_id))
 
     @property
-    def folder_id(self) -> str:
-        """What tells this folder from all others; empty until it is recorded."""
-        return self._identity.folder_id
+    def directory_id(self) -> str:
+        """The unique id of this directory, or empty until it is recorded."""
+        return self._identity.directory_id
 
-    def record_folder_id(self, folder_id: str) -> None:
-        """Return once the folder's own id is durable. Blocks.
-
-        Raises:
-            SyncFailed: The node must stop.
-        """
-        self._store(msgspec.structs.replace(self._identity, folder_id=folder_id))
+    def record_directory_id(self, directory_id: str) -> None:
+        self._store(msgspec.structs.replace(self._identity, directory_id=directory_id))
 
     @property
     def bootstrap(self) -> Mapping[str, str]:
-        """The members that this node was first started with: peer addresses by id."""
+        """The peer addresses of the members at the first start, by id."""
         identity = self._identity
         addresses = identity.addresses or [""] * len(identity.members)
         return dict(zip(identity.members, addresses, strict=True))
 
     @property
     def is_joining(self) -> bool:
-        """Whether this node is a member only once the log says so."""
         return self._identity.is_joining
 
     def check_members(self, members: Iterable[str]) -> None:
-        """Compare the configured members with those of the first start; call it only while no
-        newer list can exist, because that is what counts.
+        """Raise UnsupportedFormat if the configured members differ from those of the first start.
 
-        Raises:
-            UnsupportedFormat: They differ.
+        Call this only while the log cannot contain a newer member list.
         """
         expected = sorted(members)
         if self._identity.members != expected:
@@ -198,28 +183,17 @@ class DataDir:
 
     @property
     def is_on_probation(self) -> bool:
-        """Whether this node may have forgotten what it promised, and must not vote."""
         return self._identity.is_on_probation
 
     @property
     def votes_after_term(self) -> int:
-        """The term up to which this node votes for nobody."""
         return self._identity.votes_after_term
 
     def begin_probation(self) -> None:
-        """Return once it is durable that this node must not vote. Blocks.
-
-        Raises:
-            SyncFailed: The node must stop.
-        """
         self._store(msgspec.structs.replace(self._identity, is_on_probation=True))
 
     def end_probation(self, term: int) -> None:
-        """Return once it is durable that this node may vote after a term. Blocks.
-
-        Raises:
-            SyncFailed: The node must stop.
-        """
+        """Allow this node to vote in the terms after `term`."""
         self._store(
             msgspec.structs.replace(self._identity, is_on_probation=False, votes_after_term=term)
         )
@@ -235,7 +209,7 @@ class DataDir:
 def new_identity(
     node_id: str, members: list[str] | Mapping[str, str], *, is_joining: bool = False
 ) -> Identity:
-    """Return the identity of a folder that is being made; a joining node begins on probation."""
+    """Return the identity of a new directory. A joining node starts on probation."""
     ids = sorted(members)
     addresses: list[str] = []
     if isinstance(members, Mapping):
@@ -246,13 +220,8 @@ def new_identity(
 
 
 def open_identity(files: Files, path: Path, node_id: str) -> Identity:
-    """Return the identity of a folder that has one, after checking that the folder is whole.
-
-    Raises:
-        UnsupportedFormat: It belongs to another node or version.
-        CorruptRecord: The identity is damaged, or something is missing.
-        SyncFailed: The node must not start.
-    """
+    """Check that an initialized directory is complete, and return its identity; see
+    `DataDir.open`."""
     identity = read_identity(path / IDENTITY_NAME, read_file(files, path / IDENTITY_NAME))
     if identity.node_id != node_id:
         raise _mismatch(path, "node", identity.node_id, node_id)
@@ -262,7 +231,7 @@ def open_identity(files: Files, path: Path, node_id: str) -> Identity:
             files, path, identity.must_have, is_in_cluster=is_in_cluster
         )
         identity = msgspec.structs.replace(identity, must_have=must_have)
-        # Also if nothing is new: what can be read may be on no disk, as with the vote.
+        # Rewrite it even if it is unchanged: a readable file may exist only in the page cache.
         store_identity(files, path, identity)
     except OSError as error:
         raise sync_failed(path, error) from error
@@ -270,28 +239,22 @@ def open_identity(files: Files, path: Path, node_id: str) -> Identity:
 
 
 def read_identity(path: Path, data: bytes) -> Identity:
-    """Return the identity from the bytes of an identity file.
-
-    Raises:
-        CorruptRecord: The bytes are damaged.
-        UnsupportedFormat: Another version of raftq wrote them.
-    """
+    """Decode an identity file; raise CorruptRecord or UnsupportedFormat if it is unreadable."""
     record = read_record(data, 0, 0)
     if record is None or record.tag != IDENTITY or record.end != len(data):
-        raise corrupt(path, 0, "the identity of the data folder is unreadable")
+        raise corrupt(path, 0, "the identity of the data directory is unreadable")
     check_format(path, record.number)
     return msgspec.json.decode(record.body, type=Identity)
 
 
 def store_identity(files: Files, path: Path, identity: Identity) -> None:
-    """Write the identity file of a data folder, durably."""
     body = msgspec.json.encode(identity)
     record = encode_record(0, IDENTITY, DATA_FORMAT_VERSION, 0, body=body)
     replace_file(files, path / IDENTITY_NAME, record)
 
 
 def _take_lock(path: Path) -> int:
-    """Return a descriptor that holds the lock until it is closed or the process ends."""
+    """Return a descriptor that holds the lock until it is closed or the process exits."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -299,8 +262,8 @@ def _take_lock(path: Path) -> int:
         holder = os.pread(descriptor, 20, 0).decode(errors="replace").strip()
         os.close(descriptor)
         raise DataDirLocked(
-            f"the data folder {path.parent} is in use by process {holder or 'unknown'}: stop that "
-            "process, or give this node a folder of its own",
+            f"the data directory {path.parent} is in use by process {holder or 'unknown'}: stop "
+            "that process, or give this node its own directory",
             path=str(path.parent),
             pid=int(holder) if holder.isdecimal() else None,
         ) from None
@@ -310,12 +273,8 @@ def _take_lock(path: Path) -> int:
 
 
 @contextmanager
-def locked_folder(path: Path) -> Generator[None]:
-    """Keep nodes off a data folder.
-
-    Raises:
-        DataDirLocked: A node uses it.
-    """
+def locked_directory(path: Path) -> Generator[None]:
+    """Keep nodes from using a directory; raise DataDirLocked if one is using it already."""
     lock = _take_lock(path / LOCK_NAME)
     try:
         yield
@@ -324,62 +283,62 @@ def locked_folder(path: Path) -> Generator[None]:
 
 
 @contextmanager
-def filled_folder(files: Files, path: Path, identity: Identity) -> Generator[None]:
-    """Make an empty folder a data folder that begins with content, which the body writes.
+def filled_directory(files: Files, path: Path, identity: Identity) -> Generator[None]:
+    """Initialize an empty directory with the content that the `with` block writes.
 
-    The identity follows only when the body has ended well: a folder that was filled by half is no
-    data folder, and no node starts on it.
+    The identity is written only after the block succeeds, so no node starts on a partly filled
+    directory.
 
     Raises:
-        DataDirLocked: A node uses the folder.
-        UnsupportedFormat: The folder is not empty.
+        DataDirLocked: A node is using the directory.
+        UnsupportedFormat: The directory is not empty.
     """
     if not path.is_dir():
-        _make_folder(path)
-    with locked_folder(path):
+        _make_directory(path)
+    with locked_directory(path):
         if IDENTITY_NAME in files.names(path):
             raise UnsupportedFormat(
-                f"{path} is a data folder already, and nothing in it may be overwritten: name an "
-                "empty folder, or move this one away",
+                f"{path} is already a data directory and will not be overwritten: specify an "
+                "empty directory, or move this one away",
                 path=str(path),
                 found=IDENTITY_NAME,
             )
-        _make_folders(path)
+        _make_directories(path)
         yield
         store_identity(files, path, identity)
 
 
-def _make(files: Files, path: Path, identity: Identity) -> None:
-    """Make an empty folder a data folder; also one whose making was interrupted."""
-    _make_folders(path)
+def _initialize(files: Files, path: Path, identity: Identity) -> None:
+    """Initialize an empty directory, or one whose initialization was interrupted."""
+    _make_directories(path)
     store_identity(files, path, identity)
 
 
-def _make_folders(path: Path) -> None:
-    folders = [path / JOURNAL_NAME, path / SNAPSHOTS_NAME]
+def _make_directories(path: Path) -> None:
+    directories = [path / JOURNAL_NAME, path / SNAPSHOTS_NAME]
     ours = {LOCK_NAME, JOURNAL_NAME, SNAPSHOTS_NAME, temporary_path(path / IDENTITY_NAME).name}
     foreign = [entry.name for entry in path.iterdir() if entry.name not in ours]
-    foreign += [f"{f.name}/{e.name}" for f in folders if f.is_dir() for e in f.iterdir()]
+    foreign += [f"{f.name}/{e.name}" for f in directories if f.is_dir() for e in f.iterdir()]
     if foreign:
         raise no_identity(path, sorted(foreign)[0])
-    for folder in (path, *folders):
-        _make_folder(folder)  # Before the identity, whose presence says that they exist.
+    for directory in (path, *directories):
+        _make_directory(directory)  # The identity comes later, and implies that these exist.
 
 
-def _make_folder(path: Path) -> None:
-    """Make a folder, and those above it, durable; it may exist from an interrupted start."""
+def _make_directory(path: Path) -> None:
+    """Durably create a directory and its parents. It may exist from an interrupted start."""
     if not path.parent.is_dir():
-        _make_folder(path.parent)
-    path.mkdir(mode=_FOLDER_MODE, exist_ok=True)
-    with suppress(PermissionError):  # The folder above may belong to someone else.
-        RealFiles().sync_folder(path.parent)
+        _make_directory(path.parent)
+    path.mkdir(mode=_DIRECTORY_MODE, exist_ok=True)
+    with suppress(PermissionError):  # The parent may belong to another user.
+        RealFiles().sync_directory(path.parent)
 
 
 def no_identity(path: Path, found: str) -> UnsupportedFormat:
-    """Return the error for a folder that holds something, and not the identity."""
+    """Return the error for a directory that has files but no identity."""
     return UnsupportedFormat(
-        f"{path} has no identity file, but holds {found!r}: it is no data folder, or a part of it "
-        "was lost. If it is not this node's, name an empty folder. If it is: "
+        f"{path} has no identity file, but contains {found!r}: it is not a data directory, or "
+        "part of it was lost. If it is not this node's, specify an empty directory. If it is: "
         f"{how_to_rebuild(path)}",
         path=str(path),
         found=found,
@@ -388,8 +347,8 @@ def no_identity(path: Path, found: str) -> UnsupportedFormat:
 
 def _mismatch(path: Path, what: str, found: str, expected: str) -> UnsupportedFormat:
     return UnsupportedFormat(
-        f"the data folder {path} belongs to {what} {found}, but this node was started for {what} "
-        f"{expected}: correct the configuration, or name the folder that belongs to it",
+        f"the data directory {path} belongs to {what} {found}, but this node was started for "
+        f"{what} {expected}: correct the configuration, or specify the matching directory",
         path=str(path),
         found=found,
         expected=expected,

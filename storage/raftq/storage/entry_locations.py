@@ -1,8 +1,8 @@
-"""Which entries are in the log, and where in which segments, without the entries themselves.
+"""An in-memory index of where each log entry is in the journal's segments.
 
-Owns the rule of what a sequence of append, truncate and reset leaves, shared by the running
-journal and by recovery, so that both cannot disagree. Does not own bytes. Invariants: the entries
-are contiguous; each segment's live entries are a range; segments are forgotten oldest first.
+The running journal and recovery both use it to apply appends, truncations and resets, so they
+cannot disagree. The entries are contiguous, each segment holds a range of them, and segments are
+dropped oldest first.
 """
 
 from array import array
@@ -19,8 +19,6 @@ def _long_numbers() -> "array[int]":
 
 
 class Place(NamedTuple):
-    """Where the record of an entry is."""
-
     segment: "SegmentEntries"
     offset: int
     length: int
@@ -29,9 +27,9 @@ class Place(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class SegmentEntries:
-    """The entries of one segment that are still in the log; 0 and 0 if none is.
+    """The entries of one segment that are still in the log. Both indexes are 0 if there are none.
 
-    20 bytes for each entry: there may be hundreds of thousands, and every node has all of them.
+    Arrays keep it at 20 bytes per entry, because a log can have hundreds of thousands.
     """
 
     sequence: int
@@ -39,12 +37,10 @@ class SegmentEntries:
     first_index: int = 0
     last_index: int = 0
     offsets: "array[int]" = field(default_factory=_long_numbers)
-    """Of the live entries' records, in the segment's file."""
     lengths: "array[int]" = field(default_factory=_numbers)
     terms: "array[int]" = field(default_factory=_long_numbers)
 
     def cut_after(self, index: int) -> None:
-        """Forget the entries above an index."""
         kept = max(min(index, self.last_index) - self.first_index + 1, 0) if self.first_index else 0
         for numbers in (self.offsets, self.lengths, self.terms):
             del numbers[kept:]
@@ -55,24 +51,23 @@ class SegmentEntries:
 
 @dataclass(slots=True)
 class EntryLocations:
-    """The log as ranges of indices. The last segment is the one that is written to."""
+    """The segments of the log. New entries go into the last one."""
 
     segments: list[SegmentEntries] = field(default_factory=list[SegmentEntries])
     next_index: int | None = None
-    """The only index that may be appended; None while any may."""
+    """The only index that may be appended next, or None if any index may."""
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry, 0 if there is none."""
+        """The index of the first entry, or 0 if the log is empty."""
         return next((s.first_index for s in self.segments if s.first_index), 0)
 
     @property
     def last_index(self) -> int:
-        """Index of the last entry, 0 if there is none."""
+        """The index of the last entry, or 0 if the log is empty."""
         return next((s.last_index for s in reversed(self.segments) if s.last_index), 0)
 
     def place(self, index: int) -> Place:
-        """Return where an entry of the log is."""
         for segment in reversed(self.segments):
             if segment.first_index and segment.first_index <= index:
                 break
@@ -84,7 +79,6 @@ class EntryLocations:
         return Place(segment, offset, length, segment.terms[position])
 
     def append(self, index: int, term: int, offset: int, length: int) -> None:
-        """Add an entry to the last segment."""
         active = self.segments[-1]
         if not active.first_index:
             active.first_index = index
@@ -95,26 +89,25 @@ class EntryLocations:
         self.next_index = index + 1
 
     def truncate_after(self, index: int) -> None:
-        """Remove the entries above an index."""
         for segment in self.segments:
             segment.cut_after(index)
         self.next_index = index + 1
 
     def reset(self) -> None:
-        """Remove all entries; the next one may have any index."""
+        """Remove all entries. The next entry may have any index."""
         for segment in self.segments:
             segment.cut_after(0)
         self.next_index = None
 
-    def forget_through(self, index: int) -> list[int]:
-        """Forget the oldest segments that hold no entry above an index; return their numbers.
+    def drop_segments_through(self, index: int) -> list[int]:
+        """Drop the oldest segments that have no entry above `index`, and return their numbers.
 
-        Records that truncate or reset only act on older segments. Those go first, so such a
-        record is not needed any more when its own segment goes.
+        A truncate or reset record only affects older segments. Those are dropped first, so the
+        record is no longer needed when its own segment is dropped.
         """
         count = 0
         while count < len(self.segments) - 1 and self.segments[count].last_index <= index:
             count += 1
-        forgotten = [segment.sequence for segment in self.segments[:count]]
+        dropped = [segment.sequence for segment in self.segments[:count]]
         del self.segments[:count]
-        return forgotten
+        return dropped

@@ -1,8 +1,4 @@
-"""Reading single entries back from the segments of a journal.
-
-Owns the open files. Does not own where entries are (`entry_locations`). Invariant: what is returned
-is what was appended, bit for bit; a record that is not is reported, never returned.
-"""
+"""Reads and verifies single entries of the journal."""
 
 import errno
 from pathlib import Path
@@ -16,7 +12,7 @@ from raftq.storage.segment import segment_name
 
 
 class JournalEntry(NamedTuple):
-    """One log entry, in the order of fields that PySyncObj's lists have."""
+    """One log entry, with its fields in the order that PySyncObj uses."""
 
     command: bytes
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls here
@@ -24,24 +20,23 @@ class JournalEntry(NamedTuple):
 
 
 class EntryReader:
-    """Reads the entries of a log whose segments are files in a folder.
+    """Reads entries from segment files.
 
-    A segment stays open until it is forgotten, so that a process that was forked meanwhile can go
-    on reading it.
+    A segment stays open until it is dropped, so that a forked child can continue to read it.
     """
 
-    def __init__(self, files: Files, folder: Path, locations: EntryLocations) -> None:
+    def __init__(self, files: Files, directory: Path, locations: EntryLocations) -> None:
         self._files = files
-        self._folder = folder
+        self._directory = directory
         self._locations = locations
         self._open: dict[int, ReadableFile] = {}
 
     def read(self, index: int) -> JournalEntry:
-        """Return an entry whose record was written.
+        """Return an entry that has been written.
 
         Raises:
-            CorruptRecord: It is damaged, or cannot be read.
-            StorageError: Too many files are open, which is no damage.
+            CorruptRecord: The entry is corrupt or unreadable.
+            StorageError: The process has too many open files.
         """
         segment, offset, length, term = self._locations.place(index)
         try:
@@ -59,13 +54,13 @@ class EntryReader:
         return JournalEntry(record.body, index, term)
 
     def first_byte(self, index: int) -> bytes:
-        """Return the first byte of an entry's command, unchecked; nothing if it is empty."""
+        """Return the first byte of an entry's command without verifying it, or `b""`."""
         segment, offset, length, _ = self._locations.place(index)
         size = min(length - HEAD_BYTES, 1)
         return self._file(segment.sequence).read_at(offset + HEAD_BYTES, size)
 
     def open_through(self, index: int) -> list[int]:
-        """Open every segment that holds entries up to an index; return the descriptors."""
+        """Open every segment with entries up to `index`, and return the descriptors."""
         held = [each.sequence for each in self._locations.segments if 0 < each.first_index <= index]
         return [self._file(sequence).descriptor for sequence in held]
 
@@ -76,7 +71,6 @@ class EntryReader:
             file.close()
 
     def close(self) -> None:
-        """Close all segments."""
         for sequence in list(self._open):
             self.forget(sequence)
 
@@ -87,4 +81,4 @@ class EntryReader:
         return file
 
     def _path(self, sequence: int) -> Path:
-        return self._folder / segment_name(sequence)
+        return self._directory / segment_name(sequence)

@@ -1,8 +1,7 @@
-"""The disk seam: the few file operations that everything else here is built from.
+"""The file operations on which all of storage is built.
 
-Owns the calls into the operating system. Does not own any format. Nothing is durable before
-`sync` (for a file's bytes) and `sync_folder` (for names) returned; `raftq.selftest.memory_files`
-is the other implementation and loses exactly what was not synced.
+A file's contents are durable only after `sync`, and its name only after `sync_directory`.
+`raftq.selftest.memory_files` is a second implementation, which loses exactly what was not synced.
 """
 
 import errno
@@ -14,92 +13,92 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
-from typing import Final, Protocol
+from typing import BinaryIO, Final, Protocol
 
 from raftq.protocol import limits
 from raftq.protocol.limits import MIB
 
 _FILE_MODE: Final = 0o600
 _READ_BYTES: Final = 64 * MIB
-"""Asked for at once: most files are read in one piece, and not copied."""
-_SYNC_BYTES: Final = 8 * MIB
-"""Written before they are synced: the journal's sync waits for what the disk has been given, 140 to
-170 ms behind a snapshot of 250 MB that was synced at its end, and 25 to 30 ms behind this much."""
+"""The size of one read. Most files fit, so they need no concatenation."""
+_READ_AHEAD_BYTES: Final = 32 * MIB
+"""At least 150 ms of a snapshot transfer."""
+SYNC_INTERVAL_BYTES: Final = 8 * MIB
+"""Large files are synced at this interval, because the journal's fsync waits for all pending
+writes: 140 to 170 ms after a 250 MB snapshot that is synced only at its end, and 25 to 30 ms with
+this interval."""
 
 
 class WritableFile(Protocol):
-    """A file open for appending."""
-
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Append all of the bytes; after an OSError any prefix of them may be in the file."""
+        """Append all bytes. After an OSError, any prefix of them may be in the file."""
+        ...
+
+    def pad(self, size: int) -> None:
+        """Write zeros after the last written byte, which later writes replace. Size 0 removes them.
+
+        Syncing a write that replaces zeros is faster, because the file's size does not change.
+        """
         ...
 
     def sync(self) -> None:
-        """Return once every byte written so far survives a power cut (fdatasync, blocking)."""
+        """Block until every byte written so far is durable (fdatasync)."""
         ...
 
     def close(self) -> None:
-        """Release the file; what was not synced is still not durable."""
+        """Close the file without syncing it."""
         ...
 
 
 class ReadableFile(Protocol):
-    """A file open for reading anywhere; its bytes stay readable when its name goes."""
+    """A file open for random reads. It stays readable after it is unlinked."""
 
     @property
     def descriptor(self) -> int:
-        """The operating system's number, for a child that must inherit it; -1 if it has none."""
+        """The file descriptor for a child to inherit, or -1 if there is none."""
         ...
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """Return up to `size` bytes from `offset` on; fewer only at the end of the file."""
+        """Return `size` bytes from `offset`, or fewer at the end of the file."""
         ...
 
-    def close(self) -> None:
-        """Release the file."""
-        ...
+    def close(self) -> None: ...
 
 
 class Files(Protocol):
-    """The files of a node. Methods raise OSError; sync methods may block for long."""
+    """A file system. Its methods raise OSError, and syncing may block for a long time."""
 
     def open_append(self, path: Path) -> WritableFile:
         """Open a file for appending, creating an empty one if it is missing."""
         ...
 
-    def open_read(self, path: Path) -> ReadableFile:
-        """Open a file that exists for reading."""
-        ...
+    def open_read(self, path: Path) -> ReadableFile: ...
 
-    def names(self, folder: Path) -> list[str]:
-        """Return the names in a folder, sorted."""
+    def names(self, directory: Path) -> list[str]:
+        """Return the sorted names in a directory."""
         ...
 
     def rename(self, old: Path, new: Path) -> None:
-        """Give a file another name, replacing what had it; atomic, durable after sync_folder."""
+        """Atomically rename a file, replacing the target. It is durable after `sync_directory`."""
         ...
 
     def remove(self, path: Path) -> None:
-        """Remove a file; durable after sync_folder."""
+        """Remove a file. The removal is durable after `sync_directory`."""
         ...
 
-    def sync_folder(self, folder: Path) -> None:
-        """Return once the names in a folder survive a power cut."""
+    def sync_directory(self, directory: Path) -> None:
+        """Block until the names in a directory are durable."""
         ...
 
-    def free_bytes(self, folder: Path) -> int:
-        """Return the space that is left for this process on a folder's disk."""
+    def free_bytes(self, directory: Path) -> int:
+        """Return the space available to this process on the directory's disk."""
         ...
 
 
 def sync_descriptor(descriptor: int, *, names: bool = False) -> None:
-    """Return once what was written survives a power cut.
+    """Sync a file, or a directory if `names` is true.
 
-    Source: fsync(2) of macOS, where only `F_FULLFSYNC` has the disk empty its own cache.
-
-    Args:
-        descriptor: Of a file, or of a folder.
-        names: Whether it is a folder.
+    On macOS only `F_FULLFSYNC` flushes the disk's own cache; see its fsync(2).
     """
     if sys.platform == "darwin":
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
@@ -110,8 +109,6 @@ def sync_descriptor(descriptor: int, *, names: bool = False) -> None:
 
 
 class _RealFile:
-    """A file descriptor opened with O_APPEND."""
-
     __slots__ = ("_descriptor",)
 
     def __init__(self, descriptor: int) -> None:
@@ -119,10 +116,17 @@ class _RealFile:
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         written = os.write(self._descriptor, data)
-        if written < len(data):  # A nearly full disk, or over 2 GiB at once.
+        if written < len(data):  # The disk is nearly full, or the data exceeds 2 GiB.
             rest = memoryview(data)
             while written < len(data):
                 written += os.write(self._descriptor, rest[written:])
+
+    def pad(self, size: int) -> None:
+        end = os.lseek(self._descriptor, 0, os.SEEK_CUR)
+        if size:
+            os.pwrite(self._descriptor, bytes(size), end)
+        else:
+            os.ftruncate(self._descriptor, end)
 
     def sync(self) -> None:
         sync_descriptor(self._descriptor)
@@ -132,8 +136,6 @@ class _RealFile:
 
 
 class _RealReadableFile:
-    """A file descriptor opened for reading."""
-
     __slots__ = ("descriptor",)
 
     def __init__(self, descriptor: int) -> None:
@@ -144,19 +146,19 @@ class _RealReadableFile:
         while len(data) < size and (
             more := os.pread(self.descriptor, size - len(data), offset + len(data))
         ):
-            data += more  # Linux gives at most 2 GiB at once.
+            data += more  # Linux returns at most 2 GiB per call.
         return data
 
     def close(self) -> None:
-        if os.fstat(self.descriptor).st_nlink or not _close_beside(self.descriptor):
+        if os.fstat(self.descriptor).st_nlink or not _close_in_background(self.descriptor):
             os.close(self.descriptor)
 
 
-def _close_beside(descriptor: int) -> bool:
-    """Close a file that has no name on a thread of its own; False if there is none to be had.
+def _close_in_background(descriptor: int) -> bool:
+    """Close an unlinked file on a new thread; return False if no thread can be started.
 
-    Its bytes are freed by that, which takes 0.3 ms for each MB: a replaced snapshot of 300 MB would
-    stop the event loop for 100 ms.
+    Closing frees the file's blocks at 0.3 ms per MB, so a replaced snapshot of 300 MB would block
+    the event loop for 100 ms.
     """
     try:
         Thread(target=os.close, args=(descriptor,), name="raftq-close", daemon=True).start()
@@ -166,43 +168,37 @@ def _close_beside(descriptor: int) -> bool:
 
 
 class RealFiles:
-    """`Files` on the operating system; safe to use from several threads."""
+    """The operating system's file system. It is thread-safe."""
 
     def open_append(self, path: Path) -> WritableFile:
-        """Open a file for appending; only its owner may read it."""
-        return _RealFile(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, _FILE_MODE))
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, _FILE_MODE)
+        os.lseek(descriptor, 0, os.SEEK_END)  # O_APPEND would write after the zeros of `pad`.
+        return _RealFile(descriptor)
 
     def open_read(self, path: Path) -> ReadableFile:
-        """Open a file for reading."""
         return _RealReadableFile(os.open(path, os.O_RDONLY))
 
-    def names(self, folder: Path) -> list[str]:
-        """List a folder."""
-        return sorted(os.listdir(folder))
+    def names(self, directory: Path) -> list[str]:
+        return sorted(os.listdir(directory))
 
     def rename(self, old: Path, new: Path) -> None:
-        """Rename a file."""
         os.replace(old, new)
 
     def remove(self, path: Path) -> None:
-        """Remove a file."""
         os.unlink(path)
 
-    def sync_folder(self, folder: Path) -> None:
-        """Sync a folder's names."""
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    def sync_directory(self, directory: Path) -> None:
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             sync_descriptor(descriptor, names=True)
         finally:
             os.close(descriptor)
 
-    def free_bytes(self, folder: Path) -> int:
-        """Ask the file system."""
-        return shutil.disk_usage(folder).free
+    def free_bytes(self, directory: Path) -> int:
+        return shutil.disk_usage(directory).free
 
 
 def read_file(files: Files, path: Path) -> bytes:
-    """Return all bytes of a file."""
     file = files.open_read(path)
     try:
         parts: list[bytes] = []
@@ -215,54 +211,57 @@ def read_file(files: Files, path: Path) -> bytes:
         file.close()
 
 
+def read_ahead(file: BinaryIO, size: int) -> None:
+    """Ask the kernel to cache bytes that a sequential reader reaches later. This is only a hint.
+
+    The kernel's own read-ahead is too short to keep a slow read from blocking the event loop. Call
+    this after each read, because Linux limits the size of one request.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):
+            offset = file.tell() + _READ_AHEAD_BYTES
+            os.posix_fadvise(file.fileno(), offset, size, os.POSIX_FADV_WILLNEED)
+
+
 def temporary_path(path: Path) -> Path:
-    """Return where the next content of a file is written before it takes the file's name."""
+    """Return the path to which a file's next content is written before it is renamed."""
     return path.with_name(path.name + ".new")
 
 
-def spare_reserve(files: Files, path: Path, size: int) -> None:
-    """Refuse to write to a file that can wait what the journal and the vote may need.
+def check_journal_reserve(files: Files, path: Path, size: int) -> None:
+    """Raise OSError (ENOSPC) if writing `size` bytes would use the journal's reserve.
 
-    Everything that is large passes here: a node that cannot write its vote stops, and the cluster
-    with it, if another one is down.
-
-    Args:
-        files: The disk.
-        path: The file.
-        size: Bytes to be written.
-
-    Raises:
-        OSError: ENOSPC; less than the reserve would be left.
+    Every large write is checked here. A node that cannot write its vote stops, which stops the
+    cluster if another node is already down.
     """
     if files.free_bytes(path.parent) - size < limits.JOURNAL_RESERVE_BYTES:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
 
 def write_large(files: Files, path: Path, parts: Iterable[bytes]) -> Path:
-    """Do as `write_temporary`, and leave the last bytes of the disk to the journal."""
+    """Like `write_temporary`, but leave the journal's reserve of disk space free."""
 
-    def while_there_is_room() -> Iterator[bytes]:
+    def checked_parts() -> Iterator[bytes]:
         for part in parts:
-            spare_reserve(files, path, len(part))
+            check_journal_reserve(files, path, len(part))
             yield part
 
-    return write_temporary(files, path, while_there_is_room())
+    return write_temporary(files, path, checked_parts())
 
 
 def write_temporary(files: Files, path: Path, parts: Iterable[bytes]) -> Path:
-    """Write the parts to the file's temporary path, durable but for its name; return the path.
+    """Write and sync a file under its temporary path, and return that path.
 
-    Raises:
-        OSError: The disk did not take it; it has none of it any more.
+    The name is not durable yet. If this raises OSError, the partial file has been removed.
     """
     temporary = temporary_path(path)
     if temporary.name in files.names(path.parent):
-        files.remove(temporary)  # Of an earlier attempt; appending to it would mix the two.
+        files.remove(temporary)  # It is left from an earlier attempt.
     file = files.open_append(temporary)
     unsynced_bytes = 0
     try:
         for part in parts:
-            if unsynced_bytes and unsynced_bytes + len(part) > _SYNC_BYTES:
+            if unsynced_bytes and unsynced_bytes + len(part) > SYNC_INTERVAL_BYTES:
                 file.sync()
                 unsynced_bytes = 0
             file.write(part)
@@ -270,7 +269,7 @@ def write_temporary(files: Files, path: Path, parts: Iterable[bytes]) -> Path:
         file.sync()
     except OSError:
         with suppress(OSError):
-            files.remove(temporary)  # It may hold all the room that a full disk had left.
+            files.remove(temporary)  # It may occupy all the space that the disk had left.
         raise
     finally:
         file.close()
@@ -278,7 +277,7 @@ def write_temporary(files: Files, path: Path, parts: Iterable[bytes]) -> Path:
 
 
 def replace_file(files: Files, path: Path, content: bytes) -> None:
-    """Replace a small file so that any crash leaves the old content or the new one, whole."""
+    """Replace a small file atomically, so that a crash leaves either the old or the new content."""
     temporary = write_temporary(files, path, [content])
     files.rename(temporary, path)
-    files.sync_folder(path.parent)
+    files.sync_directory(path.parent)

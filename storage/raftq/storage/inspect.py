@@ -1,7 +1,7 @@
-"""Show what is in a node's files, for people: `python -m raftq.storage.inspect PATH [--json]`.
+"""Prints a report on a node's files: `python -m raftq.storage.inspect PATH [--json]`.
 
-Owns the report. Does not own any format: it reads with the functions that recovery uses, so both
-judge alike. Invariants: it changes nothing and takes no lock, so it may look at a running node.
+It reads with the same functions as recovery, so both reach the same verdict. It changes nothing and
+takes no lock, so it is safe to use on a running node.
 """
 
 import argparse
@@ -24,7 +24,13 @@ from raftq.storage.data_dir import (
 from raftq.storage.files import Files, RealFiles, read_file
 from raftq.storage.record import ENTRY, HEAD_BYTES, RESET, SYNCED, TRUNCATE, Record
 from raftq.storage.recovery import ReplayedLog, segment_sequences
-from raftq.storage.segment import EXTENT_NAME, decode_extent, scan_segment, segment_sequence
+from raftq.storage.segment import (
+    EXTENT_NAME,
+    SegmentScan,
+    decode_extent,
+    scan_segment,
+    segment_sequence,
+)
 from raftq.storage.snapshots import decode_meta, read_records
 from raftq.storage.vote import read_vote
 
@@ -33,40 +39,40 @@ _RECORD_WORDS: Final = {ENTRY: "entries", TRUNCATE: "truncations", RESET: "reset
 
 _KIND_OF_NAME: Final = {VOTE_NAME: "vote", IDENTITY_NAME: "identity", EXTENT_NAME: "extent"}
 
-Facts: TypeAlias = dict[str, int | str | list[str] | None]
+Details: TypeAlias = dict[str, int | str | list[str] | None]
 
 
 class FileReport(msgspec.Struct, omit_defaults=True):
-    """What was found in one file; `error` says what is wrong with it, if anything is."""
+    """The report on one file. `error` is set if the file is damaged."""
 
     path: str
     kind: str
     bytes: int
-    facts: Facts = {}
+    details: Details = msgspec.field(default={}, name="facts")
     error: str = ""
     error_offset: int | None = None
 
 
 def inspect_path(path: Path, files: Files | None = None) -> list[FileReport]:
-    """Report on each file of a data folder, of a folder in it, or on one file.
+    """Report on a data directory, one of its subdirectories, or a single file.
 
     Raises:
         OSError: The path cannot be read.
-        ValueError: There is none of raftq's files.
+        ValueError: The path contains no raftq files.
     """
     files = files or RealFiles()
     if not path.is_dir():
         return [_inspect_file(files, path, ReplayedLog())]
-    folders = [path, path / JOURNAL_NAME, path / SNAPSHOTS_NAME]
+    directories = [path, path / JOURNAL_NAME, path / SNAPSHOTS_NAME]
     reports: list[FileReport] = []
-    for folder in folders:
-        if folder.is_dir():
+    for directory in directories:
+        if directory.is_dir():
             log = ReplayedLog()
-            paths = [folder / name for name in files.names(folder)]
+            paths = [directory / name for name in files.names(directory)]
             reports += [_inspect_file(files, p, log) for p in paths if _kind(p) is not None]
-            reports += _missing_segments(files, folder)
+            reports += _missing_segments(files, directory)
     if not reports:
-        raise ValueError(f"{path} holds none of raftq's files")
+        raise ValueError(f"{path} contains no raftq files")
     return reports
 
 
@@ -82,95 +88,109 @@ def _inspect_file(files: Files, path: Path, log: ReplayedLog) -> FileReport:
     kind = _kind(path) or ("backup" if is_backup(files, path) else None)
     if kind is None:
         raise ValueError(
-            f"{path} is none of raftq's files: expected a data folder, a *.segment, a "
+            f"{path} is not a raftq file: expected a data directory, a *.segment, a "
             f"*{_SNAPSHOT_SUFFIX}, {VOTE_NAME}, {IDENTITY_NAME} or a backup"
         )
     report = FileReport(str(path), kind, 0)
     try:
         if kind == "snapshot":
-            report.facts, report.bytes = _snapshot_facts(files, path)
+            report.details, report.bytes = _snapshot_details(files, path)
             return report
         if kind == "backup":
-            report.facts, report.bytes = _backup_facts(files, path)
+            report.details, report.bytes = _backup_details(files, path)
+            return report
+        if kind == "segment":
+            _add_segment_details(report.details, path, _scan(files, path, report), log)
             return report
         data = read_file(files, path)
         report.bytes = len(data)
-        if kind == "segment":
-            later = [name for name in files.names(path.parent) if name > path.name]
-            is_last = all(segment_sequence(name) is None for name in later)
-            _add_segment_facts(report.facts, path, data, log, is_last=is_last)
-        elif kind == "vote":
+        if kind == "vote":
             term, voted_for = read_vote(path, data)
-            report.facts = {"term": term, "voted_for": voted_for}
+            report.details = {"term": term, "voted_for": voted_for}
         elif kind == "extent":
             extent = decode_extent(path, data)
-            report.facts = {"first_segment": extent.first, "last_segment": extent.last}
+            report.details = {"first_segment": extent.first, "last_segment": extent.last}
         else:
             identity = read_identity(path, data)
-            report.facts = msgspec.structs.asdict(identity)
+            report.details = msgspec.json.decode(msgspec.json.encode(identity))
     except StorageError as error:
         offset = error.facts.get("offset")
         report.error = error.message
         report.error_offset = offset if isinstance(offset, int) else None
-        log.locations.next_index = log.path = None  # What the damaged segment holds is not known.
+        log.locations.next_index = log.path = None  # The contents of a damaged segment are unknown.
     return report
 
 
-def _add_segment_facts(
-    facts: Facts, path: Path, data: bytes, log: ReplayedLog, *, is_last: bool
-) -> None:
-    scan = scan_segment(path, data, is_last=is_last)
+def _scan(files: Files, path: Path, report: FileReport) -> SegmentScan:
+    """Scan a segment, and record its size. Damage counts only if it is found twice.
+
+    A running node replaces the zeros at the end, so one read can see zeros before newer records.
+    """
+    suspect: object = None
+    while True:
+        data = read_file(files, path)
+        report.bytes = len(data)
+        later = [name for name in files.names(path.parent) if name > path.name]
+        try:
+            return scan_segment(path, data, is_last=all(segment_sequence(x) is None for x in later))
+        except CorruptRecord as error:
+            if error.facts.get("offset") == suspect:
+                raise
+            suspect = error.facts.get("offset")
+
+
+def _add_segment_details(details: Details, path: Path, scan: SegmentScan, log: ReplayedLog) -> None:
     entries = [record for record in scan.records if record.tag == ENTRY]
-    facts["first_index"] = min((e.number for e in entries), default=0)
-    facts["last_index"] = max((e.number for e in entries), default=0)
-    facts["first_term"] = min((e.term for e in entries), default=0)
-    facts["last_term"] = max((e.term for e in entries), default=0)
+    details["first_index"] = min((e.number for e in entries), default=0)
+    details["last_index"] = max((e.number for e in entries), default=0)
+    details["first_term"] = min((e.term for e in entries), default=0)
+    details["last_term"] = max((e.term for e in entries), default=0)
     for tag, words in _RECORD_WORDS.items():
-        facts[words] = sum(record.tag == tag for record in scan.records)
-    facts["torn_bytes"] = scan.torn_bytes
+        details[words] = sum(record.tag == tag for record in scan.records)
+    details["torn_bytes"] = scan.torn_bytes
     log.replay(path, segment_sequence(path.name) or 0, scan)
 
 
-def _snapshot_facts(files: Files, path: Path) -> tuple[Facts, int]:
+def _snapshot_details(files: Files, path: Path) -> tuple[Details, int]:
     records = read_records(files, path)
     last = next(records)
-    facts: Facts = msgspec.structs.asdict(decode_meta(path, last))
-    del facts["last_command"], facts["previous_command"], facts["configuration"]
-    return _with_chunks(facts, last, records)
+    details: Details = msgspec.structs.asdict(decode_meta(path, last))
+    del details["last_command"], details["previous_command"], details["configuration"]
+    return _with_chunks(details, last, records)
 
 
-def _backup_facts(files: Files, path: Path) -> tuple[Facts, int]:
+def _backup_details(files: Files, path: Path) -> tuple[Details, int]:
     records = read_backup_records(files, path)
     first = next(records)
     return _with_chunks(msgspec.structs.asdict(decode_backup_meta(path, first)), first, records)
 
 
-def _with_chunks(facts: Facts, last: Record, records: Iterator[Record]) -> tuple[Facts, int]:
-    """Read and thereby verify the rest; return the facts with its size, and the file's size."""
+def _with_chunks(details: Details, last: Record, records: Iterator[Record]) -> tuple[Details, int]:
+    """Verify the remaining records; return the details with chunk counts, and the file's size."""
     chunks, chunk_bytes = 0, 0
     for last in records:
         chunks += 1
         chunk_bytes += len(last.body)
-    return facts | {"chunks": chunks, "chunk_bytes": chunk_bytes}, last.end + HEAD_BYTES
+    return details | {"chunks": chunks, "chunk_bytes": chunk_bytes}, last.end + HEAD_BYTES
 
 
-def _missing_segments(files: Files, folder: Path) -> list[FileReport]:
+def _missing_segments(files: Files, directory: Path) -> list[FileReport]:
     try:
-        segment_sequences(files, folder)
+        segment_sequences(files, directory)
     except CorruptRecord as error:
         path = str(error.facts["path"])
         return [FileReport(path, "segment", 0, error=error.message, error_offset=0)]
     return []
 
 
-# ---------------------------------------------------------------- for people
+# ---------------------------------------------------------------- the command
 
 
 def main(arguments: Sequence[str] | None = None, output: Callable[[str], None] = print) -> int:
-    """Print the report; return 1 if anything is damaged or unreadable, else 0."""
+    """Print the report, and return exit status 1 if anything is damaged or unreadable."""
     parser = argparse.ArgumentParser(
         prog="python -m raftq.storage.inspect",
-        description="Show what is in a data folder or in one of its files. Changes nothing.",
+        description="Show the contents of a data directory or one of its files. This is read-only.",
     )
     parser.add_argument("path", type=Path)
     parser.add_argument("--json", action="store_true", help="print a JSON array of reports")
@@ -190,16 +210,18 @@ def main(arguments: Sequence[str] | None = None, output: Callable[[str], None] =
 
 def _text(report: FileReport) -> str:
     lines = [f"{report.path}: {report.kind}, {report.bytes} bytes"]
-    facts = [f"{name.replace('_', ' ')} {_word(value)}" for name, value in report.facts.items()]
-    if facts:
-        lines.append(f"    {', '.join(facts)}")
+    details = [
+        f"{name.replace('_', ' ')} {_format_value(value)}" for name, value in report.details.items()
+    ]
+    if details:
+        lines.append(f"    {', '.join(details)}")
     if report.error:
         where = "" if report.error_offset is None else f" at byte {report.error_offset}"
         lines.append(f"    DAMAGED{where}: {report.error}")
     return "\n".join(lines)
 
 
-def _word(value: int | str | list[str] | None) -> str:
+def _format_value(value: int | str | list[str] | None) -> str:
     if isinstance(value, list):
         return "/".join(value)
     return "none" if value is None else str(value)

@@ -1,18 +1,18 @@
-"""The journal: the log's changes on disk, in segments, synced in groups.
+"""The journal: the Raft log on disk, written in segments with group commit.
 
-Owns the order of writing and syncing, and reading entries back. Does not own the entries between
-`append` and the write (the caller keeps them), nor the decision when to sync. Everything but
-`SyncJob.run` belongs to the loop's thread. Invariants: records reach the disk in the order of the
-calls; what `durable_sequence` counts survives any crash; one `SyncJob` at a time, and a batch is
-written only when the one before it is durable.
+Records reach the disk in the order of the calls, and the changes counted by `durable_sequence`
+survive any crash. Only one `SyncJob` exists at a time, and a batch is written only after the
+previous one is durable. Everything except `SyncJob.run` runs on the event loop's thread. The caller
+decides when to sync, and keeps each entry in memory until it has been written.
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from raftq.protocol.errors import SyncFailed
-from raftq.protocol.limits import MIB
+from raftq.protocol.limits import KIB, MIB
 from raftq.storage.entry_locations import SegmentEntries
 from raftq.storage.entry_reader import EntryReader, JournalEntry
 from raftq.storage.files import Files
@@ -30,75 +30,84 @@ from raftq.storage.recovery import recover, remove_before
 from raftq.storage.segment import HEADER_BYTES, Extent, new_header, segment_name, write_extent
 from raftq.storage.sync_job import SyncJob, create_segment, sync_failed
 
-__all__ = ["SEGMENT_BYTES", "Journal", "JournalEntry", "SyncJob"]
+__all__ = ["PADDING_BYTES", "SEGMENT_BYTES", "Journal", "JournalEntry", "SyncJob"]
 
 SEGMENT_BYTES: Final = 8 * MIB
-"""A segment that has reached this is followed by a new one; the batch that reached it is whole.
-About so much a log holds longer than it must, and recovery has in memory at a time."""
+"""A new segment starts after the batch that reaches this size. The size bounds both the obsolete
+data that the journal retains and the memory that recovery needs."""
+PADDING_BYTES: Final = 256 * KIB
+"""How many zeros a node writes ahead of small batches; see `WritableFile.pad`."""
+_BATCHES_PER_PADDING: Final = 32
+"""Larger batches than this share of the padding gain too little from being written twice."""
 
 
 class Journal:
-    """An append-only log of entries with cuts at both ends. Open one with `Journal.open`."""
+    """An append-only log that can be truncated at both ends. Create one with `Journal.open`."""
 
-    def __init__(self, files: Files, folder: Path, segment_bytes: int) -> None:
-        """Recover; use `open`."""
-        log, segment_sequence = recover(files, folder)
+    def __init__(
+        self, files: Files, directory: Path, segment_bytes: int, padding_bytes: int = 0
+    ) -> None:
+        log, segment_sequence = recover(files, directory)
         header, seed = new_header(segment_sequence, log.size_bytes)
         self._files = files
-        self.folder: Final = folder
+        self.directory: Final = directory
         self._segment_bytes = segment_bytes
-        self._file = create_segment(files, folder, segment_name(segment_sequence), header)
+        self._padding_bytes = padding_bytes
+        self._padded_to = 0
+        self._file = create_segment(files, directory, segment_name(segment_sequence), header)
         self._locations = log.locations
         self._locations.segments.append(SegmentEntries(segment_sequence, seed))
         self._first_segment = self._locations.segments[0].sequence
-        write_extent(files, folder, Extent(self._first_segment, segment_sequence))
-        remove_before(files, folder, self._first_segment)
-        self._reader = EntryReader(files, folder, log.locations)
+        write_extent(files, directory, Extent(self._first_segment, segment_sequence))
+        remove_before(files, directory, self._first_segment)
+        self._reader = EntryReader(files, directory, log.locations)
         self._seed = seed
         self._size_bytes = HEADER_BYTES
         self._covered_bytes = HEADER_BYTES
         self._buffer: list[bytes] = []
         self._buffered_bytes = 0
-        self._forgotten: list[int] = []
+        self._dropped: list[int] = []
         self._job: SyncJob | None = None
         self._job_index = 0
         self._failure: SyncFailed | None = None
         self.sequence = 0
-        """Changes so far."""
+        """The number of changes so far."""
         self.durable_sequence = 0
-        """Changes that survive a crash."""
+        """The number of those changes that are durable."""
         self.durable_index = self._logical_last_index()
-        """The highest index up to which every entry now in the log survives a crash."""
+        """Every entry in the log up to this index is durable."""
         self.written_index = self.durable_index
-        """The highest index whose entry can be read back; the caller keeps those above."""
+        """Entries up to this index can be read back. The caller keeps the later ones."""
 
     @classmethod
-    def open(cls, files: Files, folder: Path, *, segment_bytes: int = SEGMENT_BYTES) -> "Journal":
-        """Recover the journal in a folder, cutting off a torn end, and start a new segment.
-
-        Args:
-            files: The disk.
-            folder: Where the segments are; it exists.
-            segment_bytes: When to start a new segment.
+    def open(
+        cls,
+        files: Files,
+        directory: Path,
+        *,
+        segment_bytes: int = SEGMENT_BYTES,
+        padding_bytes: int = 0,
+    ) -> "Journal":
+        """Recover the journal in an existing directory, drop a torn write, and start a new segment.
 
         Raises:
-            CorruptRecord: Durable bytes are damaged; the node must not start.
+            CorruptRecord: Durable data is corrupt, so the node must not start.
             UnsupportedFormat: Another version of raftq wrote a segment.
-            SyncFailed: The disk did not take what it takes to start.
+            SyncFailed: A write failed.
         """
         try:
-            return cls(files, folder, segment_bytes)
+            return cls(files, directory, segment_bytes, padding_bytes)
         except OSError as error:
-            raise sync_failed(folder, error) from error
+            raise sync_failed(directory, error) from error
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry, 0 if there is none."""
+        """The index of the first entry, or 0 if the log is empty."""
         return self._locations.first_index
 
     @property
     def last_index(self) -> int:
-        """Index of the last entry, 0 if there is none."""
+        """The index of the last entry, or 0 if the log is empty."""
         return self._locations.last_index
 
     @property
@@ -108,34 +117,30 @@ class Journal:
 
     @property
     def needs_sync(self) -> bool:
-        """Whether there is something for the next `begin_sync` to do."""
-        return bool(self._buffer or self._forgotten)
+        return bool(self._buffer or self._dropped)
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes in memory that the next `begin_sync` writes."""
+        """The buffered bytes that the next `begin_sync` will write."""
         return self._buffered_bytes
 
     # ------------------------------------------------------------ reading back
 
     def read(self, index: int) -> JournalEntry:
-        """Return an entry up to `written_index`.
-
-        Raises:
-            CorruptRecord: It is damaged; the node must stop.
-        """
+        """Return an entry up to `written_index`. If this raises CorruptRecord, the node must
+        stop."""
         return self._reader.read(index)
 
     def entries(self) -> Iterator[JournalEntry]:
-        """Yield the written entries, one at a time."""
         if self.first_index:
             for index in range(self.first_index, self.written_index + 1):
                 yield self.read(index)
 
     def indexes_of(self, first_byte: bytes) -> Iterator[int]:
-        """Yield the indexes of the written entries whose commands begin with a byte.
+        """Yield the indexes of the written entries whose commands start with the given byte.
 
-        It reads that byte only, unchecked: `open` has just checked all of them.
+        It reads only that byte and does not verify it, because `open` has just verified all
+        entries.
         """
         if self.first_index:
             for index in range(self.first_index, self.written_index + 1):
@@ -143,24 +148,22 @@ class Journal:
                     yield index
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry."""
         return self._locations.place(index).term
 
     def bytes_at(self, index: int) -> int:
-        """Return the size of an entry's command."""
         return self._locations.place(index).length - HEAD_BYTES
 
     def open_segments(self) -> list[int]:
-        """Open what has written entries; return the descriptors, which a forked child inherits.
+        """Open the segments with written entries, and return descriptors for a forked child.
 
-        The newest segment may not be there yet: its entries then are with the caller.
+        The newest segment may not exist yet, in which case the caller still has its entries.
         """
         return self._reader.open_through(self.written_index)
 
     # ------------------------------------------------------------ changes
 
     def append(self, index: int, term: int, command: bytes) -> None:
-        """Add an entry; `index` continues the log, or is anything after `reset`."""
+        """Buffer an entry. `index` must continue the log, except after `reset`."""
         locations = self._locations
         assert locations.next_index is None or index == locations.next_index, (
             f"entry {index} does not continue the log, {locations.next_index} would"
@@ -170,16 +173,16 @@ class Journal:
         fields = pack_fields(
             ENTRY, length_bytes, index, term, self._covered_bytes, crc32c(seed, command)
         )
-        # Not joined here: a large command is copied once, into the batch that is written.
+        # The parts are not joined here, so a large command is copied only once, into the batch.
         self._buffer += (fields, crc32c(seed, fields).to_bytes(4, "little"), command)
         locations.append(index, term, self._size_bytes + self._buffered_bytes, length_bytes)
         self._buffered_bytes += length_bytes
         self.sequence += 1
 
     def truncate_after(self, index: int) -> None:
-        """Remove the entries above an index, as a record: their bytes stay for now.
+        """Remove the entries above `index` by appending a truncate record.
 
-        Never call it for an index at or below one that was dropped: those are committed.
+        `index` must be above every dropped entry, because those are committed.
         """
         if self._locations.next_index is None or index + 1 >= self._locations.next_index:
             return
@@ -190,24 +193,24 @@ class Journal:
         self.written_index = min(self.written_index, index)
 
     def reset(self) -> None:
-        """Remove all entries; call only after the snapshot that replaces them is durable."""
+        """Remove all entries. The snapshot that replaces them must already be durable."""
         self._add(RESET, 0)
         self._locations.reset()
         self.durable_index = self._job_index = self.written_index = 0
-        self._forget_through(0)
+        self._drop_segments(0)
 
     def drop_through(self, index: int) -> None:
-        """Forget whole segments, oldest first, that hold no entry above an index.
+        """Drop the oldest segments that have no entry above `index`.
 
-        Call only after the snapshot that covers them is durable. The files go one with each of
-        the next syncs, off the loop's thread; after a crash some may still be there.
+        The snapshot that covers them must already be durable. Each following sync removes one file
+        off the event loop, so some may remain after a crash.
         """
-        self._forget_through(index)
+        self._drop_segments(index)
 
-    def _forget_through(self, index: int) -> None:
-        for sequence in self._locations.forget_through(index):
+    def _drop_segments(self, index: int) -> None:
+        for sequence in self._locations.drop_segments_through(index):
             self._reader.forget(sequence)
-            self._forgotten.append(sequence)
+            self._dropped.append(sequence)
 
     def _add(self, tag: bytes, index: int) -> None:
         self._buffer.append(encode_record(self._seed, tag, index, 0, self._covered_bytes))
@@ -217,13 +220,10 @@ class Journal:
     # ------------------------------------------------------------ durability
 
     def begin_sync(self) -> SyncJob | None:
-        """Write what is buffered to the page cache and return the job that makes it durable.
+        """Write the buffer to the page cache, and return the job that makes it durable.
 
-        Returns:
-            None if there is nothing to do, or a job is outstanding.
-
-        Raises:
-            SyncFailed: This write failed, or an earlier write or sync did.
+        Return None if there is nothing to do or a job is outstanding. Raise SyncFailed if this
+        write or any earlier write or sync failed.
         """
         if self._job is not None and self._job.failure is not None:
             raise self._job.failure
@@ -238,29 +238,30 @@ class Journal:
         self._covered_bytes = self._size_bytes
         self._job_index = self.written_index = self._logical_last_index()
         is_full = bool(batch) and self._size_bytes >= self._segment_bytes
+        is_small = 0 < len(batch) * _BATCHES_PER_PADDING <= self._padding_bytes
+        if is_small and not is_full and self._size_bytes + HEAD_BYTES >= self._padded_to:
+            self._pad()
+        is_padded = self._padded_to > 0
         next_segment = self._rotate() if is_full else None
-        forgotten = self._forgotten.pop(0) if self._forgotten else None
-        if forgotten is not None:
-            self._first_segment = forgotten + 1
+        dropped = self._dropped.pop(0) if self._dropped else None
+        if dropped is not None:
+            self._first_segment = dropped + 1
         extent = Extent(self._first_segment, self._locations.segments[-1].sequence)
         self._job = SyncJob(
             self._files,
-            self.folder,
+            self.directory,
             self._file,
             sequence=self.sequence,
             wrote_bytes=len(batch),
             next_segment=next_segment,
-            forgotten=None if forgotten is None else segment_name(forgotten),
-            extent=None if next_segment is None and forgotten is None else extent,
+            dropped=None if dropped is None else segment_name(dropped),
+            extent=None if next_segment is None and dropped is None else extent,
+            is_padded=is_padded,
         )
         return self._job
 
     def finish_sync(self, job: SyncJob) -> None:
-        """Count a job's changes as durable; call it after `job.run()` returned.
-
-        Raises:
-            SyncFailed: A write failed.
-        """
+        """Record a job's changes as durable, after `job.run()` has returned."""
         assert job is self._job and job.is_done, "finish the job that begin_sync returned, once"
         self._job = None
         self.durable_sequence = job.sequence
@@ -269,12 +270,13 @@ class Journal:
             self._file.close()
             self._file = job.next_file
         elif job.wrote_bytes and not self._buffer:
-            # While idle no later record would prove that this batch had been durable, so damage
-            # to it would look like a torn end. This record does; it needs no sync of its own.
+            # On an idle node no later record proves that this batch was durable, so corruption in
+            # it would look like a torn write. This record is that proof, and needs no sync of its
+            # own.
             self._write(encode_record(self._seed, SYNCED, 0, 0, self._covered_bytes))
 
     def close(self) -> None:
-        """Release the files. What is not durable by now may be lost."""
+        """Close the files. Changes that are not durable may be lost."""
         self._file.close()
         self._reader.close()
 
@@ -282,18 +284,24 @@ class Journal:
         try:
             self._file.write(batch)
         except OSError as error:
-            self._failure = sync_failed(self.folder, error)
+            self._failure = sync_failed(self.directory, error)
             raise self._failure from error
         self._size_bytes += len(batch)
 
+    def _pad(self) -> None:
+        self._padded_to = self._size_bytes + self._padding_bytes
+        with suppress(OSError):  # The disk may be too full for this, and still take the entries.
+            self._file.pad(self._padding_bytes)
+
     def _rotate(self) -> tuple[str, bytes]:
-        """Direct later changes to a new segment, which the job creates before they are written."""
+        """Switch to a new segment, which the sync job creates before anything is written to it."""
         sequence = self._locations.segments[-1].sequence + 1
         header, self._seed = new_header(sequence, self._size_bytes)
         self._locations.segments.append(SegmentEntries(sequence, self._seed))
         self._size_bytes = self._covered_bytes = HEADER_BYTES
+        self._padded_to = 0
         return segment_name(sequence), header
 
     def _logical_last_index(self) -> int:
-        """Return the index before the next one, also when the entry itself was dropped."""
+        """Return the index before the next one, even if that entry has been dropped."""
         return (self._locations.next_index or 1) - 1

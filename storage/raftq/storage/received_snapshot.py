@@ -1,9 +1,10 @@
-"""A snapshot that arrives in parts, and takes no more of the disk than it may.
+"""Writes a snapshot that arrives in parts from the leader.
 
-Owns the partial file. Does not own whether the parts belong together, nor what becomes of the whole
-file. Invariants: there is a partial file only while its parts arrive; it never takes what the
-journal and the vote may need; no error of the disk is lost between two parts, because one
-descriptor writes and syncs all of them.
+The partial file exists only during the transfer, and never uses the journal's reserve of disk
+space. One descriptor writes and syncs all parts, so no I/O error is lost between them.
+
+The file is synced while it arrives. One sync of 300 MB at the end would occupy the disk for 400 ms.
+It would delay the journals of other nodes on that disk, and can pause a whole virtual CPU.
 """
 
 import errno
@@ -12,91 +13,77 @@ from pathlib import Path
 from typing import Final
 
 from raftq.protocol import limits
-from raftq.storage.files import Files, WritableFile, spare_reserve
+from raftq.storage.files import SYNC_INTERVAL_BYTES, Files, WritableFile, check_journal_reserve
 from raftq.storage.sync_job import sync_failed
 
 _SUFFIX: Final = ".1.tmp"
-_PASSING: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
-"""Errors that say nothing of the disk's health. The file is thrown away: this node goes on voting,
-and is sent it again."""
+_TRANSIENT_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
+"""Errors that do not indicate a failing disk. The file is discarded and sent again, and the node
+continues to vote."""
 
 
 class ReceivedSnapshot:
-    """The place of one file that arrives.
-
-    Args:
-        files: The disk.
-        current: The file that it may replace.
-    """
+    """The incoming file that may replace `current`. If it raises SyncFailed, the node must stop."""
 
     def __init__(self, files: Files, current: Path) -> None:
         self._files = files
         self.path: Final = current.with_name(current.name + _SUFFIX)
         self._file: WritableFile | None = None
-        self._size_bytes = 0
+        self._size_bytes = self._unsynced_bytes = 0
         self._needs_bytes = 0
-        """What must be free for as much of a file as the last one that found no room had."""
+        """The free space needed to get as far as the last transfer that ran out of space."""
 
     @property
     def is_arriving(self) -> bool:
-        """Whether the file was begun, and neither finished nor given up."""
         return self._file is not None
 
     def begin(self) -> None:
-        """Expect the first part; what came of another file is thrown away.
-
-        Raises:
-            SyncFailed: The disk failed; the node must stop.
-        """
+        """Start a new transfer, discarding any earlier partial file."""
         self.discard()
-        self._size_bytes = 0
+        self._size_bytes = self._unsynced_bytes = 0
         try:
             self._file = self._files.open_append(self.path)
         except OSError as error:
-            self._give_up(error)
+            self._abandon(error)
 
     def add(self, part: bytes) -> None:
-        """Write the next part, or give the file up if there is no room for it.
-
-        Raises:
-            SyncFailed: The disk failed; the node must stop.
-        """
+        """Write the next part, or abandon the transfer if there is no space. This may block."""
         assert self._file is not None, "begin first"
         self._size_bytes += len(part)
         try:
-            spare_reserve(self._files, self.path, len(part))
+            check_journal_reserve(self._files, self.path, len(part))
             self._file.write(part)
+            self._unsynced_bytes += len(part)
+            if self._unsynced_bytes >= SYNC_INTERVAL_BYTES:
+                self._file.sync()
+                self._unsynced_bytes = 0
         except OSError as error:
             self._needs_bytes = self._size_bytes + limits.JOURNAL_RESERVE_BYTES
-            self._give_up(error)
+            self._abandon(error)
 
-    def has_more_room(self) -> bool:
-        """Tell whether the file that found no room would come further now."""
+    def has_more_space(self) -> bool:
+        """Return whether a transfer that ran out of space would get further now."""
         return self._files.free_bytes(self.path.parent) >= self._needs_bytes
 
     def finish(self) -> bool:
-        """Make the whole file durable, but for its name; False if it was given up. Blocks.
-
-        Raises:
-            SyncFailed: The disk failed; the node must stop.
-        """
+        """Sync the file's contents, blocking; return False if the transfer had to be abandoned."""
         assert self._file is not None, "begin first"
         try:
             self._file.sync()
         except OSError as error:
-            self._give_up(error)
+            self._abandon(error)
             return False
         self._file.close()
         self._file = None
         return True
 
-    def _give_up(self, error: OSError) -> None:
-        if error.errno not in _PASSING:
+    def _abandon(self, error: OSError) -> None:
+        if error.errno not in _TRANSIENT_ERRORS:
             raise sync_failed(self.path, error) from error
         self.discard()
 
     def discard(self) -> None:
-        """Remove what there is of the file; if that fails, the next start does."""
+        """Remove the partial file. If that fails, the next start removes it."""
         if self._file is not None:
             self._file.close()
             self._file = None

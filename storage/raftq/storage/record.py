@@ -1,9 +1,8 @@
-"""The record: the frame with checksums around everything that storage writes.
+"""The checksummed record that frames everything that storage writes; see storage/DESIGN.md.
 
-Owns the layout (storage/DESIGN.md has the table) and the search for records behind a damaged one.
-Does not own what the fields mean in each file. Invariants: a record is never shorter than its
-head, so zeros are never a record; checksums start from a seed of the file, so a record that was
-valid in another file, or in an older one on the same disk blocks, is not valid in this one.
+A record is never shorter than its header, so a run of zeros is never valid. Checksums start from a
+per-file seed, so a record from another file, or from an older file on the same disk blocks, is not
+valid either.
 """
 
 import struct
@@ -38,21 +37,21 @@ _CHECKSUM_BYTES: Final = HEAD_BYTES - _FIELDS.size
 pack_fields: Final = _FIELDS.pack
 _unpack_head: Final = _HEAD.unpack_from
 crc32c: Final = cast("Callable[[int, bytes], int]", getattr(google_crc32c, "extend"))  # noqa: B009
-"""(seed, bytes) -> CRC32C; takes `bytes` only. The package has no types for it, hence getattr."""
+"""Computes the CRC32C of (seed, bytes). The package has no type for it, hence `getattr`."""
 
 
 class Record(NamedTuple):
-    """A record whose checksums were right."""
+    """A record with valid checksums."""
 
     tag: bytes
     number: int
-    """The log index; in files that are not part of the log what their module says."""
+    """The log index. Files other than segments define their own meaning."""
     term: int
     synced_bytes: int
-    """Bytes of this file that were durable when the record was written."""
+    """The number of bytes of this file that were durable when the record was written."""
     body: bytes
     checksum: int
-    """Of its head, which includes the body's."""
+    """The checksum of the header, which includes the checksum of the body."""
     offset: int
     end: int
 
@@ -60,7 +59,7 @@ class Record(NamedTuple):
 def encode_record(
     seed: int, tag: bytes, number: int, term: int, synced_bytes: int = 0, body: bytes = b""
 ) -> bytes:
-    """Return one record. The journal's `append` does the same without joining."""
+    """Encode one record. `Journal.append` inlines this to avoid a copy."""
     fields = pack_fields(
         tag, HEAD_BYTES + len(body), number, term, synced_bytes, crc32c(seed, body)
     )
@@ -68,7 +67,7 @@ def encode_record(
 
 
 def checksum_of(record: bytes) -> int:
-    """Return the checksum in an encoded record's head: the seed of what follows it."""
+    """Return the header checksum of an encoded record, which seeds the records after it."""
     return int.from_bytes(record[_FIELDS.size : HEAD_BYTES], "little")
 
 
@@ -88,7 +87,7 @@ def read_record(data: bytes, offset: int, seed: int) -> Record | None:
 
 
 class Head(NamedTuple):
-    """The head of a record, whose own checksum was right."""
+    """A record header with a valid checksum."""
 
     tag: bytes
     length: int
@@ -97,7 +96,7 @@ class Head(NamedTuple):
 
 
 def read_head(data: bytes, seed: int) -> Head | None:
-    """Return the head that some bytes begin with, or None if it is damaged."""
+    """Decode the header at the start of `data`, or return None if it is corrupt."""
     if len(data) < HEAD_BYTES:
         return None
     tag, length, _, term, _, _, checksum = _unpack_head(data, 0)
@@ -106,7 +105,7 @@ def read_head(data: bytes, seed: int) -> Head | None:
 
 
 def read_lengths(data: bytes, offset: int, seed: int) -> tuple[int, int] | None:
-    """Return (length, synced_bytes) of the record at an offset, if its head alone is right."""
+    """Return (length, synced_bytes) of the record at `offset` if its header is valid."""
     if offset + HEAD_BYTES > len(data):
         return None
     _, length, _, _, synced_bytes, _, checksum = _unpack_head(data, offset)
@@ -116,10 +115,10 @@ def read_lengths(data: bytes, offset: int, seed: int) -> tuple[int, int] | None:
 
 
 def was_synced(data: bytes, offset: int, seed: int) -> bool:
-    """Tell whether a record after this offset proves that the byte at it had been durable.
+    """Return whether a later record proves that the byte at `offset` was once durable.
 
-    A head's own checksum makes each candidate cheap to refuse: payloads full of prefixes cost
-    no more than one pass over the bytes.
+    The header's own checksum makes a false candidate cheap to reject, so payloads that are full of
+    record prefixes cost only one pass.
     """
     candidate = data.find(PREFIX, offset + 1)
     while candidate >= 0:
@@ -131,45 +130,40 @@ def was_synced(data: bytes, offset: int, seed: int) -> bool:
 
 
 def corrupt(path: Path, offset: int, what: str) -> CorruptRecord:
-    """Return the error for a damaged file; says how to rebuild the node."""
+    """Return the error for a corrupt file, with the steps that rebuild the node."""
     return CorruptRecord(
         f"{path} is damaged at byte {offset}: {what}. This node must not run on it. Stop it, keep "
-        "the data folder for analysis, and remove the node from the cluster; or, only if the "
-        "other members are a healthy majority, move the data folder away and start the node with "
-        "an empty one (it forgets its vote and its log, and gets both from the others)",
+        "the data directory for analysis, and remove the node from the cluster; or, only if the "
+        "other members are a healthy majority, move the data directory away and start the node "
+        "with an empty one (it loses its vote and its log, and catches up from the others)",
         path=str(path),
         offset=offset,
     )
 
 
-def missing(folder: Path, name: str) -> CorruptRecord:
-    """Return the error for a data folder that lacks a file; says how to rebuild the node.
-
-    Args:
-        folder: The data folder.
-        name: What it lacks, as a path in it.
-    """
+def missing(directory: Path, name: str) -> CorruptRecord:
+    """Return the error for a data directory that lacks the file with the relative path `name`."""
     return CorruptRecord(
-        f"the data folder {folder} is not whole: {name} is missing. This node has forgotten "
-        f"something that it promised, and must not run on the rest. {how_to_rebuild(folder)}",
-        path=str(folder / name),
-        folder=str(folder),
+        f"the data directory {directory} is incomplete: {name} is missing. This node has lost "
+        f"data that it acknowledged, and must not run on the rest. {how_to_rebuild(directory)}",
+        path=str(directory / name),
+        folder=str(directory),
     )
 
 
-def how_to_rebuild(folder: Path) -> str:
-    """Return what an operator does about a data folder that cannot be used any more."""
+def how_to_rebuild(directory: Path) -> str:
+    """Return the operator's instructions for an incomplete data directory."""
     return (
         "Put the missing file back; or, if all other members work, rebuild this node from them: "
-        f"stop it, `mv {folder} {folder}.old`, and start it again as before. It begins empty, gets "
-        "everything from the others, and votes again once it has (docs/operating/members.md)"
+        f"stop it, `mv {directory} {directory}.old`, and start it again as before. It starts "
+        "empty, and votes again once it has caught up with the others (docs/operating/members.md)"
     )
 
 
 def check_format(
     path: Path, found: int, readable: Collection[int] = (DATA_FORMAT_VERSION,)
 ) -> None:
-    """Raise UnsupportedFormat unless this version of raftq knows the file's format."""
+    """Raise UnsupportedFormat unless this version of raftq can read the format."""
     if found not in readable:
         raise UnsupportedFormat(
             f"{path} has format {found}, this raftq reads up to {max(readable)}: start the version "

@@ -1,9 +1,8 @@
-"""A file that is one chain of records: a header, a description, chunks, and an end with a count.
+"""The layout that snapshots and backups share: a header, metadata, chunks and an end record.
 
-Owns the order of the records and their verification. Does not own what they describe: see
-`snapshots` and `backups`; reading single chunks later is `chunk_index`'s. Invariant: each record's
-checksums start from the record before, so no record can be missing, doubled, moved, or of another
-file. A chunk may have a key, by which it is found later; those with a key come last, keys growing.
+Each record's checksums are seeded by the previous record, so no record can be missing, duplicated,
+moved or taken from another file. Chunks with a key come last, in ascending order, and `chunk_index`
+looks them up.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -34,11 +33,9 @@ _READ_BYTES: Final = 4 * MIB
 
 
 class KeyedChunk(NamedTuple):
-    """A chunk that is found by a key: it has what belongs to its key and to those up to the next
-    chunk's."""
+    """A chunk that covers the keys from `key`, which is at least 1, up to the next chunk's key."""
 
     key: int
-    """From 1; greater than that of the chunk before."""
     body: bytes
 
 
@@ -46,15 +43,14 @@ Chunk: TypeAlias = bytes | KeyedChunk
 
 
 class ChainFormat(NamedTuple):
-    """What one kind of such files has of its own."""
+    """What distinguishes snapshots from backups."""
 
     name: str
     header: bytes
-    """The tag of its first record."""
+    """The tag of the first record."""
     readable: Collection[int]
-    """Versions that can be read."""
     damaged: Callable[[Path, int, str], CorruptRecord]
-    """(path, offset, what is wrong) -> the error, which says what to do."""
+    """Builds the error from (path, offset, problem)."""
 
 
 def encode_chain(
@@ -65,11 +61,8 @@ def encode_chain(
     description: object,
     chunks: Iterable[Chunk],
 ) -> Iterator[bytes]:
-    """Yield a file's bytes in pieces of about a mebibyte; a small chunk costs no write call.
-
-    `version` is that of the chunks: the file says which programs can read it.
-    """
-    assert version in kind.readable, f"nobody reads a {kind.name} of format {version}"
+    """Yield a file's bytes in pieces of about 1 MiB, so that small chunks share a write call."""
+    assert version in kind.readable, f"{kind.name} format {version} is not readable"
     header = encode_record(0, kind.header, 0, version)
     body = msgspec.msgpack.encode(description)
     first = encode_record(checksum_of(header), SNAPSHOT_META, index, term, body=body)
@@ -91,10 +84,10 @@ def encode_chain(
 
 
 def read_chain(kind: ChainFormat, files: Files, path: Path) -> Iterator[Record]:
-    """Yield the description's record, then each chunk's, and check all of them and the end.
+    """Yield the metadata record and each chunk, verifying the whole file.
 
     Raises:
-        CorruptRecord: Anything is damaged, missing or left over.
+        CorruptRecord: A record is corrupt or missing, or data follows the end.
         UnsupportedFormat: Another version of raftq wrote the file.
     """
     file = files.open_read(path)
@@ -105,11 +98,11 @@ def read_chain(kind: ChainFormat, files: Files, path: Path) -> Iterator[Record]:
 
 
 def read_open_chain(kind: ChainFormat, file: ReadableFile, path: Path) -> Iterator[Record]:
-    """Do the same with a file that is open, and stays so; `path` only names it."""
+    """Like `read_chain`, but for an open file. `path` is only used in errors."""
     reader = _Reader(kind, file, path)
     header = reader.next_record(0)
     if header.tag != kind.header:
-        raise kind.damaged(path, 0, f"this is no {kind.name}")
+        raise kind.damaged(path, 0, f"this is not a {kind.name}")
     check_format(path, header.term, kind.readable)
     record = reader.next_record(header.checksum)
     if record.tag != SNAPSHOT_META:
@@ -124,11 +117,7 @@ def read_open_chain(kind: ChainFormat, file: ReadableFile, path: Path) -> Iterat
 
 
 def decode_description(kind: ChainFormat, path: Path, record: Record, type_: type[T]) -> T:
-    """Return what a file's first record describes.
-
-    Raises:
-        CorruptRecord: It does not.
-    """
+    """Decode the metadata record, or raise CorruptRecord."""
     try:
         return msgspec.msgpack.decode(record.body, type=type_)
     except msgspec.MsgspecError as error:
@@ -136,7 +125,7 @@ def decode_description(kind: ChainFormat, path: Path, record: Record, type_: typ
 
 
 class _Reader:
-    """Reads records through a window, so that verifying needs little memory."""
+    """Reads records through a sliding window, so that verifying needs little memory."""
 
     def __init__(self, kind: ChainFormat, file: ReadableFile, path: Path) -> None:
         self._kind = kind
@@ -145,7 +134,6 @@ class _Reader:
         self._window = b""
         self._window_offset = 0
         self.offset = 0
-        """Of the next record, in the file."""
 
     def next_record(self, seed: int) -> Record:
         lengths = read_lengths(self._need(HEAD_BYTES), self._position, seed)
@@ -167,7 +155,8 @@ class _Reader:
         return self.offset - self._window_offset
 
     def _need(self, size: int) -> bytes:
-        """Return a window that holds `size` bytes from the offset on, or ends with the file."""
+        """Return a window with `size` bytes from the current offset, or with the rest of the
+        file."""
         if self._position + size > len(self._window):
             size = max(size, _READ_BYTES)
             self._window = self._file.read_at(self.offset, size)

@@ -1,10 +1,8 @@
-"""Finding out after a stop or a crash which entries a journal holds, and where.
+"""Replays the journal's segments after a stop or a crash.
 
-Owns the replay of segments. Does not own writing, except for the newest segment, which is written
-anew without its torn end; nor the entries, which stay on the disk: a log may be larger than the
-memory. Invariants: the result holds every entry that was reported durable and not removed since,
-and nothing that contradicts it; damage to durable bytes is reported, never skipped; nothing counts
-as durable because it can be read.
+The result contains every entry that was reported durable and not removed since. Corruption of
+durable data is reported, never skipped. Data is not assumed to be durable just because it can be
+read. The entries stay on disk, because a log may be larger than memory.
 """
 
 from collections.abc import Iterator
@@ -27,31 +25,25 @@ from raftq.storage.segment import (
 
 @dataclass(slots=True)
 class ReplayedLog:
-    """The log as its records, read in order, leave it."""
+    """The state of the log after replaying some segments in order."""
 
     locations: EntryLocations = field(default_factory=EntryLocations)
     path: Path | None = None
     """The newest segment that was replayed."""
     size_bytes: int = 0
-    """Its size without a torn end."""
+    """The size of that segment, excluding a torn write."""
 
     def check_follows(self, scan: SegmentScan) -> None:
-        """Check that the segment before the scanned one is as long as it was.
-
-        Raises:
-            CorruptRecord: It is not; records were lost.
-        """
+        """Raise CorruptRecord if the previous segment does not have the size that this one
+        records."""
         if self.path is not None and scan.valid_bytes and scan.previous_bytes != self.size_bytes:
             raise corrupt(
                 self.path, self.size_bytes, f"the segment had {scan.previous_bytes} bytes"
             )
 
     def replay(self, path: Path, sequence: int, scan: SegmentScan) -> None:
-        """Apply the records of the next segment.
-
-        Raises:
-            CorruptRecord: It does not continue the log.
-        """
+        """Apply the records of the next segment; raise CorruptRecord if they do not continue the
+        log."""
         self.check_follows(scan)
         self.path, self.size_bytes = path, scan.valid_bytes
         self.locations.segments.append(SegmentEntries(sequence, scan.seed))
@@ -60,7 +52,7 @@ class ReplayedLog:
                 raise corrupt(
                     path,
                     record.offset,
-                    f"entry {record.number} is there, {self.locations.next_index} was expected",
+                    f"entry {record.number} was found instead of {self.locations.next_index}",
                 )
 
     def _apply(self, record: ScannedRecord) -> bool:
@@ -76,52 +68,40 @@ class ReplayedLog:
         return True
 
 
-def segment_sequences(files: Files, folder: Path) -> list[int]:
-    """Return the numbers of the segments that make up the journal in a folder, in order.
+def segment_sequences(files: Files, directory: Path) -> list[int]:
+    """Return the journal's segment numbers in order; raise CorruptRecord if one is missing.
 
-    The oldest may be missing: whether the log needs its entries is for those to say who know the
-    snapshot.
-
-    Raises:
-        CorruptRecord: One between the first and the last is missing, or the newest is.
+    The oldest segments may be absent. Only the caller, which knows the snapshot, can decide whether
+    their entries are needed.
     """
-    extent = read_extent(files, folder)
-    found = [n for n in _all_sequences(files, folder) if n >= extent.first]
+    extent = read_extent(files, directory)
+    found = [n for n in _all_sequences(files, directory) if n >= extent.first]
     oldest, newest = (found[0], found[-1]) if found else (extent.first, 0)
     for sequence in range(oldest, max(newest, extent.last) + 1):
         if sequence not in found:
-            raise missing(folder.parent, f"{folder.name}/{segment_name(sequence)}")
+            raise missing(directory.parent, f"{directory.name}/{segment_name(sequence)}")
     return found
 
 
-def _all_sequences(files: Files, folder: Path) -> list[int]:
-    return [n for name in files.names(folder) if (n := segment_sequence(name)) is not None]
+def _all_sequences(files: Files, directory: Path) -> list[int]:
+    return [n for name in files.names(directory) if (n := segment_sequence(name)) is not None]
 
 
-def read_log(files: Files, folder: Path) -> ReplayedLog:
-    """Replay all segments of a stopped node, without its torn end, and change nothing.
-
-    Raises:
-        CorruptRecord: Durable bytes are damaged.
-        UnsupportedFormat: Another version of raftq wrote a segment.
-    """
+def read_log(files: Files, directory: Path) -> ReplayedLog:
+    """Replay the journal of a stopped node without changing it."""
     log = ReplayedLog()
-    sequences = segment_sequences(files, folder)
+    sequences = segment_sequences(files, directory)
     for sequence in sequences:
-        path = folder / segment_name(sequence)
+        path = directory / segment_name(sequence)
         scan = scan_segment(path, read_file(files, path), is_last=sequence == sequences[-1])
         log.replay(path, sequence, scan)
     return log
 
 
-def read_entries(files: Files, folder: Path, log: ReplayedLog) -> Iterator[JournalEntry]:
-    """Yield the entries of a log, one at a time; its segments must stay where they are.
-
-    Raises:
-        CorruptRecord: An entry is damaged.
-    """
+def read_entries(files: Files, directory: Path, log: ReplayedLog) -> Iterator[JournalEntry]:
+    """Yield the entries of a replayed log. Its segments must not be removed meanwhile."""
     locations = log.locations
-    reader = EntryReader(files, folder, locations)
+    reader = EntryReader(files, directory, locations)
     try:
         for index in range(
             locations.first_index, locations.last_index + 1 if locations.last_index else 0
@@ -131,19 +111,15 @@ def read_entries(files: Files, folder: Path, log: ReplayedLog) -> Iterator[Journ
         reader.close()
 
 
-def recover(files: Files, folder: Path) -> tuple[ReplayedLog, int]:
-    """Replay all segments, make the result durable, and return it with the next segment's number.
+def recover(files: Files, directory: Path) -> tuple[ReplayedLog, int]:
+    """Replay the journal, make the result durable, and return it with the next segment's number.
 
-    That of a last segment without records is returned again: its header may be torn.
-
-    Raises:
-        CorruptRecord: Durable bytes are damaged.
-        UnsupportedFormat: Another version of raftq wrote a segment.
+    The number of a last segment without records is reused, because its header may be torn.
     """
     log = ReplayedLog()
-    sequences = segment_sequences(files, folder)
+    sequences = segment_sequences(files, directory)
     for sequence in sequences:
-        path = folder / segment_name(sequence)
+        path = directory / segment_name(sequence)
         is_last = sequence == sequences[-1]
         data = read_file(files, path)
         scan = scan_segment(path, data, is_last=is_last)
@@ -152,14 +128,15 @@ def recover(files: Files, folder: Path) -> tuple[ReplayedLog, int]:
             return log, sequence
         log.replay(path, sequence, scan)
         if is_last:
-            # Written anew, not synced: after a failed sync the kernel takes its pages for clean,
-            # and would report the next sync as a success. They can be read, and are on no disk.
+            # The segment is rewritten instead of synced. After a failed fsync the kernel marks the
+            # pages as clean, so they can be read and a second fsync succeeds, although they are not
+            # on disk.
             replace_file(files, path, data[: scan.valid_bytes])
     return log, sequences[-1] + 1 if sequences else 1
 
 
-def remove_before(files: Files, folder: Path, sequence: int) -> None:
-    """Remove segments that were removed before, and that a crash brought back."""
-    for leftover in _all_sequences(files, folder):
+def remove_before(files: Files, directory: Path, sequence: int) -> None:
+    """Remove the segments that reappeared because a crash undid their removal."""
+    for leftover in _all_sequences(files, directory):
         if leftover < sequence:
-            files.remove(folder / segment_name(leftover))
+            files.remove(directory / segment_name(leftover))

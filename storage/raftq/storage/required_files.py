@@ -1,9 +1,8 @@
-"""What must be in a data folder, so that a node notices when a part of it is gone.
+"""Detects files that are missing from a data directory.
 
-Owns the judgement whether a folder is whole. Does not own what the files say, nor which segments
-there are (`segment`), nor whether the log begins where the snapshot ends: that is judged where both
-are joined. Invariant: a file that was there at a start of the node is there at the next one, or the
-node does not start; it would vote as if it had never promised what that file held.
+A file that existed at one start must exist at the next, or the node does not start. Otherwise it
+would vote as if it had never made the promises that the file recorded. `segment` checks the
+journal's segments, and consensus checks that the log starts where the snapshot ends.
 """
 
 from collections.abc import Collection
@@ -22,33 +21,31 @@ SNAPSHOTS_NAME: Final = "snapshots"
 _EXTENT: Final = f"{JOURNAL_NAME}/{EXTENT_NAME}"
 _SNAPSHOT: Final = f"{SNAPSHOTS_NAME}/{SNAPSHOT_NAME}"
 _FIRST_TERM: Final = 1
-"""In which a restored cluster begins, without a journal."""
+"""A restored cluster starts in this term, without a journal."""
 
 
 def check_required_files(
     files: Files, path: Path, must_have: Collection[str], *, is_in_cluster: bool
 ) -> list[str]:
-    """Check that a folder has what it must have; add what a new one lacks.
+    """Check that a directory has its required files, and create those that a new one lacks.
 
     Args:
-        files: The disk.
-        path: The data folder.
-        must_have: What this returned at the start before; empty if the folder is new, restored, or
-            of a version that wrote down no such list.
-        is_in_cluster: Whether the folder has taken part in a cluster, or was made to.
+        must_have: The result of the previous start. It is empty if the directory is new, restored,
+            or from a version that kept no such list.
+        is_in_cluster: Whether the directory already belongs to a cluster.
 
     Returns:
-        What must be there from now on, as paths in the folder.
+        The relative paths that are required from now on.
 
     Raises:
-        CorruptRecord: Something is missing; the message says what, and what to do.
-        OSError: The disk did not take what was to be added.
+        CorruptRecord: A file is missing.
+        OSError: A new file could not be written.
     """
     for name in must_have:
         if name not in _present(files, path):
             raise missing(path, name)
-    # What is listed for the first time is made durable before: a name that can be seen may be on no
-    # disk, and the node would miss it after the next power cut.
+    # A file is made durable before it is listed. A visible name may not be on disk yet, and would
+    # be reported missing after a power loss.
     if not must_have:
         _check_unlisted(files, path, is_in_cluster=is_in_cluster)
         VoteFile.open(files, path / VOTE_NAME)
@@ -59,7 +56,7 @@ def check_required_files(
 
 
 def _extent(files: Files, path: Path) -> Extent:
-    """Return what there must be of the journal, if need be by what there is."""
+    """Return the journal's extent, deriving it from the segments if it has no file."""
     if _EXTENT in _present(files, path):
         return read_extent(files, path / JOURNAL_NAME)
     found = _segments(files, path)
@@ -81,10 +78,10 @@ def _segments(files: Files, path: Path) -> list[int]:
 
 
 def _check_unlisted(files: Files, path: Path, *, is_in_cluster: bool) -> None:
-    """Refuse a folder without a list that surely had more.
+    """Reject a directory without a list of required files if it has certainly lost one.
 
-    Every node has a segment before it votes, and votes before it belongs to a cluster; but for a
-    restored one, which begins with a snapshot, and with a vote for nobody in the first term.
+    A node has a segment before it votes, and votes before it belongs to a cluster. The exception is
+    a restored node, which starts with a snapshot and an empty vote in the first term.
     """
     present = _present(files, path)
     if is_in_cluster and VOTE_NAME not in present:

@@ -1,10 +1,9 @@
-"""One segment file of the journal, and the list of those that must be there.
+"""The segment files of the journal, and the extent that lists them.
 
-Owns the judgement whether a segment is whole, torn or damaged. Does not own the order of entries
-(`entry_locations`). Invariants: a segment's header is durable before its first record is written,
-and the next segment is created only after this one is durable to its end. So a bad place in any
-segment but the last is damage, and in the last it is damage if a later record says that the place
-had been durable; otherwise it is the torn end of a write that nobody was promised.
+A segment's header is durable before its first record is written, and the next segment is created
+only after this one is completely durable. An invalid record is therefore corruption in any segment
+but the last. In the last segment, it is corruption if a later record proves that it was once
+durable; otherwise it is a torn write that was never acknowledged.
 """
 
 import os
@@ -41,7 +40,7 @@ _NAME: Final = re.compile(r"(\d{20})\.segment")
 
 
 class ScannedRecord(NamedTuple):
-    """A record of a segment whose checksums were right, without its body."""
+    """A valid record of a segment, without its body."""
 
     tag: bytes
     number: int
@@ -52,26 +51,22 @@ class ScannedRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SegmentScan:
-    """What is in a segment."""
-
     seed: int
-    """Of its records."""
     records: list[ScannedRecord]
     valid_bytes: int
-    """Bytes up to the torn end; 0 if the header itself is torn (nothing was ever promised)."""
+    """The size up to a torn write, or 0 if the header itself is torn."""
     torn_bytes: int
-    """Bytes after that."""
     previous_bytes: int
-    """Size of the segment before it, as its header has it; unknown if the header is torn."""
+    """The size of the previous segment according to this header. It is unknown if the header is
+    torn."""
 
 
 def segment_name(sequence: int) -> str:
-    """Return the file name of a segment."""
     return f"{sequence:020d}.segment"
 
 
 def segment_sequence(name: str) -> int | None:
-    """Return the sequence number of a segment's file name, or None for another file."""
+    """Return the number in a segment's file name, or None for any other file."""
     match = _NAME.fullmatch(name)
     return int(match[1]) if match else None
 
@@ -79,9 +74,9 @@ def segment_sequence(name: str) -> int | None:
 def new_header(sequence: int, previous_bytes: int) -> tuple[bytes, int]:
     """Return the header of a new segment and the seed of its records.
 
-    It tells the size of the segment before it, which would otherwise seem whole if it had lost
-    its last records. The random salt makes the seed unlike that of any other segment, also of one
-    with the same number whose bytes a crash may bring back, and keeps payloads from imitating
+    The header records the size of the previous segment, which would otherwise look complete after
+    losing its last records. The random salt gives each segment a unique seed, even compared with an
+    earlier segment of the same number that a crash brings back, and keeps payloads from imitating
     records.
     """
     salt = os.urandom(SALT_BYTES)
@@ -90,15 +85,10 @@ def new_header(sequence: int, previous_bytes: int) -> tuple[bytes, int]:
 
 
 def scan_segment(path: Path, data: bytes, *, is_last: bool) -> SegmentScan:
-    """Read a segment; never changes it.
-
-    Args:
-        path: Names the segment.
-        data: Its bytes.
-        is_last: Whether no later segment exists, so that its end may be torn.
+    """Parse and verify a segment. Only the last segment may end in a torn write.
 
     Raises:
-        CorruptRecord: Bytes that had been durable are damaged.
+        CorruptRecord: Data that was durable is corrupt.
         UnsupportedFormat: Another version of raftq wrote it.
     """
     header = read_record(data, 0, 0)
@@ -122,48 +112,43 @@ def _scan_records(path: Path, data: bytes, header: Record, *, is_last: bool) -> 
             if not is_last:
                 raise corrupt(path, offset, "a record is unreadable, and later segments exist")
             if was_synced(data, offset, seed):
-                raise corrupt(path, offset, "a record is unreadable that had been durable")
+                raise corrupt(path, offset, "a record that had been durable is unreadable")
             break
         if record.tag not in _RECORD_TAGS or record.synced_bytes > offset:
-            raise corrupt(path, offset, f"a record makes no sense there: {record.tag!r}")
+            raise corrupt(path, offset, f"unexpected record: {record.tag!r}")
         records.append(ScannedRecord(record.tag, record.number, record.term, offset, record.end))
         offset = record.end
-    return SegmentScan(seed, records, offset, len(data) - offset, header.synced_bytes)
+    torn_bytes = len(data[offset:].rstrip(b"\0"))  # The journal writes zeros ahead.
+    return SegmentScan(seed, records, offset, torn_bytes, header.synced_bytes)
 
 
 EXTENT_NAME: Final = "extent"
 
 
 class Extent(NamedTuple):
-    """Numbers of the segments that must be there, as a small file beside them says.
+    """The range of segments that must exist, which is stored in a small file next to them.
 
-    Without it a journal that lost its newest segments, or all of them, would look like a shorter
-    one, and its node would vote as if it had never acknowledged the rest. A segment gets its first
-    record only after the extent that names it is durable, and is removed only after one that begins
-    behind it is.
+    Without it, a journal that lost its newest segments would look like a shorter one, and the node
+    would vote as if it had never acknowledged those entries. A segment gets its first record only
+    after an extent that includes it is durable, and is removed only after an extent that excludes
+    it is durable.
     """
 
     first: int = 1
-    """Older ones are of no use: a file of that number was removed, and a crash brought it back."""
+    """Older segments are obsolete. They can reappear if a crash undoes their removal."""
     last: int = 0
-    """This one must be there; 0 if there may be none."""
+    """The newest segment that must exist, or 0 if none is required."""
 
 
-def read_extent(files: Files, folder: Path) -> Extent:
-    """Return the extent of the journal in a folder; that of an empty one if there is no file.
-
-    Raises:
-        CorruptRecord: The file is damaged.
-        UnsupportedFormat: Another version of raftq wrote it.
-    """
-    if EXTENT_NAME not in files.names(folder):
+def read_extent(files: Files, directory: Path) -> Extent:
+    """Read the journal's extent. A missing file stands for an empty journal."""
+    if EXTENT_NAME not in files.names(directory):
         return Extent()
-    path = folder / EXTENT_NAME
+    path = directory / EXTENT_NAME
     return decode_extent(path, read_file(files, path))
 
 
 def decode_extent(path: Path, data: bytes) -> Extent:
-    """Return the extent from the bytes of its file; raises as `read_extent`."""
     record = read_record(data, 0, 0)
     if record is None or record.tag != EXTENT or record.end != len(data):
         raise corrupt(path, 0, "the extent of the journal is unreadable")
@@ -171,12 +156,8 @@ def decode_extent(path: Path, data: bytes) -> Extent:
     return msgspec.msgpack.decode(record.body, type=Extent)
 
 
-def write_extent(files: Files, folder: Path, extent: Extent) -> None:
-    """Return once the extent is durable. Blocks.
-
-    Raises:
-        OSError: It may or may not be; the node must stop.
-    """
+def write_extent(files: Files, directory: Path, extent: Extent) -> None:
+    """Block until the extent is durable. If this raises OSError, the node must stop."""
     body = msgspec.msgpack.encode(extent)
     record = encode_record(0, EXTENT, DATA_FORMAT_VERSION, 0, body=body)
-    replace_file(files, folder / EXTENT_NAME, record)
+    replace_file(files, directory / EXTENT_NAME, record)

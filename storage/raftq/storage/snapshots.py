@@ -1,10 +1,7 @@
-"""Snapshot files: the state machine's dump with what the log needs to continue behind it.
+"""Snapshot files: a dump of the state machine, with what the log needs to continue after it.
 
-Owns the file's format, its atomic replacement and its verification. Does not own the chunks'
-meaning nor when a snapshot is taken. Invariants: `current.snapshot` is always whole: it was
-synced and read back before it got its name; each record's checksum continues the one before, so
-that no chunk can be missing, doubled or out of place; who holds a snapshot open can read it until
-it closes it, whatever takes its name meanwhile.
+`current.snapshot` is always complete, because a file is synced and verified before it gets that
+name. A reader that holds a snapshot open can continue to read it after it has been replaced.
 """
 
 from collections.abc import Iterable, Iterator
@@ -31,11 +28,11 @@ from raftq.storage.sync_job import sync_failed
 _FORMAT: Final = ChainFormat("snapshot", FILE_HEADER, SNAPSHOT_FORMATS_READABLE, corrupt)
 SNAPSHOT_NAME: Final = "current.snapshot"
 _ASIDE: Final = "previous.snapshot"
-"""Where it is for a moment while it gets its name anew."""
+"""The snapshot's temporary name while `_make_name_durable` runs."""
 
 
 class SnapshotMeta(msgspec.Struct, array_like=True, frozen=True):
-    """What a snapshot covers, and the last two entries before it, which PySyncObj keeps."""
+    """What a snapshot covers, including its last two log entries, which PySyncObj needs."""
 
     last_index: int
     last_term: int
@@ -47,63 +44,49 @@ class SnapshotMeta(msgspec.Struct, array_like=True, frozen=True):
     members: list[str]
     cluster_id: str | None
     configuration: bytes = b""
-    """The member list in force at `last_index`, in the log's own form; empty if there is none."""
+    """The encoded member list at `last_index`, or empty if the log has none."""
 
 
 class SnapshotStore:
-    """The snapshot of one node.
+    """Manages the snapshot in an existing directory.
 
-    Removes what an interrupted write or an unfinished transfer left behind.
-
-    Args:
-        files: The disk.
-        folder: Where the snapshots are; it exists.
-
-    Raises:
-        SyncFailed: The node must not start.
+    Creating it removes the leftovers of interrupted writes and transfers. If that raises
+    SyncFailed, the node must not start.
     """
 
-    def __init__(self, files: Files, folder: Path) -> None:
+    def __init__(self, files: Files, directory: Path) -> None:
         self._files = files
-        self._folder = folder
-        self.current: Final = folder / SNAPSHOT_NAME
+        self._directory = directory
+        self.current: Final = directory / SNAPSHOT_NAME
         self.received: Final = ReceivedSnapshot(files, self.current)
-        """A snapshot that arrives from another node."""
         try:
-            for name in files.names(folder):
+            for name in files.names(directory):
                 if name.startswith(self.current.name + "."):
-                    files.remove(folder / name)
-            self._name_anew()
+                    files.remove(directory / name)
+            self._make_name_durable()
         except OSError as error:
-            raise sync_failed(folder, error) from error
+            raise sync_failed(directory, error) from error
 
-    def _name_anew(self) -> None:
-        """Make the current snapshot's name durable, whatever became of the sync that should have.
+    def _make_name_durable(self) -> None:
+        """Make the snapshot's name durable, even if an earlier sync of the directory failed.
 
-        Its bytes are: it got the name after they had been synced. A name whose sync failed can be
-        seen, and a later sync does nothing for it. A crash between the two renames leaves the file
-        under either name.
+        Its contents were synced before it got the name. But a name whose sync failed stays visible
+        and a later sync does not write it, so the file is renamed away and back. A crash leaves it
+        under one of the two names.
         """
-        aside, names = self._folder / _ASIDE, self._files.names(self._folder)
+        aside, names = self._directory / _ASIDE, self._files.names(self._directory)
         if self.current.name in names:
             self._files.rename(self.current, aside)
         if self.current.name in names or aside.name in names:
             self._files.rename(aside, self.current)
-        self._files.sync_folder(self._folder)
+        self._files.sync_directory(self._directory)
 
     def write(
         self, meta: SnapshotMeta, chunks: Iterable[Chunk], version: int = SNAPSHOT_FORMAT_VERSION
     ) -> None:
-        """Write a snapshot and make it the current one, unless that is already newer. Blocks.
+        """Write a snapshot and make it current, unless the current one is newer. This blocks.
 
-        Args:
-            meta: What it covers.
-            chunks: The machine's dump.
-            version: The format that the dump has.
-
-        Raises:
-            OSError: The disk did not take it; the current snapshot is still there.
-            CorruptRecord: It read back wrong; the current snapshot is still there.
+        If it raises OSError or CorruptRecord, the current snapshot is unchanged.
         """
         temporary = write_large(self._files, self.current, _encode(meta, chunks, version))
         self._verify(temporary)
@@ -112,15 +95,18 @@ class SnapshotStore:
         else:
             self._make_current(temporary)
 
-    def adopt(self) -> bool:
-        """Make `received`, all of which is there, the current snapshot; False if it was given up.
+    def free_bytes(self) -> int:
+        return self._files.free_bytes(self._directory)
 
-        Blocks. Naming it before it is durable and verified would let a power cut, or a peer with a
-        damaged disk, destroy the snapshot that this node has.
+    def adopt(self) -> bool:
+        """Make the fully received snapshot current; return False if it was abandoned. This blocks.
+
+        The file is synced and verified first, so that neither a power loss nor a peer with a bad
+        disk can destroy this node's snapshot.
 
         Raises:
             SyncFailed: The node must stop.
-            CorruptRecord: The file is damaged; the current snapshot is still there.
+            CorruptRecord: The received file is corrupt. The current snapshot is unchanged.
         """
         if not self.received.finish():
             return False
@@ -139,76 +125,57 @@ class SnapshotStore:
             pass
 
     def _make_current(self, path: Path) -> None:
-        # The one before is of no use any more: the log behind it is cut as soon as this one is
-        # durable. Until then a crash leaves either of the two under this name.
+        # The previous snapshot is not kept, because the log is truncated as soon as this one is
+        # durable. Until then, a crash leaves one of the two under this name.
         self._files.rename(path, self.current)
-        self._files.sync_folder(self._folder)
+        self._files.sync_directory(self._directory)
 
     def _is_newer(self, meta: SnapshotMeta) -> bool:
-        """Tell whether the current snapshot, perhaps received meanwhile, is past this one."""
+        """Return whether a newer snapshot was received while this one was being written."""
         try:
             current = self.read_meta()
         except CorruptRecord:
-            return False  # The one just written and verified is better.
+            return False  # The snapshot that was just written and verified replaces it.
         return current is not None and current.last_index > meta.last_index
 
     def read_meta(self) -> SnapshotMeta | None:
-        """Return what the current snapshot covers, or None if there is none.
-
-        Checks the beginning of the file only; `load` checks all of it.
-
-        Raises:
-            CorruptRecord: The beginning is damaged.
-            UnsupportedFormat: Another version of raftq wrote it.
-        """
-        if self.current.name not in self._files.names(self._folder):
+        """Return the current snapshot's metadata, or None. Only the start of the file is
+        verified."""
+        if self.current.name not in self._files.names(self._directory):
             return None
         return decode_meta(self.current, next(read_records(self._files, self.current)))
 
     def load(self) -> "OpenSnapshot | None":
         """Open the current snapshot, or return None if there is none.
 
-        Raises:
-            CorruptRecord: It is damaged. Also raised while reading the chunks.
-            UnsupportedFormat: Another version of raftq wrote it.
+        This call and its chunks raise CorruptRecord or UnsupportedFormat if it is unreadable.
         """
         return _load(self._files, self.current)
 
     def open_current(self) -> tuple[SnapshotMeta, ChunkIndex]:
-        """Open the current snapshot, which was verified when it was written.
-
-        Raises:
-            CorruptRecord: Its beginning is damaged.
-        """
+        """Open the current snapshot, which must exist and was verified when it was written."""
         opened = self.load()
         assert opened is not None, "a snapshot that was written is there"
         return opened.meta, opened.keyed
 
 
 class OpenSnapshot(NamedTuple):
-    """A snapshot that is being read."""
-
     meta: SnapshotMeta
     chunks: Iterator[bytes]
-    """Those without a key; only reading them to the end verifies the file."""
+    """The unkeyed chunks. The file is verified only once they have been read to the end."""
     keyed: ChunkIndex
-    """Reads the others, after that; to be closed."""
+    """Reads the keyed chunks after that. The caller must close it."""
 
 
-def has_snapshot(files: Files, folder: Path) -> bool:
-    """Tell whether a stopped node's folder has a snapshot, under either of its names."""
-    return not {SNAPSHOT_NAME, _ASIDE}.isdisjoint(files.names(folder))
+def has_snapshot(files: Files, directory: Path) -> bool:
+    """Return whether a stopped node's directory has a snapshot under either of its names."""
+    return not {SNAPSHOT_NAME, _ASIDE}.isdisjoint(files.names(directory))
 
 
-def read_snapshot(files: Files, folder: Path) -> OpenSnapshot | None:
-    """Return the snapshot that a stopped node would start from, as `load` does; changes nothing.
-
-    Raises:
-        CorruptRecord: It is damaged.
-        UnsupportedFormat: Another version of raftq wrote it.
-    """
-    # A node that was stopped between two renames left it under the other name.
-    return _load(files, folder / SNAPSHOT_NAME) or _load(files, folder / _ASIDE)
+def read_snapshot(files: Files, directory: Path) -> OpenSnapshot | None:
+    """Open the snapshot from which a stopped node would start, without changing any file."""
+    # A node that stopped between the two renames left it under the temporary name.
+    return _load(files, directory / SNAPSHOT_NAME) or _load(files, directory / _ASIDE)
 
 
 def _load(files: Files, path: Path) -> OpenSnapshot | None:
@@ -225,21 +192,11 @@ def _load(files: Files, path: Path) -> OpenSnapshot | None:
 
 
 def decode_meta(path: Path, record: Record) -> SnapshotMeta:
-    """Return the meta of a snapshot's first record.
-
-    Raises:
-        CorruptRecord: It is not one.
-    """
     return decode_description(_FORMAT, path, record, SnapshotMeta)
 
 
 def read_records(files: Files, path: Path) -> Iterator[Record]:
-    """Yield the meta record, then each chunk's, and check all of them and the end.
-
-    Raises:
-        CorruptRecord: Anything is damaged, missing or left over.
-        UnsupportedFormat: Another version of raftq wrote the file.
-    """
+    """Yield the metadata record and each chunk, verifying the whole file."""
     return read_chain(_FORMAT, files, path)
 
 

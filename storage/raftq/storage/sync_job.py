@@ -1,9 +1,8 @@
-"""One group commit: the part of the journal that runs beside the loop.
+"""One group commit: the part of the journal's work that can run on another thread.
 
-Owns the order in which files are made durable, created and removed. Does not own what is written:
-`Journal.begin_sync` did that. Invariants: a segment is created only after the one before it is
-durable to its end, with its own header and name durable, and named by the extent, before anyone
-writes to it; a segment is removed only when the extent begins behind it.
+A segment is created only after the previous one is completely durable. Its header, its name and an
+extent that includes it are durable before anything is written to it. A segment is removed only
+after the extent excludes it.
 """
 
 from pathlib import Path
@@ -18,32 +17,44 @@ _SMALL_BYTES: Final = 64 * KIB
 
 
 class SyncJob:
-    """Makes what was written durable, then does the housekeeping behind it.
+    """Syncs a written batch, then creates and removes segments. It shares no state with the
+    loop."""
 
-    It touches nothing that the loop's thread uses meanwhile.
-    """
-
-    __slots__ = ("_extent", "_file", "_files", "_folder", "_forgotten", "_next", "failure",
-                 "is_done", "next_file", "sequence", "wrote_bytes")  # fmt: skip
+    __slots__ = (
+        "_directory",
+        "_dropped",
+        "_extent",
+        "_file",
+        "_files",
+        "_is_padded",
+        "_next",
+        "failure",
+        "is_done",
+        "next_file",
+        "sequence",
+        "wrote_bytes",
+    )  # fmt: skip
 
     def __init__(
         self,
         files: Files,
-        folder: Path,
+        directory: Path,
         file: WritableFile,
         *,
         sequence: int,
         wrote_bytes: int,
         next_segment: tuple[str, bytes] | None,
-        forgotten: str | None,
+        dropped: str | None,
         extent: Extent | None,
+        is_padded: bool = False,
     ) -> None:
         self._files = files
-        self._folder = folder
+        self._directory = directory
         self._file = file
         self._next = next_segment
-        self._forgotten = forgotten
+        self._dropped = dropped
         self._extent = extent
+        self._is_padded = is_padded
         self.sequence: Final = sequence
         self.wrote_bytes: Final = wrote_bytes
         self.next_file: WritableFile | None = None
@@ -52,42 +63,42 @@ class SyncJob:
 
     @property
     def is_small(self) -> bool:
-        """Whether it is one sync of few bytes, and no housekeeping."""
-        has_more = self._next is not None or self._forgotten is not None
+        """Whether the job is a single sync of a small batch."""
+        has_more = self._next is not None or self._dropped is not None
         return not has_more and self.wrote_bytes <= _SMALL_BYTES
 
     def run(self) -> None:
-        """Sync; then create the next segment and remove a forgotten one, if asked to. Blocks.
-
-        Raises:
-            SyncFailed: Never retry: the kernel may have dropped the pages.
-        """
+        """Run the job, blocking. Never retry after SyncFailed: the kernel may have dropped the
+        pages."""
         try:
+            if self._next is not None and self._is_padded:
+                self._file.pad(0)  # Only the last segment may end in zeros.
             self._file.sync()
             if self._next is not None:
-                self.next_file = create_segment(self._files, self._folder, *self._next)
+                self.next_file = create_segment(self._files, self._directory, *self._next)
             if self._extent is not None:
-                write_extent(self._files, self._folder, self._extent)
-            if self._forgotten is not None:
-                # Not synced: should a crash bring it back, it is older than the extent.
-                self._files.remove(self._folder / self._forgotten)
+                write_extent(self._files, self._directory, self._extent)
+            if self._dropped is not None:
+                # The removal is not synced. If a crash undoes it, the extent marks the file as
+                # obsolete.
+                self._files.remove(self._directory / self._dropped)
         except OSError as error:
-            self.failure = sync_failed(self._folder, error)
+            self.failure = sync_failed(self._directory, error)
             raise self.failure from error
         self.is_done = True
 
 
-def create_segment(files: Files, folder: Path, name: str, header: bytes) -> WritableFile:
-    """Create a segment whose name and header are durable, and return it open.
+def create_segment(files: Files, directory: Path, name: str, header: bytes) -> WritableFile:
+    """Durably create a segment with its header, and return it open.
 
-    One of that name without records is replaced: never is there none where the extent names one.
+    An existing empty segment is replaced atomically, so one that the extent lists is never absent.
     """
-    replace_file(files, folder / name, header)
-    return files.open_append(folder / name)
+    replace_file(files, directory / name, header)
+    return files.open_append(directory / name)
 
 
 def sync_failed(path: Path, error: OSError) -> SyncFailed:
-    """Return the error that stops a node whose disk did not take a write."""
+    """Return the error that stops a node after a failed write."""
     return SyncFailed(
         f"writing to {path} failed: {error.strerror or error}. The node stops, because what it "
         "wrote may be lost; check the disk (space, health), then start the node again",

@@ -1,8 +1,7 @@
-"""The vote file: the term and the vote, durable before anyone can learn of them.
+"""Stores `currentTerm` and `votedFor` durably before the node responds (Raft dissertation, 3.8).
 
-Owns one small file, replaced as a whole. Does not own elections. Invariants: the term never goes
-back, and within a term a given vote never changes; either would let this node vote twice.
-Source: Raft dissertation, section 3.8 (currentTerm and votedFor are persisted before answering).
+The term never decreases, and a vote never changes within a term. Either would let the node vote
+twice.
 """
 
 from pathlib import Path
@@ -20,7 +19,7 @@ class _Vote(msgspec.Struct, array_like=True, frozen=True):
 
 
 class VoteFile:
-    """Term and vote of one node. Open one with `VoteFile.open`."""
+    """The term and vote of one node. Create one with `VoteFile.open`."""
 
     def __init__(self, files: Files, path: Path, term: int, voted_for: str | None) -> None:
         self._files = files
@@ -30,28 +29,22 @@ class VoteFile:
 
     @classmethod
     def open(cls, files: Files, path: Path) -> "VoteFile":
-        """Read the file; a missing one is term 0 without a vote, and is there from now on.
+        """Read the file, or create it with term 0 and no vote.
 
-        Raises:
-            CorruptRecord: The file is damaged; a node that forgot its vote must not start.
-            UnsupportedFormat: Another version of raftq wrote it.
-            SyncFailed: The node must not start.
+        If this raises a StorageError, the node must not start, because it may have lost its vote.
         """
         term, voted_for = 0, None
         if path.name in files.names(path.parent):
             term, voted_for = read_vote(path, read_file(files, path))
         vote = cls(files, path, term, voted_for)
-        # What can be read may be on no disk: the process before was killed, or stopped, between
-        # the rename and the end of a sync. Others learn of this vote from now on.
+        # Rewrite the file, because it may be only in the page cache: the previous process may have
+        # died between the rename and the sync, and peers are about to rely on this vote.
         vote._write(term, voted_for)
         return vote
 
     def store(self, term: int, voted_for: str | None) -> None:
-        """Return once the term and the vote survive a power cut. Blocks.
-
-        Raises:
-            SyncFailed: They may or may not; the node must stop.
-        """
+        """Block until the term and vote are durable. If this raises SyncFailed, the node must
+        stop."""
         assert term >= self.term, f"term {term} is older than the stored {self.term}"
         assert term > self.term or self.voted_for in (None, voted_for), (
             f"the vote of term {term} was given to {self.voted_for}, not to {voted_for}"
@@ -73,12 +66,7 @@ class VoteFile:
 
 
 def read_vote(path: Path, data: bytes) -> tuple[int, str | None]:
-    """Return (term, voted_for) from the bytes of a vote file.
-
-    Raises:
-        CorruptRecord: The bytes are damaged.
-        UnsupportedFormat: Another version of raftq wrote them.
-    """
+    """Decode (term, voted_for); raise CorruptRecord or UnsupportedFormat if that fails."""
     record = read_record(data, 0, 0)
     if record is None or record.tag != VOTE or record.end != len(data):
         raise corrupt(path, 0, "the stored vote is unreadable")

@@ -54,7 +54,7 @@ async def read_all(backup: Backup) -> Sequence[bytes]:
 
 
 @asynchronous
-async def test_it_fails_and_makes_room_for_another() -> None:
+async def test_a_failed_backup_does_not_block_the_next_one() -> None:
     machine = Machine(Damaged())
     machine.apply(entry(Enqueue("q", [NewTask(task_id(1), b"payload")])), 1)
     ended: list[bool] = []

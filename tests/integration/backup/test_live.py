@@ -1,4 +1,4 @@
-"""Backups of a cluster that works: consistent, and never without what was acknowledged before."""
+"""Backups of a running cluster are consistent and contain every acknowledged write."""
 
 import time
 from collections.abc import Generator
@@ -9,8 +9,9 @@ from tests.support.clusters import raftq, start_raftq, wait_until
 from tests.support.nodes import state_hash
 from tests.support.old_and_new import Killer, back_up, content, holds, loaded, parsed, restored
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import Client
+from raftq.local_cluster import LocalCluster
+from raftq.selftest.bench.machine import has_children
 
 LARGE_TASKS = 60
 LARGE_BYTES = 1024 * 1024
@@ -29,7 +30,7 @@ def fill(cluster: LocalCluster) -> None:
             client.enqueue("large", bytes(LARGE_BYTES))
 
 
-def test_under_load_and_snapshots_each_node_gives_what_was_acknowledged_before(
+def test_a_backup_from_any_node_under_load_contains_all_acknowledged_tasks(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     indexes: list[int] = []
@@ -39,33 +40,33 @@ def test_under_load_and_snapshots_each_node_gives_what_was_acknowledged_before(
             for node in cluster.nodes:
                 file = tmp_path / f"{round_}-{node.id}"
                 before = load.acknowledged
-                facts = back_up(file, cluster, "--http", node.http)
+                report = back_up(file, cluster, "--http", node.http)
                 meta, machine = content(file)
                 assert holds(machine, before), "a write acknowledged before is missing"
-                assert (meta.node, facts["state_hash"]) == (node.id, machine.state_hash)
+                assert (meta.node, report["state_hash"]) == (node.id, machine.state_hash)
                 indexes.append(meta.index)
     assert indexes == sorted(indexes), "later backups are of later states"
     assert len(set(indexes)) > 3, "there was load"
     assert not list(tmp_path.glob("*.new"))
 
 
-def test_a_backup_of_a_still_cluster_has_the_hash_that_all_nodes_report(
+def test_a_backup_of_an_idle_cluster_has_the_hash_that_all_nodes_report(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     with loaded(cluster) as load:
         wait_until(lambda: len(load.acknowledged) > 20)
     agreed = state_hash(cluster)
-    facts = back_up(tmp_path / "a", cluster)
-    assert facts["state_hash"] == agreed
+    report = back_up(tmp_path / "a", cluster)
+    assert report["state_hash"] == agreed
     leader = cluster.wait_leader().id
-    assert facts["node"] != leader, "a follower is asked: the leader has enough to do"
+    assert report["node"] != leader, "a follower is asked: the leader has enough to do"
     verified = parsed(raftq("backup", "verify", str(tmp_path / "a"), "--json"))
     assert verified["state_hash"] == agreed
     assert verified["queues"] == {"saved": {"ready": len(load.acknowledged)}}
 
 
 @pytest.mark.parametrize("victim", ["leader", "asked follower"])
-def test_a_node_that_is_killed_meanwhile_costs_a_repetition_and_no_task(
+def test_a_backup_is_retried_when_its_node_is_killed(
     cluster: LocalCluster, tmp_path: Path, victim: str
 ) -> None:
     fill(cluster)
@@ -88,7 +89,7 @@ def test_a_node_that_is_killed_meanwhile_costs_a_repetition_and_no_task(
         assert client.queue("large").counts["ready"] == LARGE_TASKS
 
 
-def test_a_backup_begun_without_a_leader_waits_for_the_next_one(
+def test_a_backup_started_without_a_leader_waits_for_the_next_one(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     with loaded(cluster) as load:
@@ -111,15 +112,10 @@ def test_an_interrupted_command_leaves_no_file_and_no_child(
     command.communicate()
     assert not new.exists()
 
-    def no_children() -> bool:
-        pids = [node.process.pid for node in cluster.nodes if node.process is not None]
-        tasks = [task for pid in pids for task in Path(f"/proc/{pid}/task").iterdir()]
-        return not any((task / "children").read_text() for task in tasks)
-
-    wait_until(no_children)
+    wait_until(lambda: not any(has_children(node.pid) for node in cluster.nodes))
 
 
-def test_without_a_majority_the_command_ends_in_time_and_leaves_nothing(
+def test_without_a_majority_the_command_times_out_and_leaves_nothing(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     for node in cluster.nodes[1:]:
@@ -133,7 +129,7 @@ def test_without_a_majority_the_command_ends_in_time_and_leaves_nothing(
     assert list(tmp_path.glob("a*")) == []
 
 
-def test_an_existing_file_is_kept_unless_told_otherwise(
+def test_an_existing_file_is_not_overwritten_by_default(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "a"

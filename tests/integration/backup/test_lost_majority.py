@@ -1,4 +1,4 @@
-"""The majority is gone with its disks: what the survivor has begins a new cluster."""
+"""A new cluster can be recovered from the survivor after a majority has lost its disks."""
 
 import shutil
 import signal
@@ -22,8 +22,8 @@ from tests.support.old_and_new import (
     views_of,
 )
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.client import Client
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 
 @pytest.fixture
@@ -37,14 +37,14 @@ def lose_majority(cluster: LocalCluster) -> NodeProcess:
     survivor, *lost = cluster.nodes
     for node in lost:
         node.kill()
-        shutil.rmtree(node.folder)
+        shutil.rmtree(node.directory)
     return survivor
 
 
 def confirm(survivor: NodeProcess, file: Path, answer: str) -> tuple[int, str]:
     """Run `raftq recover` and type an answer."""
     ended = subprocess.run(
-        [sys.executable, "-m", "raftq.cli.main", "recover", str(survivor.folder), str(file)],
+        [sys.executable, "-m", "raftq.cli.main", "recover", str(survivor.directory), str(file)],
         input=answer,
         capture_output=True,
         text=True,
@@ -55,7 +55,7 @@ def confirm(survivor: NodeProcess, file: Path, answer: str) -> tuple[int, str]:
     return ended.returncode, ended.stderr
 
 
-def test_what_had_reached_the_survivor_goes_on_in_a_new_cluster(
+def test_the_tasks_of_the_survivor_continue_in_a_new_cluster(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     with loaded(cluster) as load:
@@ -66,12 +66,12 @@ def test_what_had_reached_the_survivor_goes_on_in_a_new_cluster(
     assert stale["state_hash"] == agreed, "a stale backup needs no majority"
     survivor.stop()
 
-    before = {path: path.stat().st_mtime_ns for path in survivor.folder.rglob("*")}
-    found = parsed(raftq("recover", str(survivor.folder), "--json"))
+    before = {path: path.stat().st_mtime_ns for path in survivor.directory.rglob("*")}
+    found = parsed(raftq("recover", str(survivor.directory), "--json"))
     assert found["state_hash"] == agreed
     code, words = confirm(survivor, tmp_path / "a.backup", f"{survivor.id}\n")
     assert code == 0 and "LOST" in words and f"({survivor.id})" in words
-    after = {path: path.stat().st_mtime_ns for path in survivor.folder.rglob("*")}
+    after = {path: path.stat().st_mtime_ns for path in survivor.directory.rglob("*")}
     changed = {path.name for path in after if after[path] != before.get(path)}
     assert changed <= {"lock"} and before.keys() == after.keys(), "the survivor stays as it was"
 
@@ -89,7 +89,7 @@ def test_nothing_is_written_without_confirmation(cluster: LocalCluster, tmp_path
     with Client(cluster.addresses) as client:
         client.enqueue("q", b"x")
     survivor = lose_majority(cluster)
-    running = raftq("recover", str(survivor.folder), str(tmp_path / "a"), "--yes-lose-data")
+    running = raftq("recover", str(survivor.directory), str(tmp_path / "a"), "--yes-lose-data")
     assert running.code == 1 and "in use by process" in running.err
     survivor.stop()
     for answer in ("", "\n", "yes\n", "n2\n"):
@@ -97,7 +97,7 @@ def test_nothing_is_written_without_confirmation(cluster: LocalCluster, tmp_path
         assert code == 1 and "not confirmed; nothing was written" in words, answer
     assert not (tmp_path / "a").exists()
     (tmp_path / "a").write_text("precious")
-    there = raftq("recover", str(survivor.folder), str(tmp_path / "a"), "--yes-lose-data")
+    there = raftq("recover", str(survivor.directory), str(tmp_path / "a"), "--yes-lose-data")
     assert there.code == 1 and "exists; name a new file" in there.err
     assert (tmp_path / "a").read_text() == "precious"
 
@@ -111,8 +111,10 @@ def test_entries_that_were_never_committed_are_kept(cluster: LocalCluster, tmp_p
     task_id = uuid4()
     body = f'{{"tasks": [{{"id": "{task_id}", "payload": "x"}}], "timeout_ms": 300}}'.encode()
     answer = call(leader, "POST", "/v1/queues/q/tasks", body)
-    assert answer.status == 504, "nobody knows"
+    assert answer.status == 504, "the outcome is unknown"
     survivor = lose_majority(cluster)
     survivor.stop()
-    assert raftq("recover", str(survivor.folder), str(tmp_path / "a"), "--yes-lose-data").code == 0
+    assert (
+        raftq("recover", str(survivor.directory), str(tmp_path / "a"), "--yes-lose-data").code == 0
+    )
     assert holds(content(tmp_path / "a")[1], {task_id})

@@ -1,4 +1,4 @@
-"""The commands of docs/operating/backup.md and lost-majority.md do what the pages say."""
+"""The commands in docs/operating/backup.md work as documented."""
 
 import os
 import re
@@ -11,18 +11,19 @@ from pathlib import Path
 
 import pytest
 from tests.support.clusters import ENVIRONMENT
+from tests.support.manual import Page
 from tests.support.nodes import state_hash
 from tests.support.old_and_new import content
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import Client
+from raftq.local_cluster import LocalCluster
 
-OPERATING = Path(__file__).parents[3] / "docs" / "operating"
+PAGE = Page("operating/backup.md")
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Generator[LocalCluster]:
-    """A cluster whose folders are where the pages have them, with some tasks."""
+    """A cluster with some tasks."""
     with LocalCluster(tmp_path / "data") as started:
         with Client(started.addresses) as client:
             for number in range(5):
@@ -30,60 +31,61 @@ def cluster(tmp_path: Path) -> Generator[LocalCluster]:
         yield started
 
 
-def commands(page: str) -> list[list[str]]:
-    """Return the commands that a page marks as a shell's."""
-    text = (OPERATING / page).read_text()
-    blocks = re.findall(r"^( *)```sh\n(.*?)^ *```$", text, re.M | re.S)
-    lines = [line.strip() for _, block in blocks for line in block.splitlines()]
-    assert all(line.startswith("raftq ") for line in lines), lines
-    return [shlex.split(line)[1:] for line in lines]
+def commands(heading: str, data: str) -> list[list[str]]:
+    """Return the arguments of a section's `raftq` commands, with `data` for /var/lib/raftq."""
+    section = PAGE.text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    blocks = re.findall(r"^ *```sh\n(.*?)^ *```$", section, re.M | re.S)
+    lines = [line.strip() for block in blocks for line in block.splitlines()]
+    assert lines and all(line.startswith("raftq ") for line in lines), lines
+    return [shlex.split(line.replace("/var/lib/raftq", data))[1:] for line in lines]
 
 
-def run(words: list[str], folder: Path, cluster: LocalCluster) -> str:
+def run(words: list[str], directory: Path, cluster: LocalCluster) -> str:
     ended = subprocess.run(
         [sys.executable, "-m", "raftq.cli.main", *words],
+        input="n1\n",  # `raftq recover` asks for the node's id.
         capture_output=True,
         text=True,
         check=False,
         timeout=60,
-        cwd=folder,
+        cwd=directory,
         env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses},
     )
     assert ended.returncode == 0, (words, ended.stderr)
     return ended.stdout
 
 
-def test_the_commands_of_the_page_on_backups_work(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_a_backup_is_taken_and_restored(cluster: LocalCluster, tmp_path: Path) -> None:
     agreed = state_hash(cluster)
-    told = [(words, run(words, tmp_path, cluster)) for words in commands("backup.md")]
-    assert [words[0] for words, _ in told].count("restore") == 2
-    for words, out in told:
-        assert agreed in out, words
-    assert (tmp_path / "restored" / "n3" / "identity").exists()
+    for heading in ("Take a backup", "Restore a backup", "Test a restore"):
+        for words in commands(heading, "restored"):
+            assert agreed in run(words, tmp_path, cluster), words
+    assert (tmp_path / "restored" / "n1" / "identity").exists()
 
 
 @pytest.mark.parametrize("is_taken", [True, False])
 def test_the_cron_line_of_the_page_keeps_two_days(tmp_path: Path, *, is_taken: bool) -> None:
-    (line,) = re.findall(
-        r"^```cron\n(.*?)^```$", (OPERATING / "backup.md").read_text(), re.M | re.S
-    )
+    (crontab,) = PAGE.blocks("cron")
+    line = crontab.splitlines()[-1]
     minute, *stars = line.split()[:5]
     assert minute.isdecimal() and stars == ["*"] * 4
     assert "%" not in line.replace("\\%", ""), "cron would cut the line there"
-    folder, programs = tmp_path / "backups", tmp_path / "bin"
-    folder.mkdir()
+    directory, programs = tmp_path / "backups", tmp_path / "bin"
+    directory.mkdir()
     programs.mkdir()
     for hours in range(1, 24 * 40):
-        old = folder / f"{hours}.backup"
+        old = directory / f"{hours}.backup"
         old.touch()
         os.utime(old, (time.time() - hours * 3_600 + 60,) * 2)
     raftq = programs / "raftq"
     raftq.write_text('#!/bin/sh\n: > "$2"\n' if is_taken else "#!/bin/sh\nexit 1\n")
     raftq.chmod(0o755)
-    command = line.split(None, 5)[5].replace("\\%", "%").replace("/var/backups/raftq", str(folder))
+    command = (
+        line.split(None, 5)[5].replace("\\%", "%").replace("/var/backups/raftq", str(directory))
+    )
     path = f"{programs}:{os.environ['PATH']}"
     ended = subprocess.run(["sh", "-c", command], env={"PATH": path}, check=False)
-    kept = {each.stem for each in folder.iterdir()}
+    kept = {each.stem for each in directory.iterdir()}
     if is_taken:
         assert ended.returncode == 0
         (new,) = (name for name in kept if not name.isdecimal())
@@ -93,13 +95,9 @@ def test_the_cron_line_of_the_page_keeps_two_days(tmp_path: Path, *, is_taken: b
         assert ended.returncode != 0 and len(kept) == 24 * 40 - 1
 
 
-def test_the_commands_of_the_page_on_lost_majorities_work(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_a_survivor_is_recovered_into_a_backup(cluster: LocalCluster, tmp_path: Path) -> None:
     agreed = state_hash(cluster)
     cluster.kill_all()
-    told = [(words, run(words, tmp_path, cluster)) for words in commands("lost-majority.md")]
-    assert [words[0] for words, _ in told] == ["recover", "recover", "backup", "restore"]
-    for words, out in told:
-        assert agreed in out, words
+    for words in commands("Recover from a lost majority", "data"):
+        assert agreed in run(words, tmp_path, cluster), words
     assert content(tmp_path / "survivor.backup")[0].state_hash == agreed

@@ -1,4 +1,4 @@
-"""A restored cluster: the backup's state on every node, no task lost, no way back to the old."""
+"""A restored cluster has the backup's state on every node and is isolated from the old one."""
 
 import json
 import os
@@ -22,18 +22,18 @@ from tests.support.old_and_new import (
     views_of,
 )
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import Client, LeaseLost, TaskState
+from raftq.local_cluster import LocalCluster
 from raftq.protocol import limits
 
 
 class Saved:
-    """An old cluster that was backed up under load, and went on afterwards."""
+    """A cluster that was backed up under load and kept running afterwards."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.file = folder / "a.backup"
-        self.old = LocalCluster(folder / "old", settings={"snapshot-entries": "40"})
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.file = directory / "a.backup"
+        self.old = LocalCluster(directory / "old", settings={"snapshot-entries": "40"})
         self.old.start()
         with Client(self.old.addresses) as client:
             client.enqueue("held", b"held")
@@ -42,7 +42,7 @@ class Saved:
             with loaded(self.old) as load:
                 wait_until(lambda: len(load.acknowledged) > 100)
                 self.before = load.acknowledged
-                self.facts = back_up(self.file, self.old)
+                self.report = back_up(self.file, self.old)
                 wait_until(lambda: len(load.acknowledged) > len(self.before) + 20)
             self.acknowledged = load.acknowledged
             self.later_tokens = [
@@ -65,25 +65,25 @@ def new(saved: Saved, tmp_path: Path) -> Generator[LocalCluster]:
         cluster.stop()
 
 
-def test_every_node_begins_with_the_state_of_the_backup(saved: Saved, new: LocalCluster) -> None:
+def test_every_node_starts_with_the_state_of_the_backup(saved: Saved, new: LocalCluster) -> None:
     for node in new.nodes:
-        assert _inspected_snapshot(node.folder)["state_hash"] == saved.facts["state_hash"]
+        assert _inspected_snapshot(node.directory)["state_hash"] == saved.report["state_hash"]
     new.start()
     wait_until(lambda: len({str(view["applied_index"]) for view in views_of(new)}) == 1)
     for view in views_of(new):
-        assert view["state_hash"] == saved.facts["state_hash"]
-        assert view["cluster_id"] not in ("", saved.facts["cluster_id"])
-        # A leader's first entry follows, and lists with the members' data folders.
-        assert int(str(view["applied_index"])) > int(str(saved.facts["index"]))
+        assert view["state_hash"] == saved.report["state_hash"]
+        assert view["cluster_id"] not in ("", saved.report["cluster_id"])
+        # The leader then appends its first entry, and member lists with the directory ids.
+        assert int(str(view["applied_index"])) > int(str(saved.report["index"]))
 
 
-def _inspected_snapshot(folder: Path) -> dict[str, object]:
-    """Return what `raftq inspect` says of the one snapshot in a folder."""
-    ended = raftq("inspect", str(folder), "--json")
+def _inspected_snapshot(directory: Path) -> dict[str, object]:
+    """Return the details that `raftq inspect` reports for the snapshot in a directory."""
+    ended = raftq("inspect", str(directory), "--json")
     assert ended.code == 0, ended.out
-    (facts,) = [each["facts"] for each in json.loads(ended.out) if each["kind"] == "snapshot"]
-    assert isinstance(facts, dict)
-    return cast("dict[str, object]", facts)
+    (report,) = [each["facts"] for each in json.loads(ended.out) if each["kind"] == "snapshot"]
+    assert isinstance(report, dict)
+    return cast("dict[str, object]", report)
 
 
 def test_every_task_acknowledged_before_the_backup_runs_once_and_no_other(
@@ -122,21 +122,21 @@ def test_a_worker_of_the_old_cluster_settles_nothing_in_the_new_one(
         assert client.task(saved.held_id).state is TaskState.LEASED
 
 
-def test_a_node_of_the_old_cluster_is_refused_by_the_new_one(
+def test_a_node_of_the_old_cluster_is_rejected_by_the_new_one(
     saved: Saved, new: LocalCluster
 ) -> None:
     new.start()
     third = new.nodes[2]
     third.stop()
-    shutil.rmtree(third.folder)
-    shutil.copytree(saved.old.nodes[2].folder, third.folder)
+    shutil.rmtree(third.directory)
+    shutil.copytree(saved.old.nodes[2].directory, third.directory)
     third.start()
     wait_until(lambda: "belongs to cluster" in "".join(node.last_words() for node in new.nodes))
     assert not third.is_ready()
     done = drain(new)
-    assert saved.before <= set(done), "the two others go on with what was restored"
+    assert saved.before <= set(done), "the two others continue with what was restored"
     views = {str(view["node"]): view for view in views_of(new)}
-    assert views["n1"]["cluster_id"] == views["n2"]["cluster_id"] != saved.facts["cluster_id"]
+    assert views["n1"]["cluster_id"] == views["n2"]["cluster_id"] != saved.report["cluster_id"]
     assert not third.is_ready()
 
 
@@ -146,11 +146,11 @@ def test_nodes_restored_one_by_one_with_the_printed_id_are_one_cluster(
     new = LocalCluster(tmp_path / "new")
     first, *others = new.nodes
     common = ("restore", str(saved.file), *members_option(new), "--json")
-    printed = parsed(raftq(*common, "--node-id", first.id, "--data-dir", str(first.folder)))
+    printed = parsed(raftq(*common, "--node-id", first.id, "--data-dir", str(first.directory)))
     for node in others:
         again = parsed(
             raftq(
-                *(*common, "--node-id", node.id, "--data-dir", str(node.folder)),
+                *(*common, "--node-id", node.id, "--data-dir", str(node.directory)),
                 *("--cluster-id", str(printed["cluster_id"])),
             )
         )
@@ -159,44 +159,44 @@ def test_nodes_restored_one_by_one_with_the_printed_id_are_one_cluster(
         assert saved.before <= set(drain(new))
 
 
-def test_the_words_of_a_restore_are_the_commands_for_the_other_nodes(
-    saved: Saved, tmp_path: Path
-) -> None:
+def test_a_restore_prints_the_commands_for_the_other_nodes(saved: Saved, tmp_path: Path) -> None:
     new = LocalCluster(tmp_path / "new")
     option = members_option(new)
     first = raftq(
         *("restore", str(saved.file), *option),
-        *("--node-id", "n1", "--data-dir", str(new.nodes[0].folder)),
+        *("--node-id", "n1", "--data-dir", str(new.nodes[0].directory)),
     )
     assert first.code == 0, first.err
     commands = [line.split() for line in first.out.splitlines() if line.startswith("    raftq")]
     assert len(commands) == 2
     for command, node in zip(commands, new.nodes[1:], strict=True):
-        words = [str(node.folder) if word == "DIR" else word for word in command[1:]]
+        words = [str(node.directory) if word == "DIR" else word for word in command[1:]]
         assert raftq(*words).code == 0
     with new:
         assert saved.before <= set(drain(new))
 
 
-def test_a_restore_writes_into_nothing_that_is_there(saved: Saved, tmp_path: Path) -> None:
+def test_a_restore_overwrites_nothing(saved: Saved, tmp_path: Path) -> None:
     new = LocalCluster(tmp_path / "new")
     option = members_option(new)
-    used = saved.old.nodes[0].folder
+    used = saved.old.nodes[0].directory
     before = {path: path.read_bytes() for path in used.rglob("*") if path.is_file()}
-    for folder in (used, tmp_path / "foreign"):
-        folder.mkdir(exist_ok=True)
-        if folder != used:
-            (folder / "mine").write_text("precious")
+    for directory in (used, tmp_path / "foreign"):
+        directory.mkdir(exist_ok=True)
+        if directory != used:
+            (directory / "mine").write_text("precious")
         ended = raftq(
-            *("restore", str(saved.file), *option, "--node-id", "n1", "--data-dir", str(folder))
+            *("restore", str(saved.file), *option, "--node-id", "n1", "--data-dir", str(directory))
         )
-        assert ended.code == 1 and str(folder) in ended.err, ended.err
+        assert ended.code == 1 and str(directory) in ended.err, ended.err
     after = {path: path.read_bytes() for path in used.rglob("*") if path.is_file()}
     assert {path.name for path in before} == {path.name for path in after}
     assert all(after[path] == data for path, data in before.items() if path.name != "lock")
 
 
-def test_a_damaged_backup_is_refused_before_anything_is_made(saved: Saved, tmp_path: Path) -> None:
+def test_a_damaged_backup_is_rejected_before_anything_is_created(
+    saved: Saved, tmp_path: Path
+) -> None:
     data = bytearray(saved.file.read_bytes())
     data[len(data) // 2] ^= 1
     damaged = tmp_path / "damaged"
@@ -215,7 +215,7 @@ def test_a_damaged_backup_is_refused_before_anything_is_made(saved: Saved, tmp_p
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (("--node-id", "n1"), "belong together"),
+        (("--node-id", "n1"), "must be used together"),
         ((), "name each node once"),
         (("--node", "n1=x", "--node", "n1=y"), "name each node once"),
         (("--node", "n1=x", "--node", "n2=x"), "name each node once"),
@@ -223,7 +223,7 @@ def test_a_damaged_backup_is_refused_before_anything_is_made(saved: Saved, tmp_p
         (("--node", "n1=x", "--cluster-id", "short"), "32 hex digits"),
     ],
 )
-def test_a_restore_that_makes_no_sense_is_refused(
+def test_a_restore_with_invalid_arguments_is_rejected(
     saved: Saved, tmp_path: Path, options: tuple[str, ...], words: str
 ) -> None:
     before = set(os.listdir(tmp_path))
@@ -234,10 +234,10 @@ def test_a_restore_that_makes_no_sense_is_refused(
     assert set(os.listdir(tmp_path)) == before
 
 
-def test_the_id_of_the_old_cluster_is_refused(saved: Saved, tmp_path: Path) -> None:
+def test_the_id_of_the_old_cluster_is_rejected(saved: Saved, tmp_path: Path) -> None:
     ended = raftq(
         *("restore", str(saved.file), "--cluster", "n1=127.0.0.1:1"),
         *("--node-id", "n1", "--data-dir", str(tmp_path / "n1")),
-        *("--cluster-id", str(saved.facts["cluster_id"])),
+        *("--cluster-id", str(saved.report["cluster_id"])),
     )
-    assert ended.code == 2 and "that of the old cluster" in ended.err
+    assert ended.code == 2 and "the id of the old cluster" in ended.err

@@ -7,28 +7,29 @@ import subprocess
 import sys
 import sysconfig
 from contextlib import suppress
-from pathlib import Path
 
 import django
 import pytest
 from tests.support.clusters import ENVIRONMENT
+from tests.support.manual import Page
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import Client
+from raftq.local_cluster import LocalCluster
 
 URL_OF_PAGES = "raftq://127.0.0.1:7601,127.0.0.1:7602,127.0.0.1:7603"
+WORKER_COMMAND = re.compile(r"^(?:celery|dramatiq|python manage.py raftq_worker)\b.*", re.M)
 
 
 @pytest.fixture(scope="session")
 def python(tmp_path_factory):
-    """Has the wheel, and sees the other packages of this environment, but not their .pth files."""
-    folder = tmp_path_factory.mktemp("installed")
+    """An interpreter with the wheel and this environment's packages, but not their .pth files."""
+    directory = tmp_path_factory.mktemp("installed")
 
     def run(*words):
         subprocess.run([sys.executable, "-m", *words], check=True)
 
-    run("hatchling", "build", "-t", "wheel", "-d", folder)
-    run("venv", "--without-pip", folder)
+    run("hatchling", "build", "-t", "wheel", "-d", directory)
+    run("venv", "--without-pip", directory)
     run(
         "uv",
         "pip",
@@ -36,17 +37,17 @@ def python(tmp_path_factory):
         "--compile-bytecode",
         "--no-deps",
         "-p",
-        folder,
-        *folder.glob("*.whl"),
+        directory,
+        *directory.glob("*.whl"),
     )
-    (site,) = folder.glob("lib/*/site-packages")
+    (site,) = directory.glob("lib/*/site-packages")
     (site / "others.pth").write_text(sysconfig.get_path("purelib"))
-    return folder / "bin" / "python"
+    return directory / "bin" / "python"
 
 
 class Project:
-    def __init__(self, python, folder, cluster, client):
-        self.python, self.folder, self.cluster, self.client = python, folder, cluster, client
+    def __init__(self, python, directory, cluster, client):
+        self.python, self.directory, self.cluster, self.client = python, directory, cluster, client
         self.url = "raftq://" + ",".join(node.native for node in cluster.nodes)
         self.started = []
         self.prelude = ""
@@ -58,26 +59,24 @@ class Project:
         return text.replace(URL_OF_PAGES, self.url)
 
     def save(self, name, text):
-        (self.folder / name).parent.mkdir(exist_ok=True)
-        with (self.folder / name).open("a") as file:
+        (self.directory / name).parent.mkdir(exist_ok=True)
+        with (self.directory / name).open("a") as file:
             file.write(self._here(text))
 
     def save_page(self, name):
-        """Save the files of a page; return its commands to start, and its programs."""
-        text = Path(f"docs/howto/{name}.md").read_text()
-        blocks = re.findall(r"(?:Save this as `(\S+)`[^\n]*\n\n)?```python\n(.*?)```", text, re.S)
-        for path, code in blocks:
-            if path:
-                self.save(path, code)
-        return re.findall("Start `(.*?)`", text), [code for path, code in blocks if not path]
+        """Save the files of a manual page; return its worker commands and its programs."""
+        page = Page(f"integrations/{name}.md")
+        for path, code in page.files.items():
+            self.save(path, code)
+        return WORKER_COMMAND.findall("".join(page.blocks("sh"))), page.programs
 
     def start(self, command):
-        with (self.folder / "log").open("a") as log:
+        with (self.directory / "log").open("a") as log:
             words = command.replace("python manage.py", "manage").split()
             self.started.append(
                 subprocess.Popen(
                     [self.python, "-m", *words],
-                    cwd=self.folder,
+                    cwd=self.directory,
                     env=ENVIRONMENT,
                     stdout=log,
                     stderr=log,
@@ -87,10 +86,10 @@ class Project:
         return self.started[-1]
 
     def run(self, program):
-        """Run a program, which must print what its comments say."""
+        """Run a program and compare its output with its comments."""
         ended = subprocess.run(
             [self.python, "-c", self.prelude + self._here(program)],
-            cwd=self.folder,
+            cwd=self.directory,
             env=ENVIRONMENT,
             capture_output=True,
             text=True,
@@ -100,7 +99,9 @@ class Project:
         assert ended.stdout.splitlines() == re.findall(r"print\(.*\)  # (.*)", program)
 
     def lines(self, name, split=str.splitlines):
-        return split((self.folder / name).read_text() if (self.folder / name).exists() else "")
+        return split(
+            (self.directory / name).read_text() if (self.directory / name).exists() else ""
+        )
 
     def kill(self, process):
         with suppress(ProcessLookupError):

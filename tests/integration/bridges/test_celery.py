@@ -1,4 +1,4 @@
-"""What Celery's own tests (`make judges`) do not try: dying nodes and workers, and the page."""
+"""What Celery's own tests (`make test-celery`) omit: node and worker crashes, and our manual."""
 
 from tests.support.clusters import wait_until
 
@@ -18,18 +18,29 @@ def note(text, seconds=0):
 def huge():
     return "x" * 9_000_000
 """
+APP_ON_THE_SAME_QUEUE = """
+from raftq import App
+
+app = App("raftq://127.0.0.1:7601,127.0.0.1:7602,127.0.0.1:7603")
+
+@app.task(queue="celery")
+def discount(amount: int) -> int:
+    return amount - 1
+"""
 
 
-def test_the_page_is_true_and_a_dying_leader_is_a_pause(project):
-    (celery, own), programs = project.save_page("celery")
+def test_manual_page_works_across_a_leader_failure(project):
+    (celery,), programs = project.save_page("celery")
+    project.save("moved.py", APP_ON_THE_SAME_QUEUE)
     project.save("shop.py", MORE)
     project.start(f"{celery} -c 2")
-    other = project.start(own)
+    other = project.start("raftq worker moved:app")
     for program in programs:
         project.run(program)
     project.run("""
 import raftq, shop, moved
 print("installed" in raftq.__file__)  # True
+print(len(shop.app.control.ping(timeout=10, limit=1)))  # 1
 both = [(shop.price.delay(n), moved.discount.enqueue(n)) for n in range(20)]
 print(sum(one.get(timeout=60) + other.result(60) for one, other in both))  # 740
 """)
@@ -47,7 +58,7 @@ print(type(huge.delay().get(timeout=30, propagate=False)).__name__)  # EncodeErr
     assert not [each for each in project.client.queues() if "reply" in each.queue]
 
 
-def test_only_a_dead_worker_loses_its_tasks(project):
+def test_only_a_dead_worker_loses_its_leases(project):
     project.save_page("celery")
     project.save("shop.py", MORE)
     first = project.start("celery -A shop worker -P solo")
@@ -84,7 +95,7 @@ print(results)  # {"'beat'"}
     project.kill(project.started[-1])
 
 
-def test_chords_priorities_prefixes_and_strange_payloads(project):
+def test_chords_priorities_prefixes_and_foreign_payloads(project):
     project.save_page("celery")
     project.client.enqueue("junk", b"\xff")
     project.run("""
@@ -119,14 +130,14 @@ print(order(URL + "/1"), order(URL + "/2", first_priority=0))  # [9, 3, 0] [0, 3
 secret = URL.replace("//", "//:hush@")
 other = Celery(broker=secret, backend=secret)
 print("hush" in other.connection().as_uri() + other.backend.as_uri() + other.bugreport())  # False
-told = other.connection().clone().info()
-print(told.pop("password"), "hush" in str(told))  # hush False
+info = other.connection().clone().info()
+print(info.pop("password"), "hush" in str(info))  # hush False
 """)
     assert project.client.queue("junk").counts["dead"] == 1
-    assert project.client.queue("1.celery").counts["ready"] == 3  # Given back at the close.
+    assert project.client.queue("1.celery").counts["ready"] == 3  # Requeued on close.
 
 
-def test_gevent_and_a_whole_cluster_that_goes_and_comes_back(project):
+def test_gevent_worker_survives_a_full_cluster_restart(project):
     project.save_page("celery")
     project.save("shop.py", MORE)  # Two URLs, so two clients.
     project.start("celery -A shop worker -P gevent -c 20")

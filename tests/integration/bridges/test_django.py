@@ -1,4 +1,4 @@
-"""Django on raftq; on SQLite, unless TEST_DJANGO_DATABASE has the settings of another."""
+"""Django on raftq. It uses SQLite unless TEST_DJANGO_DATABASE configures another database."""
 
 import os
 
@@ -47,13 +47,18 @@ def page(project):
     return found
 
 
-def test_the_page_is_true_and_a_dying_leader_is_a_pause(project, page):
+def test_manual_page_works_across_a_leader_failure(project, page):
     for command, program in zip(*page, strict=True):
         project.start(command)
         project.run(program)
     project.run(f"""
 import asyncio, datetime, pytest
 from django.tasks.exceptions import TaskResultDoesNotExist
+from raftq.django import enqueue_with_commit
+from shop.shipping import ship
+with transaction.atomic():
+    print(enqueue_with_commit(ship.draft("a table")).status().state)  # blocked
+print(ended(price.enqueue(2)).args)  # [2]
 results = [note.enqueue(n) for n in range(50)]
 {project.kill_leader}
 good = ended(asyncio.run(divide.aenqueue(by=2)))
@@ -115,7 +120,7 @@ transactions._CHECK_AFTER_MS = 1
 with transaction.atomic():
     price.enqueue(1)
     (checked,) = client.lease(transactions._check_queue("default"), worker="w", wait=20)
-transactions._decide(client, checked, "default")
+transactions._resolve(client, checked, "default")
 print(client.task(checked.task_id).state)  # ready
 
 options = default_task_backend.options
@@ -128,10 +133,58 @@ def enqueued(mode, rolls_back):
     return client.purge("default")
 print(enqueued("on_commit", True), enqueued("on_commit", False), enqueued("at_once", True))  # 0 1 1
 
-def told(**wrong):
+def ids(**wrong):
     default_task_backend.options = options | wrong
     return [each.id for each in checks.run_checks()]
-print(told(), told(adresses="x"), told(timeout="soon"))  # [] ['raftq.E001'] ['raftq.E001']
+print(ids(), ids(adresses="x"), ids(timeout="soon"))  # [] ['raftq.E001'] ['raftq.E001']
+print(ids(max_attempts=3), ids(attempts_max=3))  # [] []
+print(ids(max_attempts=3, attempts_max=3), ids(max_attempts=0))  # ['raftq.E001'] ['raftq.E001']
 with override_settings(INSTALLED_APPS=[]):
-    print(told(), told(enqueue="two_phase"))  # ['raftq.W001'] ['raftq.E002']
+    print(ids(), ids(enqueue="two_phase"))  # ['raftq.W001'] ['raftq.E002']
 """)
+
+
+def test_a_secret_argument_is_masked_in_errors_results_and_the_log(project, page):
+    project.save(
+        "shop/tasks.py",
+        """
+from raftq import Secret
+
+@task(takes_context=True)
+def sign(context, user: "OnlyForTypeCheckers", key: "Secret[str]", fail=False):
+    if fail:
+        raise KeyError(key)
+    return len(key)
+""",
+    )
+    project.start("python manage.py raftq_worker")
+    project.run("""
+from raftq.protocol.wire.envelope import call_text
+key = "0123456789abcdef" * 200
+bad, good = ended(sign.enqueue("ann", key, fail=True)), ended(sign.enqueue("ann", key=key))
+print(bad.errors[0].traceback.splitlines()[-1])  # KeyError: '***'
+good = sign.get_result(good.id)
+print(good.return_value, good.args, good.kwargs)  # 3200 ['ann'] {'key': '***'}
+with default_task_backend.app.new_client() as client:
+    print(call_text(client.payload(bad.id)))  # shop.tasks.sign('ann', ***, fail=True)
+""")
+    logged = project.lines("log", str)
+    assert "KeyError: '***'" in logged and "0123456789abcdef" not in logged
+
+
+def test_a_poison_task_dies_alone(project, page):
+    project.save(
+        "shop/tasks.py",
+        """
+import os, time
+
+@task
+def risky(number):
+    time.sleep(0.03) if number else os.kill(os.getpid(), 9)
+""",
+    )
+    project.client.set_queue("default", crashes_max=2)
+    project.run("for n in range(20): risky.enqueue(n)")
+    project.start("python manage.py raftq_worker --lease 1s")
+    tasks = [project.client.result(each.id, wait=60) for each in project.client.tasks()]
+    assert [each.state for each in tasks] == ["dead", *["done"] * 19]

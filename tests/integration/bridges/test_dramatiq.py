@@ -12,13 +12,21 @@ def note(text):
 """
 
 
-def test_the_page_is_true_and_a_dying_leader_is_a_pause(project):
+def test_manual_page_works_across_a_leader_failure(project):
     (command,), (program,) = project.save_page("dramatiq")
     project.save("shop.py", MORE)
     worker = project.start(f"{command} -p 1 -t 4")
     project.run(program)
     project.run(f"""
+from dramatiq.rate_limits import ConcurrentRateLimiter
 from shop import *
+print(price.send_with_options(args=[2], delay=500).get_result(block=True, timeout=30_000))  # 6
+prices, callback = dramatiq.group([price.message(1), price.message(2)]), price.message(0)
+prices.add_completion_callback(callback)
+print(list(prices.run().get_results(block=True)), callback.get_result(block=True))  # [3, 6] 0
+printer = ConcurrentRateLimiter(limits, "printer", limit=1)
+with printer.acquire(), printer.acquire(raise_on_failure=False) as twice:
+    print(twice)  # False
 many = dramatiq.group([note.message(n) for n in range(100)]).run()
 {project.kill_leader}
 note.send("wrong")
@@ -59,7 +67,7 @@ with ThreadPoolExecutor(8) as pool:
     print(barrier.wait(timeout=50), *pool.map(Barrier.wait, [barrier] * 2))  # False True True
 
 import raftq.dramatiq.broker
-raftq.dramatiq.broker.AGAIN_SECONDS = 0.1
+raftq.dramatiq.broker.RETRY_SECONDS = 0.1
 runs = []
 @dramatiq.actor
 def flaky():

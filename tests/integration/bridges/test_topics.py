@@ -1,4 +1,4 @@
-"""Topics, values and queues that expire, on real nodes and in an App's tests."""
+"""Topics, the key-value store and expiring queues, on real nodes and in `App.testing()`."""
 
 import json
 import time
@@ -11,22 +11,33 @@ import pytest
 from tests.support.clusters import raftq_inside, wait_until
 
 from raftq import App, Secret
+from raftq.app.errors import InvalidTask
 from raftq.client import InvalidRequest
-from raftq.protocol.envelope import call_text
-from raftq.worker.errors import InvalidTask
+from raftq.protocol.wire.envelope import call_text
 
 
 def test_each_listener_runs_once_though_the_leader_dies(project):
-    project.save_page("topics")
     project.save(
         "shop.py",
         """
+from raftq import App
+
+app = App()
+
+@app.task(on="orders.created", queue="mail")
+def thank(order: int) -> str:
+    return f"thanks for {order}"
+
+@app.task(on="orders.*", queue="books", max_attempts=20)
+def record(order: int) -> str:
+    return f"recorded {order}"
+
 @app.task(on=["orders.created", "#.created"], queue="mail", execution="process")
 def double(order: int) -> int:
     return 2 * order
 """,
     )
-    source = project.folder / "shop.py"
+    source = project.directory / "shop.py"
     source.write_text(source.read_text().replace("App()", f"App({project.url!r})"))
     project.client.bind("mail", "old", name="gone")
     project.client.bind("moved", "old", name="thank")
@@ -46,7 +57,7 @@ print(len(set(results)), results[-3:])  # 63 ['recorded 20', 40, 'thanks for 20'
 
     (copy,) = json.loads(shell("topic publish orders.paid 7 --json").out)["tasks"]
     assert project.client.result(copy["id"], wait=30).result == b"\xaarecorded 7"
-    assert shell("topic bind own a.#").out == "own listens to a.#\n"
+    assert shell("topic bind own a.#").out == "own is bound to a.#\n"
     assert "own" in (listed := shell("topic list a.b").out) and "mail" not in listed
     assert "own" in shell("topic publish a --payload x").out
     assert "like orders.*" in " ".join(shell("topic bind own a*").err.split())
@@ -55,7 +66,7 @@ print(len(set(results)), results[-3:])  # 63 ['recorded 20', 40, 'thanks for 20'
     assert "expires-unused" not in shell("queue set own --expires-unused none").out
 
 
-def test_a_queue_ends_with_its_tasks_only_when_nobody_uses_it(project):
+def test_queue_expires_with_its_tasks_only_when_unused(project):
     client = project.client
     client.enqueue("held", b"")
     client.lease("held", worker="w", lease=100)
@@ -81,7 +92,7 @@ def test_a_queue_ends_with_its_tasks_only_when_nobody_uses_it(project):
     wait_until(lambda: "polled" not in names())
 
 
-def test_values_of_any_size_and_number_and_all_of_it_over_http(project):
+def test_key_value_store_handles_any_size_and_count_and_works_over_http(project):
     client, leader = project.client, project.cluster.wait_leader()
     follower = next(each for each in project.cluster.nodes if each is not leader)
 
@@ -116,7 +127,7 @@ class Order:
     day: date
 
 
-def test_an_apps_tests_have_topics_and_queues_that_expire():
+def test_testing_mode_supports_topics_and_expiring_queues():
     app = App()
 
     @app.task(on="orders.#", priority=1)
@@ -139,7 +150,7 @@ def test_an_apps_tests_have_topics_and_queues_that_expire():
 
 
 @pytest.mark.parametrize("options", [{"on": "orders*"}, {"on": "orders", "order_key": "{order}"}])
-def test_a_listener_that_cannot_work_is_refused_where_it_is_declared(options):
+def test_invalid_listener_is_rejected_at_declaration(options):
     def book(order): ...
 
     with pytest.raises(InvalidTask, match=r"like orders\.\*|from its publisher"):

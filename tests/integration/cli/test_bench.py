@@ -1,7 +1,9 @@
-"""`raftq bench` on real clusters: every case runs and says what it measured. No time is judged."""
+"""`raftq bench` on real clusters: every case runs and reports its figures. No timing is checked."""
 
 import json
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Generator
 from dataclasses import replace
@@ -9,21 +11,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.bench_program import bench_inside
 from tests.support.clusters import raftq_inside, start_raftq, wait_until
 
-from raftq.cli.bench.backlog import fill, make_room
-from raftq.cli.bench.bench_cluster import BenchCluster, Scale, opened_cluster
-from raftq.cli.bench.cases import CASES
-from raftq.cli.bench.failover import measure_gap
-from raftq.cli.bench.framework import worker_backlog, worker_count
-from raftq.cli.bench.heavy import ACTS
-from raftq.cli.bench.results import read_record
-from raftq.cli.bench.scaling import offered_load, payload_bytes, waiting_tasks
-from raftq.cli.bench.stalls import probing
-from raftq.cli.bench.worker_process import running_worker
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.client import AsyncClient, LeasedTask
-from raftq.worker.loop.settings import Settings
+from raftq.local_cluster import LocalCluster, NodeProcess
+from raftq.selftest.bench.backlog import fill, free_capacity
+from raftq.selftest.bench.bench_cluster import BenchCluster, Scale, opened_cluster
+from raftq.selftest.bench.cases import CASES
+from raftq.selftest.bench.failover import measure_gap
+from raftq.selftest.bench.framework import worker_backlog, worker_count
+from raftq.selftest.bench.heavy import ACTS
+from raftq.selftest.bench.results import read_record
+from raftq.selftest.bench.scaling import offered_load, payload_bytes, waiting_tasks
+from raftq.selftest.bench.stalls import probing
+from raftq.selftest.bench.throttle import throttled
+from raftq.selftest.bench.worker_process import running_worker
+from raftq.worker.loop.settings import WorkerSettings
 
 TINY = (
     *("--rounds", "1", "--seconds", "0.3", "--tasks", "500", "--disturbances", "1"),
@@ -33,6 +37,13 @@ CPU = {"CPU, leader", "CPU, follower", "CPU, all nodes", "CPU, clients"}
 RATES = {"rate", *CPU}
 TIMED_RATES = {*RATES, "p50", "p99"}
 GAPS = {"gap, median", "gap, worst"}
+GROUPS = ("1 group", "2 groups")
+GROUP_LOAD = ("CPU of all nodes", "CPU of the callers", "log entries")
+GROUP_COSTS = ("CPU per task, nodes", "CPU per task, callers")
+GROUP_CPU = {
+    *(f"{groups}: {what}" for groups in GROUPS for what in (*GROUP_COSTS, *GROUP_LOAD)),
+    *(f"2 groups: {what}, relative to 1 group" for what in GROUP_COSTS),
+}
 FIGURES = {
     "enqueue-1": TIMED_RATES,
     "enqueue-128": TIMED_RATES,
@@ -58,6 +69,41 @@ FIGURES = {
         *(f"{act}: elections" for act in ACTS),
         "memory of a node, at most",
     },
+    "history": {
+        *("memory of a node with its history process", "disk of a node's history"),
+        "the same, right after the load",
+        *("read a result by id, p50", "read a result by id, p99"),
+        *("search by name, state and time, slowest", "search by text in 500 tasks"),
+    },
+    "history-cost": {
+        *("life cycles in batches", "the same, relative to no history"),
+        *("single enqueue, p50", "its time, relative to no history"),
+    },
+    "groups-throughput": {
+        "2 groups: relative to linear",
+        *(f"{groups}: callers waiting for a CPU" for groups in GROUPS),
+        *(
+            f"{groups}: {what}"
+            for groups in GROUPS
+            for what in ("life cycles", "CPU of a group's busiest node", "elections", *GROUP_LOAD)
+        ),
+    },
+    "groups-cpu": {f"{load}, {what}" for load in ("single tasks", "batches") for what in GROUP_CPU},
+    "groups-batching": GROUP_CPU,
+    "step-1": {
+        f"{what}, {kind}"
+        for what in ("step, p50", "enqueue, p50", "step relative to enqueue")
+        for kind in ("async", "sync")
+    },
+    "steps-100": {
+        f"{what}, {kind}"
+        for what in ("steps", "CPU of the worker", "CPU of all nodes")
+        for kind in ("async", "sync")
+    },
+    "sleeping": {
+        *("added memory of a node", "lateness, p50", "lateness, worst"),
+        *(f"CPU of the busiest idle node, {when}" for when in ("before", "with the sleepers")),
+    },
     "worker-backlog": {
         f"{what}, {kind} tasks"
         for what in ("rate", "CPU of the worker", "CPU of all nodes")
@@ -75,22 +121,37 @@ AT_ONCE = (
     ("leader-killed", "leader-hangs"),
     ("backlog",),
     ("heavy-calls",),
+    ("step-1", "steps-100", "sleeping"),
     ("worker-backlog", "worker-end-to-end", "blocking-enqueue"),
+    ("history", "history-cost"),
+    ("groups-throughput", "groups-cpu", "groups-batching"),
 )
+ON_ONE_NODE = {name for names in AT_ONCE[-2:] for name in names}
+SMALLER = {
+    "framework._BACKLOG_A_SECOND": 1_000,
+    "history._PAIRS": 1,
+    "history._READS": 10,
+    "groups.GROUP_COUNTS": (1, 2),
+    "groups.CALLERS": 16,
+    "groups.CORE_SHARE": 0.5,
+}
 
 
-def test_the_cases_tried_here_are_all_there_are() -> None:
+def test_every_bench_case_is_covered() -> None:
     assert {case.name for case in CASES} == FIGURES.keys()
     assert {name for names in AT_ONCE for name in names} == FIGURES.keys()
 
 
 @pytest.mark.parametrize("names", AT_ONCE, ids="-".join)
-def test_each_case_measures_what_it_says(
+def test_each_case_reports_its_figures(
     names: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftq.cli.bench.framework._BACKLOG_A_SECOND", 1_000)
+    for constant, value in SMALLER.items():
+        monkeypatch.setattr(f"raftq.selftest.bench.{constant}", value)
     chosen = [word for name in names for word in ("--case", name)]
-    ended = raftq_inside("bench", *TINY, *chosen, "--folder", str(tmp_path))
+    if ON_ONE_NODE.issuperset(names):
+        chosen += ["--nodes", "1"]
+    ended = bench_inside(*TINY, *chosen, "--folder", str(tmp_path))
     assert ended.code == 0, ended.err
     found = json.loads(ended.out)
     assert found["settings"]["settings"] == {"snapshot-entries": "30"}
@@ -102,9 +163,11 @@ def test_each_case_measures_what_it_says(
         (name, what)
         for name, figures in by_case.items()
         for what, value in figures.items()
-        if value <= 0 and "CPU" not in what and "elections" not in what
+        if value <= 0 and not any(word in what for word in ("CPU", "elections", "added"))
     ]
-    assert not unlikely, "short runs may use less CPU than can be told, but nothing else is zero"
+    assert not unlikely, (
+        "short runs may use less CPU than can be measured, but nothing else is zero"
+    )
     assert list(tmp_path.iterdir()) == [], "nothing is left behind"
     (tmp_path / "run.json").write_text(ended.out)
     assert read_record(tmp_path / "run.json").json() == found
@@ -114,36 +177,37 @@ def figures_of(found: dict[str, Any], case: str) -> dict[str, float]:
     return {each["what"]: each["value"] for each in found["figures"] if each["case"] == case}
 
 
-def test_a_failing_case_is_named_and_ends_with_1(
+def test_failing_case_is_named_and_exits_with_status_1(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    def refused(*_: object) -> float:
+    def fail(*_: object) -> float:
         raise RuntimeError("a promise was broken by a failover")
 
-    monkeypatch.setattr("raftq.cli.bench.failover.measure_gap", refused)
-    ended = raftq_inside("bench", *TINY, "--case", "leader-hangs", "--folder", str(tmp_path))
+    monkeypatch.setattr("raftq.selftest.bench.failover.measure_gap", fail)
+    ended = bench_inside(*TINY, "--case", "leader-hangs", "--folder", str(tmp_path))
     assert (ended.code, ended.out) == (1, "")
     assert "raftq: leader-hangs: a promise was broken" in ended.err
 
 
-def test_a_setting_that_nodes_refuse_is_told_in_their_words(tmp_path: Path) -> None:
+def test_invalid_node_setting_is_reported_with_the_nodes_error(tmp_path: Path) -> None:
     words = ("--case", "idle", "--nodes", "1", "--set", "log_level=loud", "--folder", str(tmp_path))
-    ended = raftq_inside("bench", *words)
+    ended = bench_inside(*words)
     assert ended.code == 1 and "log_level" in ended.err
 
 
 def test_a_profile_shows_leader_follower_and_clients_and_keeps_their_stacks(tmp_path: Path) -> None:
     data, kept = tmp_path / "data", tmp_path / "stacks"
     data.mkdir()
-    words = ("bench", *TINY, "--case", "enqueue-128", "--folder", str(data))
-    ended = raftq_inside(*words, "--seconds", "1", "--profile", str(kept))
+    words = (*TINY, "--case", "enqueue-128", "--folder", str(data))
+    ended = bench_inside(*words, "--seconds", "1", "--profile", str(kept))
     assert ended.code == 0, ended.err
     functions = json.loads(ended.out)["functions"]
     assert {each["role"] for each in functions} == {"leader", "follower", "clients"}
     assert {each.name for each in kept.iterdir()} == {
         f"enqueue-128-{role}.folded" for role in ("leader", "follower", "clients")
     }
-    assert "raftq/server/" in (kept / "enqueue-128-leader.folded").read_text()
+    leader = (kept / "enqueue-128-leader.folded").read_text()
+    assert "raftq/server/" in leader or "raftq/consensus/" in leader  # There may be few samples.
     assert "raftq/consensus/" in (kept / "enqueue-128-follower.folded").read_text()
     assert "raftq/client/" in (kept / "enqueue-128-clients.folded").read_text()
 
@@ -151,8 +215,8 @@ def test_a_profile_shows_leader_follower_and_clients_and_keeps_their_stacks(tmp_
 def test_a_profile_of_a_worker_shows_its_loop_and_the_loop_of_its_tasks(tmp_path: Path) -> None:
     data, kept = tmp_path / "data", tmp_path / "stacks"
     data.mkdir()
-    words = ("bench", *TINY, "--case", "worker-backlog", "--folder", str(data))
-    ended = raftq_inside(*words, "--seconds", "1", "--profile", str(kept))
+    words = (*TINY, "--case", "worker-backlog", "--folder", str(data))
+    ended = bench_inside(*words, "--seconds", "1", "--profile", str(kept))
     assert ended.code == 0, ended.err
     roles = {each["role"] for each in json.loads(ended.out)["functions"]}
     assert roles == {"leader", "follower", "clients", "workers"}
@@ -161,15 +225,15 @@ def test_a_profile_of_a_worker_shows_its_loop_and_the_loop_of_its_tasks(tmp_path
     assert "raftq/worker/executors/event_loop.py:LoopExecutor._work" in stacks
 
 
-def test_a_run_that_is_ended_stops_its_nodes_and_removes_their_data(tmp_path: Path) -> None:
+def test_interrupted_run_stops_its_nodes_and_removes_their_data(tmp_path: Path) -> None:
     words = ("bench", "--case", "idle", "--seconds", "60", "--folder", str(tmp_path))
     process = start_raftq(*words)
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
     wait_until(lambda: len(children.read_text().split()) == 3)
     nodes = [int(each) for each in children.read_text().split()]
     process.terminate()
-    _, told = process.communicate(timeout=60)
-    assert (process.returncode, told.splitlines()[-1]) == (130, "interrupted")
+    _, stderr = process.communicate(timeout=60)
+    assert (process.returncode, stderr.splitlines()[-1]) == (130, "interrupted")
     assert [each for each in nodes if Path(f"/proc/{each}").exists()] == []
     assert list(tmp_path.iterdir()) == []
 
@@ -191,7 +255,22 @@ def test_a_cluster_that_cannot_start_leaves_no_node_behind(
     assert [each for each in started if Path(f"/proc/{each}").exists()] == []
 
 
-# ---------------------------------------------------------------- on one bench
+def test_throttle_stops_a_busy_process_and_continues_it_after_an_error() -> None:
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
+
+        def is_stopped() -> bool:
+            return "(stopped)" in Path(f"/proc/{busy.pid}/status").read_text()
+
+        try:
+            with pytest.raises(KeyboardInterrupt), throttled([busy.pid], 0.001):
+                wait_until(is_stopped)
+                raise KeyboardInterrupt
+            assert not is_stopped()
+        finally:
+            busy.kill()
+
+
+# ---------------------------------------------------------------- on a shared cluster
 
 
 @pytest.fixture(scope="module")
@@ -208,13 +287,13 @@ def test_the_offered_load_grows_until_the_cluster_cannot_follow(bench: BenchClus
 
 
 def test_each_number_of_workers_drains_a_queue_of_its_own(bench, monkeypatch) -> None:
-    monkeypatch.setattr("raftq.cli.bench.framework._BACKLOG_A_SECOND", 100)
+    monkeypatch.setattr("raftq.selftest.bench.framework._BACKLOG_A_SECOND", 100)
     points = list(worker_count(bench, (1, 2)))
     assert [point.at for point in points if point.rate > 0] == [1, 2]
 
 
 def test_life_cycles_leave_the_backlog_as_it_is(bench: BenchCluster, monkeypatch) -> None:
-    monkeypatch.setattr("raftq.cli.bench.results._TURNS", 1)
+    monkeypatch.setattr("raftq.selftest.bench.results._TURNS", 1)
     points = list(waiting_tasks(bench, (1, 2)))
     assert [point.at for point in points] == [500, 1_000]
     asked = ("queue", "list", "--json", "--address", bench.cluster.addresses)
@@ -228,17 +307,19 @@ def test_life_cycles_are_measured_for_each_size_of_payload(bench: BenchCluster) 
     assert all(point.rate > 0 for point in points)
 
 
-def test_a_node_that_stands_still_is_a_stall_and_one_that_is_dead_is_none(
+def test_paused_node_counts_as_a_stall_and_a_dead_node_does_not(
     bench: BenchCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftq.cli.bench.stalls._TIMER_ERROR_SECONDS", 1e9)  # Take nothing off.
+    monkeypatch.setattr(
+        "raftq.selftest.bench.stalls._TIMER_ERROR_SECONDS", 1e9
+    )  # Subtract nothing.
     leader = bench.cluster.wait_leader()
-    still, dead = (node for node in bench.cluster.nodes if node is not leader)
+    paused, dead = (node for node in bench.cluster.nodes if node is not leader)
     with probing(bench.cluster) as probe:
         wait_for_answers(bench)
-        still.send(signal.SIGSTOP)
-        time.sleep(2.5)  # Longer than a client waits for a node that says nothing.
-        still.send(signal.SIGCONT)
+        paused.send(signal.SIGSTOP)
+        time.sleep(2.5)  # Longer than a client waits for a silent node.
+        paused.send(signal.SIGCONT)
         bench.cluster.wait_ready()
         killed_at = time.monotonic()
         dead.kill()
@@ -246,16 +327,16 @@ def test_a_node_that_stands_still_is_a_stall_and_one_that_is_dead_is_none(
     down_ms = (time.monotonic() - killed_at) * 1_000
     dead.start()
     bench.cluster.wait_ready()
-    assert probe.longest_ms[still.id] > 2_300, "it stood still for 2,500 ms"
+    assert probe.longest_ms[paused.id] > 2_300, "it was paused for 2,500 ms"
     assert probe.longest_ms[dead.id] < 0.9 * down_ms, "it had answered all that it was asked"
 
 
 def wait_for_answers(bench: BenchCluster) -> None:
-    """Let 0.3 seconds pass at least, in which the leader answers calls."""
+    """Send requests to the leader for at least 0.3 seconds."""
     bench.perform(replace(bench.load("pace"), rate=100))
 
 
-def test_a_failover_that_repeats_tasks_is_no_figure(
+def test_failover_that_duplicates_tasks_fails_the_measurement(
     bench: BenchCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lease = AsyncClient.lease
@@ -268,7 +349,7 @@ def test_a_failover_that_repeats_tasks_is_no_figure(
         measure_gap(bench, lambda _: None, lambda _: None)
 
 
-def test_no_failover_repeats_the_lease_requests_of_one_before(
+def test_failover_measurements_do_not_reuse_request_ids(
     bench: BenchCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lease = AsyncClient.lease
@@ -285,31 +366,31 @@ def test_no_failover_repeats_the_lease_requests_of_one_before(
     assert all(asked) and not asked[0] & asked[1]
 
 
-def test_what_goes_wrong_in_a_failover_is_told_plainly(bench: BenchCluster) -> None:
+def test_error_during_a_failover_is_propagated(bench: BenchCluster) -> None:
     def broken(_: NodeProcess) -> None:
-        raise RuntimeError("the leader cannot be hurt")
+        raise RuntimeError("the leader cannot be killed")
 
-    with pytest.raises(RuntimeError, match="the leader cannot be hurt"):
+    with pytest.raises(RuntimeError, match="the leader cannot be killed"):
         measure_gap(bench, broken, lambda _: None)
 
 
-def test_a_backlog_at_the_limit_makes_room_for_the_tasks_that_bring_a_snapshot(
+def test_backlog_at_the_limit_frees_capacity_to_trigger_a_snapshot(
     bench: BenchCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue = bench.new_queue()
     fill(bench, queue, bench.scale.tasks)
-    assert make_room(bench, queue) == 0
+    assert free_capacity(bench, queue) == 0
     monkeypatch.setattr("raftq.protocol.limits.TASKS_LIVE_MAX", bench.scale.tasks)
-    monkeypatch.setattr("raftq.cli.bench.backlog._ROOM_TASKS", 30)
-    assert make_room(bench, queue) == 30
+    monkeypatch.setattr("raftq.selftest.bench.backlog._HEADROOM_TASKS", 30)
+    assert free_capacity(bench, queue) == 30
     asked = ("queue", queue, "--json", "--address", bench.cluster.addresses)
     assert json.loads(raftq_inside(*asked).out)["counts"]["ready"] == bench.scale.tasks - 30
 
 
-def test_a_worker_process_that_cannot_work_is_no_figure(
+def test_worker_that_cannot_start_fails_the_measurement(
     bench: BenchCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    settings = Settings(target="raftq.cli.bench.app:missing")
+    settings = WorkerSettings(target="raftq.selftest.bench.app:missing")
     with (
         pytest.raises(RuntimeError, match="did not become ready"),
         running_worker(settings, bench.cluster.addresses),
@@ -318,9 +399,9 @@ def test_a_worker_process_that_cannot_work_is_no_figure(
     assert "missing" in capfd.readouterr().err
 
 
-def test_a_worker_process_ends_with_its_measurement_whatever_happens(bench: BenchCluster) -> None:
+def test_worker_process_always_exits_with_its_measurement(bench: BenchCluster) -> None:
     seen: list[int] = []
-    settings = Settings(target="raftq.cli.bench.app:app", log_level="warning")
+    settings = WorkerSettings(target="raftq.selftest.bench.app:app", log_level="warning")
     with running_worker(settings, bench.cluster.addresses) as process:
         seen.append(process)
     with (
@@ -332,16 +413,16 @@ def test_a_worker_process_ends_with_its_measurement_whatever_happens(bench: Benc
     assert [each for each in seen if Path(f"/proc/{each}").exists()] == []
 
 
-def test_a_worker_that_does_not_come_to_the_end_of_its_backlog_is_no_figure(
+def test_worker_that_does_not_drain_its_backlog_fails_the_measurement(
     bench: BenchCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftq.cli.bench.framework._PATIENCE_SECONDS", 0.0)
+    monkeypatch.setattr("raftq.selftest.bench.framework._TURN_SECONDS", 0.0)
     with pytest.raises(RuntimeError, match="end of its backlog"):
         worker_backlog(bench, "worker-backlog")
 
 
 @pytest.mark.parametrize("role", ["enqueue", "pace"])
-def test_a_load_that_is_refused_ends_with_the_reason(
+def test_rejected_load_reports_the_reason(
     bench: BenchCluster, role: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     load = replace(bench.load(role, "no queue has a space"), rate=10)

@@ -11,7 +11,7 @@ import pytest
 from tests.support.clusters import raftq, start_raftq, wait_until
 from tests.support.shells import Shell
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +25,7 @@ def shell(cluster: LocalCluster) -> Shell:
     return Shell(cluster)
 
 
-def test_a_task_goes_from_enqueue_to_its_result_in_words(shell: Shell) -> None:
+def test_task_goes_from_enqueue_to_result_in_text_output(shell: Shell) -> None:
     added = shell("enqueue", shell.queue, "hello")
     assert (added.code, added.err) == (0, "")
     task_id = str(UUID(added.out.strip()))
@@ -37,8 +37,8 @@ def test_a_task_goes_from_enqueue_to_its_result_in_words(shell: Shell) -> None:
     assert shell("extend", token, "--lease", "1m").out == "leased\n"
     assert shell("ack", token, "--result", "done well").out == "done\n"
     shown = shell("status", task_id)
-    facts = dict(line.split(None, 1) for line in shown.out.splitlines() if " " in line.strip())
-    assert (facts["state"], facts["result"]) == ("done", "done well")
+    fields = dict(line.split(None, 1) for line in shown.out.splitlines() if " " in line.strip())
+    assert (fields["state"], fields["result"]) == ("done", "done well")
 
 
 def test_the_json_of_each_command_has_its_documented_shape(shell: Shell) -> None:
@@ -68,6 +68,7 @@ def test_the_json_of_each_command_has_its_documented_shape(shell: Shell) -> None
     assert set(times) == {"not_before_at_ms", "enqueued_at_ms", "finished_at_ms", "leased_at_ms"}
     (failed,) = status.pop("history")
     assert (failed["number"], failed["end"], failed["error"]) == (1, "failed", "no luck")
+    assert [each["end"] for each in status.pop("record")["attempts"]] == ["failed", "done"]
     assert status.pop("sequence") >= 1 and status.pop("applied_index") >= 1
     assert (status.pop("worker") or "shell-").startswith("shell-")
     assert status == {
@@ -90,6 +91,7 @@ def test_the_json_of_each_command_has_its_documented_shape(shell: Shell) -> None
         "call": None,
         "name": None,
         "is_call": False,
+        "is_resumable": False,
         "result_value": None,
         "progress_value": None,
         "payload_base64": None,
@@ -100,22 +102,22 @@ def test_the_json_of_each_command_has_its_documented_shape(shell: Shell) -> None
 
 
 @pytest.mark.parametrize("words", [("cluster",), ("cluster", "status")])
-def test_the_cluster_is_shown_in_words_and_as_json(shell: Shell, words: tuple[str, ...]) -> None:
-    facts = shell.json(*words)
-    assert set(facts) == {
+def test_cluster_status_is_shown_as_text_and_as_json(shell: Shell, words: tuple[str, ...]) -> None:
+    fields = shell.json(*words)
+    assert set(fields) == {
         *("cluster_id", "node", "leader", "term", "commit_index", "applied_index"),
         *("state_hash", "nodes", "time_ahead_ms", "findings", "disk_free_bytes"),
     }
-    assert [node["id"] for node in facts["nodes"]] == ["n1", "n2", "n3"]
+    assert [node["id"] for node in fields["nodes"]] == ["n1", "n2", "n3"]
     keys = {"id", "native_address", "http_address", "peer_address", "role", "reachable", "is_voter"}
     keys |= {"trouble", "version"}
-    assert all(set(node) == keys for node in facts["nodes"])
-    assert sorted(node["role"] for node in facts["nodes"]).count("leader") == 1
+    assert all(set(node) == keys for node in fields["nodes"])
+    assert sorted(node["role"] for node in fields["nodes"]).count("leader") == 1
     table = shell(*words).out
-    assert all(node["native_address"] in table for node in facts["nodes"])
+    assert all(node["native_address"] in table for node in fields["nodes"])
 
 
-def test_the_program_itself_does_the_same(shell: Shell) -> None:
+def test_commands_work_as_a_subprocess(shell: Shell) -> None:
     address = ("--address", shell.cluster.addresses)
     added = raftq("enqueue", shell.queue, "-", *address, stdin=b"\xff\x00")
     assert (added.code, added.err) == (0, "")
@@ -148,7 +150,7 @@ def test_no_result_and_an_empty_result_differ(
 @pytest.mark.parametrize(
     "payload", [b"[red]bold[/]", b"\x1b[2Jgone", b"a\nb", "snö".encode(), b"x" * 500]
 )
-def test_no_payload_can_trouble_the_terminal_or_break_a_row(shell: Shell, payload: bytes) -> None:
+def test_payload_cannot_control_the_terminal_or_break_a_row(shell: Shell, payload: bytes) -> None:
     shell("enqueue", shell.queue, "-", stdin=payload)
     leased = shell("lease", shell.queue)
     assert leased.code == 0
@@ -181,8 +183,8 @@ def test_nothing_to_lease_is_not_found(shell: Shell) -> None:
     ended = shell("lease", shell.queue)
     assert (ended.code, ended.out, ended.err) == (3, "", "nothing is ready\n")
     assert shell.json("lease", shell.queue, code=3) == {"leases": []}
-    said = shell("lease", shell.queue[:-1]).err
-    assert said.startswith("nothing is ready; there is no queue") and shell.queue in said
+    stderr = shell("lease", shell.queue[:-1]).err
+    assert stderr.startswith("nothing is ready; there is no queue") and shell.queue in stderr
 
 
 def test_an_unknown_task_is_not_found(shell: Shell) -> None:
@@ -204,12 +206,12 @@ def test_a_lost_lease_and_a_reused_id_are_conflicts(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [
-        (("enqueue", "q", "x", "--delay", "soon"), "'soon' is no duration"),
-        (("enqueue", "q", "x", "--timeout", "-1s"), "'-1s' is no duration"),
+        (("enqueue", "q", "x", "--delay", "soon"), "invalid duration 'soon'"),
+        (("enqueue", "q", "x", "--timeout", "-1s"), "invalid duration '-1s'"),
         (("enqueue", "bad name!", "x"), "queue"),
         (("enqueue", "q", "x", "--priority", "10"), "at most 9"),
         (("enqueue", "q", "x", "--id", "123"), "--id"),
-        (("status", "no-uuid"), "task_id"),
+        (("status", "no-uuid"), "invalid task id"),
         (("ack", "0"), "at least 1"),
         (("ack", "99999999999999999999999"), "cannot be sent"),
         (("ack", "x"), "token"),
@@ -225,7 +227,7 @@ def test_bad_arguments_are_usage_errors_that_name_what_is_wrong(
 ) -> None:
     ended = shell(*arguments)
     assert (ended.code, ended.out) == (2, "")
-    assert named in ended.err and "Traceback" not in ended.err
+    assert named.lower() in ended.err.lower() and "Traceback" not in ended.err
 
 
 def connections(cluster: LocalCluster) -> float:
@@ -235,7 +237,7 @@ def connections(cluster: LocalCluster) -> float:
     return sum(float(line.split()[1]) for line in lines if line.startswith("raftq_connections "))
 
 
-def test_an_interrupted_command_ends_with_130_and_strands_no_lease(shell: Shell) -> None:
+def test_interrupted_command_exits_with_status_130_and_leaks_no_lease(shell: Shell) -> None:
     addresses = shell.cluster.addresses
     # Not before it has connected: a signal in the middle of an interpreter's start may be lost.
     wait_until(lambda: not connections(shell.cluster))
@@ -252,7 +254,7 @@ def test_an_interrupted_command_ends_with_130_and_strands_no_lease(shell: Shell)
     assert shell.leased()["attempt"] == 1
 
 
-def test_a_node_is_asked_whether_it_is_ready(shell: Shell) -> None:
+def test_node_ready_checks_a_real_node(shell: Shell) -> None:
     http = shell.cluster.nodes[0].http
     assert raftq("node", "ready", "--http", http).code == 0
     assert raftq("node", "ready", RAFTQ_HTTP=http).code == 0
@@ -261,9 +263,9 @@ def test_a_node_is_asked_whether_it_is_ready(shell: Shell) -> None:
     assert set(answer) == {"http", "ready", "answer"}
 
 
-def test_inspect_shows_a_folder_and_its_files(shell: Shell) -> None:
-    folder = shell.cluster.nodes[0].folder
-    assert "n1" in raftq("inspect", str(folder)).out
-    assert json.loads(raftq("inspect", str(folder), "--json").out)
+def test_inspect_shows_a_directory_and_its_files(shell: Shell) -> None:
+    directory = shell.cluster.nodes[0].directory
+    assert "n1" in raftq("inspect", str(directory)).out
+    assert json.loads(raftq("inspect", str(directory), "--json").out)
     ended = raftq("inspect", str(Path("/nowhere")))
     assert (ended.code, ended.out) == (1, "") and "/nowhere" in ended.err

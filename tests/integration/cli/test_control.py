@@ -1,4 +1,4 @@
-"""Stepping in from a shell: tasks, queues, limits and quotas against a real cluster."""
+"""Managing tasks, queues, limits and quotas from the command line, against a real cluster."""
 
 import json
 import re
@@ -12,7 +12,7 @@ import pytest
 from tests.support.clusters import raftq_inside
 from tests.support.shells import Shell, Terminal
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster
 from raftq.worker import App
 
 
@@ -36,14 +36,14 @@ def in_days(days: int) -> str:
     return day.isoformat()
 
 
-def milliseconds(instant: str) -> int:
-    return round(datetime.fromisoformat(instant).timestamp() * 1_000)
+def milliseconds(timestamp: str) -> int:
+    return round(datetime.fromisoformat(timestamp).timestamp() * 1_000)
 
 
-def test_everything_that_a_task_can_be_told_is_told(shell: Shell) -> None:
+def test_every_enqueue_option_reaches_the_task(shell: Shell) -> None:
     parent = shell.enqueue("--delay", "1h")
     given = {
-        "--crashes-max": "3",
+        "--max-crashes": "3",
         "--expires": "2h",
         "--expires-at": in_days(60),
         "--backoff": "1s linear max 10m jitter 5",
@@ -59,7 +59,7 @@ def test_everything_that_a_task_can_be_told_is_told(shell: Shell) -> None:
         "--confirm-within": "30m",
         "--check-queue": "check",
     }
-    more = ("--attempts-max", "7", "--priority", "2", "--at", in_days(30))
+    more = ("--max-attempts", "7", "--priority", "2", "--at", in_days(30))
     task_id = shell.enqueue(*(word for pair in given.items() for word in pair), *more)
     found = shell.json("task", "show", task_id)
     backoff = {"base_ms": 1_000, "kind": "linear", "max_ms": 600_000, "jitter_percent": 5}
@@ -86,41 +86,41 @@ def test_everything_that_a_task_can_be_told_is_told(shell: Shell) -> None:
     assert "1s linear max 10m jitter 5" in shown and parent in shown and "expires" in shown
     existing = ("--unique-key", f"u-{parent}", "--on-conflict", "existing")
     again = shell("enqueue", shell.queue, "y", *existing)
-    assert (again.out.strip(), again.code) == (task_id, 0) and "was there already" in again.err
+    assert (again.out.strip(), again.code) == (task_id, 0) and "already exists" in again.err
 
 
-def test_a_taken_key_is_a_conflict_that_says_what_to_do(shell: Shell) -> None:
+def test_taken_unique_key_is_a_conflict_with_advice(shell: Shell) -> None:
     shell.enqueue("--unique-key", shell.queue)
-    said = shell.refused("enqueue", shell.queue, "y", "--unique-key", shell.queue, code=6)
-    assert "key_taken" in said and "--on-conflict existing" in said
+    stderr = shell.refused("enqueue", shell.queue, "y", "--unique-key", shell.queue, code=6)
+    assert "key_taken" in stderr and "--on-conflict existing" in stderr
 
 
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [
-        (("enqueue", "q", "x", "--at", "tomorrow"), "'tomorrow' is no instant"),
+        (("enqueue", "q", "x", "--at", "tomorrow"), "invalid timestamp 'tomorrow'"),
         (("enqueue", "q", "x", "--backoff", "slow"), "'slow'"),
-        (("enqueue", "q", "x", "--backoff", "1s cubic"), "is no backoff"),
+        (("enqueue", "q", "x", "--backoff", "1s cubic"), "invalid backoff"),
         (("enqueue", "q", "x", "--on-conflict", "ignore"), "reject"),
         (("enqueue", "q", "x", "--depends-on", "1"), "--depends-on"),
-        (("enqueue", "q", "x", "--expires", "never"), "'never' is no duration"),
+        (("enqueue", "q", "x", "--expires", "never"), "invalid duration 'never'"),
         (("queue", "set", "q"), "--concurrency 5"),
-        (("queue", "set", "q", "--rate", "fast"), "--rate: 'fast' is no rate"),
-        (("queue", "set", "q", "--concurrency", "few"), "--concurrency: 'few' is no number"),
-        (("queue", "set", "q", "--payload-bytes-max", "1G"), "'1G' is no size"),
-        (("queue", "set", "q", "--fair-weight", "gold"), "'gold' is no weight"),
+        (("queue", "set", "q", "--rate", "fast"), "--rate: invalid rate 'fast'"),
+        (("queue", "set", "q", "--concurrency", "few"), "--concurrency: invalid number 'few'"),
+        (("queue", "set", "q", "--payload-bytes-max", "1G"), "invalid size '1G'"),
+        (("queue", "set", "q", "--fair-weight", "gold"), "invalid weight 'gold'"),
         (("queue", "set", "q", "--create", "--fair-weight", "gold=0"), "at least 1"),
         (("queue", "set", "q", "--create", "--concurrency", "0"), "at least 1"),
         (("limit", "set", "k"), "--concurrency, --rate"),
-        (("quota", "set"), "--tasks-max"),
+        (("quota", "set"), "--max-tasks"),
         (("task", "edit", str(UUID(int=1))), "--delay, --at or --priority"),
-        (("task", "edit", str(UUID(int=1)), "--at", "x"), "'x' is no instant"),
+        (("task", "edit", str(UUID(int=1)), "--at", "x"), "invalid timestamp 'x'"),
         (("task", "list", "--state", "asleep"), "'asleep'"),
-        (("task", "list", "--before", "x"), "or how long ago, like '1h'"),
+        (("task", "list", "--before", "x"), "or an age such as '1h'"),
         (("task", "cancel"), "--queue mail"),
         (("task", "cancel", str(UUID(int=1)), "--queue", "q"), "not both"),
         (("task", "cancel", str(UUID(int=1)), "--dry-run"), "--dry-run"),
-        (("task", "why", "no-id"), "'no-id', which is no id"),
+        (("task", "why", "no-id"), "invalid task id 'no-id'"),
         (("task", "list", "--statee", "dead"), "--state"),
         (("task", "shwo", "x"), "'show'"),
         (("queue", "pasue", "x"), "'pause'"),
@@ -129,8 +129,8 @@ def test_a_taken_key_is_a_conflict_that_says_what_to_do(shell: Shell) -> None:
 def test_bad_arguments_are_usage_errors_that_name_what_is_wrong(
     shell: Shell, arguments: tuple[str, ...], named: str
 ) -> None:
-    said = shell.refused(*arguments, code=2)
-    assert named in " ".join(said.split()) and "Traceback" not in said
+    stderr = shell.refused(*arguments, code=2)
+    assert named in " ".join(stderr.split()) and "Traceback" not in stderr
 
 
 # ---------------------------------------------------------------- tasks
@@ -140,9 +140,9 @@ def test_a_task_is_cancelled_retried_and_edited_by_its_id(shell: Shell) -> None:
     task_id = shell.enqueue("--delay", "1h")
     assert shell.words("task", "edit", task_id, "--delay", "0", "--priority", "1") == "ready\n"
     assert shell.words("task", "edit", task_id, "--at", in_days(30)) == "scheduled\n"
-    assert shell.words("task", "retry", task_id) == "ready\n", "a scheduled one begins now"
+    assert shell.words("task", "retry", task_id) == "ready\n", "a scheduled one starts now"
     assert shell.words("task", "cancel", task_id) == "cancelled\n"
-    assert shell.words("task", "cancel", task_id) == "cancelled\n", "repeating it is harmless"
+    assert shell.words("task", "cancel", task_id) == "cancelled\n", "it is idempotent"
     assert "conflict" in shell.refused("task", "edit", task_id, "--delay", "1s", code=6)
     assert "conflict" in shell.refused("task", "retry", task_id, code=6)
     dead = shell.die()
@@ -179,7 +179,7 @@ def test_a_payload_that_no_app_wrote_is_shown_as_text(shell: Shell) -> None:
     assert re.search("^payload +[^ ]", shell.words("task", "show", task_id), re.MULTILINE)
 
 
-def test_of_several_tasks_each_is_judged_on_its_own(shell: Shell) -> None:
+def test_each_of_several_task_ids_succeeds_or_fails_independently(shell: Shell) -> None:
     waiting, dead, unknown = shell.enqueue("--delay", "1h"), shell.die(), str(uuid4())
     ended = shell("task", "cancel", waiting, unknown, dead)
     assert ended.code == 3
@@ -188,7 +188,7 @@ def test_of_several_tasks_each_is_judged_on_its_own(shell: Shell) -> None:
     found = json.loads(shell("task", "cancel", waiting, unknown, "--json").out)["tasks"]
     assert [each["error"] for each in found] == [None, "unknown_task"]
     other = shell.enqueue()
-    assert "which is no id" in shell.refused("task", "cancel", other, "nonsense", code=2)
+    assert "invalid task id" in shell.refused("task", "cancel", other, "nonsense", code=2)
     assert shell.state(other) == "ready", "nothing is done when an argument is wrong"
 
 
@@ -198,7 +198,7 @@ def test_a_prepared_task_is_confirmed(shell: Shell) -> None:
     assert shell.words("task", "confirm", task_id) == "ready\n"
 
 
-def test_why_names_the_rule_that_holds_a_task_back(shell: Shell) -> None:
+def test_why_names_the_rule_that_blocks_a_task(shell: Shell) -> None:
     first = shell.enqueue("--order-key", shell.queue)
     second = shell.enqueue("--order-key", shell.queue)
     found = shell.json("task", "why", second)
@@ -212,17 +212,17 @@ def test_why_names_the_rule_that_holds_a_task_back(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("words", [("show",), ("why",), ("cancel",), ("edit", "--priority", "1")])
-def test_a_mistyped_task_is_told_with_the_nearest(shell: Shell, words: tuple[str, ...]) -> None:
+def test_mistyped_task_id_gets_a_suggestion(shell: Shell, words: tuple[str, ...]) -> None:
     task_id = shell.enqueue()
     command, *more = words
     wrong = task_id[:-3] + ("f" if task_id[-3] != "f" else "e") + task_id[-2:]
-    said = shell.refused("task", command, wrong, *more, code=3)
-    assert f"did you mean {task_id}?" in said
-    said = shell.refused("task", command, task_id[:23], *more, code=2)
-    assert f"did you mean {task_id}?" in said
+    stderr = shell.refused("task", command, wrong, *more, code=3)
+    assert f"did you mean {task_id}?" in stderr
+    stderr = shell.refused("task", command, task_id[:23], *more, code=2)
+    assert f"did you mean {task_id}?" in stderr
 
 
-def test_show_waits_for_the_end_of_a_task(shell: Shell) -> None:
+def test_show_waits_for_a_task_to_finish(shell: Shell) -> None:
     task_id = shell.enqueue()
     shell.words("ack", str(shell.leased()["token"]), "--result", "42")
     found = shell.json("task", "show", task_id, "--wait", "30s")
@@ -234,14 +234,14 @@ def test_show_waits_for_the_end_of_a_task(shell: Shell) -> None:
 def test_attempts_that_failed_are_shown(shell: Shell) -> None:
     shown = shell.words("task", "show", shell.die())
     header, row = shown.splitlines()[-5:-3]
-    assert header.split() == ["attempt", "end", "worker", "began", "took", "error"]
+    assert header.split() == ["attempt", "end", "worker", "started", "took", "error"]
     assert row.startswith("      1  failed") and shown.endswith("the last error\nno luck\n")
 
 
 # ---------------------------------------------------------------- lists
 
 
-def test_tasks_are_listed_by_what_they_have_in_common(shell: Shell) -> None:
+def test_tasks_are_listed_by_filter(shell: Shell) -> None:
     first, second = shell.enqueue("--priority", "1"), shell.enqueue("--fair-key", "gold")
     of_queue = ("task", "list", "--queue", shell.queue)
 
@@ -262,7 +262,7 @@ def test_tasks_are_listed_by_what_they_have_in_common(shell: Shell) -> None:
     assert shell.words(*of_queue, "--count") == "2\n"
     assert shell.json(*of_queue, "--count") == {"matched": 2}
     header, *rows = shell.words(*of_queue).splitlines()
-    assert " ".join(header.split()) == "task name queue state tries time worker newest error"
+    assert " ".join(header.split()) == "task name queue state attempts time worker newest error"
     assert [row.split()[0] for row in rows] == [second, first]
 
 
@@ -274,7 +274,7 @@ def test_tasks_are_found_by_the_text_of_their_error(shell: Shell) -> None:
     assert "no luck" in shell.words("task", "list", "--queue", shell.queue)
 
 
-def test_a_mistyped_queue_is_told_with_the_nearest(shell: Shell) -> None:
+def test_mistyped_queue_gets_a_suggestion(shell: Shell) -> None:
     shell.enqueue()
     wrong = shell.queue.replace("q-", "p-")
     commands: list[tuple[str, ...]] = [
@@ -286,11 +286,11 @@ def test_a_mistyped_queue_is_told_with_the_nearest(shell: Shell) -> None:
         ("queue", "move", shell.queue, wrong, "--yes"),
         ("task", "list", "--queue", wrong),
     ]
-    for verb in ("purge", "redrive", "discard"):
+    for verb in ("purge", "retry", "redrive", "discard"):
         commands += [("queue", verb, wrong, how) for how in ("--yes", "--dry-run")]
     for command in commands:
-        said = shell.refused(*command, code=3)
-        assert f"there is no queue {wrong!r} (did you mean {shell.queue!r}?)" in said, command
+        stderr = shell.refused(*command, code=3)
+        assert f"there is no queue {wrong!r} (did you mean {shell.queue!r}?)" in stderr, command
     assert "(did you mean 'list'?)" in shell.refused("queue", "lst", code=3)
 
 
@@ -302,7 +302,8 @@ def test_a_dry_run_counts_and_changes_nothing(shell: Shell) -> None:
     tasks = [shell.enqueue() for _ in range(3)]
     dry = ("--dry-run",)
     assert shell.words("queue", "purge", shell.queue, *dry) == "3 tasks would be cancelled\n"
-    assert shell.words("queue", "redrive", shell.queue, *dry) == "1 task would be redriven\n"
+    for verb in ("retry", "redrive"):
+        assert shell.words("queue", verb, shell.queue, *dry) == "1 task would be retried\n"
     assert shell.words("queue", "discard", shell.queue, *dry) == "1 task would be discarded\n"
     chosen = ("task", "cancel", "--queue", shell.queue)
     assert shell.json(*chosen, *dry) == {"tasks": 4, "dry_run": True}
@@ -314,8 +315,8 @@ def test_a_dry_run_counts_and_changes_nothing(shell: Shell) -> None:
 
 def test_without_a_terminal_many_tasks_are_changed_only_with_yes(shell: Shell) -> None:
     tasks = [shell.enqueue() for _ in range(2)]
-    said = shell.refused("queue", "purge", shell.queue, code=2)
-    assert "2 tasks will be cancelled" in said and "--yes" in said and "--dry-run" in said
+    stderr = shell.refused("queue", "purge", shell.queue, code=2)
+    assert "2 tasks will be cancelled" in stderr and "--yes" in stderr and "--dry-run" in stderr
     assert shell.state(tasks[0]) == "ready"
     assert shell.words("queue", "purge", shell.queue, "--yes") == "2 tasks cancelled\n"
     assert {shell.state(task_id) for task_id in tasks} == {"cancelled"}
@@ -329,20 +330,20 @@ def test_on_a_terminal_the_count_is_confirmed(
     task_id = shell.enqueue()
     addresses = shell.cluster.addresses
     with Terminal("queue", "purge", shell.queue, RAFTQ_ADDRESSES=addresses) as terminal:
-        terminal.expect("1 task will be cancelled. Go on? [y/N]")
+        terminal.expect("1 task will be cancelled. Continue? [y/N]")
         terminal.type(f"{answer}\n")
         assert terminal.wait() == code
     assert shell.state(task_id) == state
 
 
-def test_dead_tasks_are_redriven_discarded_and_moved_by_what_they_have_in_common(
+def test_dead_tasks_are_retried_discarded_and_moved_by_filter(
     shell: Shell,
 ) -> None:
     dead = [shell.die() for _ in range(4)]
     none = ("--error", "other", "--yes")
-    assert shell.words("queue", "redrive", shell.queue, *none) == "0 tasks redriven\n"
+    assert shell.words("queue", "retry", shell.queue, *none) == "0 tasks retried\n"
     chosen = ("task", "retry", "--queue", shell.queue, "--error", "luck", "--yes")
-    assert shell.words(*chosen) == "4 tasks redriven\n"
+    assert shell.words(*chosen) == "4 tasks retried\n"
     for _ in dead:
         shell.words("fail", str(shell.leased()["token"]), "again")
     to = f"{shell.queue}-2"
@@ -356,10 +357,10 @@ def test_dead_tasks_are_redriven_discarded_and_moved_by_what_they_have_in_common
 
 def test_settings_of_a_queue_are_changed_one_by_one(shell: Shell) -> None:
     name = shell.queue
-    assert "--create makes it" in shell.refused("queue", "set", name, "--ageing", "0", code=3)
+    assert "--create creates it" in shell.refused("queue", "set", name, "--ageing", "0", code=3)
     shown = shell.words("queue", "set", name, "--create", "--concurrency", "5", "--rate", "100/5m")
-    facts = dict(line.split(None, 1) for line in shown.splitlines())
-    assert (facts["concurrency"], facts["rate"], facts["attempts-max"]) == ("5", "100/5m", "5")
+    fields = dict(line.split(None, 1) for line in shown.splitlines())
+    assert (fields["concurrency"], fields["rate"], fields["max-attempts"]) == ("5", "100/5m", "5")
     shell.words("queue", "set", name, "--rate", "10/s burst 20", "--backoff", "5s linear")
     shell.words("queue", "set", name, "--fair-weight", "gold=3", "--fair-weight", "a=b=2")
     shell.words("queue", "set", name, "--fair-weight", "gold=4", "--concurrency", "none")
@@ -368,7 +369,7 @@ def test_settings_of_a_queue_are_changed_one_by_one(shell: Shell) -> None:
     assert settings["rate"] == {"count": 10, "per_ms": 1_000, "burst": 20}
     assert settings["backoff"]["kind"] == "linear"
     again = shell("queue", "set", name, "--rate", "10/s burst 20")
-    assert (again.code, again.err) == (0, "it was so already\n")
+    assert (again.code, again.err) == (0, "nothing changed\n")
     shown = shell.words("queue", name)
     assert "10/s burst 20" in shown and "5s linear max 10m jitter 20" in shown and "gold=4" in shown
     shell.words("queue", "set", name, "--fair-weight", "none")
@@ -378,17 +379,17 @@ def test_settings_of_a_queue_are_changed_one_by_one(shell: Shell) -> None:
 def test_a_queue_is_paused_and_resumed(shell: Shell) -> None:
     shell.enqueue()
     assert shell.words("queue", "pause", shell.queue) == f"{shell.queue} paused\n"
-    assert shell.words("queue", "pause", shell.queue) == f"{shell.queue} was paused already\n"
+    assert shell.words("queue", "pause", shell.queue) == f"{shell.queue} was already paused\n"
     assert shell.json("lease", shell.queue, code=3) == {"leases": []}
     row = next(line for line in shell.words("queue", "list").splitlines() if shell.queue in line)
     assert row.endswith("paused")
-    assert shell.words("queue", "resume", shell.queue) == f"{shell.queue} runs\n"
+    assert shell.words("queue", "resume", shell.queue) == f"{shell.queue} resumed\n"
     assert shell.leased()["attempt"] == 1
     new = f"{shell.queue}-new"
     assert shell.words("queue", "pause", new, "--create") == f"{new} paused\n"
 
 
-def test_a_limit_keeps_what_is_not_given_and_is_removed(shell: Shell) -> None:
+def test_limit_keeps_omitted_settings_and_can_be_removed(shell: Shell) -> None:
     key = shell.queue
     shell.words("limit", "set", key, "--concurrency", "1")
     shown = shell.words("limit", "set", key, "--rate", "100/s burst 100")
@@ -399,19 +400,19 @@ def test_a_limit_keeps_what_is_not_given_and_is_removed(shell: Shell) -> None:
     assert shell.json("lease", shell.queue, code=3) == {"leases": []}
     row = next(line for line in shell.words("limit", "list").splitlines() if key in line)
     assert row.split()[-2:] == ["1", "1"], "one is leased, one waits"
-    said = shell.refused("limit", "remove", key[:-1], code=3)
-    assert f"did you mean {key!r}" in said
+    stderr = shell.refused("limit", "remove", key[:-1], code=3)
+    assert f"did you mean {key!r}" in stderr
     assert shell.words("limit", "remove", key) == "removed\n"
     assert shell.leased()["attempt"] == 1
 
 
 def test_the_quota_is_set_and_obeyed(shell: Shell) -> None:
     shell.enqueue()
-    shown = shell.words("quota", "set", "--tasks-max", "1", "--payload-bytes-max", "1GiB")
+    shown = shell.words("quota", "set", "--max-tasks", "1", "--max-payload-bytes", "1GiB")
     try:
-        assert shown.splitlines()[0].split() == ["tasks-max", "1"]
-        said = shell.refused("enqueue", shell.queue, "x", "--timeout", "300ms", code=4)
-        assert "queue_full" in said and "raftq quota show" in said
+        assert shown.splitlines()[0].split() == ["max-tasks", "1"]
+        stderr = shell.refused("enqueue", shell.queue, "x", "--timeout", "300ms", code=4)
+        assert "queue_full" in stderr and "raftq quota show" in stderr
     finally:
         shown = shell.words(
             "quota", "set", "--tasks-max", "none", "--payload-bytes-max", "none", "--json"
@@ -420,7 +421,7 @@ def test_the_quota_is_set_and_obeyed(shell: Shell) -> None:
     assert json.loads(shown) == cleared == shell.json("quota", "show")
 
 
-def test_commands_go_where_the_file_in_the_folder_says(
+def test_commands_use_the_addresses_in_raftq_toml(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shell.enqueue()

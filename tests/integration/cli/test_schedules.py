@@ -7,7 +7,7 @@ import pytest
 from tests.support.clusters import raftq_inside, wait_until
 from tests.support.shells import Shell
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster
 
 DAILY = ("--cron", "30 2 * * *", "--timezone", "Europe/Berlin")
 
@@ -27,10 +27,10 @@ def test_schedule_is_set_once_and_fires(shell: Shell) -> None:
     name = shell.queue
     every = ("schedule", "set", name, name, "hello", "--every", "1s", "--priority", "2")
     assert shell.words(*every).startswith(f"{name} set, next ")
-    assert shell.words(*every).startswith(f"{name} was set so already, next ")
+    assert shell.words(*every).startswith(f"{name} unchanged, next ")
     wait_until(lambda: shell.json("schedule", "show", name)["runs"] > 0)
-    facts = shell.json("schedule", "show", name)
-    status = shell.json("status", facts["last_task"])
+    fields = shell.json("schedule", "show", name)
+    status = shell.json("status", fields["last_task"])
     assert (status["queue"], status["priority"]) == (name, 2)
     shown = shell.words("schedule", "show", name)
     words = dict(line.split(None, 1) for line in shown.splitlines())
@@ -38,17 +38,17 @@ def test_schedule_is_set_once_and_fires(shell: Shell) -> None:
     assert shell.words("schedule", "delete", name) == f"{name} deleted\n"
 
 
-def test_everything_that_a_schedule_is_told_is_shown(shell: Shell) -> None:
-    told = ("--missed", "all", "--overlap", "skip", "--jitter", "1m", "--attempts-max", "3")
+def test_every_schedule_option_is_shown(shell: Shell) -> None:
+    policies = ("--missed", "all", "--overlap", "skip", "--jitter", "1m", "--attempts-max", "3")
     options = ("--expires", "1h", "--backoff", "5s fixed", "--unique-key", "u")
     keys = ("--on-conflict", "replace", "--limit-key", "l", "--fair-key", "f", "--paused")
-    shell.words("schedule", "set", shell.queue, "q", "x", *DAILY, *told, *options, *keys)
-    facts = shell.json("schedule", "show", shell.queue)
-    assert (facts["cron"], facts["timezone"]) == ("30 2 * * *", "Europe/Berlin")
-    assert (facts["missed"], facts["overlap"], facts["jitter_ms"]) == ("all", "skip", 60_000)
-    assert (facts["attempts_max"], facts["paused"], facts["next_at_ms"]) == (3, True, None)
-    assert facts["options"].pop("backoff")["kind"] == "fixed"
-    assert facts["options"] == {
+    shell.words("schedule", "set", shell.queue, "q", "x", *DAILY, *policies, *options, *keys)
+    fields = shell.json("schedule", "show", shell.queue)
+    assert (fields["cron"], fields["timezone"]) == ("30 2 * * *", "Europe/Berlin")
+    assert (fields["missed"], fields["overlap"], fields["jitter_ms"]) == ("all", "skip", 60_000)
+    assert (fields["attempts_max"], fields["paused"], fields["next_at_ms"]) == (3, True, None)
+    assert fields["options"].pop("backoff")["kind"] == "fixed"
+    assert fields["options"] == {
         "expires_after_ms": 3_600_000,
         "unique_key": "u",
         "on_conflict": "replace",
@@ -56,20 +56,20 @@ def test_everything_that_a_schedule_is_told_is_shown(shell: Shell) -> None:
         "fair_key": "f",
     }
     words = shell.words("schedule", "show", shell.queue)
-    for each in ("30 2 * * * (Europe/Berlin)", "unique key", "attempts max", "jitter", "paused"):
+    for each in ("30 2 * * * (Europe/Berlin)", "unique key", "max attempts", "jitter", "paused"):
         assert each in words
     (row,) = [line for line in shell.words("schedule", "list").splitlines() if shell.queue in line]
     assert "paused" in row
 
 
-def test_paused_schedule_stands_still_and_goes_on_with_the_next_tick(shell: Shell) -> None:
+def test_paused_schedule_has_no_ticks_until_it_is_resumed(shell: Shell) -> None:
     name = shell.queue
     shell.words("schedule", "set", name, "q", "x", *DAILY)
-    assert shell.words("schedule", "pause", name) == f"{name} stands still, paused\n"
-    assert shell.words("schedule", "pause", name) == f"{name} stood still already, paused\n"
+    assert shell.words("schedule", "pause", name) == f"{name} paused\n"
+    assert shell.words("schedule", "pause", name) == f"{name} was already paused\n"
     ended = shell("schedule", "next", name)
     assert (ended.code, ended.out, ended.err) == (0, "", f"{name} is paused\n")
-    assert shell.words("schedule", "resume", name).startswith(f"{name} goes on, next ")
+    assert shell.words("schedule", "resume", name).startswith(f"{name} resumed, next ")
     assert shell.words("schedule", "resume", name).startswith(f"{name} was not paused, next ")
 
 
@@ -79,8 +79,8 @@ def test_next_ticks_are_shown_in_the_zone_of_the_schedule(shell: Shell) -> None:
     lines = shell.words("schedule", "next", name, "-n", "3").splitlines()
     assert [line[11:19] for line in lines] == ["02:30:00"] * 3 or "03:00:00" in "".join(lines)
     assert all("  in " in line for line in lines)
-    facts = shell.json("schedule", "show", name)
-    assert shell.json("schedule", "next", name)["next_at_ms"][0] == facts["next_at_ms"]
+    fields = shell.json("schedule", "show", name)
+    assert shell.json("schedule", "next", name)["next_at_ms"][0] == fields["next_at_ms"]
 
 
 def test_expression_is_tried_out_without_a_cluster() -> None:
@@ -100,13 +100,13 @@ def test_expression_is_tried_out_without_a_cluster() -> None:
         (("set", "s", "q", "x", *DAILY[:2], "-z", "Berlin"), 2, "did you mean Europe/Berlin?"),
         (("set", "s", "q", "x", "--every", "1ms"), 2, "every is too short: at least 1s"),
         (("next", "--cron", "1 2 3"), 2, "it has 3 fields"),
-        (("next",), 2, "give a schedule, or --cron"),
+        (("next",), 2, "a schedule's name or --cron"),
         (("show", "nowhere"), 3, "there is no schedule 'nowhere'"),
         (("pause", "nowhere"), 3, "`raftq schedule list` shows all"),
         (("delete", "nowhere"), 3, "there is no schedule 'nowhere'"),
     ],
 )
-def test_what_is_wrong_is_said_and_changes_nothing(
+def test_invalid_arguments_are_reported(
     shell: Shell, arguments: tuple[str, ...], code: int, words: str
 ) -> None:
     assert words in " ".join(shell.refused("schedule", *arguments, code=code).split())
@@ -114,13 +114,13 @@ def test_what_is_wrong_is_said_and_changes_nothing(
 
 def test_mistyped_name_gets_the_nearest_one(shell: Shell) -> None:
     shell.words("schedule", "set", "nightly-report", "q", "x", *DAILY)
-    said = shell.refused("schedule", "show", "nightly-reprot", code=3)
-    assert "did you mean 'nightly-report'?" in said
+    stderr = shell.refused("schedule", "show", "nightly-reprot", code=3)
+    assert "did you mean 'nightly-report'?" in stderr
     shell.words("schedule", "delete", "nightly-report")
 
 
-def test_empty_list_says_how_to_begin(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_empty_list_suggests_a_command(tmp_path_factory: pytest.TempPathFactory) -> None:
     with LocalCluster(tmp_path_factory.mktemp("empty"), size=1) as running:
         ended = Shell(running)("schedule", "list")
     assert (ended.code, ended.out) == (0, "")
-    assert "`raftq schedule set` makes one" in ended.err
+    assert "`raftq schedule set` creates one" in ended.err

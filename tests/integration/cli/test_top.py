@@ -8,7 +8,7 @@ import pytest
 from tests.support.clusters import raftq, start_raftq
 from tests.support.shells import Shell, Terminal
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def shell(cluster: LocalCluster) -> Shell:
     return found
 
 
-def test_one_look_is_printed_in_words_and_as_json(shell: Shell) -> None:
+def test_one_sample_is_printed_as_text_and_as_json(shell: Shell) -> None:
     words = ("top", "--once", "--interval", "200ms")
     shown = shell.words(*words)
     assert "leader n" in shown and "n1 " in shown and shell.queue in shown
@@ -35,18 +35,18 @@ def test_one_look_is_printed_in_words_and_as_json(shell: Shell) -> None:
     assert queue["counts"]["ready"] == 1 and queue["oldest_ready_ms"] >= 0
 
 
-def test_as_json_it_prints_a_line_for_each_look_until_it_is_interrupted(shell: Shell) -> None:
+def test_json_prints_one_line_per_sample_until_interrupted(shell: Shell) -> None:
     addresses = shell.cluster.addresses
     process = start_raftq("top", "--json", "--interval", "200ms", RAFTQ_ADDRESSES=addresses)
     try:
         assert process.stdout is not None
         lines = [json.loads(process.stdout.readline()) for _ in range(3)]
         process.send_signal(signal.SIGINT)
-        _, said = process.communicate(timeout=30)
+        _, stderr = process.communicate(timeout=30)
     finally:
         process.kill()
         process.communicate()
-    assert (process.returncode, said) == (0, "")
+    assert (process.returncode, stderr) == (0, "")
     assert [[node["id"] for node in line["nodes"]] for line in lines] == [["n1", "n2", "n3"]] * 3
 
 
@@ -66,7 +66,7 @@ def test_on_a_terminal_it_follows_what_happens_until_ctrl_c(shell: Shell, column
     assert terminal.output.count(entered) == terminal.output.count(left) == 1
 
 
-def test_a_node_that_is_gone_is_shown_and_so_is_its_return(shell: Shell) -> None:
+def test_killed_node_and_its_return_are_shown(shell: Shell) -> None:
     cluster = shell.cluster
     leader = cluster.wait_leader()
     gone = next(node for node in cluster.nodes if node is not leader)
@@ -85,6 +85,6 @@ def test_a_node_that_is_gone_is_shown_and_so_is_its_return(shell: Shell) -> None
         assert terminal.wait() == 0
 
 
-def test_without_a_cluster_it_says_so_and_ends() -> None:
+def test_top_without_a_cluster_exits_with_advice() -> None:
     ended = raftq("top", "--once", "--address", "127.0.0.1:1")
     assert (ended.code, ended.out) == (4, "") and "raftq dev" in ended.err

@@ -11,7 +11,6 @@ from tests.support.asyncs import until
 from tests.support.fake_node import run_in_real_time as run
 from tests.support.nodes import heal
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import (
     AckItem,
     AsyncClient,
@@ -25,6 +24,7 @@ from raftq.client import (
     TaskState,
     UnknownTask,
 )
+from raftq.local_cluster import LocalCluster
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]:
 
 @pytest.fixture
 def cluster(nodes: LocalCluster) -> Generator[LocalCluster]:
-    """A cluster whose nodes all serve, whatever the test before did to them."""
+    """A cluster whose nodes all serve, regardless of the previous test."""
     yield nodes
     heal(nodes)
 
@@ -123,7 +123,7 @@ def test_a_repeated_lease_request_returns_the_same_leases_from_an_empty_queue(
             assert time.monotonic() - began < 10
 
 
-def test_a_cancelled_poll_takes_no_task_with_it(cluster: LocalCluster) -> None:
+def test_cancelled_long_poll_keeps_no_lease(cluster: LocalCluster) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.addresses) as client:
             for turn in range(20):
@@ -142,9 +142,9 @@ def test_a_cancelled_poll_takes_no_task_with_it(cluster: LocalCluster) -> None:
     run(main)
 
 
-# ---------------------------------------------------------------- trouble
+# Faults.
 
-Trouble = Callable[[LocalCluster], Awaitable[None]]
+Fault = Callable[[LocalCluster], Awaitable[None]]
 
 
 async def kill_leader(cluster: LocalCluster) -> None:
@@ -157,7 +157,7 @@ async def stop_leader(cluster: LocalCluster) -> None:
     leader.send(signal.SIGSTOP)
 
 
-async def hand_over(cluster: LocalCluster) -> None:
+async def transfer_leadership_away(cluster: LocalCluster) -> None:
     leader = await asyncio.to_thread(cluster.wait_leader)
     await asyncio.to_thread(leader.stop)
 
@@ -168,9 +168,9 @@ async def restart_all(cluster: LocalCluster) -> None:
         node.start()
 
 
-@pytest.mark.parametrize("trouble", [kill_leader, stop_leader, hand_over, restart_all])
-def test_no_call_fails_and_no_task_is_lost_or_doubled(
-    cluster: LocalCluster, trouble: Trouble
+@pytest.mark.parametrize("fault", [kill_leader, stop_leader, transfer_leadership_away, restart_all])
+def test_no_call_fails_and_no_task_is_lost_or_duplicated(
+    cluster: LocalCluster, fault: Fault
 ) -> None:
     async def main() -> None:
         queue = fresh()
@@ -193,7 +193,7 @@ def test_no_call_fails_and_no_task_is_lost_or_doubled(
                 group.create_task(produce(client))
                 group.create_task(consume(client, f"w{number}"))
             await until(lambda: len(recorded) > 50)
-            await trouble(cluster)
+            await fault(cluster)
             seen = len(recorded)
             await until(lambda: len(recorded) > seen + 100, 40)
             stopped.set()

@@ -1,4 +1,4 @@
-"""Replies of every size that a node gives reach the client."""
+"""The client can receive every reply size that a node sends."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -56,7 +56,7 @@ def test_more_queues_than_fit_in_one_reply_are_all_listed() -> None:
     asked(body)
 
 
-def test_as_many_limits_as_there_may_be_are_listed() -> None:
+def test_maximum_number_of_limits_is_listed() -> None:
     async def body(client: AsyncClient, bench: ServerBench) -> None:
         loop = asyncio.get_running_loop()
         for each in range(limits.LIMITS_MAX):

@@ -8,7 +8,6 @@ from uuid import UUID
 import pytest
 from tests.support.clusters import wait_until
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import (
     Client,
     Conflict,
@@ -24,6 +23,7 @@ from raftq.client import (
     UnknownSchedule,
     UnknownTask,
 )
+from raftq.local_cluster import LocalCluster
 
 
 @pytest.fixture(scope="module")
@@ -48,29 +48,29 @@ def test_tasks_of_several_queues_are_enqueued_all_or_none(client: Client) -> Non
     second = client.new_task(b"2", depends_on=[first.id])
     made = client.enqueue_parts({"parts-a": [first], "parts-b": [second, b"3"]})
     assert [each.state for each in made] == [TaskState.READY, TaskState.BLOCKED, TaskState.READY]
-    refused = client.new_task(b"4", depends_on=[bytes(16)])
+    orphan = client.new_task(b"4", depends_on=[bytes(16)])
     with pytest.raises(UnknownTask):
-        client.enqueue_parts([("parts-a", [b"5"]), ("parts-b", [refused])])
+        client.enqueue_parts([("parts-a", [b"5"]), ("parts-b", [orphan])])
     assert client.queue("parts-a").enqueued == 1
 
 
-def test_a_unique_key_is_one_live_tasks(client: Client) -> None:
+def test_only_one_unfinished_task_has_a_unique_key(client: Client) -> None:
     first = client.enqueue("unique", b"1", unique_key="k")
     with pytest.raises(KeyTaken):
         client.enqueue("unique-other", b"2", unique_key="k")
     there = client.enqueue("unique", b"3", unique_key="k", on_conflict="existing")
     assert (there.id, there.created) == (first.id, False)
     again = client.enqueue("unique", b"1", unique_key="k", id=UUID(bytes=first.id))
-    assert (again.id, again.created) == (first.id, False), "a repetition is no conflict"
+    assert (again.id, again.created) == (first.id, False), "a retry is not a conflict"
 
 
-def test_a_cancelled_run_is_refused_and_its_lease_ends_when_it_is_given_back(
+def test_cancelled_attempt_is_rejected_and_its_lease_ends_on_requeue(
     client: Client,
 ) -> None:
     task = client.enqueue("cancelled", b"x", limit_key="cancel-limit")
     taken = lease(client, "cancelled")
     assert client.cancel(task.id) is TaskState.CANCELLED
-    assert client.cancel(task.id) is TaskState.CANCELLED, "repeating it is harmless"
+    assert client.cancel(task.id) is TaskState.CANCELLED, "it is idempotent"
     with pytest.raises(TaskCancelled):
         client.extend(taken.token, "30s")
     with pytest.raises(TaskCancelled):
@@ -83,7 +83,7 @@ def test_a_cancelled_run_is_refused_and_its_lease_ends_when_it_is_given_back(
         client.cancel(done.id)
 
 
-def test_an_ack_and_its_follow_ups_are_one(client: Client) -> None:
+def test_ack_and_follow_ups_are_atomic(client: Client) -> None:
     client.enqueue("before", b"x")
     held = lease(client, "before")
     client.enqueue("after", b"x", unique_key="follow", delay="1h")
@@ -95,7 +95,7 @@ def test_an_ack_and_its_follow_ups_are_one(client: Client) -> None:
     assert client.queue("after").counts["ready"] == 1
 
 
-def test_a_failure_may_be_final_late_or_a_crash(client: Client) -> None:
+def test_failure_can_be_final_delayed_or_a_crash(client: Client) -> None:
     ids = [client.enqueue("fails", bytes([each])).id for each in range(3)]
     final, late, crash = (lease(client, "fails") for _ in range(3))
     assert client.fail(final.token, "no", is_final=True) is TaskState.DEAD
@@ -115,7 +115,7 @@ def test_waiting_tasks_can_be_edited(client: Client) -> None:
         client.edit(task.id, priority=1)
 
 
-def test_sweeps_do_what_their_dry_runs_count(client: Client) -> None:
+def test_bulk_actions_change_what_their_dry_runs_count(client: Client) -> None:
     for _ in range(3):
         client.enqueue_many("swept", [b"x"] * 1_000)
     assert client.cancel_where(queue="swept", priority=9, dry_run=True) == 0
@@ -128,7 +128,7 @@ def test_sweeps_do_what_their_dry_runs_count(client: Client) -> None:
     assert listed == [TaskState.CANCELLED] * 3_000
 
 
-def test_dead_tasks_begin_anew_or_are_given_up(client: Client) -> None:
+def test_dead_tasks_can_be_retried_or_discarded(client: Client) -> None:
     for word in (b"a", b"b"):
         client.enqueue("dead", word, attempts_max=1)
         client.fail(lease(client, "dead").token, f"error of {word.decode()}")
@@ -141,7 +141,7 @@ def test_dead_tasks_begin_anew_or_are_given_up(client: Client) -> None:
     ]
 
 
-def test_a_paused_queue_gives_nothing_out(client: Client) -> None:
+def test_paused_queue_grants_no_leases(client: Client) -> None:
     client.enqueue("paused", b"x")
     assert client.pause("paused")
     assert client.lease("paused", worker="w") == []
@@ -150,7 +150,7 @@ def test_a_paused_queue_gives_nothing_out(client: Client) -> None:
     lease(client, "paused")
 
 
-def test_a_full_queue_is_waited_for_until_the_deadline(client: Client) -> None:
+def test_enqueue_on_a_full_queue_is_retried_until_the_deadline(client: Client) -> None:
     client.set_queue("full", tasks_max=1)
     client.enqueue("full", b"x")
     began = time.monotonic()
@@ -177,7 +177,7 @@ def test_a_schedule_fires_until_it_is_paused(client: Client) -> None:
         client.set_schedule("wrong", "q", b"x", cron="* * * * *", timezone="Mars/Olympus")
 
 
-def test_an_outcome_is_forgotten_after_its_time_and_that_is_no_unknown_task(
+def test_expired_outcome_differs_from_an_unknown_task(
     client: Client,
 ) -> None:
     task = client.enqueue("short", b"x", result_ttl="1s")
@@ -197,7 +197,7 @@ def test_an_outcome_is_forgotten_after_its_time_and_that_is_no_unknown_task(
     assert type(unknown.value) is UnknownTask
 
 
-def test_any_node_shows_a_client_at_least_what_it_wrote(
+def test_min_index_gives_read_your_writes_on_any_node(
     client: Client, cluster: LocalCluster
 ) -> None:
     for _ in range(20):
@@ -210,7 +210,7 @@ def test_any_node_shows_a_client_at_least_what_it_wrote(
                 assert found.lag_ms is not None
 
 
-def test_a_result_is_waited_for_on_a_node(client: Client) -> None:
+def test_result_is_long_polled_on_a_node(client: Client) -> None:
     task = client.enqueue("waited", b"x")
     status = client.result(task.id, wait="200ms")
     assert status.state is TaskState.READY

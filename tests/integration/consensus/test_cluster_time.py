@@ -1,4 +1,4 @@
-"""A time that was set back stays so: under load, and whoever leads next."""
+"""A time reset holds under load and across leader changes."""
 
 import asyncio
 import time
@@ -14,7 +14,7 @@ from raftq.protocol.options import NewTask
 DAY_MS = 86_400_000
 
 
-# PySyncObj leaves it to Python to close a snapshot whose sending it gives up.
+# PySyncObj leaves the file of an abandoned snapshot transfer to the garbage collector.
 @pytest.mark.filterwarnings("ignore:unclosed file.*current.snapshot:ResourceWarning")
 def test_neither_other_calls_nor_a_node_that_missed_it_bring_the_old_time_back(
     tmp_path, monkeypatch, caplog
@@ -36,18 +36,16 @@ def test_neither_other_calls_nor_a_node_that_missed_it_bring_the_old_time_back(
         assert abs(leader.time.ahead_ms - DAY_MS) < 5_000
 
         away = next(each for each in group.running if each is not leader)
-        away.parts.router.is_silent = True
+        away.router.is_silent = True
         deadline = asyncio.get_running_loop().time() + 20
         await asyncio.gather(produce(5), leader.reset_time(SetTimeBack, deadline), produce(5))
         assert abs(leader.machine.wall_now_ms - time.time() * 1_000) < 5_000
         assert leader.time.ahead_ms == 0
 
         # It learns the new time from a snapshot, and from no entry.
-        leader.parts.engine.request_snapshot()
-        await until(
-            lambda: leader.parts.log.first_index > away.parts.log.last_index, "a cut log", 30
-        )
-        away.parts.router.is_silent = False
+        leader.engine.request_snapshot()
+        await until(lambda: leader.log.first_index > away.log.last_index, "a cut log", 30)
+        away.router.is_silent = False
         await group.equal()
         assert away.base_index == away.applied_index
         assert await leader.transfer_leadership(deadline, away.config.node)

@@ -1,4 +1,4 @@
-"""What PySyncObj must not do once a node met an entry that it cannot apply, or a failing disk."""
+"""The engine stops cleanly at an entry that it cannot apply, or on a failing disk."""
 
 import errno
 from pathlib import Path
@@ -7,10 +7,12 @@ import pytest
 from tests.support.raft_pieces import open_log
 
 from raftq.consensus.peers.messages import SnapshotPart
-from raftq.consensus.raft.engine import Engine
 from raftq.consensus.raft.interfaces import SNAPSHOT_IDLE
 from raftq.consensus.raft.log_entries import LogEntry
-from raftq.protocol.errors import StorageError
+from raftq.consensus.raft.member_list import Member, MemberList
+from raftq.consensus.raft.progress import ProgressTracker
+from raftq.consensus.syncobj.engine import Engine
+from raftq.protocol.errors import StorageError, SyncFailed
 from raftq.selftest.memory_files import MemoryFiles
 from raftq.storage.journal import JournalEntry
 
@@ -21,10 +23,10 @@ class Snapshots:
     path = Path("/nowhere/current.snapshot")
 
     def __init__(self) -> None:
-        self.begun: list[int] = []
+        self.started: list[int] = []
 
     def begin(self, last: LogEntry, previous: LogEntry) -> None:
-        self.begun.append(last.index)
+        self.started.append(last.index)
 
     def poll(self) -> int:
         return int(SNAPSHOT_IDLE)
@@ -38,7 +40,7 @@ class Snapshots:
     def may_receive(self) -> bool:
         return True
 
-    def forget_received(self) -> None:
+    def discard_received(self) -> None:
         raise AssertionError("nothing ends early")
 
     def load(self) -> tuple[JournalEntry, JournalEntry]:
@@ -58,11 +60,12 @@ class Alone:
             open_log(self.files, sync_each=True),
             self.apply,
             self.snapshots,
+            progress=ProgressTracker(),
             heartbeat=0.1,
             fallback=1.0,
             on_state=lambda: None,
         )
-        self.engine.start_election()
+        self.engine.campaign()
         for _ in range(3):
             self.engine.tick()
         assert self.engine.is_leader
@@ -86,7 +89,7 @@ def test_no_entry_after_it_is_applied() -> None:
     assert alone.applied == [b"one"]
 
 
-def test_no_snapshot_says_that_it_was_applied() -> None:
+def test_no_snapshot_covers_the_failed_entry() -> None:
     alone = Alone()
     alone.propose(b"one")
     alone.engine.tick()
@@ -96,10 +99,10 @@ def test_no_snapshot_says_that_it_was_applied() -> None:
     with pytest.raises(StorageError, match="newer"):
         for _ in range(3):
             alone.engine.tick()
-    assert alone.snapshots.begun == [applied]
+    assert alone.snapshots.started == [applied]
 
 
-def test_a_sync_that_fails_behind_a_received_snapshot_stops_the_node() -> None:
+def test_failed_sync_after_a_received_snapshot_stops_the_node() -> None:
     alone = Alone()
 
     def fail(_: Path) -> None:
@@ -110,13 +113,35 @@ def test_a_sync_that_fails_behind_a_received_snapshot_stops_the_node() -> None:
         return is_last
 
     alone.snapshots.receive = receive  # type: ignore[method-assign]  # For this node only.
-    with pytest.raises(StorageError, match="behind the snapshot of entry 9"):
+    with pytest.raises(StorageError, match="after the snapshot of entry 9"):
         alone.engine.deliver("n2", SnapshotPart(alone.engine.term, ("boot", 1), 0, b"", True, 9, 1))
 
 
-def test_a_snapshot_is_begun_otherwise() -> None:
+def test_snapshot_starts_if_no_entry_has_failed() -> None:
     alone = Alone()
     alone.engine.request_snapshot()
     alone.propose(b"one")
     alone.engine.tick()
-    assert alone.snapshots.begun == [alone.engine.applied_index]
+    assert alone.snapshots.started == [alone.engine.applied_index]
+
+
+@pytest.mark.parametrize("is_member_list", [False, True])
+def test_single_voter_never_commits_an_entry_whose_sync_failed(is_member_list) -> None:
+    alone = Alone()
+    committed = alone.engine.commit_index
+
+    def fail(_: Path) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    alone.files.before_sync = fail
+    with pytest.raises(SyncFailed):
+        if is_member_list:
+            alone.engine.propose_members(
+                MemberList({"n1": Member("n1:7621", True)}), lambda _: None
+            )
+        else:
+            alone.propose(b"one")
+    # The proposer may be a timer or a request handler, which does not stop the node.
+    with pytest.raises(SyncFailed):
+        alone.engine.tick()
+    assert (alone.engine.commit_index, alone.applied) == (committed, [])

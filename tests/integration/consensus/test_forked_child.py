@@ -37,21 +37,21 @@ def until_ended(child: ForkedChild) -> bool:
 
 
 def is_alive(pid: int) -> bool:
-    """Tell whether a process runs; one that nobody has reaped yet does not."""
+    """Return whether a process is running. A zombie is not."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
         return False
 
 
-def test_the_child_s_success_is_told(tmp_path: Path) -> None:
+def test_success_of_the_child_is_reported(tmp_path: Path) -> None:
     child = ForkedChild()
     child.start(lambda: (tmp_path / "done").touch())
     assert until_ended(child)
     assert (tmp_path / "done").exists()
 
 
-def test_what_the_collector_leaves_alone_stays_so_after_a_fork() -> None:
+def test_frozen_objects_stay_frozen_after_a_fork() -> None:
     gc.freeze()
     try:
         frozen = gc.get_freeze_count()
@@ -81,7 +81,7 @@ def test_a_job_that_meets_damage_stops_the_node() -> None:
     child.start(job)
     with pytest.raises(CorruptRecord, match="is damaged"):
         until_ended(child)
-    assert child.poll() is False, "it is told once"
+    assert child.poll() is False, "the error is raised once"
 
 
 def test_a_child_has_the_files_that_it_was_given_and_no_other(tmp_path: Path) -> None:
@@ -112,17 +112,17 @@ def test_a_stopped_child_is_gone() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends a child with its parent")
 def test_a_child_dies_with_its_killed_parent(tmp_path: Path) -> None:
-    told = tmp_path / "pid"
-    parent = subprocess.Popen([sys.executable, "-c", PARENT, str(told)])
+    pid_file = tmp_path / "pid"
+    parent = subprocess.Popen([sys.executable, "-c", PARENT, str(pid_file)])
     deadline = time.monotonic() + WAIT_SECONDS
     try:
-        while not told.exists() or not told.read_text():
+        while not pid_file.exists() or not pid_file.read_text():
             assert time.monotonic() < deadline
             time.sleep(0.01)
     finally:
         parent.kill()
         parent.wait(WAIT_SECONDS)
-    pid = int(told.read_text())
+    pid = int(pid_file.read_text())
     try:
         while is_alive(pid):
             assert time.monotonic() < deadline, "the child outlived its parent"

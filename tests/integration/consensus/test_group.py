@@ -45,14 +45,16 @@ def test_an_entry_is_applied_on_every_member(tmp_path: Path) -> None:
     run_group(tmp_path, body)
 
 
-def test_commands_of_one_turn_share_an_entry_and_keep_their_order(tmp_path: Path) -> None:
+def test_commands_of_one_iteration_share_an_entry_and_keep_their_order(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         leader = (await group.leader()).running
         await group.propose(enqueue(0))
-        members = leader.parts.membership
+        members = leader.membership
         await until(
-            lambda: members.is_settled and all(m.folder for m in members.current.members.values()),
-            "the list names all data folders",
+            lambda: (
+                members.is_settled and all(m.directory for m in members.current.members.values())
+            ),
+            "the list names all data directories",
         )
         before = leader.view().applied_index
         await asyncio.gather(*(leader.propose(enqueue(n), deadline()) for n in range(1, 101)))
@@ -64,7 +66,7 @@ def test_commands_of_one_turn_share_an_entry_and_keep_their_order(tmp_path: Path
     run_group(tmp_path, body)
 
 
-def test_a_leader_that_applies_its_entries_turn_by_turn_goes_on_leading(
+def test_leader_keeps_leading_while_it_applies_entries_in_slices(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "WORK_PER_TURN", 1)
@@ -73,14 +75,14 @@ def test_a_leader_that_applies_its_entries_turn_by_turn_goes_on_leading(
         member = await group.leader()
         leader = member.running
         await group.propose(enqueue(0))
-        told = len(member.recorder.leaders)
+        notified = len(member.recorder.leaders)
         for number in range(1, 200, 4):
             replies: list[asyncio.Future[CommandReply]] = []
             for each in range(number, number + 4):
                 replies.append(leader.propose(enqueue(each), deadline()))
                 await turns(3)
             assert all(isinstance(each, Enqueued) for each in await asyncio.gather(*replies))
-        assert len(member.recorder.leaders) == told, "it told that it led no more"
+        assert len(member.recorder.leaders) == notified, "it reported a loss of leadership"
 
     run_group(tmp_path, body)
 
@@ -162,12 +164,12 @@ def test_an_empty_member_catches_up_from_a_snapshot(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         late = follower_of(group, await group.leader())
         await late.stop()
-        shutil.rmtree(late.folder)
+        shutil.rmtree(late.directory)
         for number in range(120):
             await group.propose(enqueue(number, count=20, size=200))
         leader = (await group.leader()).running
-        await until(lambda: leader.parts.snapshotter.written_total > 0, "a snapshot")
-        assert leader.parts.log.first_index > 1
+        await until(lambda: leader.snapshotter.written_total > 0, "a snapshot")
+        assert leader.log.first_index > 1
         await late.start()
         assert late.running.view().not_ready_reason is not None
         await until(lambda: late.running.view().not_ready_reason is None, "the late member")
@@ -195,7 +197,7 @@ def test_a_snapshot_arrives_though_its_follower_cannot_take_it_at_once(
         for number in range(1, 30):
             await group.propose(enqueue(number, size=4_000))
         leader = (await group.leader()).running
-        await until(lambda: leader.parts.log.first_index > 10, "a cut log")
+        await until(lambda: leader.log.first_index > 10, "a cut log")
         pauses = pause_every(leader, monkeypatch, parts=40)
         await behind.start()
         await group.equal()
@@ -206,7 +208,7 @@ def test_a_snapshot_arrives_though_its_follower_cannot_take_it_at_once(
 
 def pause_every(leader: RaftReplica, patch: pytest.MonkeyPatch, parts: int) -> list[str]:
     """Report a peer as congested, for a moment, after so many parts of a snapshot each time."""
-    router = leader.parts.router
+    router = leader.router
     send, sent, pauses = router.snapshot_chunk, list[int](), list[str]()
 
     def send_and_pause(peer: str, term: int, chunk: tuple[bytes, bool, bool]) -> None:
@@ -222,19 +224,19 @@ def pause_every(leader: RaftReplica, patch: pytest.MonkeyPatch, parts: int) -> l
 
 
 @pytest.mark.parametrize("is_emptied", [False, True])
-def test_a_member_that_lags_is_sent_a_little_in_each_turn_and_waits_for_no_heartbeat(
+def test_lagging_member_gets_bounded_data_per_iteration_without_waiting_for_heartbeats(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_emptied: bool
 ) -> None:
     monkeypatch.setattr(limits, "MESSAGE_BYTES_TARGET", 8 * limits.KIB)
     monkeypatch.setattr(limits, "PEER_BUFFER_BYTES_MAX", 32 * limits.KIB)
-    monkeypatch.setattr("raftq.consensus.raft.engine.SyncObjConf", rarely_sending)
+    monkeypatch.setattr("raftq.consensus.syncobj.engine.SyncObjConf", rarely_sending)
 
     async def body(group: Group) -> None:
         behind = follower_of(group, await group.leader())
         await group.propose(enqueue(0))
         await behind.stop()
         if is_emptied:
-            shutil.rmtree(behind.folder)
+            shutil.rmtree(behind.directory)
         for number in range(1, 101):
             await group.propose(enqueue(number, size=4_000))
         sent = bytes_of_turns((await group.leader()).running, monkeypatch)
@@ -247,15 +249,15 @@ def test_a_member_that_lags_is_sent_a_little_in_each_turn_and_waits_for_no_heart
 
 
 def rarely_sending(**settings: Any) -> SyncObjConf:
-    """Have a leader send unasked so rarely that ten times are too late for the test."""
+    """Make a leader's periodic sends so rare that the test cannot wait for ten of them."""
     rare = {"appendEntriesPeriod": WAIT_SECONDS / 6, "leaderFallbackTimeout": 10 * WAIT_SECONDS}
     return SyncObjConf(**{**settings, **rare})
 
 
 def bytes_of_turns(leader: RaftReplica, patch: pytest.MonkeyPatch) -> list[int]:
-    """Return a list that gets the bytes sent to peers in each turn of the loop from now on."""
+    """Return a list that collects the bytes sent to peers in each event-loop iteration."""
     loop = asyncio.get_running_loop()
-    send, turn, sent = leader.parts.router.send, list[int](), list[int]()
+    send, turn, sent = leader.router.send, list[int](), list[int]()
 
     def end_turn() -> None:
         sent.append(sum(turn))
@@ -267,7 +269,7 @@ def bytes_of_turns(leader: RaftReplica, patch: pytest.MonkeyPatch) -> list[int]:
         turn.append(len(encode_frame(message)))
         return send(peer, message)
 
-    patch.setattr(leader.parts.router, "send", count)
+    patch.setattr(leader.router, "send", count)
     return sent
 
 
@@ -276,7 +278,7 @@ def test_members_restart_from_snapshot_and_log(tmp_path: Path) -> None:
         for number in range(130):
             await group.propose(enqueue(number))
         await until(
-            lambda: all(each.parts.snapshotter.written_total for each in group.running),
+            lambda: all(each.snapshotter.written_total for each in group.running),
             "a snapshot on every member",
         )
         await group.equal()
@@ -286,7 +288,7 @@ def test_members_restart_from_snapshot_and_log(tmp_path: Path) -> None:
         await group.leader()
         await group.equal()
         assert {replica.machine.content_hash() for replica in group.running} == hashes
-        assert all(r.parts.log.first_index > 1 for r in group.running)
+        assert all(r.log.first_index > 1 for r in group.running)
 
     run_group(tmp_path, body, snapshot_entries=40)
 
@@ -308,7 +310,7 @@ def test_one_member_alone_is_a_cluster_that_syncs(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         await group.propose(enqueue(1))
         replica = group.running[0]
-        journal = replica.parts.log.journal
+        journal = replica.log.journal
         assert journal.durable_index >= replica.view().commit_index >= 2
         await replica.read_barrier(deadline())
         await group.stop()
@@ -332,16 +334,16 @@ def test_five_members_survive_two_failures(tmp_path: Path) -> None:
     run_group(tmp_path, body, size=5)
 
 
-def test_members_know_each_other_s_facts(tmp_path: Path) -> None:
+def test_members_know_the_metadata_of_each_other(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         await group.leader()
-        await until(lambda: len(group.running[0].member_facts()) == 3, "facts of all members")
-        assert group.running[0].member_facts()["n3"] == {"native": "n3.example:7601"}
+        await until(lambda: len(group.running[0].member_metadata()) == 3, "metadata of all members")
+        assert group.running[0].member_metadata()["n3"] == {"native": "n3.example:7601"}
 
     run_group(tmp_path, body)
 
 
-def test_a_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
+def test_member_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         await group.propose(enqueue(1))
         stranger = follower_of(group, await group.leader())
@@ -351,8 +353,8 @@ def test_a_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
         await other.propose(enqueue(9))
         await other.equal()
         await other.stop()
-        shutil.rmtree(stranger.folder)
-        shutil.copytree(other.folder / stranger.node, stranger.folder)
+        shutil.rmtree(stranger.directory)
+        shutil.copytree(other.directory / stranger.node, stranger.directory)
         await stranger.start()
         await asyncio.sleep(0.5)
         reachable = stranger.running.view().reachable

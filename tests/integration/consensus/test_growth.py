@@ -17,8 +17,8 @@ KEPT_MAX_BYTES = 40 * MIB
 """The entries since the last snapshot, and what of them shares a segment with newer ones."""
 
 
-def _disk_bytes(folder: Path) -> int:
-    return sum(each.stat().st_blocks * 512 for each in folder.rglob("*") if each.is_file())
+def _disk_bytes(directory: Path) -> int:
+    return sum(each.stat().st_blocks * 512 for each in directory.rglob("*") if each.is_file())
 
 
 def test_the_disk_does_not_grow_with_tasks_that_are_done(tmp_path: Path) -> None:
@@ -33,9 +33,9 @@ def test_the_disk_does_not_grow_with_tasks_that_are_done(tmp_path: Path) -> None
             await group.propose(Ack([AckItem(each.token) for each in leased.leases]))
         passed_bytes = CYCLES * TASKS_PER_CYCLE * len(PAYLOAD)
         assert passed_bytes >= 2 * KEPT_MAX_BYTES
-        folders = [member.folder for member in group.members.values()]
+        directories = [member.directory for member in group.members.values()]
         await until(
-            lambda: all(_disk_bytes(folder) <= KEPT_MAX_BYTES for folder in folders),
+            lambda: all(_disk_bytes(directory) <= KEPT_MAX_BYTES for directory in directories),
             "the disks to be freed",
         )
 

@@ -1,4 +1,4 @@
-"""A cluster at rest does little."""
+"""An idle cluster does little work."""
 
 from collections import Counter
 from pathlib import Path
@@ -13,19 +13,19 @@ from raftq.protocol.options import NewTask
 HEARTBEATS = 12
 
 
-def test_an_idle_node_looks_for_what_time_brings_about_once_in_a_heartbeat(
+def test_idle_node_runs_its_periodic_checks_about_once_per_heartbeat(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks = Counter[str]()
+    checks = Counter[str]()
 
     def count(replica: RaftReplica) -> None:
-        resume = replica.parts.router.resume
+        resume = replica.router.resume
 
         def counted(now: float) -> None:
-            looks[replica.config.node] += 1
+            checks[replica.config.node] += 1
             resume(now)
 
-        monkeypatch.setattr(replica.parts.router, "resume", counted)
+        monkeypatch.setattr(replica.router, "resume", counted)
 
     async def body(group: Group) -> None:
         leader = (await group.leader()).running
@@ -33,10 +33,12 @@ def test_an_idle_node_looks_for_what_time_brings_about_once_in_a_heartbeat(
         await group.equal()
         for replica in group.running:
             count(replica)
-        elector = leader.parts.elector
-        began = elector.rounds_begun
-        await until(lambda: elector.rounds_begun >= began + HEARTBEATS, "rounds of heartbeats")
-        assert set(looks) == set(group.members)
-        assert max(looks.values()) < 2 * HEARTBEATS, "looks each 20 ms are four in a heartbeat"
+        elector = leader.elector
+        began = elector.heartbeat_round
+        await until(lambda: elector.heartbeat_round >= began + HEARTBEATS, "rounds of heartbeats")
+        assert set(checks) == set(group.members)
+        assert max(checks.values()) < 2 * HEARTBEATS, (
+            "checks every 20 ms would be four per heartbeat"
+        )
 
     run_group(tmp_path, body)

@@ -1,4 +1,4 @@
-"""Entries that take long: the node does everything else between."""
+"""A node keeps working while it applies a large entry."""
 
 import asyncio
 from pathlib import Path
@@ -7,6 +7,7 @@ import pytest
 from tests.support.machines import task_id
 from tests.support.replicas import Group, run_group, until
 
+from raftq.consensus.background.pausable import pause
 from raftq.protocol import limits
 from raftq.protocol.commands import Enqueue, Sweep
 from raftq.protocol.fields import SweepAction
@@ -33,11 +34,12 @@ def with_keys(first: int) -> Enqueue:
 @pytest.fixture(autouse=True)
 def short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WORK_PER_TURN", 100)
+    monkeypatch.setattr(limits, "NEW_OBJECTS_AT_ONCE", 10)  # An entry pauses only between batches.
 
 
 async def half_applied(group: Group) -> int:
-    """Return how many turns it takes until a leader is in the middle of an entry."""
-    engine = (await group.leader()).running.parts.engine
+    """Return how many iterations pass until a leader has partly applied an entry."""
+    engine = (await group.leader()).running.engine
     turns = 0
     while engine.is_between_entries:
         await asyncio.sleep(0)
@@ -45,14 +47,14 @@ async def half_applied(group: Group) -> int:
     return turns
 
 
-def test_the_loop_goes_on_and_nobody_reads_half_an_entry(tmp_path: Path) -> None:
+def test_loop_keeps_running_and_no_read_sees_a_partial_entry(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         leader = (await group.leader()).running
         proposed = leader.propose(with_keys(1), deadline())
         await half_applied(group)
         term = leader.view().term
         seen: list[int] = []
-        while not leader.parts.engine.is_between_entries:
+        while not leader.engine.is_between_entries:
             seen.append(leader.machine.queue("q").counts["ready"])
             await asyncio.sleep(0)
         assert len(set(seen)) > 10, "the entry was applied in few turns of the loop"
@@ -69,14 +71,37 @@ def test_the_loop_goes_on_and_nobody_reads_half_an_entry(tmp_path: Path) -> None
     run_group(tmp_path, body)
 
 
+def test_a_pause_of_the_listener_does_not_change_the_hash_of_the_previous_index(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def body(group: Group) -> None:
+        member = await group.leader()
+        leader = member.running
+        await leader.propose(with_keys(1), deadline())
+        await group.equal()
+        before = leader.machine.state_hash
+        # The history's recorder pauses like this, after the state machine has applied the entry.
+        monkeypatch.setattr(member.recorder, "on_applied", lambda _: [pause() for _ in range(20)])
+        proposed = leader.propose(with_keys(1_001), deadline())
+        while leader.machine.state_hash == before:
+            await asyncio.sleep(0)
+        assert not leader.engine.is_between_entries
+        leader.divergence._report_at = 0.0  # A comparison is due at this moment.
+        leader._compare_state_hashes()
+        assert leader.divergence._history.at(leader.applied_index) == int(before, 16)
+        await proposed
+
+    run_group(tmp_path, body)
+
+
 def test_a_snapshot_holds_whole_entries(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         leader = (await group.leader()).running
         proposed = leader.propose(with_keys(1), deadline())
         await half_applied(group)
-        leader.parts.engine.request_snapshot()
+        leader.engine.request_snapshot()
         await proposed
-        await until(lambda: bool(leader.parts.snapshotter.written_total), "a snapshot")
+        await until(lambda: bool(leader.snapshotter.written_total), "a snapshot")
         await group.stop()
         await group.start()
         await group.leader()
@@ -94,7 +119,7 @@ def test_a_purge_is_small_and_its_work_is_not(tmp_path: Path) -> None:
         proposed = leader.propose(purge, deadline())
         await half_applied(group)
         turns = 0
-        while not leader.parts.engine.is_between_entries:
+        while not leader.engine.is_between_entries:
             await asyncio.sleep(0)
             turns += 1
         assert turns > 10
@@ -104,7 +129,7 @@ def test_a_purge_is_small_and_its_work_is_not(tmp_path: Path) -> None:
     run_group(tmp_path, body)
 
 
-def test_a_node_that_stops_in_the_middle_of_an_entry_lets_readers_go(tmp_path: Path) -> None:
+def test_node_that_stops_during_an_entry_wakes_its_blocked_readers(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         leader = (await group.leader()).running
         proposed = leader.propose(with_keys(1), deadline())
@@ -119,15 +144,15 @@ def test_a_node_that_stops_in_the_middle_of_an_entry_lets_readers_go(tmp_path: P
     run_group(tmp_path, body)
 
 
-def test_a_snapshot_is_loaded_in_many_turns(tmp_path: Path) -> None:
+def test_snapshot_is_loaded_over_many_iterations(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         leader = (await group.leader()).running
         await leader.propose(with_keys(1), deadline())
         await group.equal()
         for replica in group.running:
-            replica.parts.engine.request_snapshot()
+            replica.engine.request_snapshot()
         await until(
-            lambda: all(each.parts.snapshotter.written_total for each in group.running),
+            lambda: all(each.snapshotter.written_total for each in group.running),
             "a snapshot on every member",
         )
         await group.stop()
@@ -145,7 +170,7 @@ def test_a_snapshot_is_loaded_in_many_turns(tmp_path: Path) -> None:
     run_group(tmp_path, body)
 
 
-def test_a_stop_in_peace_leaves_little_to_be_applied_again(
+def test_graceful_stop_leaves_little_to_replay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "SNAPSHOT_AT_STOP_ENTRIES", 20)
@@ -157,8 +182,8 @@ def test_a_stop_in_peace_leaves_little_to_be_applied_again(
         await group.equal()
         for replica in group.running:
             await replica.save(deadline())
-            assert len(replica.parts.log) < 20
+            assert len(replica.log) < 20
             await replica.save(deadline())
-            assert replica.parts.snapshotter.written_total == 1, "there was little to save"
+            assert replica.snapshotter.written_total == 1, "there was little to save"
 
     run_group(tmp_path, body)

@@ -22,7 +22,7 @@ def enqueue(number: int) -> Enqueue:
 
 
 async def change(group: Group, what: Change, seconds: float = 20.0) -> None:
-    """Ask whoever leads, again and again, as a client would."""
+    """Send a request to the current leader and retry, as a client would."""
     loop = asyncio.get_running_loop()
     ends_at = loop.time() + seconds
     while True:
@@ -109,7 +109,7 @@ def test_a_dead_node_is_replaced_by_one_with_another_id(tmp_path: Path) -> None:
 
 
 def leader_of(group: Group) -> Member:
-    """Return who leads; of two who believe so, the newer one."""
+    """Return the leader. If two nodes claim to lead, return the newer one."""
     leading = [m for m in group.members.values() if m.replica and m.running.is_leader]
     return max(leading, key=lambda member: member.running.view().term)
 
@@ -130,7 +130,7 @@ def test_a_removed_leader_hands_over_and_stops(tmp_path: Path) -> None:
 def test_a_cluster_shrinks_to_one_node_and_grows_again(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         await group.propose(enqueue(1))
-        await group.equal()  # A node that never knew the cluster's id cannot be told by it.
+        await group.equal()  # A node that never learned the cluster id ignores removal notices.
         for node in ("n2", "n3"):
             await remove(group, node)
             await stopped(group.members[node])
@@ -156,24 +156,24 @@ def test_no_change_may_leave_the_leader_without_a_majority(tmp_path: Path) -> No
     run_group(tmp_path, body)
 
 
-def test_an_empty_folder_under_the_same_id_counts_again_once_it_has_caught_up(
+def test_an_empty_directory_under_the_same_id_counts_again_once_it_has_caught_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "FOLDER_REPLACED_AFTER_MS", 500)
+    monkeypatch.setattr(limits, "DIRECTORY_REPLACED_AFTER_MS", 500)
 
     async def body(group: Group) -> None:
         await group.propose(enqueue(1))
         await group.equal()
         member = next(m for m in group.members.values() if m is not leader_of(group))
         await member.stop()
-        shutil.rmtree(member.folder)
+        shutil.rmtree(member.directory)
         await member.start()
-        membership = member.running.parts.membership
+        membership = member.running.membership
         await until(lambda: membership.probation.memory is Memory.LOST, "it knows that it forgot")
         await until(lambda: membership.probation.memory is Memory.KEPT, "its probation ended")
         assert not membership.probation.may_vote(0)
         await until(
-            lambda: not any(r.parts.membership.trust.untrusted for r in group.running),
+            lambda: not any(r.membership.trust.untrusted for r in group.running),
             "everybody trusts it",
         )
         await leader_of(group).stop()

@@ -1,4 +1,4 @@
-"""Links between nodes with certificates: only who proves to be a peer becomes one."""
+"""With certificates, only an authenticated peer gets a link."""
 
 import asyncio
 import contextlib
@@ -17,19 +17,19 @@ from tests.support.handshakes import drip_until_cut_off
 from tests.support.networks import SECOND_NAME_SERVER_SECONDS, NameServer, delay_connects, long_line
 from tests.support.replicas import free_ports
 
-from raftq.consensus.peers.links import Refusal
+from raftq.consensus.peers.links import Rejection
 from raftq.consensus.peers.messages import (
     NotMember,
     PeerHello,
     PeerMessage,
-    Vote,
+    RequestVoteResponse,
     encode_frame,
 )
 from raftq.consensus.peers.network import TornadoNetwork
 from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.peers.tls import load_peer_tls, proven_node
 from raftq.protocol import limits
-from raftq.protocol.credentials import node_uri
+from raftq.protocol.auth.credentials import node_uri
 from raftq.protocol.versions import PEER_PROTOCOL_VERSION
 
 WAIT_SECONDS = 10.0
@@ -39,7 +39,7 @@ Files = tuple[Path, Path, Path]
 
 @dataclass
 class Receiver:
-    """Takes whoever TcpLinks lets through."""
+    """Accepts every peer that `TcpLinks` accepts."""
 
     node: str
     up: list[str] = field(default_factory=list[str])
@@ -48,7 +48,7 @@ class Receiver:
     def hello_for(self, peer: str) -> PeerHello:
         return hello(self.node, peer)
 
-    def refuse(self, hello: PeerHello) -> Refusal | None:
+    def check_hello(self, hello: PeerHello) -> Rejection | None:
         return None
 
     def on_link_up(self, peer: str, hello: PeerHello) -> None:
@@ -59,6 +59,7 @@ class Receiver:
     def on_message(self, peer: str, message: PeerMessage) -> None:
         self.got.append((peer, message))
 
+    def on_messages(self) -> None: ...
     def on_congestion(self, peer: str, is_congested: bool) -> None: ...
 
 
@@ -116,7 +117,7 @@ def files(authority: Authority, node: str, file: str | None = None) -> Files:
 
 
 @pytest.fixture
-def refusals(caplog: pytest.LogCaptureFixture) -> Callable[[], str]:
+def logged_rejections(caplog: pytest.LogCaptureFixture) -> Callable[[], str]:
     return lambda: " | ".join(
         str(vars(record)["reason"])
         for record in caplog.records
@@ -131,24 +132,26 @@ def test_two_nodes_with_certificates_talk(authority: Authority) -> None:
         first, second = (Side(node, where, files(authority, node)) for node in where)
         async with running(first, second):
             await until(lambda: first.receiver.up and second.receiver.up)
-            assert first.links.send("n2", Vote(1)) and second.links.send("n1", Vote(2))
+            assert first.links.send("n2", RequestVoteResponse(1)) and second.links.send(
+                "n1", RequestVoteResponse(2)
+            )
             await until(lambda: first.receiver.got and second.receiver.got)
-            assert first.receiver.got == [("n2", Vote(2))]
-            assert second.receiver.got == [("n1", Vote(1))]
+            assert first.receiver.got == [("n2", RequestVoteResponse(2))]
+            assert second.receiver.got == [("n1", RequestVoteResponse(1))]
 
     body()
 
 
-def bad_files(kind: str, authority: Authority, node: str, folder: Path) -> Files | None:
-    """Return the credentials of a node that must not be let in."""
+def bad_files(kind: str, authority: Authority, node: str, directory: Path) -> Files | None:
+    """Return the credentials of a node that must be rejected."""
     match kind:
         case "plaintext":
             return None
         case "another CA":
-            stranger = Authority(folder / "stranger")
+            stranger = Authority(directory / "stranger")
             return (authority.ca, *stranger.issue(node))
         case "expired":
-            old = expired(folder / "old")
+            old = expired(directory / "old")
             authority.ca.write_bytes(authority.ca.read_bytes() + old.ca.read_bytes())
             return (authority.ca, *old.issue(node))
         case "another node":
@@ -159,7 +162,7 @@ def bad_files(kind: str, authority: Authority, node: str, folder: Path) -> Files
             return (authority.ca, *authority.issue_names("two", node_uri("n1"), node_uri("n2")))
 
 
-SAID = {
+EXPECTED_REASONS = {
     "plaintext": ("TLS", "it speaks TLS"),
     "another CA": ("certificate verify failed",),
     "expired": ("certificate has expired",),
@@ -170,9 +173,13 @@ SAID = {
 
 
 @pytest.mark.parametrize("which", ["n1", "n2"])
-@pytest.mark.parametrize("kind", SAID)
+@pytest.mark.parametrize("kind", EXPECTED_REASONS)
 def test_a_node_with_bad_credentials_gets_no_link_and_the_reason_is_logged(
-    kind: str, which: str, authority: Authority, tmp_path: Path, refusals: Callable[[], str]
+    kind: str,
+    which: str,
+    authority: Authority,
+    tmp_path: Path,
+    logged_rejections: Callable[[], str],
 ) -> None:
     """n2 dials n1, so `which` decides whether the bad one dials or is dialled."""
 
@@ -184,7 +191,9 @@ def test_a_node_with_bad_credentials_gets_no_link_and_the_reason_is_logged(
                  for node in where]  # fmt: skip
         good = next(side for side in sides if side.node != which)
         async with running(*sides):
-            await until(lambda: any(words in refusals() for words in SAID[kind]))
+            await until(
+                lambda: any(words in logged_rejections() for words in EXPECTED_REASONS[kind])
+            )
             assert not good.receiver.up and not good.receiver.got
             assert not any(good.links.reachable().values())
 
@@ -214,17 +223,19 @@ async def say(side: Side, context: ssl.SSLContext | None, data: bytes) -> bytes:
     return answer
 
 
-def test_a_node_that_speaks_as_another_is_refused(
-    authority: Authority, refusals: Callable[[], str]
+def test_node_that_claims_another_id_is_rejected(
+    authority: Authority, logged_rejections: Callable[[], str]
 ) -> None:
     @asynchronous
     async def body() -> None:
         side = Side("n1", ports("n1", "n2", "n3"), files(authority, "n1"))
         third = dialling(authority, authority.issue("n3"))
         async with running(side):
-            lie = bytes(encode_frame(hello("n2", "n1"))) + bytes(encode_frame(Vote(9)))
+            lie = bytes(encode_frame(hello("n2", "n1"))) + bytes(
+                encode_frame(RequestVoteResponse(9))
+            )
             assert await say(side, third, lie) == b""
-            assert "it should be n2, and its certificate is that of n3" in refusals()
+            assert "it should be n2, and its certificate is that of n3" in logged_rejections()
             assert not side.receiver.up and not side.receiver.got
             truth = bytes(encode_frame(hello("n3", "n1")))
             saying = asyncio.create_task(say(side, third, truth))
@@ -235,8 +246,8 @@ def test_a_node_that_speaks_as_another_is_refused(
     body()
 
 
-def test_a_stranger_without_a_certificate_is_not_even_heard(
-    authority: Authority, refusals: Callable[[], str]
+def test_client_without_a_certificate_delivers_no_message(
+    authority: Authority, logged_rejections: Callable[[], str]
 ) -> None:
     @asynchronous
     async def body() -> None:
@@ -248,13 +259,13 @@ def test_a_stranger_without_a_certificate_is_not_even_heard(
             for garbage in (b"\x00", b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\xff\xff"):
                 await say(side, None, garbage + b"\x00" * 70_000)
             for words in ("did not return a certificate", "wrong version number"):
-                assert words in refusals()
+                assert words in logged_rejections()
             assert not side.receiver.up
 
     body()
 
 
-def test_an_older_tls_is_not_spoken(authority: Authority) -> None:
+def test_older_tls_versions_are_rejected(authority: Authority) -> None:
     @asynchronous
     async def body() -> None:
         side = Side("n1", ports("n1", "n2"), files(authority, "n1"))
@@ -267,7 +278,7 @@ def test_an_older_tls_is_not_spoken(authority: Authority) -> None:
     body()
 
 
-def test_an_impostor_at_a_peers_address_cannot_tell_a_node_anything(authority: Authority) -> None:
+def test_impostor_at_the_address_of_a_peer_delivers_no_message(authority: Authority) -> None:
     """It has a certificate of the cluster, and answers that the node is no member."""
 
     @asynchronous
@@ -287,14 +298,14 @@ def test_an_impostor_at_a_peers_address_cannot_tell_a_node_anything(authority: A
             await until(lambda: len(seen) >= 2)
         server.close()
         assert not side.receiver.got and not side.receiver.up
-        assert set(seen) == {b""}, "and it does not learn what the node says in its hello"
+        assert set(seen) == {b""}, "and it does not learn the contents of the node's hello"
 
     body()
 
 
-@pytest.mark.parametrize("begun", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"])
-def test_half_open_handshakes_are_cut_off_and_disturb_nobody(
-    authority: Authority, begun: bytes, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("started", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"])
+def test_half_open_handshakes_time_out_without_affecting_peers(
+    authority: Authority, started: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HELLO_TIMEOUT_MS", 300)
 
@@ -303,7 +314,7 @@ def test_half_open_handshakes_are_cut_off_and_disturb_nobody(
         where = ports("n1", "n2")
         first, second = (Side(node, where, files(authority, node)) for node in where)
         async with running(first):
-            saying = [asyncio.create_task(say(first, None, begun)) for _ in range(100)]
+            saying = [asyncio.create_task(say(first, None, started)) for _ in range(100)]
             async with running(second):
                 await until(lambda: first.receiver.up and second.receiver.up)
             async with asyncio.timeout(WAIT_SECONDS):
@@ -312,7 +323,7 @@ def test_half_open_handshakes_are_cut_off_and_disturb_nobody(
     body()
 
 
-def test_a_handshake_that_drips_is_cut_off(
+def test_trickling_handshake_times_out(
     authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HELLO_TIMEOUT_MS", 300)
@@ -329,7 +340,7 @@ def test_a_handshake_that_drips_is_cut_off(
 
 
 def test_renewed_certificates_count_for_the_next_connection(
-    authority: Authority, tmp_path: Path, refusals: Callable[[], str]
+    authority: Authority, tmp_path: Path, logged_rejections: Callable[[], str]
 ) -> None:
     @asynchronous
     async def body() -> None:
@@ -340,12 +351,12 @@ def test_renewed_certificates_count_for_the_next_connection(
             async with running(second):
                 await until(lambda: first.receiver.up and second.receiver.up)
                 first.renew(files(other, "n1"))
-                assert first.links.send("n2", Vote(1)), "the link that is open stays"
+                assert first.links.send("n2", RequestVoteResponse(1)), "the link that is open stays"
                 await until(lambda: second.receiver.got)
             again = Side("n2", where, files(authority, "n2"))
             renewed = Side("n2", where, files(other, "n2"))
             async with running(again):
-                await until(lambda: "certificate verify failed" in refusals())
+                await until(lambda: "certificate verify failed" in logged_rejections())
                 assert not again.receiver.up
             async with running(renewed):
                 await until(lambda: renewed.receiver.up)
@@ -354,7 +365,7 @@ def test_renewed_certificates_count_for_the_next_connection(
 
 
 @pytest.mark.parametrize("name_seconds", [0, SECOND_NAME_SERVER_SECONDS])
-def test_nodes_link_over_a_long_line_and_a_slow_name(authority, monkeypatch, name_seconds):
+def test_nodes_connect_despite_high_latency_and_slow_dns(authority, monkeypatch, name_seconds):
     NameServer(monkeypatch, "127.0.0.1", seconds=name_seconds)
     delay_connects(monkeypatch, 0.6)
 
@@ -376,9 +387,7 @@ def test_nodes_link_over_a_long_line_and_a_slow_name(authority, monkeypatch, nam
         (["127.0.0.1"], 0, "Connection refused"),
     ],
 )
-def test_the_log_says_once_why_a_node_is_not_reached(
-    monkeypatch, caplog, addresses, seconds, reason
-):
+def test_unreachable_node_is_logged_once(monkeypatch, caplog, addresses, seconds, reason):
     NameServer(monkeypatch, *addresses, seconds=seconds)
     here, there = free_ports(2)
 
@@ -394,16 +403,16 @@ def test_the_log_says_once_why_a_node_is_not_reached(
     assert line.reason.startswith(f"n1.test:{there}: ") and line.reason.endswith(reason)
 
 
-def test_a_refusal_is_told_until_there_is_a_link(authority, tmp_path):
+def test_rejection_is_reported_until_there_is_a_link(authority, tmp_path):
     async def main():
         at = ports("n1", "n2")
         n1 = Side("n1", at, files(Authority(tmp_path / "other"), "n1"))
         n2 = Side("n2", at, files(authority, "n2"))
         async with running(n1, n2):
             await asyncio.sleep(1)
-            assert "certificate verify failed" in n2.links.refusals()["n1"]
+            assert "certificate verify failed" in n2.links.rejections()["n1"]
             n1.renew(files(authority, "n1"))
             await asyncio.sleep(3)
-            assert n2.links.is_linked("n1") and not n2.links.refusals()
+            assert n2.links.is_linked("n1") and not n2.links.rejections()
 
     run(main)

@@ -51,11 +51,11 @@ class Versions:
         return guard in self._old or (self._known is not None and guard not in self._known)
 
     def make_old(self, member: Member) -> None:
-        self._old.add(member.running.parts.guard)
+        self._old.add(member.running.guard)
 
     def start_only_old(self, group: Group) -> None:
         """Make all nodes old that are started from now on."""
-        self._known = {replica.parts.guard for replica in group.running}
+        self._known = {replica.guard for replica in group.running}
 
     def upgrade_leader(self) -> None:
         self._written = ENTRY_VERSION
@@ -82,11 +82,11 @@ async def stopped(member: Member) -> StorageError:
 
 
 def matched(leader: Member, member: Member) -> int:
-    """Return up to which entry a leader has heard acks of a follower."""
+    """Return a follower's match index on the leader."""
     return leader.running.leadership.followers_matched().get(member.node, 0)
 
 
-def test_a_node_that_does_not_know_an_entry_stops_and_the_others_go_on(
+def test_node_stops_at_an_unknown_entry_version_and_the_others_continue(
     tmp_path: Path, versions: Versions
 ) -> None:
     async def body(group: Group) -> None:
@@ -100,9 +100,9 @@ def test_a_node_that_does_not_know_an_entry_stops_and_the_others_go_on(
         versions.upgrade_leader()
         await enqueue(group, 3)
         error = await stopped(old)
-        refused = cast("int", error.facts["index"])
-        assert old.running.parts.log.last_index < refused
-        assert matched(leader, old) < refused
+        rejected_index = cast("int", error.facts["index"])
+        assert old.running.log.last_index < rejected_index
+        assert matched(leader, old) < rejected_index
         await enqueue(group, 4)
         await old.stop()
         await old.start()  # The new version.
@@ -121,9 +121,10 @@ def test_with_two_such_nodes_nothing_is_committed_and_nothing_is_lost(
         olds = [each for each in group.members.values() if each is not leader]
         await enqueue(group, 1)
         await until(
-            lambda: all(each.folder for each in leader.running.members.members.values()), "folders"
+            lambda: all(each.directory for each in leader.running.members.members.values()),
+            "directories",
         )
-        await enqueue(group, 1)  # Behind the entry that names the data folders.
+        await enqueue(group, 1)  # This follows the entry that lists the data directories.
         await group.equal()
         for old in olds:
             versions.make_old(old)
@@ -163,7 +164,7 @@ def test_an_old_node_that_is_not_upgraded_stops_again_and_has_kept_nothing(
         await old.start()
         second = await stopped(old)
         assert second.facts["index"] == first.facts["index"]
-        assert old.running.parts.log.last_index < cast("int", second.facts["index"])
+        assert old.running.log.last_index < cast("int", second.facts["index"])
 
     run_group(tmp_path, body)
 

@@ -1,4 +1,4 @@
-"""docs/reference/http-api.md and docs/howto/http.md say what a node really answers."""
+"""docs/reference/http-api.md and docs/integrations/http.md match a real node's responses."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 from tests.support.http_examples import check_examples
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 from raftq.server.http.openapi import document
 from raftq.server.http.problems import CODES
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = DOCS / "reference" / "http-api.md"
-HOWTO = DOCS / "howto" / "http.md"
+HOWTO = DOCS / "integrations" / "http.md"
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def node(tmp_path: Path) -> Iterator[NodeProcess]:
 
 
 @pytest.mark.parametrize("page", [PAGE, HOWTO], ids=lambda page: page.name)
-def test_every_example_answers_as_the_page_says(node: NodeProcess, page: Path) -> None:
+def test_every_example_gets_the_documented_response(node: NodeProcess, page: Path) -> None:
     check_examples(page, node)
 
 

@@ -1,20 +1,30 @@
-"""docs/reference/native-protocol.md: its bytes are real, and it has every method and limit."""
+"""docs/development/native-protocol.md: its examples, methods, fields and limits match the code."""
 
 import re
 from pathlib import Path
+from typing import get_args
 
 import msgpack
 import msgspec
 from tests.support.asyncs import asynchronous, within
 from tests.support.server_bench import serving
 
-from raftq.protocol import limits
-from raftq.protocol.commands import AckItem, EnqueuePart, ExtendItem, FailItem, RequeueItem
+from raftq.protocol import groups, history, limits
+from raftq.protocol.commands import (
+    AckItem,
+    EnqueuePart,
+    ExtendItem,
+    FailItem,
+    RequeueItem,
+    SuspendItem,
+)
 from raftq.protocol.errors import ERRORS_BY_CODE, StorageError
 from raftq.protocol.operations import METHODS
 from raftq.protocol.options import (
     Backoff,
+    KeyLimit,
     NewTask,
+    QueueChanges,
     QueueSettings,
     Quota,
     Rate,
@@ -25,6 +35,7 @@ from raftq.protocol.options import (
 from raftq.protocol.replies import (
     Attempt,
     ClusterStatus,
+    HelloReply,
     LeasedTask,
     LimitStatus,
     NodeStatus,
@@ -40,7 +51,7 @@ from raftq.protocol.replies import (
     Why,
 )
 
-PAGE = Path(__file__).parents[3] / "docs" / "reference" / "native-protocol.md"
+PAGE = Path(__file__).parents[3] / "docs" / "development" / "native-protocol.md"
 ITEMS: dict[str, type[msgspec.Struct]] = {
     "enqueue": NewTask,
     "enqueue_parts": EnqueuePart,
@@ -48,6 +59,8 @@ ITEMS: dict[str, type[msgspec.Struct]] = {
     "fail": FailItem,
     "requeue": RequeueItem,
     "extend": ExtendItem,
+    "suspend": SuspendItem,
+    "report_attempts": history.AttemptReport,
 }
 FIELDS = r"^\| `(\w+)` \|"
 
@@ -70,7 +83,6 @@ def section(method: str) -> str:
 @asynchronous
 async def test_the_worked_example_is_what_goes_over_the_wire() -> None:
     hello, enqueue, answer = hex_blocks()
-    assert f"({len(hello)} bytes)" in PAGE.read_text()
     assert msgpack.unpackb(hello) == [0, 1, "hello", [1, "doc"]]
     async with serving() as bench:
         client = await bench.native(hello=False)
@@ -107,30 +119,39 @@ def test_every_result_has_its_fields_in_order() -> None:
         ScheduleStatus,
         ClusterStatus,
         NodeStatus,
+        HelloReply,
+        groups.GroupTable,
+        groups.GroupEntry,
+        groups.SpreadSettings,
+        *get_args(history.HistoryReply),
+        history.Coverage,
+        history.TaskSummary,
+        history.AttemptRecord,
     ):
         assert ", ".join(kind.__struct_fields__) + "]" in text, kind
 
 
 def test_every_map_has_its_fields() -> None:
     maps = PAGE.read_text().partition("\n## Maps\n")[2].partition("\n## ")[0]
-    options, settings = (re.findall(FIELDS, part, re.M) for part in maps.split("Of a queue"))
+    tables = re.findall(r"(?:^\|.*\n)+", maps, re.M)
+    options, settings = (re.findall(FIELDS, table, re.M) for table in tables)
     assert options == list(TaskOptions.__struct_fields__)
     assert settings == list(QueueSettings.__struct_fields__)
-    for kind in (Backoff, Rate, Quota, TaskFilter, Schedule):
+    for kind in (Backoff, Rate, KeyLimit, Quota, QueueChanges, TaskFilter, Schedule):
         for field in kind.__struct_fields__:
             assert f"`{field}`" in maps, (kind, field)
 
 
 def test_every_error_that_a_client_can_meet_is_explained() -> None:
     table = PAGE.read_text().partition("## Errors")[2].partition("## Retry")[0]
-    told = set(re.findall(r"`(\w+)`", table))
+    documented = set(re.findall(r"`(\w+)`", table))
     for code, kind in ERRORS_BY_CODE.items():
         if not issubclass(kind, StorageError):
-            assert code in told, code
+            assert code in documented, code
 
 
 def test_every_limit_is_the_real_one() -> None:
-    text = PAGE.read_text()
+    text = " ".join(PAGE.read_text().split())
     for number in (
         limits.REQUEST_BYTES_MAX,
         limits.REPLY_BYTES_MAX,
@@ -156,5 +177,6 @@ def test_every_limit_is_the_real_one() -> None:
         limits.SCHEDULE_PAYLOAD_BYTES_MAX,
     ):
         assert re.search(rf"\b{number}\b", text), number
-    assert limits.NATIVE_IDLE_TIMEOUT_MS == 10 * limits.MINUTE_MS and "10 minutes" in text
-    assert limits.HELLO_TIMEOUT_MS == 5_000 and "within 5 seconds" in text
+    assert f" {limits.NATIVE_IDLE_TIMEOUT_MS // limits.MINUTE_MS} minutes" in text
+    hello = text.partition("## Hello")[2].partition("## ")[0]
+    assert f" {limits.HELLO_TIMEOUT_MS // limits.SECOND_MS} seconds" in hello

@@ -1,10 +1,9 @@
-"""The README's way from an empty folder to a producer, a worker and a schedule.
+"""The README's steps from an empty directory to a producer, a worker and a schedule.
 
-Everything comes from the built wheel, in a virtual environment of its own.
+Everything runs from the built wheel, in its own virtual environment.
 """
 
 import json
-import re
 import subprocess
 import sys
 import time
@@ -13,13 +12,10 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.integration.cli.test_dev import free_base_port
-from tests.support.clusters import ENVIRONMENT
+from tests.support.clusters import ENVIRONMENT, free_base_port
+from tests.support.manual import ROOT, Page, documented_output
 
-ROOT = Path(__file__).parents[3]
-README = (ROOT / "README.md").read_text()
-EXAMPLE_ADDRESSES = "127.0.0.1:7601,127.0.0.1:7602,127.0.0.1:7603"
-TASKS, PRODUCER = re.findall(r"^```python\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
+README = Page("../README.md")
 WAIT_SECONDS = 60.0
 PLAIN = {name: value for name, value in ENVIRONMENT.items() if name != "PYTHONPATH"}
 
@@ -33,23 +29,23 @@ class _Listed(msgspec.Struct):
 
 
 @pytest.fixture(scope="module")
-def bin_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def bin_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A virtual environment in which the wheel is installed, and nothing of the source tree."""
-    folder = tmp_path_factory.mktemp("wheel")
+    directory = tmp_path_factory.mktemp("wheel")
     wheel = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation"]
-    subprocess.run([*wheel, "--wheel-dir", folder, ROOT], check=True, cwd=folder)
-    subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True)
-    (built,) = folder.glob("*.whl")
-    pip = folder / "venv" / "bin" / "pip"
+    subprocess.run([*wheel, "--wheel-dir", directory, ROOT], check=True, cwd=directory)
+    subprocess.run([sys.executable, "-m", "venv", directory / "venv"], check=True)
+    (built,) = directory.glob("*.whl")
+    pip = directory / "venv" / "bin" / "pip"
     subprocess.run([pip, "install", "--quiet", "--disable-pip-version-check", built], check=True)
-    return folder / "venv" / "bin"
+    return directory / "venv" / "bin"
 
 
 @pytest.fixture(scope="module")
-def addresses(bin_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Generator[str]:
-    """Of the nodes that `raftq dev` starts."""
+def addresses(bin_directory: Path, tmp_path_factory: pytest.TempPathFactory) -> Generator[str]:
+    """The addresses of the nodes that `raftq dev` starts."""
     command: list[str | Path] = [
-        bin_folder / "raftq",
+        bin_directory / "raftq",
         "dev",
         "--json",
         "--base-port",
@@ -66,27 +62,26 @@ def addresses(bin_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Gen
 
 @pytest.mark.timeout(300)
 def test_a_new_user_gets_a_producer_a_worker_and_a_schedule_to_work(
-    bin_folder: Path, addresses: str, tmp_path: Path
+    bin_directory: Path, addresses: str, tmp_path: Path
 ) -> None:
-    assert EXAMPLE_ADDRESSES in TASKS and "raftq worker mail:app" in README
-    (tmp_path / "mail.py").write_text(TASKS.replace(EXAMPLE_ADDRESSES, addresses))
-    (tmp_path / "producer.py").write_text(PRODUCER)
-    raftq, python = bin_folder / "raftq", bin_folder / "python"
-    told = PLAIN | {"RAFTQ_ADDRESSES": addresses}
-    worker = subprocess.Popen([raftq, "worker", "mail:app"], cwd=tmp_path, env=PLAIN)
+    README.save_files(tmp_path)
+    (producer,) = README.programs
+    raftq, python = bin_directory / "raftq", bin_directory / "python"
+    environment = PLAIN | {"RAFTQ_ADDRESSES": addresses}
+    worker = subprocess.Popen([raftq, "worker", "mail:app"], cwd=tmp_path, env=environment)
     try:
-        said = subprocess.run(
-            [python, "producer.py"],
+        finished = subprocess.run(
+            [python, "-c", producer],
             cwd=tmp_path,
-            env=PLAIN,
+            env=environment,
             capture_output=True,
             text=True,
             check=True,
             timeout=WAIT_SECONDS,
         )
-        assert said.stdout.splitlines() == re.findall(r"^print.*# (.*)$", PRODUCER, re.MULTILINE)
+        assert finished.stdout.splitlines() == documented_output(producer)
         deadline = time.monotonic() + WAIT_SECONDS
-        while not _runs([raftq, "schedule", "list", "--json"], told):
+        while not _runs([raftq, "schedule", "list", "--json"], environment):
             assert time.monotonic() < deadline, "the schedule enqueues nothing"
             time.sleep(0.2)
     finally:
@@ -94,17 +89,17 @@ def test_a_new_user_gets_a_producer_a_worker_and_a_schedule_to_work(
         assert worker.wait(WAIT_SECONDS) == 0
 
 
-def test_the_installed_package_is_one_and_typed(bin_folder: Path, tmp_path: Path) -> None:
+def test_installed_package_is_a_single_typed_package(bin_directory: Path, tmp_path: Path) -> None:
     code = (
         "import raftq; from raftq import App; from importlib.resources import files; "
         "print(len(raftq.__path__), *sorted(each.name for each in files(raftq).iterdir() "
         "if each.is_file()))"
     )
-    command = [bin_folder / "python", "-c", code]
-    said = subprocess.run(
+    command = [bin_directory / "python", "-c", code]
+    finished = subprocess.run(
         command, cwd=tmp_path, env=PLAIN, capture_output=True, text=True, check=True
     )
-    assert said.stdout.split() == ["1", "__init__.py", "__main__.py", "py.typed"]
+    assert finished.stdout.split() == ["1", "__init__.py", "__main__.py", "_aliases.py", "py.typed"]
 
 
 def _runs(command: list[str | Path], environment: dict[str, str]) -> int:

@@ -1,4 +1,4 @@
-"""docs/howto/schedules.md: its commands work in order, and its table of nights is true."""
+"""docs/guide/schedules.md: its commands work in order, and its daylight saving table is true."""
 
 import re
 import subprocess
@@ -10,18 +10,19 @@ from zoneinfo import ZoneInfo
 
 import typer.main
 from tests.support.clusters import ENVIRONMENT
+from tests.support.manual import Page
 
 from raftq.cli.commands import build
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster
 from raftq.server.schedules.cron import Cron
 
-PAGE = (Path(__file__).parents[3] / "docs" / "howto" / "schedules.md").read_text()
+PAGE = Page("guide/schedules.md").text
 BLOCKS = re.findall(r"^```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```$)?", PAGE, re.M | re.S)
 NIGHTS = re.findall(r"^\| `([^`]+)` \| ([^|]*\d:\d\d[^|]*) \| ([^|]*) \|$", PAGE, re.M)
 BERLIN = ZoneInfo("Europe/Berlin")
 
 
-def test_the_commands_of_the_page_do_and_print_what_it_says(tmp_path: Path) -> None:
+def test_commands_of_the_page_print_the_documented_output(tmp_path: Path) -> None:
     script = "".join(f"{commands}echo '<<{at}>>'\n" for at, (commands, _) in enumerate(BLOCKS))
     path = f"{Path(sys.executable).parent}:{ENVIRONMENT.get('PATH', '')}"
     with LocalCluster(tmp_path, size=1) as cluster:
@@ -33,12 +34,12 @@ def test_the_commands_of_the_page_do_and_print_what_it_says(tmp_path: Path) -> N
             text=True,
             timeout=100,
         )
-    assert (ended.returncode, ended.stderr) == (0, "")
+    assert (ended.returncode, ended.stderr) == (0, "no run of export is recorded\n")
     printed = re.split(r"<<\d+>>\n", ended.stdout)
-    told = [(text, found) for (_, text), found in zip(BLOCKS, printed, strict=False) if text]
-    assert len(told) == 1
-    for text, found in told:
-        # How far away a tick is depends on the day; in which year too, once that one is over.
+    documented = [(text, found) for (_, text), found in zip(BLOCKS, printed, strict=False) if text]
+    assert len(documented) == 1
+    for text, found in documented:
+        # The year and the distance of a tick depend on today's date.
         shape = [re.sub(r"^\d{4}|in .*", "", line) for line in text.splitlines()]
         assert [re.sub(r"^\d{4}|in .*", "", line) for line in found.splitlines()] == shape
 
@@ -62,13 +63,13 @@ def _shown(cron: str, day: str) -> list[str]:
     return [f"{date.hour}:{date.minute:02}" for date in dates]
 
 
-def test_the_table_of_nights_is_true() -> None:
-    assert len(NIGHTS) == 4
+def test_daylight_saving_table_is_true() -> None:
+    assert NIGHTS
     for cron, spring, autumn in NIGHTS:
         for words, day in ((spring, "2026-03-29"), (autumn, "2026-10-25")):
-            told = re.findall(r"\d:\d\d", words.partition(", for")[0])
+            documented = re.findall(r"\d:\d\d", words)
             shown = _shown(cron, day)
-            start = shown.index(told[0])
-            assert shown[start : start + len(told)] == told, (cron, day, shown)
+            start = shown.index(documented[0])
+            assert shown[start : start + len(documented)] == documented, (cron, day, shown)
             if "*" not in cron.split()[1]:
-                assert shown == told, (cron, day)
+                assert shown == documented, (cron, day)

@@ -1,4 +1,4 @@
-"""docs/howto/tracing.md: its App traces tasks of every kind, and its table has every attribute."""
+"""docs/guide/hooks.md: its App traces tasks of every kind, with the documented attributes."""
 
 import json
 import re
@@ -6,18 +6,38 @@ import signal
 import subprocess
 import sys
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
 from tests.support.clusters import ENVIRONMENT
+from tests.support.manual import Page
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster
 
-ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs" / "howto" / "tracing.md").read_text()
-TRACED, PRODUCER = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
+TASKS = """
+
+@app.task(queue="orders")
+async def place_order(address: str) -> str:
+    job = await send_mail.aenqueue(address)
+    return str(job.id)
+
+
+@app.task(queue="mail")
+def send_mail(address: str) -> str:
+    return f"sent to {address}"
+
+
+@app.task(queue="reports", execution="process")
+def report(month: int) -> int:
+    return month * 100
+"""
+PRODUCER = """
+from traced import app, place_order, report
+
+order, month = place_order.enqueue("a@example.org"), report.enqueue(7)
+print([app.job(order.result("30s")).result("30s"), month.result("30s")])
+"""
 
 
 def spans(text: str) -> list[dict[str, Any]]:
@@ -36,22 +56,22 @@ def named(found: list[dict[str, Any]], name: str) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def printed(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     """The spans that the producer and the worker of the page have printed."""
-    folder = tmp_path_factory.mktemp("traced")
-    (folder / "traced.py").write_text(TRACED)
+    directory = tmp_path_factory.mktemp("traced")
+    (directory / "traced.py").write_text(Page("guide/hooks.md").files["traced.py"] + TASKS)
     with LocalCluster(tmp_path_factory.mktemp("nodes"), size=1) as cluster:
-        worker = WorkerCommand(folder, cluster.addresses)
+        worker = WorkerCommand(directory, cluster.addresses)
         try:
             worker.start_and_wait("traced:app")
             producer = subprocess.run(
                 [sys.executable, "-X", "dev", "-W", "error", "-c", PRODUCER],
-                cwd=folder,
+                cwd=directory,
                 env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses},
                 capture_output=True,
                 text=True,
                 timeout=60,
             )
             assert (producer.returncode, producer.stderr) == (0, "")
-            assert producer.stdout.startswith("[True, True]\n")
+            assert producer.stdout.startswith("['sent to a@example.org', 700]\n")
             worker.send(signal.SIGTERM)
             assert worker.wait() == 0
         finally:
@@ -77,11 +97,11 @@ def test_a_child_process_exports_its_spans_when_the_worker_ends(
     assert processed["resource"]["attributes"]["service.name"] == "shop"
 
 
-def test_the_table_has_every_attribute(printed: list[dict[str, Any]]) -> None:
+def test_the_reference_has_every_attribute(printed: list[dict[str, Any]]) -> None:
     used = {name for span in printed for name in span["attributes"]}
     table = {
         name
-        for row in re.findall(r"^\| (`[a-z._, `]+`) \|", PAGE, re.M)
+        for row in re.findall(r"^\| (`[a-z._, `]+`) \|", Page("reference/events.md").text, re.M)
         for name in re.findall(r"`([\w.]+\.[\w.]+)`", row)
     }
     rare = {"messaging.batch.message_count", "error.type"}

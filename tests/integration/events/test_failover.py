@@ -11,8 +11,8 @@ from tests.support.asyncs import until
 from tests.support.fake_node import run_in_real_time as run
 from tests.support.nodes import heal
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.client import AsyncClient, Client, TaskEvent, TaskState
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 TASKS = 1_000
 READY, LEASED, DONE = TaskState.READY, TaskState.LEASED, TaskState.DONE
@@ -26,7 +26,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]:
 
 @pytest.fixture
 def cluster(nodes: LocalCluster) -> Generator[LocalCluster]:
-    """A cluster whose nodes all serve, whatever the test before did to them."""
+    """A cluster whose nodes all serve, regardless of the previous test."""
     yield nodes
     heal(nodes)
 
@@ -44,7 +44,7 @@ async def consume(client: AsyncClient, queue: str, done: Counter[bytes]) -> None
 
 
 def check(seen: list[TaskEvent], done: Counter[bytes]) -> None:
-    """Check that what was seen is every transition of every task, once and in order."""
+    """Check that every transition of every task was received once and in order."""
     positions = [each.position for each in seen]
     assert positions == sorted(set(positions)), "in order, none twice"
     assert [each.at_ms for each in seen] == sorted(each.at_ms for each in seen)
@@ -53,7 +53,7 @@ def check(seen: list[TaskEvent], done: Counter[bytes]) -> None:
         of_task[event.task_id].append(event.state)
     assert of_task.keys() == done.keys() and len(done) == TASKS
     for states in of_task.values():
-        # A lease whose answer was lost runs out, and its task is leased again.
+        # A lease whose reply was lost expires, and its task is leased again.
         assert states[::2] == [READY] * (len(states) // 2) + [DONE], states
         assert states[1::2] == [LEASED] * (len(states) // 2), states
 
@@ -77,7 +77,7 @@ def test_each_transition_is_seen_once_and_in_order_though_the_leader_is_killed(
         following, ended = asyncio.Event(), set[bytes]()
         async with AsyncClient(cluster.addresses) as client:
             leader = await asyncio.to_thread(cluster.wait_leader)
-            # It knows the leader only, at first: this subscription must end with the leader.
+            # The client starts with only the leader's address, so this subscription must fail over.
             async with AsyncClient(leader.native) as follower, asyncio.TaskGroup() as group:
                 group.create_task(follow(follower))
                 await following.wait()
@@ -91,7 +91,7 @@ def test_each_transition_is_seen_once_and_in_order_though_the_leader_is_killed(
     run(main)
 
 
-def test_every_node_tells_the_same_events_with_the_same_positions(cluster: LocalCluster) -> None:
+def test_every_node_emits_the_same_events_at_the_same_positions(cluster: LocalCluster) -> None:
     queue = f"q-{uuid4().hex}"
     with Client(cluster.addresses) as client:
         client.enqueue_many(queue, [b"x"] * 20)
@@ -99,11 +99,11 @@ def test_every_node_tells_the_same_events_with_the_same_positions(cluster: Local
         for lease in client.lease(queue, worker="w", count=20):
             client.ack(lease.token)
         wanted = client.last_index
-    told: list[list[TaskEvent]] = []
+    streams: list[list[TaskEvent]] = []
     for node in cluster.nodes:
-        told.append(followed(node, queue, begins, 60))
-        assert told[-1][-1].index == wanted
-    assert told[0] == told[1] == told[2]
+        streams.append(followed(node, queue, begins, 60))
+        assert streams[-1][-1].index == wanted
+    assert streams[0] == streams[1] == streams[2]
 
 
 def followed(node: NodeProcess, queue: str, after_index: int, count: int) -> list[TaskEvent]:
@@ -129,7 +129,7 @@ def test_a_subscriber_leaves_a_node_that_hangs(cluster: LocalCluster) -> None:
     run(main)
 
 
-def test_a_restarted_node_keeps_what_is_in_its_log(cluster: LocalCluster) -> None:
+def test_restarted_node_serves_the_events_in_its_log(cluster: LocalCluster) -> None:
     queue = f"q-{uuid4().hex}"
     with Client(cluster.addresses) as client:
         client.enqueue(queue, b"x", timeout=40)

@@ -1,6 +1,6 @@
-"""Programs that use the examples of docs/examples/mailing as servers and notebooks do.
+"""Use docs/examples/mailing from web servers and a notebook.
 
-`surroundings.py MODE`, in the folder of the examples, with a worker at work.
+Run `surroundings.py MODE` in the directory of the examples, while a worker is running.
 """
 
 import ast
@@ -18,12 +18,12 @@ from typing import Any
 from uuid import uuid4
 
 MAIL = {"address": "a@example.org", "subject": "Hello"}
-PATIENCE_SECONDS = 30.0
+TIMEOUT_SECONDS = 30.0
 
 
 def poll(ask: Callable[[], dict[str, Any]], state: str) -> dict[str, Any]:
-    """Ask until a task is as far."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    """Poll until a task reaches a state."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while (answer := ask())["state"] != state:
         assert time.monotonic() < deadline, answer
         time.sleep(0.02)
@@ -104,10 +104,10 @@ def notebook() -> None:
 
 
 async def run_cells(cells: list[dict[str, Any]]) -> None:
-    """Run the cells, and print what each is worth."""
+    """Run the cells and print the value of each."""
     sys.ps1 = "In : "  # IPython sets it, too.
-    # Blocking calls block the loop, and the development mode would say so.
-    asyncio.get_running_loop().slow_callback_duration = PATIENCE_SECONDS
+    # Blocking calls stall the loop, which development mode would warn about.
+    asyncio.get_running_loop().slow_callback_duration = TIMEOUT_SECONDS
     names: dict[str, object] = {"__name__": "__main__"}
     for cell in cells:
         if cell["cell_type"] == "code":
@@ -131,7 +131,7 @@ async def run_cell(source: str, names: dict[str, object]) -> object:
 
 
 async def evaluate(code: CodeType, names: dict[str, object]) -> object:
-    """Evaluate code that may be a coroutine's."""
+    """Evaluate code, awaiting the result if necessary."""
     value: object = eval(code, names)
     return await value if inspect.isawaitable(value) else value
 

@@ -1,4 +1,4 @@
-"""The example of deploy/compose.yaml: its producer is content with right results only."""
+"""The producer of deploy/compose.yaml succeeds only if every result is correct."""
 
 import asyncio
 import hashlib
@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import AsyncClient
+from raftq.local_cluster import LocalCluster
 from raftq.worker import Run, Worker
 
 PROGRAM = Path(__file__).parents[3] / "docs" / "examples" / "checksums.py"
@@ -38,10 +38,10 @@ def start(cluster: LocalCluster, role: str) -> subprocess.Popen[str]:
 
 def test_producer_and_worker_agree_and_the_worker_ends_on_sigterm(cluster: LocalCluster) -> None:
     worker, producer = start(cluster, "worker"), start(cluster, "producer")
-    said, _ = producer.communicate(timeout=SECONDS)
+    stdout, _ = producer.communicate(timeout=SECONDS)
     worker.terminate()
     worker.communicate(timeout=SECONDS)
-    assert f"tasks {TASKS}, accepted {TASKS}, right {TASKS}, changed 0" in said
+    assert f"tasks {TASKS}, accepted {TASKS}, right {TASKS}, changed 0" in stdout
     assert producer.returncode == worker.returncode == 0
 
 
@@ -54,12 +54,12 @@ def test_the_producer_notices_one_wrong_result(cluster: LocalCluster) -> None:
         async with AsyncClient(cluster.addresses) as client:
             worker = Worker(client, "checksums", mostly_right)
             working = asyncio.create_task(worker.run())
-            said, _ = await asyncio.to_thread(producer.communicate, timeout=SECONDS)
+            stdout, _ = await asyncio.to_thread(producer.communicate, timeout=SECONDS)
             worker.stop()
             await working
-            return said
+            return stdout
 
     producer = start(cluster, "producer")
-    said = asyncio.run(work(producer))
-    assert f"accepted {TASKS}, right {TASKS - 1}, changed 0" in said
+    stdout = asyncio.run(work(producer))
+    assert f"accepted {TASKS}, right {TASKS - 1}, changed 0" in stdout
     assert producer.returncode == 1

@@ -1,4 +1,4 @@
-"""The demo is the main job: nodes are killed in the middle and nothing is lost."""
+"""The demo kills nodes in the middle of a workload and loses nothing."""
 
 import re
 import subprocess
@@ -15,7 +15,9 @@ FILES = 240
 @pytest.mark.parametrize(
     ("victim", "part"), variants(("leader", 0.0), ("leader", 0.9), ("follower", 0.3), ("all", 0.5))
 )
-def test_nothing_is_lost_or_recorded_twice_whoever_is_killed(victim: str, part: float) -> None:
+def test_nothing_is_lost_or_recorded_twice_whichever_node_is_killed(
+    victim: str, part: float
+) -> None:
     command = [
         sys.executable,
         str(DEMO),

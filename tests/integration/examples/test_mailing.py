@@ -1,4 +1,4 @@
-"""docs/examples/mailing: one small application in the surroundings in which people use Apps."""
+"""docs/examples/mailing: one small application in web servers, scripts and notebooks."""
 
 import json
 import shutil
@@ -13,21 +13,21 @@ from tests.integration.worker.command import WorkerCommand
 from tests.support.clusters import ENVIRONMENT
 from tests.support.plugin import start_pytest
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.local_cluster import LocalCluster
 
 ROOT = Path(__file__).parents[3]
-FOLDER = ROOT / "docs" / "examples" / "mailing"
+DIRECTORY = ROOT / "docs" / "examples" / "mailing"
 SURROUNDINGS = Path(__file__).with_name("surroundings.py")
-NOTEBOOK = FOLDER / "notebook.ipynb"
+NOTEBOOK = DIRECTORY / "notebook.ipynb"
 STRICT = (sys.executable, "-X", "dev", "-W", "error")
-"""Warnings end a program, also those of sockets that nobody has closed."""
+"""Warnings are errors, including those about unclosed sockets."""
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of the examples."""
     made = tmp_path_factory.mktemp("examples") / "mailing"
-    shutil.copytree(FOLDER, made, ignore=shutil.ignore_patterns("__pycache__", "*.sqlite3"))
+    shutil.copytree(DIRECTORY, made, ignore=shutil.ignore_patterns("__pycache__", "*.sqlite3"))
     return made
 
 
@@ -37,12 +37,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
         yield running
 
 
-def run(folder: Path, *command: str, addresses: str = "127.0.0.1:1") -> str:
-    """Run a program of the examples to its end, and return what it says."""
+def run(directory: Path, *command: str, addresses: str = "127.0.0.1:1") -> str:
+    """Run an example program and return its stdout."""
     ended = subprocess.run(
         [*STRICT, *command],
-        cwd=folder,
-        env=ENVIRONMENT | {"RAFTQ_ADDRESSES": addresses, "PYTHONPATH": str(folder)},
+        cwd=directory,
+        env=ENVIRONMENT | {"RAFTQ_ADDRESSES": addresses, "PYTHONPATH": str(directory)},
         capture_output=True,
         text=True,
         timeout=90,
@@ -51,9 +51,9 @@ def run(folder: Path, *command: str, addresses: str = "127.0.0.1:1") -> str:
     return ended.stdout
 
 
-def worker(folder: Path, cluster: LocalCluster, target: str) -> Generator[None]:
-    """Run a worker, which must end as well as it began."""
-    command = WorkerCommand(folder, cluster.addresses)
+def worker(directory: Path, cluster: LocalCluster, target: str) -> Generator[None]:
+    """Run a worker, which must stop cleanly."""
+    command = WorkerCommand(directory, cluster.addresses)
     try:
         command.start_and_wait(target)
         yield
@@ -65,27 +65,27 @@ def worker(folder: Path, cluster: LocalCluster, target: str) -> Generator[None]:
 
 
 @pytest.fixture(scope="module")
-def mail_worker(folder: Path, cluster: LocalCluster) -> Generator[None]:
-    yield from worker(folder, cluster, "mailing:app")
+def mail_worker(directory: Path, cluster: LocalCluster) -> Generator[None]:
+    yield from worker(directory, cluster, "mailing:app")
 
 
 @pytest.fixture
-def django_worker(folder: Path, cluster: LocalCluster) -> Generator[None]:
-    run(folder, "manage.py", "migrate", "--verbosity=0")
-    yield from worker(folder, cluster, "mailsite.worker:app")
+def django_worker(directory: Path, cluster: LocalCluster) -> Generator[None]:
+    run(directory, "manage.py", "migrate", "--verbosity=0")
+    yield from worker(directory, cluster, "mailsite.worker:app")
 
 
-def test_the_tests_of_the_examples_pass_without_a_cluster(folder: Path) -> None:
-    running = start_pytest(folder, "-W", "error", "-q")
-    said, _ = running.communicate(timeout=90)
-    assert running.returncode == 0, said
-    assert "8 passed" in said
+def test_the_tests_of_the_examples_pass_without_a_cluster(directory: Path) -> None:
+    running = start_pytest(directory, "-W", "error", "-q")
+    stdout, _ = running.communicate(timeout=90)
+    assert running.returncode == 0, stdout
+    assert "8 passed" in stdout
 
 
-def test_the_tests_of_the_django_site_pass_without_a_cluster(folder: Path) -> None:
+def test_the_tests_of_the_django_site_pass_without_a_cluster(directory: Path) -> None:
     ended = subprocess.run(
         [*STRICT, "manage.py", "test", "mailsite"],
-        cwd=folder,
+        cwd=directory,
         env=ENVIRONMENT,
         capture_output=True,
         text=True,
@@ -97,32 +97,34 @@ def test_the_tests_of_the_django_site_pass_without_a_cluster(folder: Path) -> No
 
 @pytest.mark.usefixtures("mail_worker")
 @pytest.mark.parametrize(("mode", "mails"), [("fastapi", 2), ("flask", 4)])
-def test_a_server_enqueues_and_tells_the_result(
-    folder: Path, cluster: LocalCluster, mode: str, mails: int
+def test_web_server_enqueues_and_returns_the_result(
+    directory: Path, cluster: LocalCluster, mode: str, mails: int
 ) -> None:
-    said = run(folder, str(SURROUNDINGS), mode, addresses=cluster.addresses)
-    assert said.splitlines() == ["Hello to a@example.org"] * mails
+    stdout = run(directory, str(SURROUNDINGS), mode, addresses=cluster.addresses)
+    assert stdout.splitlines() == ["Hello to a@example.org"] * mails
 
 
 @pytest.mark.usefixtures("django_worker")
-def test_django_enqueues_when_it_has_committed(folder: Path, cluster: LocalCluster) -> None:
-    said = run(folder, str(SURROUNDINGS), "django", addresses=cluster.addresses)
-    assert said.splitlines() == ["confirmed", "1 enqueued", "confirmed"]
+def test_django_enqueues_when_it_has_committed(directory: Path, cluster: LocalCluster) -> None:
+    stdout = run(directory, str(SURROUNDINGS), "django", addresses=cluster.addresses)
+    assert stdout.splitlines() == ["confirmed", "1 enqueued", "confirmed"]
 
 
 @pytest.mark.usefixtures("mail_worker")
-def test_a_script_closes_nothing_and_ends(folder: Path, cluster: LocalCluster) -> None:
-    said = run(folder, "script.py", addresses=cluster.addresses)
-    assert said.splitlines() == ["50 of 100", "100 of 100", "5050 words"]
+def test_script_exits_cleanly_without_closing_the_app(
+    directory: Path, cluster: LocalCluster
+) -> None:
+    stdout = run(directory, "script.py", addresses=cluster.addresses)
+    assert stdout.splitlines() == ["50 of 100", "100 of 100", "5050 words"]
 
 
 @pytest.mark.usefixtures("mail_worker")
-def test_the_cells_of_the_notebook_give_what_it_shows(folder: Path, cluster: LocalCluster) -> None:
+def test_notebook_cells_produce_the_saved_outputs(directory: Path, cluster: LocalCluster) -> None:
     shown = [
         text
         for cell in json.loads(NOTEBOOK.read_text())["cells"]
         for output in cell.get("outputs", [])
         for text in output["data"]["text/plain"]
     ]
-    said = run(folder, str(SURROUNDINGS), "notebook", addresses=cluster.addresses)
-    assert said.splitlines() == shown and len(shown) == 4
+    stdout = run(directory, str(SURROUNDINGS), "notebook", addresses=cluster.addresses)
+    assert stdout.splitlines() == shown and len(shown) == 4

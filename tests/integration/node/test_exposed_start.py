@@ -1,5 +1,4 @@
-"""A node that would be open to strangers does not start; one behind a port of another name is
-found there."""
+"""An unsecured node does not start beyond loopback, and a node is reached where it advertises."""
 
 import asyncio
 import contextlib
@@ -14,16 +13,16 @@ from tests.support.asyncs import asynchronous, within
 from tests.support.nodes import wait_until
 from tests.support.secured import make_certificates
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess, free_ports
 from raftq.client import AsyncClient
+from raftq.local_cluster import LocalCluster, NodeProcess, free_ports
 
 ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.startswith("RAFTQ_")}
 
 
-def start(folder: Path, *more: str) -> subprocess.CompletedProcess[str]:
-    """Start a node that must end by itself."""
+def start(directory: Path, *more: str) -> subprocess.CompletedProcess[str]:
+    """Run a node that is expected to exit."""
     native, http, peer = free_ports(3)
-    words = ["--node-id", "n1", "--data-dir", str(folder / "data"),
+    words = ["--node-id", "n1", "--data-dir", str(directory / "data"),
              "--native", f"127.0.0.1:{native}", "--http", f"127.0.0.1:{http}",
              "--peer", f"127.0.0.1:{peer}", "--cluster", f"n1=127.0.0.1:{peer}"]  # fmt: skip
     return subprocess.run(
@@ -40,7 +39,7 @@ def start(folder: Path, *more: str) -> subprocess.CompletedProcess[str]:
     ("listener", "advice"),
     [("peer", "peer_tls_ca"), ("native", "tokens_file"), ("http", "tokens_file")],
 )
-def test_an_open_address_is_code_2_and_says_what_to_do(
+def test_unsecured_address_exits_with_status_2_and_advice(
     listener: str, advice: str, tmp_path: Path
 ) -> None:
     ended = start(tmp_path, f"--{listener}", "0.0.0.0:1")
@@ -61,7 +60,7 @@ def test_a_bad_certificate_is_code_2_and_nothing_is_written(tmp_path: Path) -> N
     assert not (tmp_path / "data").exists()
 
 
-def test_an_insecure_node_starts_and_says_at_each_start_what_is_open(tmp_path: Path) -> None:
+def test_insecure_node_starts_and_warns_about_each_open_address(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, size=1, settings={"insecure": "true"})
     (node,) = cluster.nodes
     http = f"0.0.0.0:{node.http.rpartition(':')[2]}"
@@ -73,7 +72,7 @@ def test_an_insecure_node_starts_and_says_at_each_start_what_is_open(tmp_path: P
 
 
 class Forwarder:
-    """A published port: passes bytes on to another."""
+    """A published port, which forwards bytes to another port."""
 
     def __init__(self, port: int, target: int) -> None:
         self.port = port

@@ -12,7 +12,7 @@ from tests.support.replicas import free_ports
 
 from raftq.node.main import EXIT_REMOVED
 
-PATIENCE_SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 BIN = Path(sys.executable).parent
 
 
@@ -34,13 +34,13 @@ class Status(msgspec.Struct):
 class Processes:
     """Nodes of one cluster, each a process."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         ports = free_ports(12)
         names = ("n1", "n2", "n3", "n4")
-        self._folder = folder
+        self._directory = directory
         self._ports = {node: ports[3 * i : 3 * i + 3] for i, node in enumerate(names)}
         self.running: dict[str, subprocess.Popen[bytes]] = {}
-        self.last_words = ""
+        self.stderr = ""
 
     def peer_address(self, node: str) -> str:
         return f"127.0.0.1:{self._ports[node][2]}"
@@ -51,7 +51,7 @@ class Processes:
         with self.log(node).open("wb") as log:
             self.running[node] = subprocess.Popen(
                 [
-                    *(BIN / "raftqd", "--node-id", node, "--data-dir", self._folder / node),
+                    *(BIN / "raftqd", "--node-id", node, "--data-dir", self._directory / node),
                     *("--native", f"127.0.0.1:{native}", "--http", f"127.0.0.1:{http}"),
                     *("--peer", f"127.0.0.1:{peer}", "--cluster", cluster, *flags),
                 ],
@@ -60,7 +60,7 @@ class Processes:
             )
 
     def log(self, node: str) -> Path:
-        return self._folder / f"{node}.log"
+        return self._directory / f"{node}.log"
 
     def cluster(self, *arguments: str, at: str) -> Status | None:
         """Run `raftq cluster` against a node; None if it fails."""
@@ -70,7 +70,7 @@ class Processes:
             capture_output=True,
             text=True,
         )
-        self.last_words = done.stderr
+        self.stderr = done.stderr
         return msgspec.json.decode(done.stdout, type=Status) if done.returncode == 0 else None
 
 
@@ -88,12 +88,12 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
 
 def eventually(processes: Processes, holds: Callable[[Status], bool], *call: str, at: str) -> None:
     """Repeat a command until it succeeds and its answer is as it should be."""
-    ends_at = time.monotonic() + PATIENCE_SECONDS
+    ends_at = time.monotonic() + TIMEOUT_SECONDS
     while True:
         status = processes.cluster(*call, at=at)
         if status is not None and holds(status):
             return
-        assert time.monotonic() < ends_at, (call, status, processes.last_words)
+        assert time.monotonic() < ends_at, (call, status, processes.stderr)
         time.sleep(0.1)
 
 
@@ -109,5 +109,5 @@ def test_a_node_joins_leads_and_removes_its_predecessor(processes: Processes) ->
     eventually(processes, lambda status: "n4" in status.voters(), "status", at="n4")
     eventually(processes, lambda status: status.leader == "n4", "transfer-leader", "n4", at="n1")
     eventually(processes, lambda status: "n1" not in status.voters(), "remove", "n1", at="n3")
-    assert processes.running["n1"].wait(PATIENCE_SECONDS) == EXIT_REMOVED
+    assert processes.running["n1"].wait(TIMEOUT_SECONDS) == EXIT_REMOVED
     assert b"n1 was removed from the cluster" in processes.log("n1").read_bytes()

@@ -1,4 +1,4 @@
-"""A secured cluster of real processes: it works, heals, is renewed, and gives nothing away."""
+"""A secured cluster of real processes works, recovers, reloads credentials and leaks nothing."""
 
 import base64
 import json
@@ -20,7 +20,7 @@ from tests.support.secured import (
 )
 
 from raftq.client import Client, Forbidden, NoLeader, TaskState
-from raftq.protocol.credentials import token_hash
+from raftq.protocol.auth.credentials import token_hash
 
 PAYLOAD = b"planted-payload-7f3a"
 RESULT = b"planted-result-91bc"
@@ -46,8 +46,8 @@ def served_certificate(address: str, ca: Path) -> bytes:
     return shown
 
 
-def life(client: Client, queue: str, count: int) -> None:
-    """Enqueue, lease and ack so many tasks."""
+def process_tasks(client: Client, queue: str, count: int) -> None:
+    """Enqueue, lease and ack `count` tasks."""
     tasks = client.enqueue_many(queue, [PAYLOAD] * count)
     assert len(tasks) == count
     for _ in range(count):
@@ -56,16 +56,16 @@ def life(client: Client, queue: str, count: int) -> None:
         assert client.ack(leased.token, RESULT) is TaskState.DONE
 
 
-def test_a_workload_passes_through_the_death_of_the_leader(cluster: SecuredCluster) -> None:
+def test_workload_survives_the_death_of_the_leader(cluster: SecuredCluster) -> None:
     queue = new_queue()
     with client_of(cluster, timeout=20) as client:
-        life(client, queue, 20)
+        process_tasks(client, queue, 20)
         leader = cluster.wait_leader()
         leader.kill()
-        life(client, queue, 20)
+        process_tasks(client, queue, 20)
         leader.start()
         cluster.wait_ready()
-        life(client, queue, 20)
+        process_tasks(client, queue, 20)
         assert client.queue(queue).counts["done"] == 60
 
 
@@ -83,8 +83,8 @@ def test_the_command_line_works_with_what_is_in_the_environment(cluster: Secured
     assert status.code == 0, status.err
     assert json.loads(status.out)["leader"]
     without = cluster.variables | {"RAFTQ_TOKEN": ""}
-    refused = raftq("cluster", stdin=b"", **without)
-    assert refused.code == 5 and "RAFTQ_TOKEN" in refused.err
+    rejected = raftq("cluster", stdin=b"", **without)
+    assert rejected.code == 5 and "RAFTQ_TOKEN" in rejected.err
     ready = raftq("node", "ready", RAFTQ_HTTP=cluster.nodes[0].http, RAFTQ_TLS_CA=str(cluster.ca))
     assert (ready.code, ready.err) == (0, "")
     plain = raftq("node", "ready", "--http", cluster.nodes[0].http)
@@ -94,7 +94,7 @@ def test_the_command_line_works_with_what_is_in_the_environment(cluster: Secured
     assert spelled.code == 0
 
 
-def test_readiness_of_a_node_that_listens_everywhere_is_asked_of_loopback(
+def test_readiness_check_of_a_wildcard_address_uses_loopback(
     cluster: SecuredCluster,
 ) -> None:
     port = cluster.nodes[0].http.rpartition(":")[2]
@@ -102,16 +102,16 @@ def test_readiness_of_a_node_that_listens_everywhere_is_asked_of_loopback(
     assert (ready.code, ready.err) == (0, "")
 
 
-def test_curl_takes_the_certificates(cluster: SecuredCluster) -> None:
+def test_curl_accepts_the_certificates(cluster: SecuredCluster) -> None:
     node = cluster.nodes[0]
     command = ["curl", "--silent", "--noproxy", "*", "--cacert", str(cluster.ca)]
     command += ["--header", f"Authorization: Bearer {cluster.token}"]
     command += [f"https://{node.http}/v1/cluster"]
-    said = subprocess.run(command, capture_output=True, check=True, timeout=30, env=ENVIRONMENT)
-    assert json.loads(said.stdout)["node"] == node.id
+    finished = subprocess.run(command, capture_output=True, check=True, timeout=30, env=ENVIRONMENT)
+    assert json.loads(finished.stdout)["node"] == node.id
 
 
-def test_plaintext_to_a_tls_port_gets_nothing_and_ends(cluster: SecuredCluster) -> None:
+def test_plaintext_to_a_tls_port_is_closed_without_a_response(cluster: SecuredCluster) -> None:
     node = cluster.nodes[0]
     hello = bytes.fromhex("9400 02 a5 68656c6c6f 92 01 a3 646f63")
     for address in (node.native, node.http, node.peer):
@@ -123,7 +123,7 @@ def test_plaintext_to_a_tls_port_gets_nothing_and_ends(cluster: SecuredCluster) 
     assert node.is_ready()
 
 
-def test_a_client_without_a_good_token_or_ca_is_refused(
+def test_client_without_a_valid_token_or_ca_is_rejected(
     cluster: SecuredCluster, tmp_path: Path
 ) -> None:
     make_certificates(tmp_path / "other", "n1")
@@ -138,7 +138,7 @@ def test_a_client_without_a_good_token_or_ca_is_refused(
 
 
 def test_a_node_without_the_clusters_certificates_stays_alone(tmp_path: Path) -> None:
-    """n3 has certificates of another CA: the others go on without it, and all say why."""
+    """n3 has certificates from another CA. The others continue without it and log the reason."""
     cluster = SecuredCluster(tmp_path)
     make_certificates(tmp_path / "other", "n3")
     odd = cluster.secured[2]
@@ -152,7 +152,7 @@ def test_a_node_without_the_clusters_certificates_stays_alone(tmp_path: Path) ->
         wait_until(lambda: all(node.is_ready() for node in cluster.nodes[:2]), "two nodes")
         wait_until(lambda: "certificate verify failed" in cluster.nodes[0].log.read_text(), "why")
         with client_of(cluster) as client:
-            life(client, new_queue(), 3)
+            process_tasks(client, new_queue(), 3)
         assert not odd.is_ready()
         found = cluster.nodes[0].get("/v1/cluster")
         assert found is not None
@@ -168,7 +168,7 @@ def test_certificates_and_tokens_are_renewed_without_a_restart(tmp_path: Path) -
         node, before = cluster.nodes[0], served_certificate(cluster.nodes[0].http, cluster.ca)
         fresh, line = make_token("fresh")
         with client_of(cluster) as client:
-            life(client, new_queue(), 1)
+            process_tasks(client, new_queue(), 1)
             for path in cluster.certs.glob("n*"):
                 path.unlink()
             make_certificates(cluster.certs, "n1", "n2", "n3")
@@ -183,11 +183,11 @@ def test_certificates_and_tokens_are_renewed_without_a_restart(tmp_path: Path) -
             with pytest.raises(Forbidden):
                 client.cluster(timeout=20)
         with client_of(cluster) as client:
-            life(client, new_queue(), 3)
+            process_tasks(client, new_queue(), 3)
             cluster.nodes[2].kill()  # Links of renewed certificates only.
             cluster.nodes[2].start()
             cluster.wait_ready()
-            life(client, new_queue(), 3)
+            process_tasks(client, new_queue(), 3)
         assert cluster_token != fresh
         assert [node.process.pid for node in cluster.nodes[:2] if node.process] == pids[:2]
 
@@ -203,7 +203,7 @@ def test_a_bad_renewal_changes_nothing_but_the_log(tmp_path: Path) -> None:
         wait_until(lambda: "tokens_file_refused" in node.log.read_text(), "the log")
         assert served_certificate(node.http, cluster.ca) == before
         with client_of(cluster) as client:
-            life(client, new_queue(), 1)
+            process_tasks(client, new_queue(), 1)
 
 
 def secrets_of(cluster: SecuredCluster) -> dict[str, bytes]:
@@ -222,7 +222,7 @@ def secrets_of(cluster: SecuredCluster) -> dict[str, bytes]:
 
 
 def test_no_secret_is_in_a_log_a_metric_a_status_or_a_command_line(tmp_path: Path) -> None:
-    """Under load, with refusals, renewals, wrong files and a kill, at the loudest log level."""
+    """Checked under load, with rejected tokens, reloads, invalid files, a kill and debug logs."""
     cluster = SecuredCluster(tmp_path, settings={"log-level": "debug"})
     secrets = secrets_of(cluster)
     seen: dict[str, bytes] = {}
@@ -232,7 +232,7 @@ def test_no_secret_is_in_a_log_a_metric_a_status_or_a_command_line(tmp_path: Pat
         def load() -> None:
             with client_of(cluster, timeout=30) as client:
                 while not stop.is_set():
-                    life(client, "load", 5)
+                    process_tasks(client, "load", 5)
 
         loading = threading.Thread(target=load)
         loading.start()
@@ -248,7 +248,7 @@ def test_no_secret_is_in_a_log_a_metric_a_status_or_a_command_line(tmp_path: Pat
             for node in cluster.nodes:
                 node.send(signal.SIGHUP)
             wait_until(lambda: all("tokens_file_refused" in node.log.read_text()
-                                   for node in cluster.nodes), "the refusal")  # fmt: skip
+                                   for node in cluster.nodes), "the rejection")  # fmt: skip
             replace(cluster.tokens, good)
             cluster.wait_leader().kill()
             cluster.wait_leader()

@@ -1,4 +1,4 @@
-"""How a node that cannot start says so: one exit code and one clear line for each reason."""
+"""A node that cannot start exits with a specific status and one clear message."""
 
 import json
 import os
@@ -13,13 +13,13 @@ from uuid import uuid4
 import pytest
 from tests.support.nodes import call, raw_socket, wait_until
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess, free_ports
+from raftq.local_cluster import LocalCluster, NodeProcess, free_ports
 
 ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.startswith("RAFTQ_")}
 
 
 class Outcome:
-    """How one start ended."""
+    """The result of one attempt to start a node."""
 
     def __init__(self, *arguments: str) -> None:
         command = [sys.executable, "-m", "raftq.node.main", *arguments]
@@ -29,21 +29,21 @@ class Outcome:
         self.lines = done.stderr.splitlines()
 
     @property
-    def last_words(self) -> str:
-        """The line for people."""
+    def message(self) -> str:
+        """The final error message."""
         assert self.lines[-1].startswith("raftqd: "), self.lines
         assert not any("Traceback" in line for line in self.lines), self.lines
         return self.lines[-1]
 
 
 def arguments(
-    folder: Path, node: str = "n1", members: tuple[str, ...] = ("n1",), **settings: str
+    directory: Path, node: str = "n1", members: tuple[str, ...] = ("n1",), **settings: str
 ) -> list[str]:
     native, http, *peers = free_ports(2 + len(members))
     ports = dict(zip(members, peers, strict=True))
     values = {
         "node-id": node,
-        "data-dir": str(folder),
+        "data-dir": str(directory),
         "native": f"127.0.0.1:{native}",
         "http": f"127.0.0.1:{http}",
         "peer": f"127.0.0.1:{ports[node]}",
@@ -65,14 +65,14 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
 
 @pytest.fixture(scope="module")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The data folder of a node alone with some tasks, which was stopped cleanly."""
-    folder = tmp_path_factory.mktemp("stopped")
-    with LocalCluster(folder, size=1) as cluster:
+    """The data directory of a cleanly stopped single node with some tasks."""
+    directory = tmp_path_factory.mktemp("stopped")
+    with LocalCluster(directory, size=1) as cluster:
         (node,) = cluster.nodes
         for _ in range(5):
             body = {"tasks": [{"id": str(uuid4()), "payload": "x" * 1_000}]}
             assert call(node, "POST", "/v1/queues/q/tasks", body).status == 201
-    return folder / "n1"
+    return directory / "n1"
 
 
 RELOADED_WHILE_IT_STARTS = """
@@ -80,15 +80,15 @@ import os, signal
 from raftq.node.main import main
 from raftq.storage.data_dir import DataDir
 really_open = DataDir.open
-def open_and_hear(*arguments, **settings):
+def open_and_signal(*arguments, **settings):
     os.kill(os.getpid(), signal.SIGHUP)
     return really_open(*arguments, **settings)
-DataDir.open = open_and_hear
+DataDir.open = open_and_signal
 main()
 """
 
 
-def test_a_reload_while_a_node_starts_counts_when_it_runs(tmp_path: Path) -> None:
+def test_reload_signal_during_startup_is_handled_afterwards(tmp_path: Path) -> None:
     command = [sys.executable, "-c", RELOADED_WHILE_IT_STARTS, *arguments(tmp_path / "n1")]
     log = tmp_path / "log"
     with log.open("wb") as output:
@@ -106,10 +106,10 @@ def test_a_reload_while_a_node_starts_counts_when_it_runs(tmp_path: Path) -> Non
 def test_a_wrong_setting_is_code_2_and_named(tmp_path: Path) -> None:
     wrong = Outcome(*arguments(tmp_path, http="7611"))
     assert wrong.code == 2
-    assert "http is '7611' (from --http); allowed is: host:port" in wrong.last_words
+    assert "http is '7611' (from --http); expected host:port" in wrong.message
     missing = Outcome("--node-id", "n1")
     assert missing.code == 2
-    assert "data_dir is missing: give --data-dir, RAFTQ_DATA_DIR" in missing.last_words
+    assert "data_dir is missing: set --data-dir, RAFTQ_DATA_DIR" in missing.message
     assert not list(tmp_path.iterdir()), "nothing is written before the settings are right"
 
 
@@ -118,39 +118,39 @@ def test_help_and_version_are_code_0() -> None:
     assert "--election-timeout-ms" in Outcome("--help").output
 
 
-def test_a_folder_in_use_is_code_4_and_names_the_process(running: NodeProcess) -> None:
-    second = Outcome(*arguments(running.folder))
+def test_a_directory_in_use_is_code_4_and_names_the_process(running: NodeProcess) -> None:
+    second = Outcome(*arguments(running.directory))
     assert second.code == 4
     assert running.process is not None
-    assert f"{running.folder} is in use by process {running.process.pid}" in second.last_words
+    assert f"{running.directory} is in use by process {running.process.pid}" in second.message
     assert call(running, "GET", "/readyz").status == 200
 
 
-def test_a_folder_of_another_node_is_code_4(stopped: Path) -> None:
+def test_a_directory_of_another_node_is_code_4(stopped: Path) -> None:
     other = Outcome(*arguments(stopped, node="n2", members=("n2",)))
     assert other.code == 4
-    assert "belongs to node n1" in other.last_words and "node n2" in other.last_words
+    assert "belongs to node n1" in other.message and "node n2" in other.message
 
 
-def test_a_folder_of_other_members_is_code_4(stopped: Path) -> None:
+def test_a_directory_of_other_members_is_code_4(stopped: Path) -> None:
     other = Outcome(*arguments(stopped, members=("n1", "n2", "n3")))
     assert other.code == 4
-    assert "members n1" in other.last_words and "n1, n2, n3" in other.last_words
+    assert "members n1" in other.message and "n1, n2, n3" in other.message
 
 
-def test_a_folder_that_is_none_of_ours_is_code_4(tmp_path: Path) -> None:
+def test_directory_with_foreign_files_is_code_4(tmp_path: Path) -> None:
     (tmp_path / "holiday.jpg").write_bytes(b"x")
     foreign = Outcome(*arguments(tmp_path))
     assert foreign.code == 4
-    assert "holiday.jpg" in foreign.last_words
+    assert "holiday.jpg" in foreign.message
 
 
-def test_a_folder_that_cannot_be_made_is_code_4(tmp_path: Path) -> None:
+def test_a_directory_that_cannot_be_made_is_code_4(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"x")
     blocked = Outcome(*arguments(file / "data"))
     assert blocked.code == 4
-    assert "data_dir" in blocked.last_words and str(file) in blocked.last_words
+    assert "data_dir" in blocked.message and str(file) in blocked.message
 
 
 @pytest.mark.parametrize("listener", ["native", "http", "peer"])
@@ -160,36 +160,36 @@ def test_a_taken_address_is_code_3_and_named(
     address = {"native": running.native, "http": running.http, "peer": running.peer}[listener]
     taken = Outcome(*arguments(tmp_path), f"--{listener}", address)
     assert taken.code == 3
-    assert f"{listener} is {address}" in taken.last_words
-    assert "in use" in taken.last_words
+    assert f"{listener} is {address}" in taken.message
+    assert "in use" in taken.message
 
 
 def test_damage_in_the_middle_is_code_5_with_path_offset_and_advice(
     stopped: Path, tmp_path: Path
 ) -> None:
-    folder = tmp_path / "n1"
-    shutil.copytree(stopped, folder)
-    segment = min((folder / "journal").iterdir())
+    directory = tmp_path / "n1"
+    shutil.copytree(stopped, directory)
+    segment = min((directory / "journal").iterdir())
     content = bytearray(segment.read_bytes())
     content[len(content) // 2] ^= 0xFF
     segment.write_bytes(content)
-    damaged = Outcome(*arguments(folder))
+    damaged = Outcome(*arguments(directory))
     assert damaged.code == 5
-    assert str(segment) in damaged.last_words
-    assert re.search(r"at byte \d+", damaged.last_words)
-    assert "start the node with an empty one" in damaged.last_words
+    assert str(segment) in damaged.message
+    assert re.search(r"at byte \d+", damaged.message)
+    assert "start the node with an empty one" in damaged.message
     assert segment.read_bytes() == content, "nothing is repaired behind the operator's back"
 
 
 def test_a_node_of_another_cluster_is_never_joined(tmp_path: Path) -> None:
-    """Two clusters are made, then a node's folder of one is given to the other."""
+    """A node's data directory is copied from one cluster into another."""
     first, second = LocalCluster(tmp_path / "a"), LocalCluster(tmp_path / "b")
     with first:
         pass
     with second:
         pass
-    shutil.rmtree(second.nodes[2].folder)
-    shutil.copytree(first.nodes[2].folder, second.nodes[2].folder)
+    shutil.rmtree(second.nodes[2].directory)
+    shutil.copytree(first.nodes[2].directory, second.nodes[2].directory)
     stray = second.nodes[2]
     try:
         for node in second.nodes:
@@ -240,7 +240,7 @@ def test_a_client_that_goes_away_is_no_error_in_the_log(running: NodeProcess) ->
     assert not {"error", "critical"} & set(levels)
 
 
-def test_no_setting_of_python_takes_the_assertions_out_of_a_node(
+def test_pythonoptimize_does_not_disable_asserts_in_a_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONOPTIMIZE", "1")

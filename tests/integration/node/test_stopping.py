@@ -9,7 +9,7 @@ import pytest
 from tests.support.load import Caller, HttpCaller, NativeCaller, check_enqueued, load, progress
 from tests.support.nodes import call, follower_of, new_queue
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 
 @pytest.fixture(scope="module")
@@ -28,9 +28,9 @@ def test_sigterm_to_the_leader_hands_over_and_fails_no_call(cluster: LocalCluste
         queue = new_queue()
         leader = cluster.wait_leader()
         with load(cluster, queue) as callers:
-            begun_at = time.monotonic()
+            started_at = time.monotonic()
             assert leader.stop() == 0, leader.last_words()
-            assert time.monotonic() - begun_at < 5.0
+            assert time.monotonic() - started_at < 5.0
             assert cluster.wait_leader() is not leader
         check_enqueued(cluster, queue, callers)
         restart(cluster, leader)
@@ -70,7 +70,7 @@ def test_sigkill_of_all_nodes_loses_nothing_acknowledged(cluster: LocalCluster) 
     for caller in callers:
         caller.join(30.0)
         assert not caller.is_alive()
-    acknowledged = [id_ for caller in callers for id_ in caller.heard.enqueued]
+    acknowledged = [id_ for caller in callers for id_ in caller.responses.enqueued]
     for number, task_id in enumerate(acknowledged):
         answer = call(cluster.nodes[number % 3], "GET", f"/v1/tasks/{task_id}")
         assert answer.status == 200 and answer.json["state"] == "ready", task_id
@@ -84,15 +84,15 @@ def test_a_node_alone_stops_cleanly(tmp_path: Path) -> None:
             call(node, "POST", f"/v1/queues/{queue}/tasks", {"tasks": [{"payload": "x"}]}).status
             == 201
         )
-        begun_at = time.monotonic()
+        started_at = time.monotonic()
         assert node.stop() == 0
-        assert time.monotonic() - begun_at < 5.0
+        assert time.monotonic() - started_at < 5.0
         node.start()
         single.wait_ready()
         assert call(node, "GET", f"/v1/queues/{queue}").json["counts"]["ready"] == 1
 
 
-def test_a_node_that_is_told_to_stop_again_and_again_still_stops_cleanly(tmp_path: Path) -> None:
+def test_repeated_sigterm_still_stops_a_node_cleanly(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, size=1) as single:
         (node,) = single.nodes
         assert node.process is not None

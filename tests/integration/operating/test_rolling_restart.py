@@ -1,6 +1,6 @@
-"""The steps of docs/operating/upgrading.md, under load: no call fails, nothing is lost.
+"""Following docs/operating/upgrading.md under load fails no call and loses no task.
 
-Producers call over both protocols at every node, pollers wait, and a worker runs what comes.
+Producers use both protocols on every node, while pollers wait and a worker runs the tasks.
 """
 
 import asyncio
@@ -12,8 +12,8 @@ from pathlib import Path
 from tests.support.load import check_enqueued, load, progress
 from tests.support.nodes import call, new_queue, wait_until
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.client import AsyncClient
+from raftq.local_cluster import LocalCluster, NodeProcess
 from raftq.worker import Run, Worker
 
 
@@ -43,7 +43,6 @@ class WorkerThread(threading.Thread):
         return run.payload
 
     def end(self) -> None:
-        """Finish what runs, and end."""
         assert self._loop is not None and self._worker is not None
         self._loop.call_soon_threadsafe(self._worker.stop)
         self.join(30.0)
@@ -52,7 +51,6 @@ class WorkerThread(threading.Thread):
 
 @contextmanager
 def working(cluster: LocalCluster, queue: str) -> Generator[WorkerThread]:
-    """Run a worker on a queue."""
     worker = WorkerThread(cluster, queue)
     worker.start()
     try:
@@ -62,7 +60,7 @@ def working(cluster: LocalCluster, queue: str) -> Generator[WorkerThread]:
 
 
 def followers_first(cluster: LocalCluster) -> list[NodeProcess]:
-    """Return the order of a rolling restart: leadership moves once and not at every step."""
+    """Return the restart order in which leadership moves only once."""
     leader = cluster.wait_leader()
     return [*(node for node in cluster.nodes if node is not leader), leader]
 
@@ -85,7 +83,7 @@ def test_a_rolling_restart_fails_no_call(tmp_path: Path) -> None:
 
 
 def done(cluster: LocalCluster, queue: str) -> int:
-    """Return how many tasks are done, of tasks that never failed."""
+    """Return the number of done tasks, none of which may have failed."""
     counts = call(cluster.wait_leader(), "GET", f"/v1/queues/{queue}").json["counts"]
     assert counts["dead"] == 0
     return int(counts["done"])

@@ -1,7 +1,7 @@
-"""A cluster of the released version becomes one of the present version, node by node, under load.
+"""A released cluster is upgraded node by node under load from released clients.
 
-The callers are of the released version all the time: no call of theirs fails, every answer is
-right, and whoever has applied the same entries is in the same state, whatever its version.
+No call fails, every response is correct, and nodes at the same index have the same state regardless
+of their version.
 """
 
 import json
@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from tests.support import upgrade_load
-from tests.support.nodes import call, wait_until
+from tests.support import released, upgrade_load
+from tests.support.nodes import call, gauge, wait_until
 from tests.support.released import Release, UpgradableNode, unpack
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
-from raftq.consensus.state_machine.offline import replay_folder
+from raftq.consensus.state_machine.offline import replay_directory
+from raftq.local_cluster import LocalCluster, NodeProcess
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.storage.data_dir import SNAPSHOTS_NAME
 from raftq.storage.files import RealFiles
@@ -23,12 +23,11 @@ from raftq.storage.snapshots import read_snapshot
 
 NODES = 3
 COMPARED = 10
-"""Indexes at which the states of all nodes are compared, in each stage of the upgrade."""
+"""The number of indexes at which all states are compared in each stage of the upgrade."""
 
 
 def compare_states(nodes: list[UpgradableNode]) -> None:
-    """Ask all nodes what they have applied and in which state they are then, until all of them were
-    asked at equal indexes; a difference never goes away again."""
+    """Poll the nodes' indexes and hashes until they have been compared at equal indexes."""
     seen: dict[object, dict[str, object]] = {}
 
     def are_enough() -> bool:
@@ -42,58 +41,69 @@ def compare_states(nodes: list[UpgradableNode]) -> None:
     assert [each for each in seen.items() if len(set(each[1].values())) > 1] == []
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    return unpack(tmp_path_factory.mktemp("released"))
+@pytest.fixture(scope="module", params=["32d3526", "2cbff38"])
+def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(released, "COMMIT", request.param)
+        return unpack(tmp_path_factory.mktemp("released"))
 
 
 @contextmanager
-def loaded(folder: Path, release: Release) -> Generator[list[UpgradableNode]]:
-    """Start a cluster of the released version, which often writes snapshots, and call it all the
-    time; in the end, look at what the callers saw, and whether all nodes have gone on to what the
-    present version writes."""
-    cluster = LocalCluster(folder, NODES, settings={"snapshot-entries": "150"})
+def loaded(directory: Path, release: Release) -> Generator[list[UpgradableNode]]:
+    """Run a released cluster that snapshots often under constant load.
+
+    At the end, check the clients' results and that all nodes write the current entry version.
+    """
+    cluster = LocalCluster(directory, NODES, settings={"snapshot-entries": "150"})
     nodes = [UpgradableNode(cluster, number + 1, release) for number in range(NODES)]
     cluster.nodes = list[NodeProcess](nodes)
     with cluster, old_load(cluster, release):
         leader = cluster.wait_leader()
         yield sorted(nodes, key=lambda node: node is leader)
     for node in nodes:
-        state = replay_folder(RealFiles(), node.folder)
-        assert state.machine.entry_version == ENTRY_VERSION, "nobody knows that all are upgraded"
+        log = node.log.read_text()
+        assert "state_hashes_differ" not in log, "the upgrade raised a false alarm"
+        assert "malformed peer message" not in log, "an old node received an unknown message"
+        state = replay_directory(RealFiles(), node.directory)
+        assert state.machine.entry_version == ENTRY_VERSION, "the entry version was not raised"
         state.close()
 
 
 @contextmanager
 def old_load(cluster: LocalCluster, release: Release) -> Generator[None]:
-    """Call with clients of the released version."""
     addresses = [node.native for node in cluster.nodes]
     with release.start(Path(upgrade_load.__file__), *addresses) as load:
         try:
             yield
-            said, _ = load.communicate("", timeout=40.0)
+            output, _ = load.communicate("", timeout=40.0)
         finally:
             load.kill()
-    saw = json.loads(said)
+    saw = json.loads(output)
     assert saw["failures"] == [], saw
     assert saw["done"] > 0
 
 
 def upgrade(node: UpgradableNode, nodes: list[UpgradableNode]) -> None:
-    """Do to a node what an operator does, and see that all are in one state then."""
+    """Upgrade one node as an operator would, and check that all states are still equal."""
     node.upgrade()
     wait_until(node.is_ready, f"{node.id} ready")
     compare_states(nodes)
+    if 2 * sum(not each.is_old for each in nodes) > NODES:
+        applied = gauge(node, "raftq_raft_applied_index")
+        wait_until(
+            lambda: gauge(node, "raftq_state_verified_index") >= applied,
+            "the upgraded nodes to compare their state hashes",
+        )
 
 
 def hand_over(node: UpgradableNode) -> None:
-    """Let a node lead."""
+    """Transfer leadership to a node."""
     answer = call(node, "POST", "/v1/cluster/transfer-leader", {"to": node.id})
     assert answer.status == 200, answer.body
 
 
 def miss_entries(node: UpgradableNode, leader: UpgradableNode) -> None:
-    """Stop a node until the entries that it lacks are only in its leader's snapshot."""
+    """Stop a node until the entries that it lacks are only in the leader's snapshot."""
     view = node.view()
     assert view is not None and view["leader"] == leader.id
     assert node.stop() == 0, node.last_words()
@@ -103,8 +113,7 @@ def miss_entries(node: UpgradableNode, leader: UpgradableNode) -> None:
 
 
 def snapshot_index(node: UpgradableNode) -> int:
-    """Return up to where a node's snapshot goes."""
-    found = read_snapshot(RealFiles(), node.folder / SNAPSHOTS_NAME)
+    found = read_snapshot(RealFiles(), node.directory / SNAPSHOTS_NAME)
     if found is None:
         return 0
     found.keyed.close()

@@ -1,16 +1,16 @@
-"""One cluster of three real nodes for the tests of each file."""
+"""A cluster of three real nodes that the tests of one file share."""
 
 from collections.abc import Iterator
 
 import pytest
 from tests.support.nodes import follower_of
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three nodes that nobody kills."""
+    """Three nodes, which tests must not kill."""
     with LocalCluster(tmp_path_factory.mktemp("server")) as cluster:
         yield cluster
 

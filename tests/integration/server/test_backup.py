@@ -1,4 +1,4 @@
-"""`GET /v1/backup`: a whole file or a broken connection, and no child is left behind."""
+"""`GET /v1/backup` sends a whole file or breaks the connection, and leaves no child process."""
 
 import asyncio
 import os
@@ -21,7 +21,7 @@ from raftq.protocol.commands import Enqueue, FoundCluster
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import ClusterStatus
-from raftq.server.http.listener import HttpPatience
+from raftq.server.http.listener import HttpTimeouts
 from raftq.storage.files import RealFiles
 
 REQUEST = b"GET /v1/backup?timeout_ms=2000 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
@@ -30,7 +30,7 @@ LARGE_BYTES = 40 * 2**20
 
 
 def children() -> set[int]:
-    """Return the process ids of this process's children, also of those that wait to be reaped."""
+    """Return the pids of this process's children, including zombies."""
     tasks = Path(f"/proc/{os.getpid()}/task").iterdir()
     return {int(pid) for task in tasks for pid in (task / "children").read_text().split()}
 
@@ -43,10 +43,10 @@ async def until_gone(before: set[int]) -> None:
 
 @asynccontextmanager
 async def leading(
-    payload_bytes: int = 100, patience: HttpPatience | None = None
+    payload_bytes: int = 100, timeouts: HttpTimeouts | None = None
 ) -> AsyncGenerator[ServerBench]:
-    """Run a server whose machine belongs to a cluster and holds some tasks."""
-    async with serving(patience) as bench:
+    """Run a server that belongs to a cluster and holds some tasks."""
+    async with serving(timeouts) as bench:
         driver = Driver(bench.replica.machine)
         driver.checks_invariants = False
         driver.one(FoundCluster("c1"))
@@ -56,7 +56,7 @@ async def leading(
 
 
 class _Received:
-    """Received bytes, as `http.client` wants to read them."""
+    """Received bytes, in the form that `http.client` reads."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -72,7 +72,7 @@ def answer_of(data: bytes) -> HTTPResponse:
 
 
 async def read_part(bench: ServerBench) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Begin a backup and take only the first bytes of it."""
+    """Start a backup and read only its first bytes."""
     reader, writer = await bench.connect(bench.http_port)
     writer.write(REQUEST)
     assert (await within(5.0, reader.readexactly(12))) == b"HTTP/1.1 200"
@@ -80,7 +80,7 @@ async def read_part(bench: ServerBench) -> tuple[asyncio.StreamReader, asyncio.S
 
 
 @asynchronous
-async def test_the_answer_is_a_backup_of_the_machine(tmp_path: Path) -> None:
+async def test_the_response_is_a_backup_of_the_state_machine(tmp_path: Path) -> None:
     async with leading() as bench:
         before = children()
         answer = answer_of(await bench.http("GET /v1/backup HTTP/1.1"))
@@ -97,7 +97,7 @@ async def test_the_answer_is_a_backup_of_the_machine(tmp_path: Path) -> None:
 
 
 @asynchronous
-async def test_what_changes_meanwhile_is_not_in_it(tmp_path: Path) -> None:
+async def test_concurrent_changes_are_not_in_the_backup(tmp_path: Path) -> None:
     async with leading(LARGE_BYTES) as bench:
         state_hash = bench.replica.machine.state_hash
         reader, _ = await read_part(bench)
@@ -111,20 +111,20 @@ async def test_what_changes_meanwhile_is_not_in_it(tmp_path: Path) -> None:
 
 
 @asynchronous
-async def test_a_client_that_goes_away_takes_its_backup_with_it() -> None:
+async def test_a_disconnect_aborts_the_backup() -> None:
     async with leading(LARGE_BYTES) as bench:
         before = children()
         _, writer = await read_part(bench)
         (child,) = children() - before
-        os.kill(child, signal.SIGSTOP)  # It would not even notice that its pipe is closed.
+        os.kill(child, signal.SIGSTOP)  # A stopped child cannot notice that its pipe is closed.
         writer.close()
         await until_gone(before)
         assert answer_of(await bench.http("GET /v1/backup HTTP/1.1")).status == 200
 
 
 @asynchronous
-async def test_a_client_that_takes_nothing_is_cut_off() -> None:
-    async with leading(LARGE_BYTES, HttpPatience(body=0.3)) as bench:
+async def test_a_client_that_stops_reading_is_disconnected() -> None:
+    async with leading(LARGE_BYTES, HttpTimeouts(body=0.3)) as bench:
         before = children()
         reader, _ = await read_part(bench)
         await until_gone(before)
@@ -134,7 +134,7 @@ async def test_a_client_that_takes_nothing_is_cut_off() -> None:
 
 
 @asynchronous
-async def test_a_child_that_dies_never_leaves_an_answer_that_seems_whole(tmp_path: Path) -> None:
+async def test_a_dead_child_never_yields_a_response_that_looks_complete(tmp_path: Path) -> None:
     async with leading(LARGE_BYTES) as bench:
         before = children()
         reader, _ = await read_part(bench)
@@ -162,7 +162,7 @@ async def test_one_backup_at_a_time() -> None:
 
 
 @asynchronous
-async def test_a_server_that_stops_ends_its_backup() -> None:
+async def test_stopping_the_server_aborts_its_backup() -> None:
     before = children()
     async with leading(LARGE_BYTES) as bench:
         await read_part(bench)
@@ -174,8 +174,8 @@ async def test_a_server_that_stops_ends_its_backup() -> None:
 async def test_without_a_leader_only_a_stale_backup_is_taken() -> None:
     async with leading() as bench:
         bench.replica.lead(False)
-        refused = answer_of(await bench.http("GET /v1/backup?timeout_ms=100 HTTP/1.1"))
-        assert refused.status == 503 and b'"code":"no_leader"' in refused.read()
+        rejected = answer_of(await bench.http("GET /v1/backup?timeout_ms=100 HTTP/1.1"))
+        assert rejected.status == 503 and b'"code":"no_leader"' in rejected.read()
         stale = answer_of(await bench.http("GET /v1/backup?consistency=stale HTTP/1.1"))
         assert stale.status == 200
 

@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 from tests.support.nodes import Answer, call, new_queue, raw_socket, read_to_end, state_hash
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 from raftq.protocol import limits
 
 LEASE = {"count": 1, "lease_ms": 30_000, "worker": "w"}
@@ -42,7 +42,7 @@ BAD_ENQUEUES: list[tuple[str, object, str]] = [
     ("unknown field of a task", one({"paylod": "x"}), "paylod"),
     ("payload is no text", one({"payload": 1}), "payload"),
     ("payload twice", one({"payload": "x", "payload_base64": "eA=="}), "payload"),
-    ("payload_base64 is no base64", one({"payload_base64": "a"}), "payload_base64"),
+    ("payload_base64 is not valid base64", one({"payload_base64": "a"}), "payload_base64"),
     ("payload_base64 with junk", one({"payload_base64": "eA==\n!"}), "payload_base64"),
     ("id is no UUID", one({"id": "7"}), "id"),
     ("id is a number", one({"id": 7}), "id"),
@@ -135,7 +135,7 @@ def test_a_bad_token_is_400(node: NodeProcess, token: str) -> None:
 @pytest.mark.parametrize(
     "queue", ["a%20b", "a%2Fb", "a" * 129, "%C3%A4", "a%00", "a%0A", "%ff", "a:b", "*"]
 )
-def test_a_bad_queue_name_is_400_and_says_what_is_allowed(node: NodeProcess, queue: str) -> None:
+def test_a_bad_queue_name_is_400_and_lists_what_is_allowed(node: NodeProcess, queue: str) -> None:
     for answer in (
         tasks(node, one({}), queue),
         call(node, "POST", f"/v1/queues/{queue}/leases", LEASE),
@@ -203,7 +203,7 @@ def parsed(raw: bytes) -> tuple[int, dict[str, Any]]:
 
 
 @pytest.mark.parametrize("length", [17 * MIB, 10**12], ids=["17 MiB", "1 TB"])
-def test_an_announced_body_over_the_limit_is_refused_before_it_is_sent(
+def test_a_declared_length_over_the_limit_is_rejected_before_the_body(
     leader: NodeProcess, length: int
 ) -> None:
     with raw_socket(leader.http) as sock:
@@ -226,7 +226,7 @@ def test_a_chunked_body_over_the_limit_is_413(leader: NodeProcess) -> None:
 
 
 @pytest.mark.parametrize("length", ["-1", "x", "1" * 25, "5, 6"])
-def test_a_senseless_content_length_ends_the_connection(leader: NodeProcess, length: str) -> None:
+def test_an_invalid_content_length_closes_the_connection(leader: NodeProcess, length: str) -> None:
     with raw_socket(leader.http) as sock:
         sock.sendall(head(leader, f"Content-Length: {length}") + b"{}")
         received = read_to_end(sock)
@@ -265,7 +265,7 @@ def test_a_bad_query_parameter_is_400_and_named(node: NodeProcess, query: str, n
         assert named in problem["detail"]
 
 
-def test_query_parameters_of_a_post_are_refused_and_not_ignored(node: NodeProcess) -> None:
+def test_query_parameters_of_a_post_are_rejected(node: NodeProcess) -> None:
     path = f"/v1/queues/{new_queue()}/leases?wait_ms=5"
     problem = call(node, "POST", path, LEASE).problem(400, "invalid_request")
     assert "wait_ms" in problem["detail"]

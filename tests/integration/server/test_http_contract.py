@@ -1,4 +1,4 @@
-"""The HTTP contract, word by word, on the leader and on a follower."""
+"""The exact HTTP contract, on the leader and on a follower."""
 
 import base64
 import threading
@@ -10,7 +10,7 @@ import pytest
 from tests.support.json_schema import check
 from tests.support.nodes import Answer, call, new_queue, state_hash, wait_until
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +21,7 @@ def document(cluster: LocalCluster) -> dict[str, Any]:
 
 
 def checked(answer: Answer, document: dict[str, Any], method: str, path: str) -> dict[str, Any]:
-    """Check an answer against the OpenAPI document and return its body."""
+    """Validate a response against the OpenAPI document and return its body."""
     responses = document["paths"][path][method.lower()]["responses"]
     response = responses.get(str(answer.status), responses["default"])
     kind = answer.headers["content-type"]
@@ -125,7 +125,7 @@ def test_lease_answers_with_token_attempt_and_payload(
     assert granted["lease_ms"] == 5_000
 
 
-def test_tokens_grow_over_all_leases_of_the_cluster(cluster: LocalCluster) -> None:
+def test_fencing_tokens_increase_across_the_cluster(cluster: LocalCluster) -> None:
     tokens = [leased(node)["token"] for node in cluster.nodes * 2]
     assert tokens == sorted(set(tokens))
 
@@ -194,9 +194,7 @@ def test_ack_keeps_the_result(node: NodeProcess, document: dict[str, Any]) -> No
         assert settle(node, granted["token"], "ack", body).json == {"state": "done"}
 
 
-def test_fail_gives_another_attempt_until_the_task_is_dead(
-    node: NodeProcess, document: dict[str, Any]
-) -> None:
+def test_fail_retries_until_the_task_is_dead(node: NodeProcess, document: dict[str, Any]) -> None:
     queue = new_queue()
     (new,) = enqueue(node, queue, {"payload": "x", "attempts_max": 2})
     for attempt, state in ((1, "ready"), (2, "dead")):
@@ -211,7 +209,7 @@ def test_fail_gives_another_attempt_until_the_task_is_dead(
     assert status["errors"] == ["reason 1", "reason 2"]
 
 
-def test_requeue_burns_no_attempt(node: NodeProcess, document: dict[str, Any]) -> None:
+def test_requeue_uses_no_attempt(node: NodeProcess, document: dict[str, Any]) -> None:
     queue = new_queue()
     enqueue(node, queue, {"payload": "x"})
     (granted,) = lease(node, queue)
@@ -250,7 +248,7 @@ def test_a_superseded_lease_is_lost_and_changes_nothing(
         settle(node, 2**62, action, body).problem(409, "lease_lost")
         if action != "requeue":
             settle(node, old["token"], action, body).problem(409, "lease_lost")
-    # What ended the lease hears again what it came to.
+    # Retrying the settlement returns its original response.
     assert settle(node, old["token"], "requeue").json == {"state": "ready"}
     assert state_hash(cluster) == before
     assert settle(node, new["token"], "ack").json == {"state": "done"}
@@ -282,7 +280,7 @@ def test_a_read_on_any_node_reflects_an_acknowledged_write(cluster: LocalCluster
         assert counts["ready"] == 1
 
 
-def test_a_stale_read_says_how_far_it_has_applied(node: NodeProcess) -> None:
+def test_a_stale_read_reports_its_applied_index(node: NodeProcess) -> None:
     queue = new_queue()
     (new,) = enqueue(node, queue, {"payload": "x"})
     path = f"/v1/tasks/{new['id']}?consistency=stale"
@@ -362,7 +360,7 @@ def test_every_documented_path_answers_and_every_other_is_404(
         call(node, "POST", path, {}).problem(404, "unknown_method")
 
 
-def test_timeout_ms_is_accepted_everywhere_and_bounds_nothing_that_is_quick(
+def test_timeout_ms_is_accepted_everywhere_and_does_not_affect_fast_calls(
     node: NodeProcess,
 ) -> None:
     queue = new_queue()

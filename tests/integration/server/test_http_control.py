@@ -1,4 +1,4 @@
-"""The HTTP contract beyond the life cycle, word by word, on the leader and on a follower."""
+"""The exact HTTP contract of the remaining operations, on the leader and on a follower."""
 
 import threading
 import time
@@ -10,7 +10,7 @@ import pytest
 from tests.support.http_api import HOUR_MS, Api
 from tests.support.nodes import call, new_queue, wait_until
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 ONE: dict[str, object] = {"tasks": [{}]}
 
@@ -23,7 +23,7 @@ def api(node: NodeProcess) -> Api:
 # ---------------------------------------------------------------- enqueue
 
 
-def test_every_option_of_a_task_comes_back_as_it_was_given(api: Api) -> None:
+def test_every_task_option_round_trips(api: Api) -> None:
     options: dict[str, object] = {
         "expires_at_ms": int(time.time() * 1_000) + HOUR_MS,
         "backoff": {"base_ms": 50, "kind": "linear", "max_ms": 500, "jitter_percent": 0},
@@ -51,7 +51,7 @@ def test_options_that_are_all_defaults_make_a_plain_task(api: Api) -> None:
     assert api.task(id_)["options"] is None
 
 
-def test_an_instant_to_start_at_schedules_a_task(api: Api) -> None:
+def test_a_start_time_schedules_a_task(api: Api) -> None:
     at_ms = int(time.time() * 1_000) + HOUR_MS
     (id_,) = api.enqueue({"not_before_at_ms": at_ms})
     status = api.task(id_)
@@ -73,7 +73,7 @@ def test_tasks_of_several_queues_are_enqueued_together_or_not_at_all(api: Api) -
     assert api("GET", "/v1/queues/{queue}", queue=first)["enqueued"] == 1
 
 
-def test_an_unknown_parent_refuses_the_enqueue(api: Api) -> None:
+def test_an_unknown_parent_rejects_the_enqueue(api: Api) -> None:
     body = {"tasks": [{}, {"options": {"depends_on": [str(uuid4())]}}]}
     path = f"/v1/queues/{api.queue}/tasks"
     api.raw("POST", path, body).problem(404, "unknown_task")
@@ -88,8 +88,8 @@ def test_an_ack_enqueues_its_follow_ups_or_does_nothing(api: Api) -> None:
     (lease,) = api.lease()
     following, key = new_queue(), f"k-{api.queue}"
     api.enqueue({"options": {"unique_key": key}})
-    refused = {"queue": following, "tasks": [{"options": {"unique_key": key}}]}
-    body: dict[str, object] = {"result": "r", "follow_ups": [refused]}
+    rejected = {"queue": following, "tasks": [{"options": {"unique_key": key}}]}
+    body: dict[str, object] = {"result": "r", "follow_ups": [rejected]}
     path = f"/v1/leases/{lease['token']}/ack"
     api.raw("POST", path, body).problem(409, "key_taken")
     assert api.task(lease["task_id"])["state"] == "leased"
@@ -98,7 +98,7 @@ def test_an_ack_enqueues_its_follow_ups_or_does_nothing(api: Api) -> None:
     assert api("GET", "/v1/queues/{queue}", queue=following)["counts"]["ready"] == 1
 
 
-def test_progress_is_told_with_extend_and_shown(api: Api) -> None:
+def test_progress_is_reported_with_extend(api: Api) -> None:
     (id_,) = api.enqueue({})
     (lease,) = api.lease()
     body = {"lease_ms": 30_000, "progress": "7 of 9"}
@@ -109,7 +109,7 @@ def test_progress_is_told_with_extend_and_shown(api: Api) -> None:
     assert api.task(id_)["progress"] == "7 of 9"
 
 
-def test_a_failure_may_be_final_a_crash_or_wait_longer(api: Api) -> None:
+def test_a_failure_can_be_final_a_crash_or_have_a_custom_backoff(api: Api) -> None:
     final, crashed, waiting = api.enqueue({"payload": "1"}, {"payload": "2"}, {"payload": "3"})
     leases = api.lease(count=3)
     bodies: list[dict[str, object]] = [
@@ -122,9 +122,9 @@ def test_a_failure_may_be_final_a_crash_or_wait_longer(api: Api) -> None:
         for lease, body in zip(leases, bodies, strict=True)
     ]
     assert states == ["dead", "ready", "scheduled"]
-    told = [api.task(each) for each in (final, crashed, waiting)]
-    assert [(each["failures"], each["crashes"]) for each in told] == [(1, 0), (0, 1), (1, 0)]
-    (attempt,) = told[0]["history"]
+    reported = [api.task(each) for each in (final, crashed, waiting)]
+    assert [(each["failures"], each["crashes"]) for each in reported] == [(1, 0), (0, 1), (1, 0)]
+    (attempt,) = reported[0]["history"]
     assert (attempt["number"], attempt["worker"], attempt["error"]) == (1, "w1", "never")
     assert attempt["ended_at_ms"] >= attempt["began_at_ms"] > 0
 
@@ -132,7 +132,7 @@ def test_a_failure_may_be_final_a_crash_or_wait_longer(api: Api) -> None:
 # ---------------------------------------------------------------- one task
 
 
-def test_a_waiting_task_is_cancelled_and_a_repetition_says_so(api: Api) -> None:
+def test_a_waiting_task_is_cancelled_and_a_retry_reports_that(api: Api) -> None:
     (id_,) = api.enqueue({})
     for _ in range(2):
         answer = api("POST", "/v1/tasks/{id}/cancel", {}, id=id_)
@@ -140,7 +140,7 @@ def test_a_waiting_task_is_cancelled_and_a_repetition_says_so(api: Api) -> None:
     assert api.lease() == []
 
 
-def test_a_cancelled_run_hears_so_and_its_result_is_refused(api: Api) -> None:
+def test_a_cancelled_attempt_is_notified_and_its_result_rejected(api: Api) -> None:
     (id_,) = api.enqueue({})
     (lease,) = api.lease()
     api("POST", "/v1/tasks/{id}/cancel", {}, id=id_)
@@ -151,7 +151,7 @@ def test_a_cancelled_run_hears_so_and_its_result_is_refused(api: Api) -> None:
     assert api.task(id_)["result"] is None
 
 
-def test_what_is_over_is_neither_cancelled_nor_edited(api: Api) -> None:
+def test_a_finished_task_cannot_be_cancelled_or_edited(api: Api) -> None:
     (id_,) = api.enqueue({})
     (lease,) = api.lease()
     api("POST", "/v1/leases/{token}/ack", {}, token=lease["token"])
@@ -163,7 +163,7 @@ def test_what_is_over_is_neither_cancelled_nor_edited(api: Api) -> None:
         assert problem["state"] == "done" and "done" in problem["detail"]
 
 
-def test_what_is_not_there_is_404(api: Api) -> None:
+def test_a_missing_resource_is_404(api: Api) -> None:
     id_ = uuid4()
     for method, path in (
         ("POST", f"/v1/tasks/{id_}/cancel"),
@@ -182,7 +182,7 @@ def test_a_task_is_edited_while_it_waits(api: Api) -> None:
     assert edited["state"] == "ready"
     assert [each["task_id"] for each in api.lease(count=1)] == [early]
     assert api("PATCH", "/v1/tasks/{id}", {"delay_ms": HOUR_MS}, id=late)["state"] == "scheduled"
-    for body, named in (({}, "none is given"), ({"delay_ms": 1, "not_before_at_ms": 1}, "both")):
+    for body, named in (({}, "none was given"), ({"delay_ms": 1, "not_before_at_ms": 1}, "both")):
         problem = api.raw("PATCH", f"/v1/tasks/{late}", body).problem(400, "invalid_request")
         assert named in problem["detail"]
 
@@ -230,7 +230,7 @@ def _waiting(node: NodeProcess) -> float:
     return float(next(x for x in page if x.startswith("raftq_results_waiting")).split()[1])
 
 
-def test_a_wait_in_vain_ends_with_the_present_state(api: Api) -> None:
+def test_a_result_wait_that_times_out_returns_the_current_state(api: Api) -> None:
     (id_,) = api.enqueue({})
     begun_at = time.monotonic()
     status = api("GET", "/v1/tasks/{id}/result", id=id_, query="?wait_ms=150")
@@ -238,7 +238,7 @@ def test_a_wait_in_vain_ends_with_the_present_state(api: Api) -> None:
     assert time.monotonic() - begun_at >= 0.145
 
 
-def test_any_node_answers_what_is_as_new_as_a_log_index(cluster: LocalCluster, api: Api) -> None:
+def test_any_node_serves_a_read_with_a_minimum_index(cluster: LocalCluster, api: Api) -> None:
     body = {"tasks": [{"payload": "x"}]}
     answer = api("POST", "/v1/queues/{queue}/tasks", body)
     id_, index = answer["tasks"][0]["id"], answer["index"]
@@ -295,7 +295,7 @@ def test_a_bad_filter_is_400_and_named(api: Api, query: str, named: str) -> None
     assert named in problem["detail"]
 
 
-def test_a_sweep_counts_first_and_then_goes_on_in_parts(api: Api) -> None:
+def test_a_bulk_action_counts_first_and_then_proceeds_in_pages(api: Api) -> None:
     api.enqueue(*({"payload": str(number)} for number in range(5)))
     sweep: dict[str, object] = {
         "action": "cancel", "filter": {"queue": api.queue}, "tasks_max": 3,
@@ -310,7 +310,7 @@ def test_a_sweep_counts_first_and_then_goes_on_in_parts(api: Api) -> None:
     assert (second["tasks"], second["next_after"]) == (2, None)
 
 
-def test_dead_tasks_are_redriven_moved_and_discarded(api: Api) -> None:
+def test_dead_tasks_are_retried_moved_and_discarded(api: Api) -> None:
     api.enqueue({"payload": "1"}, {"payload": "2"})
     for lease in api.lease(count=2):
         body = {"error": "no", "is_final": True}
@@ -328,7 +328,7 @@ def test_dead_tasks_are_redriven_moved_and_discarded(api: Api) -> None:
     assert api("GET", "/v1/queues/{queue}", queue=other)["counts"]["cancelled"] == 1
 
 
-def test_a_dry_run_counts_only_what_the_sweep_would_change(api: Api) -> None:
+def test_a_dry_run_counts_only_what_the_bulk_action_would_change(api: Api) -> None:
     api.enqueue({"payload": "1"}, {"payload": "2"})
     for action, count in (("cancel", 2), ("move", 2), ("redrive", 0), ("discard", 0)):
         body = {"action": action, "filter": {"queue": api.queue}, "dry_run": True}
@@ -337,7 +337,7 @@ def test_a_dry_run_counts_only_what_the_sweep_would_change(api: Api) -> None:
     assert api("POST", "/v1/sweeps", nothing)["tasks"] == 0
 
 
-def test_a_purge_leaves_what_has_begun(api: Api) -> None:
+def test_a_purge_keeps_running_tasks(api: Api) -> None:
     api.enqueue({"payload": "1"}, {"payload": "2"}, {"delay_ms": HOUR_MS})
     api.lease(count=1)
     counted = api("POST", "/v1/queues/{queue}/purge", {"dry_run": True})
@@ -350,10 +350,10 @@ def test_a_purge_leaves_what_has_begun(api: Api) -> None:
     }
 
 
-# ---------------------------------------------------------------- what is set
+# ---------------------------------------------------------------- settings
 
 
-def test_a_queue_is_paused_and_goes_on(api: Api) -> None:
+def test_a_queue_is_paused_and_resumed(api: Api) -> None:
     api.enqueue({})
     settings = "/v1/queues/{queue}/settings"
     assert api("GET", settings) == {}
@@ -368,7 +368,7 @@ def test_a_queue_is_paused_and_goes_on(api: Api) -> None:
     assert shown[api.queue]["counts"]["leased"] == 1
 
 
-def test_the_default_of_a_queue_holds_for_tasks_that_say_nothing(api: Api) -> None:
+def test_queue_defaults_apply_to_tasks_without_options(api: Api) -> None:
     api("PATCH", "/v1/queues/{queue}/settings", {"attempts_max": 1})
     (id_,) = api.enqueue({})
     assert api.task(id_)["attempts_max"] == 1
@@ -377,12 +377,12 @@ def test_the_default_of_a_queue_holds_for_tasks_that_say_nothing(api: Api) -> No
     assert answer["state"] == "dead"
 
 
-def test_a_queue_that_is_full_says_when_to_try_again(api: Api) -> None:
+def test_a_full_queue_returns_retry_after(api: Api) -> None:
     api("PATCH", "/v1/queues/{queue}/settings", {"tasks_max": 1})
     api.enqueue({})
     path = f"/v1/queues/{api.queue}/tasks"
-    refused = api.raw("POST", path, ONE)
-    assert refused.problem(503, "queue_full")["retry_after_ms"] > 0
+    rejected = api.raw("POST", path, ONE)
+    assert rejected.problem(503, "queue_full")["retry_after_ms"] > 0
     slow = new_queue()
     body = {"enqueue_rate": {"count": 1, "per_ms": HOUR_MS}}
     api("PATCH", "/v1/queues/{queue}/settings", body, queue=slow)
@@ -448,7 +448,7 @@ def test_a_schedule_is_put_read_put_again_and_deleted(api: Api) -> None:
     ],
     ids=["nothing", "no tick", "both", "cron", "timezone", "too often", "parents"],
 )
-def test_a_bad_schedule_is_400_and_says_what_is_wrong(
+def test_a_bad_schedule_is_400_with_the_reason(
     api: Api, schedule: dict[str, object], named: str
 ) -> None:
     problem = api.raw("PUT", "/v1/schedules/bad", schedule).problem(400, "invalid_request")

@@ -1,4 +1,4 @@
-"""What callers hear when the cluster cannot serve them, and that it is true."""
+"""The errors that callers get when the cluster is unavailable are accurate."""
 
 import signal
 import socket
@@ -10,12 +10,12 @@ from uuid import uuid4
 import pytest
 from tests.support.nodes import Answer, call, new_queue, wait_until
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 
 @pytest.fixture
 def fragile(tmp_path: Path) -> Iterator[LocalCluster]:
-    """Three nodes of this test alone."""
+    """Three nodes that this test may kill."""
     with LocalCluster(tmp_path) as cluster:
         yield cluster
         for node in cluster.nodes:
@@ -52,13 +52,13 @@ def test_without_a_majority_calls_are_503_with_retry_after_and_nothing_happens(
     assert {each["id"]: each["reachable"] for each in view["nodes"]} == {
         "n1": True, "n2": False, "n3": False,
     }  # fmt: skip
-    refused = str(uuid4())
+    rejected = str(uuid4())
     begun_at = time.monotonic()
-    answer = enqueue(survivor, queue, 400, refused)
+    answer = enqueue(survivor, queue, 400, rejected)
     assert 0.2 < time.monotonic() - begun_at < 5.0
     assert answer.problem(503, "no_leader")["retry_after_ms"] > 0
     assert int(answer.headers["retry-after"]) >= 1
-    for path in (f"/v1/tasks/{refused}", f"/v1/queues/{queue}"):
+    for path in (f"/v1/tasks/{rejected}", f"/v1/queues/{queue}"):
         call(survivor, "GET", f"{path}?timeout_ms=200").problem(503, "no_leader")
     assert ready() == 1
     lease = {"worker": "w", "timeout_ms": 200}
@@ -66,11 +66,11 @@ def test_without_a_majority_calls_are_503_with_retry_after_and_nothing_happens(
     for other in others:
         other.start()
     fragile.wait_ready()
-    call(survivor, "GET", f"/v1/tasks/{refused}").problem(404, "unknown_task")
+    call(survivor, "GET", f"/v1/tasks/{rejected}").problem(404, "unknown_task")
     assert enqueue(survivor, queue, 10_000).status == 201
 
 
-def test_an_outcome_that_is_not_known_by_the_deadline_is_504_and_safe_to_repeat(
+def test_an_unknown_outcome_at_the_deadline_is_504_and_safe_to_retry(
     fragile: LocalCluster,
 ) -> None:
     queue, id_ = new_queue(), str(uuid4())
@@ -99,8 +99,8 @@ def test_a_call_at_a_follower_outlives_the_kill_of_the_leader(fragile: LocalClus
     assert answer.status == 201
 
 
-def test_a_node_whose_peers_are_strangers_is_never_ready(tmp_path: Path) -> None:
-    """Somebody listens at the peers' addresses who is no node of raftq."""
+def test_a_node_whose_peers_are_not_raftq_nodes_is_never_ready(tmp_path: Path) -> None:
+    """Another program listens at the peers' addresses."""
     cluster = LocalCluster(tmp_path)
     first, *others = cluster.nodes
     listeners = [socket.create_server(("127.0.0.1", cluster.ports[each.id][2])) for each in others]

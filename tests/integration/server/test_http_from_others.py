@@ -1,4 +1,4 @@
-"""What other programs send by themselves, as their manuals and the RFCs say."""
+"""Requests that other programs send by default, according to their manuals and the RFCs."""
 
 import asyncio
 import json
@@ -12,7 +12,7 @@ from tests.support.fake_node import run
 from tests.support.server_bench import serving
 from tests.support.skipped_waits import SkippingLoop
 
-from raftq.protocol.credentials import token_line
+from raftq.protocol.auth.credentials import token_line
 from raftq.server.authentication import Access, TokenFile
 
 MARKUP = b'{"tasks":[{"payload":"%b"}]}' % (b"<p>a &amp; b=c</p>" * 2_000)
@@ -22,10 +22,10 @@ MARKUP = b'{"tasks":[{"payload":"%b"}]}' % (b"<p>a &amp; b=c</p>" * 2_000)
     "content_type",
     [
         "application/json",
-        "application/x-www-form-urlencoded",  # What `curl --data` says, whatever it sends.
+        "application/x-www-form-urlencoded",  # The default of `curl --data`.
         "multipart/form-data; boundary=x",
         "multipart/form-data",
-        "text/plain;charset=UTF-8",  # What `fetch` says of a string.
+        "text/plain;charset=UTF-8",  # The default of `fetch` for a string.
     ],
 )
 @asynchronous
@@ -80,7 +80,7 @@ async def test_head_is_get_without_the_body(needs_token, tmp_path, caplog):
 
 @pytest.mark.parametrize("path", ["/v1/events", "/v1/backup"])
 @asynchronous
-async def test_the_head_of_a_stream_ends_and_tells_no_length(path):
+async def test_head_of_a_stream_finishes_without_a_length(path):
     """RFC 9110, section 8.6: a length would have to be that of GET."""
     async with serving() as bench:
         browser = Browser(*await bench.connect(bench.http_port))
@@ -129,11 +129,11 @@ async def test_a_number_without_a_fraction_is_an_integer(number, priority):
     async with serving() as bench:
         body = f'{{"timeout_ms":5e3,"tasks":[{{"payload":"1.0","priority":{number}}}]}}'
         answer = await bench.http("POST /v1/queues/q/tasks HTTP/1.1", body.encode())
-        told = json.loads(answer.partition(b"\r\n\r\n")[2])
+        reported = json.loads(answer.partition(b"\r\n\r\n")[2])
         if priority is None:
-            assert told["status"] == 400 and "priority" in told["detail"]
+            assert reported["status"] == 400 and "priority" in reported["detail"]
         else:
-            task = await bench.http(f"GET /v1/tasks/{told['tasks'][0]['id']} HTTP/1.1")
+            task = await bench.http(f"GET /v1/tasks/{reported['tasks'][0]['id']} HTTP/1.1")
             assert b'"priority":%d,' % priority in task
 
 
@@ -156,7 +156,7 @@ def tls_hello():
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"not HTTP/1.1"),
     ],
 )
-def test_what_is_not_http_gets_a_400_and_an_end_at_once(sent, advice):
+def test_a_non_http_request_gets_400_and_is_closed_immediately(sent, advice):
     """RFC 9112, section 2.2."""
 
     async def main():
@@ -184,7 +184,7 @@ async def test_a_request_may_come_byte_by_byte_after_an_empty_line():
 
 
 @asynchronous
-async def test_the_native_port_tells_a_browser_what_it_is():
+async def test_the_native_port_explains_itself_to_a_browser():
     async with serving() as bench:
         status, _, body = await Browser(*await bench.connect(bench.native_port)).ask("GET", "/")
         assert status == 400 and "this is the native port" in json.loads(body)["detail"]

@@ -1,4 +1,4 @@
-"""What a task is and who runs it, over HTTP, on the leader and on a follower."""
+"""Task names and workers over HTTP, on the leader and on a follower."""
 
 from base64 import b64encode
 
@@ -69,7 +69,7 @@ def test_a_queue_is_deleted_once_nothing_needs_it(api):
     assert is_listed()
 
 
-def test_a_call_is_scheduled_in_the_words_that_people_know(api):
+def test_a_schedule_accepts_common_field_aliases(api):
     body = {"queue": api.queue, "call": {"name": "f"}, "cron": "@daily", "paused": True}
     path = "/v1/schedules/{name}"
     api("PUT", path, {**body, "tz": "Europe/Vienna", "catch_up": "all"}, name=api.queue)
@@ -89,7 +89,7 @@ def test_a_call_is_scheduled_in_the_words_that_people_know(api):
         ("/v1/queues/q/tasks", {"tasks": [{"payload": "", "call": {"name": "f"}}]}, "not both"),
     ],
 )
-def test_what_is_wrong_is_said_in_words(leader, path, body, words):
+def test_validation_errors_are_readable(leader, path, body, words):
     answer = call(leader, "POST" if body else "GET", path, body)
     assert answer.status == 400
     assert words in answer.json["detail"] and "^" not in answer.json["detail"]

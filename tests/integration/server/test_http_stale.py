@@ -1,4 +1,4 @@
-"""What a node tells about its own state says how new that is, in body and header alike."""
+"""A stale response reports the same applied index in its body and its header."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ ID = UUID(int=1)
 
 
 @asynchronous
-async def test_the_header_tells_the_index_that_was_waited_for() -> None:
+async def test_the_header_has_the_index_that_was_waited_for() -> None:
     async with serving() as bench:
         bench.replica.lead(False)
         bench.replica.apply([Enqueue("q", [NewTask(ID.bytes, b"p")])])

@@ -31,7 +31,9 @@ V4, V6 = "127.0.0.1", "::1"
     ],
 )
 @asynchronous
-async def test_each_listener_takes_the_families_of_its_host(monkeypatch, host, has_ipv6, expected):
+async def test_each_listener_accepts_the_address_families_of_its_host(
+    monkeypatch, host, has_ipv6, expected
+):
     if has_ipv6:
         try:
             socket.create_server((V6, 0), family=socket.AF_INET6).close()

@@ -1,4 +1,4 @@
-"""No bytes can hurt a node: bad calls are refused with their id, bad streams are closed."""
+"""No input can harm a node: bad calls are rejected by id, and bad streams are closed."""
 
 import tracemalloc
 from uuid import UUID
@@ -64,7 +64,7 @@ BAD_CALLS: list[tuple[str, object, object, str, str]] = [
 
 @pytest.mark.parametrize(("method", "params", "code", "named"), [case[1:] for case in BAD_CALLS],
                          ids=[case[0] for case in BAD_CALLS])  # fmt: skip
-def test_a_bad_call_is_refused_with_its_id_and_changes_nothing(
+def test_a_bad_call_is_rejected_with_its_id_and_changes_nothing(
     method: object, params: object, code: str, named: str
 ) -> None:
     @asynchronous
@@ -115,7 +115,9 @@ BAD_STREAMS: list[tuple[str, bytes, str]] = [
 @pytest.mark.parametrize("is_greeted", [True, False], ids=["after hello", "before hello"])
 @pytest.mark.parametrize(("data", "code"), [case[1:] for case in BAD_STREAMS],
                          ids=[case[0] for case in BAD_STREAMS])  # fmt: skip
-def test_a_bad_stream_is_told_why_and_closed(data: bytes, code: str, is_greeted: bool) -> None:
+def test_a_bad_stream_gets_the_reason_and_is_closed(
+    data: bytes, code: str, is_greeted: bool
+) -> None:
     @asynchronous
     async def body() -> None:
         async with serving() as bench:
@@ -132,7 +134,7 @@ def test_a_bad_stream_is_told_why_and_closed(data: bytes, code: str, is_greeted:
 
 
 @asynchronous
-async def test_a_stranger_cannot_send_more_than_a_hello_needs() -> None:
+async def test_an_unauthenticated_client_can_send_only_a_hello() -> None:
     async with serving() as bench:
         client = await bench.native(hello=False)
         hollow = b"\xdc\x27\x10" + b"\x90" * 10_000  # 10,000 empty arrays in 10 KB
@@ -151,7 +153,7 @@ async def test_a_stranger_cannot_send_more_than_a_hello_needs() -> None:
     ],
     ids=["an empty extension", "an extension", "a timestamp", "a method that is no UTF-8"],
 )
-def test_what_no_call_contains_is_refused_with_the_id_and_the_stream_goes_on(data: bytes) -> None:
+def test_an_unsupported_value_is_rejected_by_id_and_the_stream_continues(data: bytes) -> None:
     @asynchronous
     async def body() -> None:
         async with serving() as bench:
@@ -164,7 +166,7 @@ def test_what_no_call_contains_is_refused_with_the_id_and_the_stream_goes_on(dat
 
 
 @asynchronous
-async def test_a_greeted_client_cannot_make_a_node_build_what_it_sends() -> None:
+async def test_a_client_cannot_make_a_node_allocate_untyped_input() -> None:
     hollow = b"\xdc\xff\xff" + b"\x90" * 0xFFFF  # 65,535 empty arrays in 64 KiB.
     bomb = b"\xdc\x00\xfe" + hollow * 254
     async with serving() as bench:
@@ -180,7 +182,7 @@ async def test_a_greeted_client_cannot_make_a_node_build_what_it_sends() -> None
 
 
 @asynchronous
-async def test_a_refused_client_that_stays_is_closed_anyway() -> None:
+async def test_a_rejected_client_that_stays_connected_is_closed() -> None:
     async with serving() as bench:
         client = await bench.native()
         client.send({})
@@ -190,7 +192,7 @@ async def test_a_refused_client_that_stays_is_closed_anyway() -> None:
 
 
 @asynchronous
-async def test_a_message_of_17_mib_is_told_why_and_closed() -> None:
+async def test_a_message_of_17_mib_gets_the_reason_and_is_closed() -> None:
     async with serving() as bench:
         one = [[ID, bytes(17 * MIB)]]
         many = [[UUID(int=number).bytes, bytes(MIB)] for number in range(17)]
@@ -204,7 +206,7 @@ async def test_a_message_of_17_mib_is_told_why_and_closed() -> None:
 
 @pytest.mark.parametrize("head", [b"\xdb\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"],
                          ids=["text", "bytes"])  # fmt: skip
-def test_a_string_of_4_gib_is_refused_long_before_its_end(head: bytes) -> None:
+def test_a_string_of_4_gib_is_rejected_early(head: bytes) -> None:
     @asynchronous
     async def body() -> None:
         async with serving() as bench:
@@ -226,7 +228,7 @@ async def test_the_largest_payload_passes() -> None:
 
 
 @asynchronous
-async def test_a_call_before_hello_is_refused() -> None:
+async def test_a_call_before_hello_is_rejected() -> None:
     async with serving() as bench:
         client = await bench.native(hello=False)
         client.send([0, 1, "cluster", [1_000]])
@@ -246,7 +248,7 @@ async def test_a_call_before_hello_is_refused() -> None:
         (None, "invalid_request"),
     ],
 )
-def test_a_bad_hello_is_refused(params: object, code: str) -> None:
+def test_a_bad_hello_is_rejected(params: object, code: str) -> None:
     @asynchronous
     async def body() -> None:
         async with serving() as bench:

@@ -1,4 +1,4 @@
-"""The native protocol: what it answers, and to whom."""
+"""The responses and notifications of the native protocol."""
 
 import asyncio
 from typing import Any
@@ -22,12 +22,12 @@ SOON = 10.0
 
 
 @asynchronous
-async def test_hello_tells_who_answers_and_where_the_others_are() -> None:
+async def test_hello_returns_the_node_and_its_peers() -> None:
     async with serving() as bench:
         client = await bench.native(hello=False)
         kind, call_id, error, reply = await client.hello()
         assert (kind, call_id, error) == (1, 0, None)
-        assert reply == [1, "n1", "c", "n1", [], True, True]
+        assert reply == [1, "n1", "c", "n1", [], True, True, 0, False]
 
 
 @asynchronous
@@ -47,9 +47,10 @@ async def test_every_method_answers_as_documented() -> None:
             1,
         ]
         leased = await client.call(2, "lease", ["q"], 5, 30_000, "w", "r1")
+        hints = [False, 0, False, False, False]
         assert leased[3] == [
             2,
-            [[second, "q", 1, 1, b"p2", 30_000, False], [ID, "q", 2, 1, b"p1", 30_000, False]],
+            [[second, "q", 1, 1, b"p2", 30_000, *hints], [ID, "q", 2, 1, b"p1", 30_000, *hints]],
             False,
         ]
         again = await client.call(3, "lease", ["q"], 5, 30_000, "w", "r1", 0)
@@ -74,7 +75,7 @@ async def test_every_method_answers_as_documented() -> None:
 
 
 @asynchronous
-async def test_every_method_of_control_answers_as_documented() -> None:
+async def test_every_control_method_responds_as_documented() -> None:
     async with serving() as bench:
         client = await bench.native()
         second = UUID(int=2).bytes
@@ -119,6 +120,39 @@ async def test_every_method_of_control_answers_as_documented() -> None:
 
 
 @asynchronous
+async def test_every_group_method_responds_as_documented() -> None:
+    async with serving() as bench:
+        bench.replica.apply([])  # This enables the newest entry version.
+        client = await bench.native()
+
+        async def answer(method: str, *params: Any) -> Any:
+            _, _, error, result = await client.call(1, method, *params)
+            assert error is None, (method, error)
+            return result
+
+        assert await answer("groups") == [91, 0, "", [], [], False, None]
+        assert await answer("join_group", "home", 2) == [8, True, 2]
+        assert await answer("spread_queue", ["a", 1]) == [8, True, 3]
+        assert await answer("copy_settings", ["b", 3, {"paused": True}, 0]) == [8, True, 4]
+        assert await answer("prefer_leader", "n1") == [8, True, 5]
+        assert await answer("watch", ["a"], 1, 30_000, "w", "r") == [2, [], False]
+        assert await answer("group_sweep", "cancel", {"queue": "a"}) == [9, 0, None, 0, 6]
+        assert await answer("group_delete_queue", "a") == [8, True, 7]
+        assert await answer("retire_group") == [8, True, 8]
+        queues = [["b", 3, {"paused": True}, 0]]
+        assert await answer("groups") == [91, 2, "home", [], queues, True, "n1"]
+
+
+@asynchronous
+async def test_every_connection_is_notified_of_a_new_group() -> None:
+    async with serving() as bench:
+        bench.replica.apply([])  # This enables the newest entry version.
+        client, other = await bench.native(), await bench.native()
+        client.send([0, 1, "put_group", [5_000, "home", [1, "extra", ["127.0.0.1:1"], "open"]]])
+        assert await other.receive() == [2, "groups", []]
+
+
+@asynchronous
 async def test_a_client_cannot_fire_a_schedule() -> None:
     async with serving() as bench:
         client = await bench.native()
@@ -126,12 +160,12 @@ async def test_a_client_cannot_fire_a_schedule() -> None:
 
 
 @asynchronous
-async def test_a_wait_for_a_result_is_answered_when_the_task_is_over() -> None:
+async def test_a_result_wait_returns_when_the_task_finishes() -> None:
     async with serving() as bench:
         client, worker = await bench.native(), await bench.native()
         await worker.call(1, "enqueue", "q", [[ID, b"p"]])
         client.send([0, 7, "result", [5_000, ID, 60_000]])
-        assert (await client.call(8, "queue", "q"))[1] == 8, "nobody waits behind it"
+        assert (await client.call(8, "queue", "q"))[1] == 8, "the wait blocks no other call"
         await worker.call(2, "lease", ["q"], 1, 30_000, "w", "r")
         await worker.call(3, "ack", [[1, b"result"]])
         kind, call_id, error, status = await client.receive()
@@ -175,7 +209,7 @@ async def test_bytes_may_come_one_at_a_time() -> None:
 
 
 @asynchronous
-async def test_clients_are_told_of_a_new_leader_and_of_a_shutdown() -> None:
+async def test_clients_are_notified_of_a_new_leader_and_of_a_shutdown() -> None:
     async with serving() as bench:
         client = await bench.native()
         stranger = await bench.native(hello=False)
@@ -186,7 +220,7 @@ async def test_clients_are_told_of_a_new_leader_and_of_a_shutdown() -> None:
         drained = asyncio.ensure_future(bench.server.drain(asyncio.get_running_loop().time() + 0.5))
         assert await client.receive() == [2, "shutting_down", []]
         late = await stranger.hello()
-        assert late[:3] == [1, 0, None], "nobody is told before its hello"
+        assert late[:3] == [1, 0, None], "no notification precedes the hello"
         assert await stranger.receive() == [2, "shutting_down", []]
         await within(SOON, drained)
 
@@ -210,7 +244,7 @@ async def test_a_command_whose_leader_changes_goes_to_the_new_one() -> None:
 
 
 @asynchronous
-async def test_a_long_poll_whose_leader_changes_waits_on_for_the_rest_at_the_new_one() -> None:
+async def test_a_long_poll_continues_on_the_new_leader_for_its_remaining_time() -> None:
     async with serving() as bench:
         client = await bench.native()
         asked: list[Call] = []
@@ -222,8 +256,8 @@ async def test_a_long_poll_whose_leader_changes_waits_on_for_the_rest_at_the_new
         bench.replica.on_forward = forward
         client.send([0, 1, "lease", [5_000, ["q"], 1, 1_000, "w", "r", 60_000]])
         await until(lambda: bench.server.service.waiters.waiting == 1)
-        begun = asyncio.get_running_loop().time()
-        await until(lambda: asyncio.get_running_loop().time() > begun + 0.05)
+        started = asyncio.get_running_loop().time()
+        await until(lambda: asyncio.get_running_loop().time() > started + 0.05)
         bench.replica.lead(False)
         assert await client.receive() == [2, "leader", ["n2", 2]]
         assert await client.receive() == [1, 1, None, [2, [], False]]
@@ -234,19 +268,19 @@ async def test_a_long_poll_whose_leader_changes_waits_on_for_the_rest_at_the_new
 
 
 @asynchronous
-async def test_a_command_lost_with_its_leader_is_never_reported_as_not_happened() -> None:
+async def test_a_command_lost_with_its_leader_is_never_reported_as_not_executed() -> None:
     async with serving() as bench:
         client = await bench.native()
         bench.replica.is_holding = True
         client.send([0, 1, "enqueue", [100, "q", [[ID, b"x"]]]])
         await until(lambda: bench.replica.proposed == 1)
-        bench.replica.lead(False)  # And nobody leads afterwards: forwarding fails.
+        bench.replica.lead(False)  # No new leader follows, so forwarding fails.
         assert (await client.receive())[0] == 2
         error_of(await client.receive(), 1, "commit_timeout")
 
 
 @asynchronous
-async def test_a_refused_proposal_is_an_error_of_its_call() -> None:
+async def test_a_rejected_proposal_fails_its_call() -> None:
     async with serving() as bench:
         client = await bench.native()
         bench.replica.propose_error = RateLimited("too many", retry_after_ms=7)
@@ -268,7 +302,7 @@ async def test_a_bug_is_answered_as_internal_and_logged(caplog: pytest.LogCaptur
 
 
 @asynchronous
-async def test_an_id_in_use_may_not_be_used_again_but_an_answered_one_may() -> None:
+async def test_a_call_id_can_be_reused_only_after_its_response() -> None:
     async with serving() as bench:
         client = await bench.native()
         for _ in range(2):
@@ -279,10 +313,10 @@ async def test_an_id_in_use_may_not_be_used_again_but_an_answered_one_may() -> N
         await until(lambda: bench.server.service.waiters.waiting == 0)
 
 
-@pytest.mark.parametrize("loop_turns", range(3))
+@pytest.mark.parametrize("iterations", range(3))
 @asynchronous
-async def test_no_poll_goes_on_for_a_client_that_left_while_the_leader_changed(
-    loop_turns: int,
+async def test_a_poll_is_not_retried_for_a_client_that_left_during_a_leader_change(
+    iterations: int,
 ) -> None:
     async with serving() as bench:
         client = await bench.native()
@@ -290,7 +324,7 @@ async def test_no_poll_goes_on_for_a_client_that_left_while_the_leader_changed(
         await until(lambda: bench.server.service.waiters.waiting == 1)
         (connection,) = bench.server.native.connections
         connection._stream.close()  # pyright: ignore[reportPrivateUsage]
-        await turns(loop_turns)
+        await turns(iterations)
         bench.server.service.waiters.fail_all()
         await turns(20)
         assert not bench.server.native.connections
@@ -331,7 +365,7 @@ async def _commit_until_answered(bench: ServerBench, client: NativeClient, count
 
 
 @asynchronous
-async def test_a_call_that_was_given_up_ends_without_an_answer() -> None:
+async def test_an_abandoned_call_ends_without_a_response() -> None:
     async with serving() as bench:
         client = await bench.native()
         await client.call(1, "enqueue", "q", [[ID, b"x", 5, 60_000]])
@@ -346,7 +380,7 @@ async def test_a_call_that_was_given_up_ends_without_an_answer() -> None:
 
 
 @asynchronous
-async def test_a_malformed_give_up_is_refused_and_the_stream_goes_on() -> None:
+async def test_a_malformed_give_up_is_rejected_and_the_stream_continues() -> None:
     async with serving() as bench:
         client = await bench.native()
         for params in (["x"], [["x"]], [[-1]], [[1], 2]):

@@ -1,4 +1,4 @@
-"""Garbage and strangers on the peer port change nothing, and the cluster goes on."""
+"""Garbage and unknown clients on the peer port do not affect the cluster."""
 
 import socket
 import struct
@@ -9,7 +9,6 @@ import msgspec
 import pytest
 from tests.support.nodes import call, new_queue, raw_socket, read_to_end, state_hash, wait_until
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.consensus.peers.messages import (
     AppendEntries,
     ForwardedCall,
@@ -18,9 +17,11 @@ from raftq.consensus.peers.messages import (
     RequestVote,
     encode_frame,
 )
-from raftq.protocol import codec, limits
+from raftq.local_cluster import LocalCluster, NodeProcess
+from raftq.protocol import limits
 from raftq.protocol.calls import ClusterCall
 from raftq.protocol.versions import PEER_PROTOCOL_VERSION
+from raftq.protocol.wire import codec
 
 GIB = 1024**3
 
@@ -37,7 +38,7 @@ def undisturbed(cluster: LocalCluster) -> Iterator[None]:
         assert call(node, "POST", path, {"tasks": [{"payload": "x"}]}).status == 201
 
 
-def say(node: NodeProcess, data: bytes) -> bytes:
+def send_raw(node: NodeProcess, data: bytes) -> bytes:
     """Send bytes to the peer port of a node and return all that it answers."""
     with raw_socket(node.peer) as sock:
         with suppress(OSError):  # The node may have closed the connection already.
@@ -80,17 +81,17 @@ def test_garbage_is_answered_with_a_closed_connection(
     cluster: LocalCluster, garbage: bytes
 ) -> None:
     for node in cluster.nodes:
-        assert say(node, garbage) == b""
+        assert send_raw(node, garbage) == b""
 
 
-def test_a_message_before_hello_is_refused(node: NodeProcess) -> None:
+def test_a_message_before_hello_is_rejected(node: NodeProcess) -> None:
     vote = RequestVote(10**6, 10**6, 10**6, False)
     raw_call = codec.encode(ClusterCall())
     for message in (vote, ForwardedCall(1, 1_000, msgspec.Raw(raw_call))):
-        assert say(node, frame(message)) == b""
+        assert send_raw(node, frame(message)) == b""
 
 
-def test_a_wrong_hello_is_refused(node: NodeProcess, cluster: LocalCluster) -> None:
+def test_a_wrong_hello_is_rejected(node: NodeProcess, cluster: LocalCluster) -> None:
     peer = next(each.id for each in cluster.nodes if each is not node)
     vote = frame(RequestVote(10**6, 10**6, 10**6, True))
     for wrong in (
@@ -100,27 +101,27 @@ def test_a_wrong_hello_is_refused(node: NodeProcess, cluster: LocalCluster) -> N
         hello(node, peer, version=99),
         hello(node, peer, cluster_id="f" * 32),
     ):
-        assert say(node, wrong + vote) == b""
+        assert send_raw(node, wrong + vote) == b""
     assert cluster.wait_leader().view() is not None
     view = node.view()
     assert view is not None and view["term"] != 10**6
 
 
-def test_the_reason_of_a_refusal_is_logged_once(cluster: LocalCluster) -> None:
+def test_the_reason_for_a_rejection_is_logged_once(cluster: LocalCluster) -> None:
     node = cluster.nodes[0]
 
-    def told() -> list[str]:
-        say(node, hello(node, "nobody-knows-me"))
-        return [line for line in node.log.read_text().splitlines() if "nobody-knows-me" in line]
+    def is_logged() -> list[str]:
+        send_raw(node, hello(node, "unknown-peer-id"))
+        return [line for line in node.log.read_text().splitlines() if "unknown-peer-id" in line]
 
-    wait_until(told, "the reason")  # Not at once if another stranger was refused before.
+    wait_until(is_logged, "the reason")  # It is delayed if another client was just rejected.
     for _ in range(4):
-        told()
-    (line,) = told()
+        is_logged()
+    (line,) = is_logged()
     assert "peer_refused" in line
 
 
-def test_garbage_from_one_that_poses_as_a_peer_only_costs_that_connection(
+def test_garbage_from_a_fake_peer_closes_only_that_connection(
     cluster: LocalCluster,
 ) -> None:
     node, peer = cluster.nodes[0], cluster.nodes[1]
@@ -132,7 +133,7 @@ def test_garbage_from_one_that_poses_as_a_peer_only_costs_that_connection(
         struct.pack("<I", 3) + b"\xc1\xc1\xc1",
         frame(AppendEntries(1, 0, 0, 0, []))[:-1],
     ):
-        say(node, introduction + garbage)
+        send_raw(node, introduction + garbage)
         wait_until(lambda: _reaches(node, peer), "the link of the real peer")
 
 

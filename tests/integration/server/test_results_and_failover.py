@@ -1,4 +1,4 @@
-"""Waits for results, and control calls, while leaders die and nodes lose touch."""
+"""Result waits and control calls during leader failures and partitions."""
 
 import signal
 import threading
@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from tests.support.nodes import Answer, call, follower_of, new_queue, wait_until
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 
 @pytest.fixture
 def fragile(tmp_path: Path) -> Iterator[LocalCluster]:
-    """Three nodes of this test alone."""
+    """Three nodes that this test may kill."""
     with LocalCluster(tmp_path) as cluster:
         yield cluster
         for node in cluster.nodes:
@@ -69,11 +69,11 @@ def test_a_wait_on_a_follower_outlives_its_leader(fragile: LocalCluster) -> None
     waiting = Waiting(follower, id_, "wait_ms=40000")
     leader.kill()
     finish(follower, queue, "after the failover")
-    told = waiting.answer().json
-    assert (told["state"], told["result"]) == ("done", "after the failover")
+    reported = waiting.answer().json
+    assert (reported["state"], reported["result"]) == ("done", "after the failover")
 
 
-def test_a_wait_on_a_leader_that_hands_over_goes_on(fragile: LocalCluster) -> None:
+def test_a_wait_survives_a_leadership_transfer(fragile: LocalCluster) -> None:
     leader = fragile.wait_leader()
     queue = new_queue()
     id_ = enqueue(leader, queue)
@@ -85,7 +85,7 @@ def test_a_wait_on_a_leader_that_hands_over_goes_on(fragile: LocalCluster) -> No
     assert waiting.answer().json["result"] == "by another leader"
 
 
-def test_a_stopping_node_answers_waits_with_the_present_state(fragile: LocalCluster) -> None:
+def test_a_stopping_node_ends_waits_with_the_current_state(fragile: LocalCluster) -> None:
     node = follower_of(fragile)
     id_ = enqueue(node, new_queue())
     waiting = Waiting(node, id_, "wait_ms=40000")
@@ -95,7 +95,7 @@ def test_a_stopping_node_answers_waits_with_the_present_state(fragile: LocalClus
     assert answer.headers["connection"] == "close"
 
 
-def test_a_node_that_lost_touch_tells_nothing_old_as_new(fragile: LocalCluster) -> None:
+def test_a_partitioned_node_does_not_present_old_state_as_current(fragile: LocalCluster) -> None:
     node = follower_of(fragile)
     others = [each for each in fragile.nodes if each is not node]
     id_ = enqueue(node, new_queue())
@@ -112,7 +112,7 @@ def test_a_node_that_lost_touch_tells_nothing_old_as_new(fragile: LocalCluster) 
         return answer["lag_ms"]
 
     before = lag_ms()
-    assert before >= 1_000, "nobody was heard for that long at least"
+    assert before >= 1_000, "the partition lasted at least that long"
     wait_until(lambda: lag_ms() > before, "a growing lag")
 
 

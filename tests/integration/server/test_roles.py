@@ -1,4 +1,4 @@
-"""Tokens allow what their roles say, for their queues: call by call, at a follower."""
+"""A token allows what its role specifies, within its queues. Every call is tried on a follower."""
 
 import asyncio
 import json
@@ -11,15 +11,16 @@ from tests.support.clusters import raftq_inside, start_raftq, wait_until
 from tests.support.nodes import call
 from tests.support.secured import replace
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import Client, RaftqError
 from raftq.client.transport.connection import open_connection
-from raftq.client.transport.credentials import Credentials
-from raftq.protocol import calls, commands, topics, values
-from raftq.protocol.addresses import parse_address
-from raftq.protocol.credentials import token_line
+from raftq.client.transport.credentials import ClientCredentials
+from raftq.common.addresses import parse_address
+from raftq.local_cluster import LocalCluster
+from raftq.protocol import calls, commands, groups, history, steps, topics, values
+from raftq.protocol.auth.credentials import token_line
+from raftq.protocol.auth.grants import parse_grant
+from raftq.protocol.auth.roles import Role
 from raftq.protocol.errors import Forbidden
-from raftq.protocol.grants import parse_grant
 from raftq.protocol.operations import METHOD_OF, METHODS, OPERATIONS
 from raftq.protocol.options import (
     KeyLimit,
@@ -31,19 +32,25 @@ from raftq.protocol.options import (
     TaskOptions,
     WorkerDescription,
 )
-from raftq.protocol.roles import Role
 
 ID = bytes(16)
 PART = commands.EnqueuePart("pay", [NewTask(b"1" * 16, b"")])
-# Each call, the initials of the roles that may, and "!" if a token for mail.* may not.
+ENTRY = groups.GroupEntry(1, "extra", ["127.0.0.1:1"], groups.GroupState.RETIRED)
+# Each call, the initials of the roles that may use it, and "!" if a token for mail.* may not.
 TABLE = [
     (commands.Enqueue("pay", PART.tasks), "pwoa!"),
     (commands.EnqueueParts([PART]), "pwoa!"),
     (calls.LeaseCall(["mail.x", "none"], 1, 9_000, "w", "r"), "wa!"),
+    (calls.WorkerLeaseCall(["mail.x", "none"], 1, 9_000, "w", "r"), "wa!"),
     (commands.Ack([commands.AckItem(10**9, None, [PART])]), "wa!"),
     (commands.Fail([commands.FailItem(10**9, "x")]), "wa"),
     (commands.Requeue([commands.RequeueItem(10**9)]), "wa"),
     (commands.Extend([commands.ExtendItem(10**9, 9_000)]), "wa"),
+    (commands.Checkpoint(10**9, "start", b"", [PART]), "wa!"),
+    (commands.Suspend([commands.SuspendItem(10**9, "nap", 1)]), "wa"),
+    (commands.Signal(ID, "yes", b""), "pwoa"),
+    (steps.StepsCall(ID), "vpwoa"),
+    (calls.ResumesCall(), "voa!"),
     (calls.AnnounceWorker("w", WorkerDescription(queues=["pay"])), "wa!"),
     *(
         (kind(ID), "vpwoa")
@@ -82,6 +89,28 @@ TABLE = [
     (calls.RemoveMember("n9"), "a!"),
     (calls.TransferLeadership("n9"), "a!"),
     (calls.ResetTime(), "a!"),
+    (values.SetResult("k", 0, b"1"), "pwoa!"),
+    *((kind(), "voa") for kind in (history.SearchCall, history.StatisticsCall, history.ErrorsCall)),
+    (history.WorkflowsCall(), "voa"),
+    (history.WorkflowCall(ID), "voa"),
+    (history.ScheduleRunsCall("s"), "voa"),
+    (history.FindingsCall(), "voa"),
+    (history.RecordCall(ID), "vpwoa"),
+    (history.ReportAttempts([history.AttemptReport(ID, 1, "pay")]), "wa!"),
+    (history.RetryTask(ID), "oa"),
+    (history.Erase(ID), "oa!"),
+    (history.HistoryCall(b""), "a!"),
+    (groups.GroupsCall(), "vpwoa"),
+    (calls.WatchCall(["mail.x", "none"], 1, 9_000, "w", "r"), "wa!"),
+    (groups.SpreadQueue(groups.SpreadSettings("shared", 0)), "woa!"),
+    (groups.CopySettings(groups.SpreadSettings("shared", 0)), "oa!"),
+    (commands.GroupSweep("move", TaskFilter(queue="mail.none"), to_queue="pay"), "oa!"),
+    (commands.GroupSetQueue("pay", QueueChanges(paused=False)), "oa!"),
+    (commands.GroupDeleteQueue("none"), "oa!"),
+    (groups.PutGroup("home", ENTRY, replaces=groups.GroupEntry(1, "x", ["x:1"], "open")), "a!"),
+    (groups.JoinGroup("home", 1), "a!"),
+    (groups.RetireGroup(), "a!"),
+    (groups.PreferLeader(None), "a!"),
 ]
 WHO = {METHOD_OF[type(each)]: who for each, who in TABLE}
 LIMITS = {role.value: f":role={role}" for role in Role}
@@ -91,9 +120,9 @@ LINES = "".join(f"{token_line(name, name)}{limit}\n" for name, limit in LIMITS.i
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("roles")
-    (folder / "tokens").write_text(LINES)
-    with LocalCluster(folder, settings={"tokens-file": str(folder / "tokens")}) as running:
+    directory = tmp_path_factory.mktemp("roles")
+    (directory / "tokens").write_text(LINES)
+    with LocalCluster(directory, settings={"tokens-file": str(directory / "tokens")}) as running:
         yield running
 
 
@@ -111,7 +140,9 @@ def node(cluster, admin):
 def ask(node, token, asked):
     async def main():
         address = parse_address(node.native)
-        connection, _ = await open_connection(address, "t", 5, print, print, Credentials(token))
+        connection, _ = await open_connection(
+            address, "t", 5, print, print, ClientCredentials(token)
+        )
         try:
             return await connection.call(asked, 5_000)
         except RaftqError as error:
@@ -129,15 +160,17 @@ def http(node, token, line, body=None):
 def test_every_operation_is_allowed_to_its_roles_and_to_no_other(node):
     assert set(WHO) == set(METHODS)
     for asked, who in TABLE:
-        if isinstance(asked, calls.AddMember):  # Refused later: the address is taken.
+        if isinstance(asked, calls.AddMember):  # It fails later: the address is taken.
             asked = calls.AddMember("n9", node.peer)
         may = {role: role[0] in who for role in Role} | {"old": True, "mail": "!" not in who}
         assert {x: not isinstance(ask(node, x, asked), Forbidden) for x in may} == may, asked
 
 
-def test_http_and_the_page_refuse_the_same(node):
+def test_http_and_the_dashboard_enforce_the_same_roles(node):
     lines = {
-        re.sub(r"\{\w+\}", "1", each.http.partition("?")[0]): WHO[each.name] for each in OPERATIONS
+        re.sub(r"\{\w+\}", "1", each.http.partition("?")[0]): WHO[each.name]
+        for each in OPERATIONS
+        if each.http
     }
     lines |= {"GET /v1/backup": "a", "POST /page/mend": "oa"}
     lines |= dict.fromkeys(
@@ -190,18 +223,18 @@ def test_a_task_of_another_queue_is_answered_like_one_that_does_not_exist(node, 
         calls.SchedulesCall(),
         calls.WhyCall(child.id),
     ]
-    told = repr([ask(node, "mail", each) for each in lists])
-    assert "mail.a" in told and "'pay" not in told and foreign.id.hex() not in told
+    reported = repr([ask(node, "mail", each) for each in lists])
+    assert "mail.a" in reported and "'pay" not in reported and foreign.id.hex() not in reported
 
 
-def test_a_forgotten_task_of_another_queue_stays_unknown(node, admin):
+def test_an_evicted_task_of_another_queue_stays_unknown(node, admin):
     task = admin.enqueue("pay.3", b"", result_ttl="1ms")
     admin.ack(admin.lease("pay.3", worker="w")[0].token)
     wait_until(lambda: isinstance(ask(node, "admin", calls.TaskCall(task.id)), RaftqError))
     assert ask(node, "mail", commands.Cancel([task.id])).items[0].error_code == "unknown_task"
 
 
-def test_the_page_gives_up_no_more_tasks_than_it_counted(node, admin):
+def test_the_dashboard_cancels_no_more_tasks_than_it_counted(node, admin):
     admin.enqueue_many("dying", [b""] * 2)
     first, second = admin.lease("dying", worker="w", count=2)
     admin.fail(first.token, "x", is_final=True)
@@ -212,7 +245,7 @@ def test_the_page_gives_up_no_more_tasks_than_it_counted(node, admin):
     assert admin.queue("dying").counts["dead"] == 2
 
 
-def test_events_are_those_of_its_queues(cluster, node, admin):
+def test_a_token_receives_only_the_events_of_its_queues(cluster, node, admin):
     admin.enqueue("pay", b"")
     index = admin.last_index - 1
     own = admin.enqueue("mail.events", b"")
@@ -231,8 +264,8 @@ def test_an_apps_worker_needs_no_more_than_its_role(cluster, tmp_path, monkeypat
     worker = start_raftq("worker", "mails", **own)
     ended = raftq_inside("call", "send", "-q", "mail.out", "--wait", "20s", **own)
     worker.terminate()
-    said = worker.communicate()
-    assert ended.out == "7\n", said
+    output = worker.communicate()
+    assert ended.out == "7\n", output
 
 
 def test_a_cookie_changes_nothing_for_another_page(node):
@@ -246,19 +279,19 @@ def test_a_cookie_changes_nothing_for_another_page(node):
     assert call(node, "POST", "/page/session", "admin", {"Origin": "http://other"}).status == 403
 
 
-def test_changes_are_told_with_who_and_from_where(cluster, node, admin):
+def test_the_audit_trail_has_the_token_and_the_address(cluster, node, admin):
     http(node, "operate", "PATCH /v1/queues/audited/settings", {"paused": True})
     admin.set_schedule("audited", "audited", b"s3cret", every="1h")
-    told = raftq_inside("events", "changes", "-a", cluster.addresses, RAFTQ_TOKEN="operate").out
-    assert 'operate 127.0.0.1 set_queue queue="audited" changes={"paused":true}: ok' in told
-    assert 'admin 127.0.0.1 set_schedule name="audited"' in told and "czNjcmV0" not in told
+    reported = raftq_inside("events", "changes", "-a", cluster.addresses, RAFTQ_TOKEN="operate").out
+    assert 'operate 127.0.0.1 set_queue queue="audited" changes={"paused":true}: ok' in reported
+    assert 'admin 127.0.0.1 set_schedule name="audited"' in reported and "czNjcmV0" not in reported
     assert re.search('"changed".*audited', node.log.read_text())
 
 
-def test_a_token_ends_with_its_connections_when_it_expires(cluster):
+def test_an_expired_token_loses_its_connections(cluster):
     line = "token new --role Work --queue mail.* --expires 7s --json"
     made = json.loads(raftq_inside(*line.split()).out)
-    replace(cluster.folder / "tokens", LINES + made["line"])
+    replace(cluster.directory / "tokens", LINES + made["line"])
     for each in cluster.nodes:
         wait_until(lambda each=each: http(each, made["token"], "GET /v1/cluster").status == 200)
     with (
@@ -272,6 +305,6 @@ def test_a_token_ends_with_its_connections_when_it_expires(cluster):
 @pytest.mark.parametrize(
     "limit", ["role=", "queue=", "role=view:role=admin", "rol=view", "expires="]
 )
-def test_a_limit_that_is_not_understood_grants_nothing(limit):
+def test_an_unknown_restriction_grants_nothing(limit):
     with pytest.raises(ValueError, match="after the hash"):
         parse_grant(f"{token_line('a', 'a')}:{limit}")

@@ -1,4 +1,4 @@
-"""Schedules on real nodes: every tick fires once, whatever becomes of leaders."""
+"""Schedules on real nodes: every tick fires once, even when leaders fail."""
 
 import time
 from collections.abc import Callable, Generator
@@ -7,8 +7,8 @@ from itertools import pairwise
 import pytest
 from tests.support.nodes import follower_of, new_queue, wait_until
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess
 from raftq.client import Client, InvalidRequest, ScheduleStatus
+from raftq.local_cluster import LocalCluster, NodeProcess
 
 _TICKS = 8
 
@@ -30,9 +30,9 @@ def _set(cluster: LocalCluster, name: str) -> None:
 
 
 def _ticks(cluster: LocalCluster, name: str) -> tuple[ScheduleStatus, list[int]]:
-    """Delete a schedule, and return how it stood and the ticks of all its tasks."""
+    """Delete a schedule, and return its last status and the ticks of all its tasks."""
     with Client(cluster.addresses) as client:
-        # Paused it stands still, so that what is read of it and of its queue is one state.
+        # Pause it, so that its status and its queue are read in the same state.
         client.pause_schedule(name)
         status = client.schedule(name)
         ids = [task.id for task in client.tasks(queue=name)]
@@ -49,7 +49,7 @@ def _wait_for_tick(cluster: LocalCluster, name: str, after_ms: int) -> None:
 
 
 @pytest.mark.parametrize("end", [NodeProcess.kill, NodeProcess.stop], ids=["killed", "stopped"])
-def test_no_tick_is_lost_or_fired_twice_while_leaders_end(
+def test_no_tick_is_lost_or_fired_twice_when_leaders_fail(
     cluster: LocalCluster, end: Callable[[NodeProcess], object]
 ) -> None:
     name = new_queue("ticks")
@@ -67,7 +67,7 @@ def test_no_tick_is_lost_or_fired_twice_while_leaders_end(
     assert status.last_tick_at_ms == ticks[-1]
 
 
-def test_tick_fires_within_a_moment(cluster: LocalCluster) -> None:
+def test_tick_fires_promptly(cluster: LocalCluster) -> None:
     name = new_queue("ticks")
     with Client(cluster.addresses) as client:
         client.set_schedule(name, name, b"tick", every="1s")
@@ -78,7 +78,7 @@ def test_tick_fires_within_a_moment(cluster: LocalCluster) -> None:
     assert -100 < heard_at_ms - int.from_bytes(lease.task_id[:6]) < 500
 
 
-def test_bad_schedule_is_refused_by_any_node_with_what_is_wrong(cluster: LocalCluster) -> None:
+def test_any_node_rejects_a_bad_schedule_with_the_reason(cluster: LocalCluster) -> None:
     with Client(follower_of(cluster).native) as client:
         with pytest.raises(InvalidRequest, match="did you mean Europe/Berlin"):
             client.set_schedule("bad", "q", b"", cron="0 3 * * *", timezone="Europe/Berln")
@@ -87,7 +87,7 @@ def test_bad_schedule_is_refused_by_any_node_with_what_is_wrong(cluster: LocalCl
         assert "bad" not in [each.name for each in client.schedules()]
 
 
-def test_schedule_survives_the_end_of_all_nodes(cluster: LocalCluster) -> None:
+def test_schedule_survives_a_restart_of_all_nodes(cluster: LocalCluster) -> None:
     name = new_queue("ticks")
     with Client(cluster.addresses) as client:
         client.set_schedule(

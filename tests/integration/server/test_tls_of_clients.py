@@ -1,4 +1,4 @@
-"""Both listeners over TLS: served well, and hostile handshakes cost little."""
+"""Both listeners serve TLS, and hostile handshakes cost little."""
 
 import asyncio
 import ssl
@@ -13,18 +13,23 @@ from tests.support.handshakes import drip_until_cut_off
 from tests.support.server_bench import NativeClient, ServerBench, serving
 
 from raftq.server.authentication import Access
-from raftq.server.http.listener import HttpPatience
+from raftq.server.http.listener import HttpTimeouts
 from raftq.server.native.connection import NativeTimeouts
 
-BEGUN = [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01\x00", b"\x16\x03\x01\x02\x00\x01\x00" + bytes(99)]
+PARTIAL_HANDSHAKES = [
+    b"",
+    b"\x16",
+    b"\x16\x03\x01\x02\x00\x01\x00",
+    b"\x16\x03\x01\x02\x00\x01\x00" + bytes(99),
+]
 
 
 @asynccontextmanager
-async def tls_bench(authority: Authority, patience: float = 20.0) -> AsyncGenerator[ServerBench]:
+async def tls_bench(authority: Authority, timeout: float = 20.0) -> AsyncGenerator[ServerBench]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*authority.issue("n1"))
     async with serving(
-        HttpPatience(patience, patience), NativeTimeouts(patience, 60.0), Access(tls=context)
+        HttpTimeouts(timeout, timeout), NativeTimeouts(timeout, 60.0), Access(tls=context)
     ) as bench:
         yield bench
 
@@ -54,32 +59,32 @@ def test_both_listeners_are_served_over_tls(authority: Authority) -> None:
     body()
 
 
-@pytest.mark.parametrize("begun", BEGUN, ids=len)
-def test_half_open_handshakes_are_cut_off_and_disturb_nobody(
-    begun: bytes, authority: Authority
+@pytest.mark.parametrize("partial_handshake", PARTIAL_HANDSHAKES, ids=len)
+def test_half_open_handshakes_time_out_without_affecting_other_clients(
+    partial_handshake: bytes, authority: Authority
 ) -> None:
     @asynchronous
     async def body() -> None:
-        async with tls_bench(authority, patience=0.3) as bench:
+        async with tls_bench(authority, timeout=0.3) as bench:
             ends: list[asyncio.Task[bytes]] = []
             for port in (bench.native_port, bench.http_port):
                 for _ in range(50):
                     reader, writer = await bench.connect(port)
-                    writer.write(begun)
+                    writer.write(partial_handshake)
                     ends.append(asyncio.create_task(reader.read()))
             assert (await (await native(bench, authority)).hello())[2] is None
             answers = await within(10.0, asyncio.gather(*ends, return_exceptions=True))
-            # A TLS alert may be said, or the connection reset; nothing else is.
-            said = [each for each in answers if not isinstance(each, ConnectionError)]
-            assert all(isinstance(each, bytes) and len(each) < 16 for each in said), said
+            # The server may send a TLS alert or reset the connection, but nothing else.
+            output = [each for each in answers if not isinstance(each, ConnectionError)]
+            assert all(isinstance(each, bytes) and len(each) < 16 for each in output), output
 
     body()
 
 
-def test_a_handshake_that_drips_is_cut_off_on_both_listeners(authority: Authority) -> None:
+def test_a_slow_handshake_times_out_on_both_listeners(authority: Authority) -> None:
     @asynchronous
     async def body() -> None:
-        async with tls_bench(authority, patience=0.3) as bench:
+        async with tls_bench(authority, timeout=0.3) as bench:
             for port in (bench.native_port, bench.http_port):
                 await drip_until_cut_off(*await bench.connect(port))
 
@@ -87,7 +92,7 @@ def test_a_handshake_that_drips_is_cut_off_on_both_listeners(authority: Authorit
 
 
 @pytest.mark.filterwarnings("ignore:.*TLSv1_1 is deprecated:DeprecationWarning")
-def test_tls_before_1_2_is_not_spoken(authority: Authority) -> None:
+def test_tls_before_1_2_is_rejected(authority: Authority) -> None:
     @asynchronous
     async def body() -> None:
         async with tls_bench(authority) as bench:

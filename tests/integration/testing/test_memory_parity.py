@@ -1,7 +1,7 @@
-"""The broker in memory answers what a real cluster answers, call by call.
+"""The in-memory broker responds to every request as a real cluster does.
 
-The same calls go through the blocking client to a real node and to a broker in memory. What differs
-by nature is left out of the comparison: instants, and by how much tokens grew before.
+The same requests go through the blocking client to a real node and to an in-memory broker.
+Timestamps and the absolute values of fencing tokens are not compared.
 """
 
 import re
@@ -15,7 +15,6 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import (
     Client,
     Consistency,
@@ -23,6 +22,7 @@ from raftq.client import (
     RaftqError,
     TaskStatus,
 )
+from raftq.local_cluster import LocalCluster
 from raftq.protocol import limits
 from raftq.testing.memory.broker import MemoryBroker
 from raftq.testing.memory.clients import client as memory_client
@@ -36,19 +36,17 @@ _examples: Final = count(1)
 
 @dataclass
 class Side:
-    """A cluster, and what was leased there, as the other side leased it too."""
+    """One of the two clusters, with the fencing tokens that it has granted."""
 
     client: Client
     prefix: str
-    """Of its queues, workers and ids: nothing of another example is met."""
+    """Isolates the queues, workers and ids of this example from other examples."""
     tokens: list[int] = field(default_factory=list[int])
 
     def id(self, number: int) -> UUID:
-        """Return one of the ids of this example."""
         return UUID(bytes=self.prefix.encode().ljust(15, b".")[:15] + bytes([number]))
 
     def queue(self, name: str) -> str:
-        """Return a queue of this example."""
         return f"{self.prefix}-{name}"
 
     def token(self, index: int) -> int:
@@ -132,7 +130,6 @@ def enqueue_keyed(number: int, key: str, choice: str, parent: int | None) -> Ste
 
 
 def control(method: str, number: int, argument: int) -> Step:
-    """Do something with one task."""
 
     def step(side: Side) -> object:
         id_ = side.id(number)
@@ -152,7 +149,6 @@ def control(method: str, number: int, argument: int) -> Step:
 
 
 def sweep(method: str, states: str | None, *, dry_run: bool) -> Step:
-    """Do something with many tasks of a queue."""
 
     def step(side: Side) -> object:
         where: dict[str, Any] = {"queue": side.queue("a")}
@@ -172,7 +168,6 @@ def sweep(method: str, states: str | None, *, dry_run: bool) -> Step:
 
 
 def set_up(paused: bool | None, concurrency: int | None, limit: int | None) -> Step:
-    """Change how a queue and a limit key are run."""
 
     def step(side: Side) -> object:
         if paused is not None:
@@ -269,7 +264,7 @@ STEPS: st.SearchStrategy[Step] = st.sampled_from(
 
 
 def answer(side: Side, step: Step) -> object:
-    """Return what a call returned or raised, without what differs by nature."""
+    """Return a request's result or error, without the parts that always differ."""
     try:
         return comparable(side, step(side))
     except RaftqError as error:
@@ -283,13 +278,13 @@ def comparable(side: Side, value: object) -> object:
         return [comparable(side, each) for each in cast("list[object]", value)]
     match value:
         case LeasedTask():
-            # Time passes between the grant and a repetition of it only on the real node.
+            # The remaining lease time of a retried request differs on the real node.
             token = side.tokens.index(value.token)
             return value.task_id, value.queue, token, value.attempt, value.payload
         case TaskStatus():
             delay = (
                 value.not_before_at_ms - value.enqueued_at_ms > 60_000
-            )  # Not what passed so far.
+            )  # Ignore the time that has passed.
             newest = side.tokens.index(value.token) if value.token else None
             known = (value.id, value.queue, value.state, value.priority, value.failures)
             counted = (value.crashes, value.attempts, value.attempts_max, value.result)

@@ -1,4 +1,4 @@
-"""An App and programs that use it: `apps.py MODE`; each prints the ids that it enqueued."""
+"""An App and programs that use it. `apps.py MODE` prints the ids that it enqueued."""
 
 import asyncio
 import os
@@ -14,7 +14,7 @@ from raftq.worker import App, current
 
 
 class MailboxFull(Exception):
-    """Why a mail is not sent."""
+    pass
 
 
 app = App(os.environ.get("RAFTQ_ADDRESSES"), remote_exceptions=[MailboxFull])
@@ -35,7 +35,7 @@ async def send(address: str, *, key: UUID) -> tuple[str, UUID, int]:
 
 
 def show(task_id: UUID) -> None:
-    """Print an id and the end of its line at once: threads share the output."""
+    """Print an id and its newline in one write, because threads share the output."""
     sys.stdout.write(f"{task_id}\n")
 
 
@@ -64,7 +64,6 @@ def loops() -> None:
 
 
 async def on_loop() -> None:
-    """Enqueue from a loop."""
     show((await add.aenqueue(1, 2)).id)
 
 
@@ -94,7 +93,7 @@ def fork() -> None:
         if child == 0:
             blocking()
             asyncio.run(on_loop())
-            return  # Like a server's worker process, the child ends as the interpreter does.
+            return  # The child exits through the interpreter, as a server's worker process does.
         children.append(child)
     for child in children:
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0

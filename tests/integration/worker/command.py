@@ -1,4 +1,4 @@
-"""`raftq worker` as a process of a test: its log, its processes, what its tasks did."""
+"""Runs `raftq worker` for a test, with access to its log, processes and task markers."""
 
 import ctypes
 import json
@@ -17,36 +17,34 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 class WorkerCommand:
-    """A worker on the App of `jobs.py`, in a folder of its own."""
+    """A worker for the App in `jobs.py`, in its own directory."""
 
-    def __init__(self, folder: Path, addresses: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, addresses: str) -> None:
+        self.directory = directory
         self.addresses = addresses
         self.process: subprocess.Popen[bytes] | None = None
-        shutil.copy(JOBS, folder / "jobs.py")
+        shutil.copy(JOBS, directory / "jobs.py")
 
     def start(self, *arguments: str, as_reaper: bool = False) -> None:
-        """Start the command."""
-        with (self.folder / "log").open("ab") as log:
+        with (self.directory / "log").open("ab") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "raftq.cli.main", "worker", *(arguments or ("jobs:app",))],
-                cwd=self.folder,
+                cwd=self.directory,
                 env=ENVIRONMENT | {"RAFTQ_ADDRESSES": self.addresses},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                preexec_fn=_become_reaper if as_reaper else _hear_interrupts,
+                preexec_fn=_become_reaper if as_reaper else _reset_signals,
             )
 
     def start_and_wait(self, *arguments: str, as_reaper: bool = False) -> None:
-        """Start the command and wait until its first process works."""
+        """Start the command and wait until its first process is ready."""
         self.start(*arguments, as_reaper=as_reaper)
         wait_until(lambda: self.events("worker_ready"))
 
     @property
     def log(self) -> str:
-        """What it has logged and printed."""
-        return (self.folder / "log").read_text()
+        return (self.directory / "log").read_text()
 
     def events(self, name: str) -> list[dict[str, Any]]:
         """Return the lines of the log with an event."""
@@ -55,14 +53,14 @@ class WorkerCommand:
         return [each for each in found if each["event"] == name]
 
     def marks(self, word: str = "") -> list[str]:
-        """Return what tasks have noted, the pid after each word."""
-        path = self.folder / "marks"
+        """Return the lines that tasks have written. Each has a label and a pid."""
+        path = self.directory / "marks"
         lines = path.read_text().splitlines() if path.exists() else []
         return [line for line in lines if line.startswith(word)]
 
     def open_gate(self) -> None:
-        """Let the tasks that hold end."""
-        (self.folder / "gate").touch()
+        """Let the waiting tasks finish."""
+        (self.directory / "gate").touch()
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal to the parent."""
@@ -75,7 +73,7 @@ class WorkerCommand:
             os.kill(pid, number)
 
     def wait(self, seconds: float = 30.0) -> int:
-        """Wait for the end and return the exit code."""
+        """Wait for the exit and return its status."""
         assert self.process is not None
         return self.process.wait(seconds)
 
@@ -88,7 +86,6 @@ class WorkerCommand:
         return found
 
     def worker_pids(self) -> list[int]:
-        """Return the worker processes."""
         assert self.process is not None
         return children_of(self.process.pid)
 
@@ -110,12 +107,11 @@ def children_of(pid: int) -> list[int]:
 
 
 def exists(pid: int) -> bool:
-    """Return whether there is such a process; a dead one that nobody has reaped is one."""
+    """Return whether a process exists, even as a zombie."""
     return Path(f"/proc/{pid}").exists()
 
 
 def is_running(pid: int) -> bool:
-    """Return whether a process lives."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -123,14 +119,13 @@ def is_running(pid: int) -> bool:
     return state != "Z"
 
 
-def _hear_interrupts() -> None:
-    # A run in the background of a shell ignores SIGINT, one under `nohup` SIGHUP, and so would all
-    # that it starts.
+def _reset_signals() -> None:
+    # A background job ignores SIGINT and `nohup` ignores SIGHUP, which subprocesses would inherit.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
 def _become_reaper() -> None:
     """Inherit orphans, as process 1 of a container does."""
-    _hear_interrupts()
+    _reset_signals()
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

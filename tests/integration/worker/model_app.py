@@ -1,4 +1,4 @@
-"""An App whose tasks use the whole task model; its worker runs beside the tests."""
+"""An App whose tasks use the whole task model."""
 
 import asyncio
 import os
@@ -12,14 +12,13 @@ app = App(os.environ.get("RAFTQ_ADDRESSES"), backoff="100ms")
 
 
 def mark(word: str) -> None:
-    """Note something where the tests look."""
+    """Write a marker for the tests."""
     with Path("marks").open("a") as file:
         file.write(f"{word}\n")
 
 
 @app.task(queue="m")
 def number(value: int) -> int:
-    """Return it."""
     return value
 
 
@@ -37,7 +36,7 @@ def total(results: list[int]) -> int:
 
 @app.task(queue="m", execution="process")
 def total_elsewhere(results: list[int]) -> int:
-    """Sum the results of a group in a process of its own, and go on from there."""
+    """Sum the results of a group in a child process, and enqueue a follow-up."""
     current().progress({"members": len(results)})
     current().follow_up(note.s(f"summed {sum(results)}"))
     return sum(results)
@@ -51,13 +50,12 @@ async def look_back() -> list[int]:
 
 @app.task(queue="m")
 def note(word: str) -> None:
-    """Note that it ran."""
     mark(word)
 
 
 @app.task(queue="m")
 async def hold(word: str) -> None:
-    """Hold until somebody cancels it."""
+    """Run until cancelled."""
     mark(f"{word} began")
     try:
         await asyncio.Event().wait()
@@ -67,7 +65,7 @@ async def hold(word: str) -> None:
 
 @app.task(queue="m")
 def hold_thread(word: str) -> None:
-    """The same in a thread."""
+    """Run in a thread until cancelled."""
     mark(f"{word} began")
     try:
         while True:
@@ -78,20 +76,20 @@ def hold_thread(word: str) -> None:
 
 @app.task(queue="m", execution="process")
 def hold_process(word: str) -> None:
-    """The same in a process."""
+    """Run in a child process until cancelled."""
     mark(f"{word} began")
     time.sleep(600)
 
 
 @app.task(queue="m", execution="process", crashes_max=2)
 def die() -> None:
-    """Take the process along."""
+    """Kill the child process."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 @app.task(queue="m")
 def give_up() -> None:
-    """Fail in a way that no retry mends."""
+    """Fail without a retry."""
     raise DoNotRetry("no such user")
 
 
@@ -105,7 +103,7 @@ def later() -> int:
 
 @app.task(queue="m")
 def greet(name: str) -> str:
-    """Report how far it is, and have another task follow."""
+    """Report progress and enqueue a follow-up."""
     current().progress("half")
     time.sleep(1.0)
     follower = current().follow_up(note.s(f"hello {name}"))
@@ -120,7 +118,7 @@ def pay(order: str) -> str:
 
 @pay.check
 def was_committed(order: str) -> bool:
-    """Look where the application keeps its orders."""
+    """Return whether the application has committed the order."""
     mark(f"checked {order}")
     return order.startswith("committed")
 
@@ -128,5 +126,4 @@ def was_committed(order: str) -> bool:
 @app.schedule(every="1s", name="ticking", args=["tick"])
 @app.task(queue="m", name="scheduled_note")
 def scheduled(word: str) -> None:
-    """Note a tick."""
     mark(word)

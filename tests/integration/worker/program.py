@@ -1,4 +1,4 @@
-"""A worker program: `program.py ADDRESSES QUEUE FILE`; appends a line for each run that it ends."""
+"""A worker program: `program.py ADDRESSES QUEUE FILE`. It appends a line for each attempt."""
 
 import asyncio
 import sys
@@ -8,7 +8,7 @@ from raftq.worker import Run, run_worker
 
 
 def main() -> None:
-    """Run a worker that echoes payloads; one of `sleep` runs until it is cancelled."""
+    """Run a worker that echoes payloads. The payload `sleep` runs until it is cancelled."""
     addresses, queue, path = sys.argv[1:]
 
     async def handle(run: Run) -> bytes:

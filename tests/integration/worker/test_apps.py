@@ -15,11 +15,11 @@ from tests.integration.worker.command import WorkerCommand
 from tests.support.asyncs import asynchronous
 from tests.support.clusters import ENVIRONMENT
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.app.errors import ResultTimeout, TaskFailed
+from raftq.app.jobs.connections import Connections
 from raftq.client import AsyncClient, Client, TaskState
+from raftq.local_cluster import LocalCluster
 from raftq.worker import App
-from raftq.worker.errors import ResultTimeout, TaskFailed
-from raftq.worker.jobs.connections import Connections
 
 PROGRAM = Path(apps.__file__)
 ROOT = Path(__file__).parents[3]
@@ -46,10 +46,10 @@ def start(mode: str, cluster: LocalCluster) -> subprocess.Popen[str]:
 def worker(
     cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Generator[WorkerCommand]:
-    """`raftq worker` at work on the App of the programs."""
-    folder = tmp_path_factory.mktemp("worker")
-    shutil.copy(PROGRAM, folder / "apps.py")
-    command = WorkerCommand(folder, cluster.addresses)
+    """Run `raftq worker` on the App in `apps.py`."""
+    directory = tmp_path_factory.mktemp("worker")
+    shutil.copy(PROGRAM, directory / "apps.py")
+    command = WorkerCommand(directory, cluster.addresses)
     command.start_and_wait("apps:app")
     yield command
     command.send(signal.SIGTERM)
@@ -59,7 +59,7 @@ def worker(
 
 @pytest.fixture
 def app(cluster: LocalCluster, worker: WorkerCommand) -> Generator[App]:
-    """The App of the programs, here."""
+    """Connect the App in `apps.py` to the cluster."""
     app = apps.app
     app.access = Connections(
         lambda: Client(cluster.addresses), lambda: AsyncClient(cluster.addresses)
@@ -87,7 +87,7 @@ async def test_results_come_back_in_async_code(app: App) -> None:
     await app.aclose()
 
 
-def test_what_the_last_attempt_raised_comes_back(app: App) -> None:
+def test_error_of_the_last_attempt_is_raised_by_result(app: App) -> None:
     job = apps.send.enqueue("full", key=uuid4())
     with pytest.raises(TaskFailed) as failed:
         job.result("30s")
@@ -107,16 +107,18 @@ def test_what_the_last_attempt_raised_comes_back(app: App) -> None:
 def test_every_kind_of_program_enqueues_and_ends_without_a_warning(
     cluster: LocalCluster, mode: str, count: int
 ) -> None:
-    said, warned = start(mode, cluster).communicate(timeout=60)
+    printed, warned = start(mode, cluster).communicate(timeout=60)
     assert not warned
-    ids = [UUID(line) for line in said.split()]
+    ids = [UUID(line) for line in printed.split()]
     assert len(set(ids)) == len(ids) == count
     with Client(cluster.addresses) as client:
         for task_id in ids:
             assert client.task(task_id).attempts_max == 5
 
 
-def test_a_result_is_waited_for_while_the_leader_is_killed(cluster: LocalCluster, app: App) -> None:
+def test_waiting_for_results_survives_the_death_of_the_leader(
+    cluster: LocalCluster, app: App
+) -> None:
     async def wait() -> list[int]:
         jobs = await app.aenqueue_many([apps.add.draft(each, 0) for each in range(200)])
         waiting = asyncio.create_task(app.agather(jobs, "60s"))

@@ -11,13 +11,13 @@ from tests.integration.worker import model_app
 from tests.integration.worker.command import WorkerCommand
 from tests.support.clusters import wait_until
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.app.errors import TaskFailed
+from raftq.app.jobs.connections import Connections
+from raftq.app.jobs.job import Job
+from raftq.app.serialization import envelope
 from raftq.client import AsyncClient, Client, Rate, TaskState
+from raftq.local_cluster import LocalCluster
 from raftq.worker import App
-from raftq.worker.errors import TaskFailed
-from raftq.worker.jobs.connections import Connections
-from raftq.worker.jobs.job import Job
-from raftq.worker.serialising import envelope
 
 
 @pytest.fixture(scope="module")
@@ -30,9 +30,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
 def worker(
     cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Generator[WorkerCommand]:
-    folder = tmp_path_factory.mktemp("worker")
-    shutil.copy(Path(model_app.__file__), folder / "model_app.py")
-    command = WorkerCommand(folder, cluster.addresses)
+    directory = tmp_path_factory.mktemp("worker")
+    shutil.copy(Path(model_app.__file__), directory / "model_app.py")
+    command = WorkerCommand(directory, cluster.addresses)
     command.start_and_wait("model_app:app", "--lease", "1s")
     yield command
     command.send(signal.SIGTERM)
@@ -86,7 +86,7 @@ def test_when_a_step_fails_those_after_it_are_cancelled(app: App) -> None:
 
 
 @pytest.mark.parametrize("task", [model_app.hold, model_app.hold_thread, model_app.hold_process])
-def test_a_cancelled_run_is_ended_wherever_it_runs(worker: WorkerCommand, task: Any) -> None:
+def test_cancelled_attempt_is_stopped_in_every_executor(worker: WorkerCommand, task: Any) -> None:
     word = task.name
     job = task.options(limit_key=word).enqueue(word)
     wait_until(lambda: worker.marks(f"{word} began"))
@@ -111,7 +111,7 @@ def test_a_child_process_that_dies_is_a_crash_with_its_reason() -> None:
     assert "SIGKILL" in error.reasons[-1] and status.history[-1].end == "crashed"
 
 
-def test_a_task_says_itself_whether_and_when_it_is_tried_again() -> None:
+def test_task_controls_whether_and_when_it_is_retried() -> None:
     error = failed(model_app.give_up.enqueue())
     assert (error.state, len(error.reasons)) == (TaskState.DEAD, 1)
     assert error.remote_message == "no such user"
@@ -133,7 +133,7 @@ def test_progress_is_seen_while_it_runs_and_follow_ups_come_with_the_result(
     assert worker.marks("hello ada")
 
 
-def test_a_prepared_task_runs_when_it_is_confirmed_or_when_its_check_says_so(
+def test_prepared_task_runs_when_it_is_confirmed_or_its_check_passes(
     worker: WorkerCommand,
 ) -> None:
     confirmed = model_app.pay.enqueue("confirmed")
@@ -146,16 +146,14 @@ def test_a_prepared_task_runs_when_it_is_confirmed_or_when_its_check_says_so(
     assert sorted(worker.marks("checked")) == ["checked committed 7", "checked lost 8"]
 
 
-def test_the_worker_told_the_cluster_of_the_schedule_and_it_fires(
-    app: App, worker: WorkerCommand
-) -> None:
-    (told,) = worker.events("worker_ready")
-    assert (told["schedules"], told["schedules_changed"]) == (1, ["ticking"])
+def test_worker_registers_its_schedule_and_it_fires(app: App, worker: WorkerCommand) -> None:
+    (event,) = worker.events("worker_ready")
+    assert (event["schedules"], event["schedules_changed"]) == (1, ["ticking"])
     assert app.sync_schedules() == []
     wait_until(lambda: len(worker.marks("tick")) >= 2)
 
 
-def test_limits_hold_from_the_first_task_on_and_old_schedules_are_told(
+def test_limits_apply_from_the_first_task_and_stale_schedules_are_logged(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     (tmp_path / "limited.py").write_text(
@@ -177,17 +175,15 @@ def test_limits_hold_from_the_first_task_on_and_old_schedules_are_told(
         assert client.queue("few").counts["done"] == 1, "the others wait for an hour"
         assert command.events("worker_ready")[0]["limits_changed"] == ["seldom"]
         wait_until(lambda: command.events("schedules_left_over"))
-        (told,) = command.events("schedules_left_over")
-        assert told["schedules"] == ["gone"] and "`raftq schedule delete gone`" in told["advice"]
+        (event,) = command.events("schedules_left_over")
+        assert event["schedules"] == ["gone"] and "`raftq schedule delete gone`" in event["advice"]
         command.send(signal.SIGTERM)
         assert command.wait() == 0
         for name in ("gone", "by-hand", "of-others"):
             client.delete_schedule(name)
 
 
-def test_a_schedule_that_the_cluster_refuses_ends_the_worker(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_rejected_schedule_stops_the_worker(cluster: LocalCluster, tmp_path: Path) -> None:
     (tmp_path / "wrong.py").write_text(
         "from raftq.worker import App\n\napp = App()\n\n"
         "@app.schedule('61 * * * *')\n@app.task\ndef work() -> None: ...\n"

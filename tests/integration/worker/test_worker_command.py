@@ -1,4 +1,4 @@
-"""`raftq worker` on a real cluster: deploys, deaths and hangs cost nobody else anything."""
+"""`raftq worker` on a real cluster: deployments, deaths and hangs do not affect other tasks."""
 
 import os
 import signal
@@ -12,10 +12,10 @@ from tests.integration.worker import jobs
 from tests.integration.worker.command import WorkerCommand, exists, is_running
 from tests.support.clusters import wait_until
 
-from raftq.cli.local_cluster import LocalCluster
+from raftq.app.serialization import envelope
 from raftq.client import Client, EnqueuedTask, TaskState
+from raftq.local_cluster import LocalCluster
 from raftq.worker import Task
-from raftq.worker.serialising import envelope
 
 KINDS: dict[str, Task[..., Any]] = {
     "async": jobs.hold,
@@ -32,10 +32,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
 
 @pytest.fixture
 def client(cluster: LocalCluster) -> Generator[Client]:
-    """A client, after whose test no task is left.
+    """Provide a client, and cancel all remaining tasks after the test.
 
-    What a killed worker held would come back when its lease has run out, half a minute later, and
-    strike the worker of another test: by hanging, for instance, which ends and replaces a process.
+    The tasks of a killed worker would otherwise return when their leases expire, half a minute
+    later, and disturb the worker of another test, for example by hanging.
     """
     with Client(cluster.addresses) as made:
         yield made
@@ -45,7 +45,7 @@ def client(cluster: LocalCluster) -> Generator[Client]:
 
 @pytest.fixture
 def worker(cluster: LocalCluster, client: Client, tmp_path: Path) -> Generator[WorkerCommand]:
-    """A worker, which ends before the client looks for what is left."""
+    """Provide a worker that stops before the client cancels the remaining tasks."""
     made = WorkerCommand(tmp_path, cluster.addresses)
     yield made
     made.end()
@@ -64,10 +64,10 @@ def is_done(client: Client, task: EnqueuedTask) -> bool:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_first_signal_lets_runs_end_and_leases_no_more(
+def test_first_signal_lets_attempts_finish_and_stops_leasing(
     worker: WorkerCommand, client: Client, kind: str
 ) -> None:
-    task = enqueue(client, KINDS[kind], str(worker.folder))
+    task = enqueue(client, KINDS[kind], str(worker.directory))
     worker.start_and_wait("jobs:app", "-c", "1")
     wait_until(lambda: worker.marks("began"))
     worker.send(signal.SIGTERM)
@@ -81,10 +81,10 @@ def test_the_first_signal_lets_runs_end_and_leases_no_more(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_second_signal_gives_leases_back_at_once_and_burns_no_attempt(
+def test_second_signal_requeues_immediately_and_uses_no_attempt(
     worker: WorkerCommand, client: Client, kind: str
 ) -> None:
-    task = enqueue(client, KINDS[kind], str(worker.folder))
+    task = enqueue(client, KINDS[kind], str(worker.directory))
     worker.start_and_wait()
     wait_until(lambda: worker.marks("began"))
     worker.send(signal.SIGINT)
@@ -96,8 +96,10 @@ def test_the_second_signal_gives_leases_back_at_once_and_burns_no_attempt(
     assert (status.failures, status.crashes) == (0, 0)
 
 
-def test_runs_that_outlast_the_drain_are_given_back(worker: WorkerCommand, client: Client) -> None:
-    tasks = [enqueue(client, each, str(worker.folder)) for each in KINDS.values()]
+def test_attempts_that_outlast_the_drain_are_requeued(
+    worker: WorkerCommand, client: Client
+) -> None:
+    tasks = [enqueue(client, each, str(worker.directory)) for each in KINDS.values()]
     worker.start_and_wait("jobs:app", "--drain", "200ms")
     wait_until(lambda: len(worker.marks("began")) == 3)
     worker.send(signal.SIGTERM)
@@ -107,8 +109,8 @@ def test_runs_that_outlast_the_drain_are_given_back(worker: WorkerCommand, clien
 
 
 def test_a_signal_to_every_process_is_one_signal(worker: WorkerCommand, client: Client) -> None:
-    """systemd signals a whole group; the parent passes its own on all the same."""
-    tasks = [enqueue(client, each, str(worker.folder)) for each in KINDS.values()]
+    """systemd signals the whole group, and the supervisor also forwards its own signal."""
+    tasks = [enqueue(client, each, str(worker.directory)) for each in KINDS.values()]
     worker.start_and_wait("jobs:app")
     wait_until(lambda: len(worker.marks("began")) == 3)
     worker.send_to_all(signal.SIGTERM)
@@ -118,7 +120,7 @@ def test_a_signal_to_every_process_is_one_signal(worker: WorkerCommand, client: 
     assert all(client.task(each.id).attempts == 1 and is_done(client, each) for each in tasks)
 
 
-def test_a_worker_whose_cluster_is_away_says_so_and_stops_when_told(tmp_path: Path) -> None:
+def test_worker_logs_an_unreachable_cluster_and_still_stops_on_a_signal(tmp_path: Path) -> None:
     worker = WorkerCommand(tmp_path, "127.0.0.1:1")
     try:
         worker.start()
@@ -137,10 +139,10 @@ def test_a_child_process_that_dies_is_a_crash_and_its_task_comes_back_at_once(
     worker: WorkerCommand, client: Client
 ) -> None:
     worker.start_and_wait()
-    began = time.monotonic()
-    task = enqueue(client, jobs.die_once, str(worker.folder))
+    started_at = time.monotonic()
+    task = enqueue(client, jobs.die_once, str(worker.directory))
     wait_until(lambda: is_done(client, task))
-    assert time.monotonic() - began < 20, "long before the lease would have run out"
+    assert time.monotonic() - started_at < 20, "long before the lease would have run out"
     status = client.task(task.id)
     assert (status.attempts, status.crashes, status.failures) == (2, 1, 0)
 
@@ -149,7 +151,7 @@ def test_a_task_that_kills_its_process_each_time_ends_dead(
     worker: WorkerCommand, client: Client
 ) -> None:
     worker.start_and_wait()
-    task = enqueue(client, jobs.die_always, str(worker.folder))
+    task = enqueue(client, jobs.die_always, str(worker.directory))
     healthy = enqueue(client, jobs.version)
     wait_until(lambda: client.task(task.id).state is TaskState.DEAD, 60)
     status = client.task(task.id)
@@ -157,22 +159,22 @@ def test_a_task_that_kills_its_process_each_time_ends_dead(
     wait_until(lambda: is_done(client, healthy))
 
 
-def test_a_helper_that_a_task_ends_does_not_end_the_worker(
+def test_terminating_a_forked_helper_does_not_stop_the_worker(
     worker: WorkerCommand, client: Client
 ) -> None:
     worker.start_and_wait()
     before = worker.worker_pids()
-    task = enqueue(client, jobs.end_a_helper, str(worker.folder))
+    task = enqueue(client, jobs.end_a_helper, str(worker.directory))
     wait_until(lambda: is_done(client, task))
     assert jobs.end_a_helper.decode_result(client.task(task.id).result) == -signal.SIGTERM
     assert worker.worker_pids() == before and not worker.events("worker_process_drains")
 
 
-def test_a_task_that_ends_its_worker_again_and_again_is_a_crash_each_time(
+def test_task_that_repeatedly_stops_its_worker_crashes_each_time(
     worker: WorkerCommand, client: Client
 ) -> None:
     worker.start_and_wait("jobs:app", "--drain", "100ms")
-    task = enqueue(client, jobs.end_the_worker, str(worker.folder))
+    task = enqueue(client, jobs.end_the_worker, str(worker.directory))
     wait_until(lambda: client.task(task.id).crashes >= 2, 60)
     assert client.task(task.id).failures == 0
     assert "a signal ended its worker process" in client.task(task.id).errors[0]
@@ -182,7 +184,7 @@ def test_a_task_that_ends_its_worker_again_and_again_is_a_crash_each_time(
 def test_a_worker_process_that_is_killed_is_replaced_and_its_tasks_run_again(
     worker: WorkerCommand, client: Client
 ) -> None:
-    task = enqueue(client, jobs.hold_in_process, str(worker.folder))
+    task = enqueue(client, jobs.hold_in_process, str(worker.directory))
     worker.start_and_wait("jobs:app", "--lease", "1s")
     wait_until(lambda: worker.marks("began"))
     (killed,) = worker.worker_pids()
@@ -197,11 +199,11 @@ def test_a_worker_process_that_is_killed_is_replaced_and_its_tasks_run_again(
     assert worker.worker_pids() != [killed]
 
 
-def test_a_worker_process_that_is_killed_takes_the_programs_of_its_tasks_with_it(
+def test_killed_worker_process_leaves_no_subprocesses_behind(
     worker: WorkerCommand, client: Client
 ) -> None:
     worker.start_and_wait()
-    enqueue(client, jobs.call_a_program, str(worker.folder))
+    enqueue(client, jobs.call_a_program, str(worker.directory))
     wait_until(lambda: worker.marks("called-"))
     program = int(worker.marks("called-")[0].split()[0].removeprefix("called-"))
     assert is_running(program)
@@ -212,7 +214,7 @@ def test_a_worker_process_that_is_killed_takes_the_programs_of_its_tasks_with_it
 def test_worker_processes_whose_parent_is_gone_drain_and_end(
     worker: WorkerCommand, client: Client
 ) -> None:
-    tasks = [enqueue(client, each, str(worker.folder)) for each in KINDS.values()]
+    tasks = [enqueue(client, each, str(worker.directory)) for each in KINDS.values()]
     worker.start_and_wait("jobs:app", "--processes", "2")
     wait_until(lambda: len(worker.marks("began")) == 3)
     below = worker.pids()[1:]
@@ -226,7 +228,7 @@ def test_worker_processes_whose_parent_is_gone_drain_and_end(
 
 def test_orphans_are_reaped_as_process_1_must(worker: WorkerCommand, client: Client) -> None:
     worker.start_and_wait("jobs:app", as_reaper=True)
-    enqueue(client, jobs.leave_an_orphan, str(worker.folder))
+    enqueue(client, jobs.leave_an_orphan, str(worker.directory))
     wait_until(lambda: worker.marks("left-"))
     orphan = int(worker.marks("left-")[0].split()[0].removeprefix("left-"))
     wait_until(lambda: not exists(orphan))
@@ -235,16 +237,14 @@ def test_orphans_are_reaped_as_process_1_must(worker: WorkerCommand, client: Cli
 # ---------------------------------------------------------------- hangs
 
 
-def test_a_thread_that_hangs_fails_its_task_and_costs_no_other(
-    worker: WorkerCommand, client: Client
-) -> None:
+def test_hanging_thread_fails_only_its_own_task(worker: WorkerCommand, client: Client) -> None:
     worker.start_and_wait()
     (before,) = worker.worker_pids()
-    neighbour = enqueue(client, jobs.hold, str(worker.folder))
+    neighbour = enqueue(client, jobs.hold, str(worker.directory))
     wait_until(lambda: worker.marks("began"))
     task = enqueue(client, jobs.hang, timeout_ms=200)
     wait_until(lambda: worker.events("worker_gives_up"))
-    assert client.task(task.id).state is TaskState.LEASED, "no second attempt runs beside it"
+    assert client.task(task.id).state is TaskState.LEASED, "no second attempt runs concurrently"
     worker.open_gate()
     wait_until(lambda: worker.worker_pids() not in ([before], []))
     status = client.task(task.id)
@@ -257,18 +257,18 @@ def test_a_thread_that_hangs_fails_its_task_and_costs_no_other(
 
 
 @pytest.mark.parametrize("task", [jobs.hang_in_thread, jobs.hang_on_the_loop])
-def test_code_that_hangs_keeps_no_worker_from_stopping(
+def test_hanging_code_does_not_prevent_a_stop(
     worker: WorkerCommand, client: Client, task: Task[..., Any]
 ) -> None:
-    made = enqueue(client, task, str(worker.folder))
+    made = enqueue(client, task, str(worker.directory))
     worker.start_and_wait()
     wait_until(lambda: worker.marks("began"))
     worker.send(signal.SIGTERM)
     wait_until(lambda: worker.events("worker_process_drains"))
-    began = time.monotonic()
+    started_at = time.monotonic()
     worker.send(signal.SIGTERM)
     assert worker.wait(30) == 0
-    assert time.monotonic() - began < 15
+    assert time.monotonic() - started_at < 15
     status = client.task(made.id)
     assert (status.state, status.attempts) == (TaskState.READY, 0), worker.log
 
@@ -277,7 +277,7 @@ def test_code_that_hangs_keeps_no_worker_from_stopping(
 
 
 def test_no_more_tasks_of_a_queue_run_than_its_limit(worker: WorkerCommand, client: Client) -> None:
-    tasks = [enqueue(client, jobs.overlap, str(worker.folder)) for _ in range(20)]
+    tasks = [enqueue(client, jobs.overlap, str(worker.directory)) for _ in range(20)]
     others = [enqueue(client, jobs.version) for _ in range(20)]
     worker.start_and_wait("jobs:app", "-q", "default", "-q", "narrow:2", "-c", "8")
     wait_until(lambda: all(is_done(client, each) for each in (*tasks, *others)))
@@ -292,7 +292,7 @@ def test_modules_that_the_app_does_not_import_are_included(
     worker: WorkerCommand, client: Client
 ) -> None:
     code = "from raftq import shared_task\n@shared_task(execution='process')\ndef far(): return 7\n"
-    (worker.folder / "far_away.py").write_text(code)
+    (worker.directory / "far_away.py").write_text(code)
     worker.start_and_wait("jobs:app", "--include", "far_away")
     payload = envelope.pack("far", [], {}, envelope.Extras(module="far_away"))
     task = client.enqueue("default", payload)
@@ -300,14 +300,14 @@ def test_modules_that_the_app_does_not_import_are_included(
     assert client.task(task.id).result == b"\x07"
 
 
-def test_a_hangup_loads_the_code_anew_and_costs_no_run(
+def test_sighup_reloads_the_code_without_interrupting_attempts(
     worker: WorkerCommand, client: Client
 ) -> None:
     worker.start_and_wait("jobs:app", "--processes", "2")
-    running = enqueue(client, jobs.hold, str(worker.folder))
+    running = enqueue(client, jobs.hold, str(worker.directory))
     wait_until(lambda: worker.marks("began") and len(worker.events("worker_ready")) == 2)
     old = set(worker.worker_pids())
-    source = worker.folder / "jobs.py"
+    source = worker.directory / "jobs.py"
     text = source.read_text()
     source.write_text(text.replace('VERSION = "first"', 'VERSION = "the second'))
     worker.send(signal.SIGHUP)
@@ -333,7 +333,7 @@ def test_changed_code_is_loaded_and_broken_code_is_waited_for(
     worker: WorkerCommand, client: Client
 ) -> None:
     worker.start_and_wait("jobs:app", "--reload")
-    source = worker.folder / "jobs.py"
+    source = worker.directory / "jobs.py"
     text = source.read_text()
     source.write_text(text.replace('VERSION = "first"', 'VERSION = "the second'))
     wait_until(lambda: worker.events("worker_waits"))

@@ -11,8 +11,8 @@ from uuid import uuid4
 import pytest
 from tests.support.clusters import ENVIRONMENT, wait_until
 
-from raftq.cli.local_cluster import LocalCluster
 from raftq.client import Client, TaskState
+from raftq.local_cluster import LocalCluster
 
 PROGRAM = Path(__file__).with_name("program.py")
 
@@ -26,15 +26,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
 class Workers:
     """Worker programs of one queue, ended with the test."""
 
-    def __init__(self, cluster: LocalCluster, folder: Path) -> None:
+    def __init__(self, cluster: LocalCluster, directory: Path) -> None:
         self.cluster = cluster
         self.queue = f"q-{uuid4().hex}"
-        self.folder = folder
+        self.directory = directory
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, addresses: str) -> subprocess.Popen[bytes]:
         """Start a worker that knows these addresses."""
-        path = self.folder / f"{len(self.processes)}.txt"
+        path = self.directory / f"{len(self.processes)}.txt"
         process = subprocess.Popen(
             [sys.executable, str(PROGRAM), addresses, self.queue, str(path)], env=ENVIRONMENT
         )
@@ -42,9 +42,11 @@ class Workers:
         return process
 
     def runs(self) -> list[str]:
-        """Return a line for each run that was begun."""
+        """Return a line for each attempt that started."""
         return [
-            line for path in sorted(self.folder.iterdir()) for line in path.read_text().splitlines()
+            line
+            for path in sorted(self.directory.iterdir())
+            for line in path.read_text().splitlines()
         ]
 
     def end(self) -> None:
@@ -78,7 +80,7 @@ def test_workers_on_different_nodes_do_all_tasks_while_the_leader_is_killed(
         for task, payload in zip(tasks, payloads, strict=True):
             status = client.task(task.id)
             assert (status.state, status.result) == (TaskState.DONE, payload)
-            assert (status.failures, status.crashes) == (0, 0), "no attempt was burnt"
+            assert (status.failures, status.crashes) == (0, 0), "no attempt was used up"
         leader.start()
         cluster.wait_ready(60)
     for process in workers.processes:
@@ -87,7 +89,7 @@ def test_workers_on_different_nodes_do_all_tasks_while_the_leader_is_killed(
 
 
 @pytest.mark.parametrize("number", range(3))
-def test_sigterm_gives_the_lease_of_a_long_task_back_and_burns_no_attempt(
+def test_sigterm_requeues_a_long_task_and_uses_no_attempt(
     cluster: LocalCluster, workers: Workers, number: int
 ) -> None:
     process = workers.start(cluster.nodes[number].native)
@@ -96,9 +98,9 @@ def test_sigterm_gives_the_lease_of_a_long_task_back_and_burns_no_attempt(
         wait_until(workers.runs)
         process.send_signal(signal.SIGTERM)
         process.send_signal(signal.SIGTERM)
-        began = time.monotonic()
+        started_at = time.monotonic()
         (lease,) = client.lease(workers.queue, worker="heir", wait=20)
-        assert (lease.attempt, time.monotonic() - began < 10) == (1, True)
+        assert (lease.attempt, time.monotonic() - started_at < 10) == (1, True)
         assert process.wait(30) == 0
         assert client.requeue(lease.token) is TaskState.READY
 
@@ -115,7 +117,9 @@ def test_sigterm_to_a_polling_worker_strands_no_task(
         task = client.enqueue(workers.queue, b"second")
         assert process.wait(30) == 0
         state = client.task(task.id).state
-        assert state in (TaskState.READY, TaskState.DONE), "and not leased by nobody"
+        assert state in (TaskState.READY, TaskState.DONE), (
+            "it must not stay leased to a stopped worker"
+        )
 
 
 def test_a_killed_workers_task_is_run_by_another(cluster: LocalCluster, workers: Workers) -> None:

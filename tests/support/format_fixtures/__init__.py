@@ -1,1 +1,1 @@
-"""Files of the present format for the versions to come: see storage/DESIGN.md."""
+"""Writes fixtures of the current format for future versions to read; see storage/DESIGN.md."""

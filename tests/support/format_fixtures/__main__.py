@@ -1,7 +1,7 @@
-"""Write the fixture of the present format: `python -m tests.support.format_fixtures`.
+"""Write the fixture of the current format: `python -m tests.support.format_fixtures`.
 
-To be run once, when nothing of a format changes any more before it is released; a fixture that is
-committed is never written again. It refuses a folder that exists.
+Run it once, when the format is final. A committed fixture is never rewritten, so this fails if the
+directory exists.
 """
 
 from pathlib import Path
@@ -13,6 +13,6 @@ from raftq.protocol.versions import SNAPSHOT_FORMAT_VERSION
 FIXTURES = Path(__file__).parents[2] / "fixtures"
 
 if __name__ == "__main__":
-    folder = FIXTURES / f"format_{SNAPSHOT_FORMAT_VERSION}"
-    writing.run(folder, story.before_the_snapshot, story.after_the_snapshot)
-    print(folder)
+    directory = FIXTURES / f"format_{SNAPSHOT_FORMAT_VERSION}"
+    writing.run(directory, story.before_the_snapshot, story.after_the_snapshot)
+    print(directory)

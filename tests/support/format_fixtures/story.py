@@ -1,26 +1,29 @@
-"""A story in which every kind of task, key, limit and schedule has its part.
+"""A scenario that uses every kind of task, key, limit and schedule.
 
-Whoever adds something to the formats adds it here, before the fixture of the new format is written.
+Add each new part of a format here before you write the fixture of that format.
 """
 
 from collections.abc import Sequence
 
-from tests.support.format_fixtures.writing import Tell, payload, task_id
+from tests.support.format_fixtures.writing import Propose, payload, task_id
 
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
     AckItem,
     Cancel,
+    Checkpoint,
     Command,
     Confirm,
     DeleteQueue,
     Enqueue,
+    EnqueuePart,
     Extend,
     ExtendItem,
     Fail,
     FailItem,
     FireSchedule,
+    GroupSetQueue,
     Lease,
     Requeue,
     RequeueItem,
@@ -28,9 +31,24 @@ from raftq.protocol.commands import (
     SetQueue,
     SetQuota,
     SetSchedule,
+    Signal,
+    StepTime,
+    Suspend,
+    SuspendItem,
     Sweep,
+    WorkerLease,
 )
 from raftq.protocol.fields import BackoffKind, OnConflict, OnParentFailure, Overlap, SweepAction
+from raftq.protocol.groups import (
+    GroupEntry,
+    GroupState,
+    PreferLeader,
+    PutGroup,
+    SpreadQueue,
+    SpreadSettings,
+)
+from raftq.protocol.history import RetryTask
+from raftq.protocol.idempotency import key_from_caller
 from raftq.protocol.options import (
     Backoff,
     KeyLimit,
@@ -48,13 +66,14 @@ from raftq.protocol.values import AddToValue, SetValue
 
 HOUR_MS = 3_600_000
 TICK_AT_MS = 2_000_000_000_000
-"""Of the schedules: far away, so that only the story fires them."""
+"""The schedules' tick is far in the future, so that only this scenario fires them."""
 LEASE_MS = limits.LEASE_MS_MAX // 2
+_DEBOUNCED = TaskOptions(debounce_key="document 7", debounce_max_ms=HOUR_MS)
 
 
-async def _do(tell: Tell, *commands: Command) -> None:
+async def _do(propose: Propose, *commands: Command) -> None:
     for command in commands:
-        reply = await tell(command)
+        reply = await propose(command)
         assert not isinstance(reply, Rejected), (command, reply)
 
 
@@ -62,44 +81,54 @@ def _new(number: int, options: TaskOptions | None = None, *, priority: int = 5) 
     return NewTask(task_id(number), payload(number), priority, options=options)
 
 
-async def _lease(tell: Tell, queue: str, count: int, request: str) -> list[int]:
+async def _lease(propose: Propose, queue: str, count: int, request: str) -> list[int]:
     """Lease tasks and return their tokens."""
-    reply = await tell(Lease([queue], count, LEASE_MS, "worker@host", request))
+    reply = await propose(Lease([queue], count, LEASE_MS, "worker@host", request))
     assert isinstance(reply, Leased) and len(reply.leases) == count, (queue, reply)
     return [lease.token for lease in reply.leases]
 
 
-async def before_the_snapshot(tell: Tell) -> None:
-    """What the snapshot holds."""
-    await _plain(tell)
-    await _keys(tell)
-    await _families(tell)
-    await _settings(tell)
-    await _names(tell)
+async def before_the_snapshot(propose: Propose) -> None:
+    """Create the snapshot's contents."""
+    await _plain(propose)
+    await _keys(propose)
+    await _families(propose)
+    await _settings(propose)
+    await _names(propose)
+    await _durable(propose)
+    await _groups(propose)
     await _do(
-        tell,
-        Bind("hears", "orders.*"),
-        Bind("hears", "#", options=TaskOptions(name="audit")),
-        SetQueue("hears", QueueChanges(expires_unused_ms=HOUR_MS)),
+        propose,
+        Bind("subscriber", "orders.*"),
+        Bind("subscriber", "#", options=TaskOptions(name="audit")),
+        SetQueue("subscriber", QueueChanges(expires_unused_ms=HOUR_MS)),
         Publish("orders.created", _new(80)),
         SetValue("result", HOUR_MS, b"7"),
         AddToValue("counter", 3, 0),
+        Enqueue("timestamp", [NewTask(task_id(82), payload(82), not_before_at_ms=TICK_AT_MS)]),
+        StepTime(0, expected_ms=5_000),
     )
+    await propose(AddToValue("counter", 1, 0), mark=key_from_caller(b"chosen by the caller"))
 
 
-async def after_the_snapshot(tell: Tell) -> None:
-    """What the journal holds: more tasks, and moves of tasks of the snapshot."""
-    await _do(tell, Enqueue("plain", _plain_tasks(range(10, 13))))
-    ready, given_back = await _lease(tell, "plain", 2, "behind-the-snapshot")
+async def after_the_snapshot(propose: Propose) -> None:
+    """Create the journal's contents: more tasks, and changes to the snapshot's tasks."""
+    await _do(propose, Enqueue("plain", _plain_tasks(range(10, 13))))
+    ready, requeued = await _lease(propose, "plain", 2, "behind-the-snapshot")
     await _do(
-        tell,
+        propose,
         Ack([AckItem(ready, b"late")]),
-        Requeue([RequeueItem(given_back, HOUR_MS)]),
+        Requeue([RequeueItem(requeued, HOUR_MS)]),
         Enqueue("later", [NewTask(task_id(13), payload(13), not_before_at_ms=TICK_AT_MS)]),
         Confirm([task_id(45)]),
         Publish("orders.paid", _new(81)),
+        WorkerLease(["subscriber"], 2, LEASE_MS, "worker@host", "with-prefetch", 1),
         Cancel([task_id(44)]),
+        Signal(task_id(91), "approved", b"by accounting"),
+        RetryTask(task_id(93), from_step="ship"),
+        Enqueue("debounced", [_new(102, _DEBOUNCED)]),
         Sweep(SweepAction.MOVE, TaskFilter(queue="later"), tasks_max=1, to_queue="moved"),
+        GroupSetQueue("spread", QueueChanges(paused=True)),
     )
 
 
@@ -107,33 +136,33 @@ def _plain_tasks(numbers: Sequence[int]) -> list[NewTask]:
     return [_new(number) for number in numbers]
 
 
-async def _plain(tell: Tell) -> None:
-    """Plain tasks: done, failed, given back, leased, dead, ready and scheduled."""
-    await _do(tell, Enqueue("plain", _plain_tasks(range(1, 8))))
-    done, failed, given_back, leased = await _lease(tell, "plain", 4, "first")
+async def _plain(propose: Propose) -> None:
+    """Plain tasks: done, failed, requeued, leased, dead, ready and scheduled."""
+    await _do(propose, Enqueue("plain", _plain_tasks(range(1, 8))))
+    done, failed, requeued, leased = await _lease(propose, "plain", 4, "first")
     await _do(
-        tell,
+        propose,
         Ack([AckItem(done, b"result")]),
         Fail([FailItem(failed, "broken")]),
-        Requeue([RequeueItem(given_back)]),
+        Requeue([RequeueItem(requeued)]),
         Extend([ExtendItem(leased, 2 * LEASE_MS, b"half")]),
         Enqueue("plain", [NewTask(task_id(8), payload(8), 0, attempts_max=1)]),
     )
-    (dying,) = await _lease(tell, "plain", 1, "dying")
+    (dying,) = await _lease(propose, "plain", 1, "dying")
     await _do(
-        tell,
+        propose,
         Fail([FailItem(dying, "beyond repair")]),
         Enqueue("later", [NewTask(task_id(9), payload(9), 3, HOUR_MS)]),
     )
 
 
-async def _keys(tell: Tell) -> None:
-    """Unique, order, limit and fair keys: those who have them, and those who wait."""
+async def _keys(propose: Propose) -> None:
+    """Unique, order, limit and fair keys, with holders and waiting tasks."""
     backoff = Backoff(5_000, BackoffKind.LINEAR, HOUR_MS, 10)
     in_order = TaskOptions(order_key="account 7", backoff=backoff, crashes_max=2)
     limited = TaskOptions(limit_key="printer")
     await _do(
-        tell,
+        propose,
         SetLimit("printer", KeyLimit(concurrency=1)),
         SetLimit("mail", KeyLimit(rate=Rate(10, 60_000, 5))),
         Enqueue("ordered", [_new(number, in_order) for number in (20, 21, 22)]),
@@ -144,41 +173,41 @@ async def _keys(tell: Tell) -> None:
         Enqueue("unique", [_new(31, TaskOptions(unique_key="daily"))]),
         Enqueue("unique", [_new(32, TaskOptions(unique_key="hour", unique_ms=HOUR_MS))]),
     )
-    await _lease(tell, "fair", 1, "fair")
-    await _lease(tell, "ordered", 1, "ordered")
-    await _lease(tell, "limited", 2, "limited")  # One of `printer` and one of `mail`; two park.
+    await _lease(propose, "fair", 1, "fair")
+    await _lease(propose, "ordered", 1, "ordered")
+    await _lease(propose, "limited", 2, "limited")  # One of `printer` and one of `mail`; two park.
     replacing = TaskOptions(unique_key="daily", on_conflict=OnConflict.REPLACE)
-    await _do(tell, Enqueue("unique", [_new(33, replacing)]))
+    await _do(propose, Enqueue("unique", [_new(33, replacing)]))
 
 
-async def _families(tell: Tell) -> None:
-    """Parents and children, prepared tasks, and every end."""
+async def _families(propose: Propose) -> None:
+    """Parents and children, prepared tasks, and every final state."""
     children = TaskOptions(depends_on=[task_id(40), task_id(41)])
     waiting = TaskOptions(depends_on=[task_id(8)], on_parent_failure=OnParentFailure.WAIT)
     prepared = TaskOptions(confirm_within_ms=HOUR_MS, check_queue="checks")
     await _do(
-        tell,
+        propose,
         Enqueue("family", [_new(40), _new(41), _new(42, children), _new(43, waiting)]),
         Enqueue("prepared", [_new(44, prepared), _new(45, prepared)]),
         Enqueue("ends", [_new(46, TaskOptions(expires_after_ms=1))]),
         Enqueue("ends", [_new(47, TaskOptions(expires_after_ms=HOUR_MS)), _new(48), _new(49)]),
         Enqueue("checked", [_new(50, TaskOptions(confirm_within_ms=1, check_queue="checks"))]),
     )
-    (parent,) = await _lease(tell, "family", 1, "parent")
-    _, done = await _lease(tell, "ends", 2, "ends")  # The first one is cancelled below.
+    (parent,) = await _lease(propose, "family", 1, "parent")
+    _, done = await _lease(propose, "ends", 2, "ends")  # The first one is cancelled below.
     await _do(
-        tell,
+        propose,
         Ack([AckItem(parent, b"for the child")]),
         Ack([AckItem(done)]),
         Cancel([task_id(47)]),
         Enqueue("gone", [_new(51, TaskOptions(result_ttl_ms=1))]),
         Enqueue("gone", [_new(52, TaskOptions(result_ttl_ms=HOUR_MS // 2))]),
     )
-    tokens = await _lease(tell, "gone", 2, "gone")
-    await _do(tell, Ack([AckItem(token, b"x") for token in tokens]))
+    tokens = await _lease(propose, "gone", 2, "gone")
+    await _do(propose, Ack([AckItem(token, b"x") for token in tokens]))
 
 
-async def _settings(tell: Tell) -> None:
+async def _settings(propose: Propose) -> None:
     """Settings of queues, the quota, and schedules."""
     settings = QueueChanges(
         paused=True,
@@ -194,28 +223,68 @@ async def _settings(tell: Tell) -> None:
     )
     often = Schedule("often", payload(61), every_ms=60_000, jitter_ms=500, paused=True)
     await _do(
-        tell,
+        propose,
         SetQueue("set", settings),
         Enqueue("set", [_new(53)]),
         SetQueue("fair", QueueChanges(fair_weights={"a": 3})),
         SetQuota(Quota(tasks_max=1_000_000, enqueue_rate=Rate(1_000, 1_000, 500))),
         SetSchedule("often", often, TICK_AT_MS),
     )
-    reply = await tell(SetSchedule("nightly", nightly, TICK_AT_MS))
+    reply = await propose(SetSchedule("nightly", nightly, TICK_AT_MS))
     assert isinstance(reply, Done) and reply.is_changed
     fire = FireSchedule("nightly", reply.index, TICK_AT_MS, TICK_AT_MS + 60_000, _new(60))
-    await _do(tell, fire)
+    await _do(propose, fire)
 
 
-async def _names(tell: Tell) -> None:
+async def _names(propose: Propose) -> None:
     """Tasks with names, done, dead and waiting; a deleted queue."""
     named = [_new(number, TaskOptions(name="invoice")) for number in (71, 72)]
     call = NewTask(task_id(70), b"\x94\x01\xa4send\x90\x80")
-    await _do(tell, Enqueue("named", [call, *named]), SetQueue("typo", QueueChanges(paused=True)))
-    done, dead = await _lease(tell, "named", 2, "named")
     await _do(
-        tell,
+        propose, Enqueue("named", [call, *named]), SetQueue("typo", QueueChanges(paused=True))
+    )
+    done, dead = await _lease(propose, "named", 2, "named")
+    await _do(
+        propose,
         Ack([AckItem(done, b"\x05")]),
         Fail([FailItem(dead, "no such customer", is_final=True)]),
         DeleteQueue("typo"),
+    )
+
+
+async def _durable(propose: Propose) -> None:
+    """Steps, each kind of wait, unread signals, resumable tasks and debounced calls."""
+    await _do(propose, Enqueue("durable", _plain_tasks(range(90, 95))))
+    sleeper, approval, parent, dead, other = await _lease(propose, "durable", 5, "durable")
+    await _do(
+        propose,
+        Suspend([SuspendItem(sleeper, "cool-off", until_ms=TICK_AT_MS)]),
+        Suspend([SuspendItem(approval, "approval", HOUR_MS, signals=["approved", "rejected"])]),
+        Checkpoint(parent, "start", b"", [EnqueuePart("children", _plain_tasks([95, 96]))]),
+        Suspend([SuspendItem(parent, "join", tasks=[task_id(95), task_id(96)])]),
+        Checkpoint(dead, "charge", b"receipt"),
+        Checkpoint(dead, "ship", b"parcel"),
+        Enqueue("resumable", [_new(97, TaskOptions(depends_on=[task_id(93)]))]),
+        Enqueue("resumable", [_new(98, TaskOptions(depends_on=[task_id(94), task_id(97)]))]),
+        Fail([FailItem(each, "outage", is_final=True) for each in (dead, other)]),
+        Signal(task_id(95), "unread", b"early"),
+        Signal(task_id(96), "unread", b"early"),
+        Enqueue("debounced", [_new(number, _DEBOUNCED) for number in (100, 101)]),
+    )
+    (child,) = await _lease(propose, "children", 1, "child")
+    await _do(propose, Ack([AckItem(child, b"for the parent")]))
+
+
+async def _groups(propose: Propose) -> None:
+    """A home group with a spread queue, a preferred leader, and a retired extra group.
+
+    Readers of the fixture would try to connect to a group that is not retired.
+    """
+    retired = GroupEntry(1, "extra", ["127.0.0.1:1"], GroupState.RETIRED)
+    await _do(
+        propose,
+        SpreadQueue(SpreadSettings("spread", 0)),
+        PutGroup("installation", retired),
+        GroupSetQueue("spread", QueueChanges(attempts_max=2)),
+        PreferLeader("n1"),
     )

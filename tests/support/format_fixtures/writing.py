@@ -1,4 +1,4 @@
-"""What a node leaves when a story was told to it: its data folder, a backup, and what it knew."""
+"""Runs a scenario on a node, and saves its data directory, a backup and the expected state."""
 
 import asyncio
 import shutil
@@ -15,32 +15,29 @@ from raftq.consensus.replica import RaftReplica
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
 from raftq.protocol import limits
-from raftq.protocol.commands import Command
 from raftq.protocol.replies import CommandReply
 from raftq.storage.backups import write_backup
 from raftq.storage.files import RealFiles
 
-Tell = Callable[[Command], Awaitable[CommandReply]]
-Story = Callable[[Tell], Awaitable[None]]
+Propose = Callable[..., Awaitable[CommandReply]]
+Story = Callable[[Propose], Awaitable[None]]
 
 NODE: Final = "n1"
 FORGOTTEN: Final = 51
-"""The task of the story whose outcome is kept for the shortest time."""
+"""The scenario's task whose outcome is evicted first."""
 _LEFT_OUT: Final = ("lock",)
 
 
 def task_id(number: int) -> bytes:
-    """Return the id of the story's task of a number, from 1."""
     return number.to_bytes(16, "big")
 
 
 def payload(number: int) -> bytes:
-    """Return the payload of the story's task of a number."""
     return b"payload of task %d" % number
 
 
 class Fixture(msgspec.Struct):
-    """What the version that wrote the files knew."""
+    """The state as the version that wrote the files saw it."""
 
     state_hash: str
     index: int
@@ -50,9 +47,9 @@ class Fixture(msgspec.Struct):
     queues: dict[str, dict[str, int]]
 
 
-async def write(folder: Path, before: Story, after: Story) -> None:
-    """Tell a story to a node that writes a snapshot in the middle of it; keep what it leaves."""
-    folder.mkdir(parents=True)
+async def write(directory: Path, before: Story, after: Story) -> None:
+    """Run a scenario with a snapshot in the middle, and save the resulting files."""
+    directory.mkdir(parents=True)
     with tempfile.TemporaryDirectory() as room:
         group = Group(Path(room), 1)
         try:
@@ -61,21 +58,21 @@ async def write(folder: Path, before: Story, after: Story) -> None:
             await until(lambda: replica.machine.cluster_id is not None, "the cluster's id")
             await before(group.propose)
             snapshot_index = replica.view().applied_index
-            replica.parts.engine.request_snapshot()
-            await until(lambda: replica.parts.snapshotter.written_total == 1, "a snapshot")
+            replica.engine.request_snapshot()
+            await until(lambda: replica.snapshotter.written_total == 1, "a snapshot")
             await after(group.propose)
             await until(
                 lambda: replica.machine.was_forgotten(task_id(FORGOTTEN)),
                 "a task is forgotten",
                 2 * limits.RETRY_MEMORY_MS / 1_000,
             )
-            _write_backup(folder / "state.backup", replica)
+            _write_backup(directory / "state.backup", replica)
             expected = _expected(replica.machine, replica.view().applied_index, snapshot_index)
-            (folder / "expected.json").write_bytes(msgspec.json.encode(expected) + b"\n")
+            (directory / "expected.json").write_bytes(msgspec.json.encode(expected) + b"\n")
         finally:
             await group.stop()
         kept = shutil.ignore_patterns(*_LEFT_OUT)
-        shutil.copytree(group.members[NODE].folder, folder / NODE, ignore=kept)
+        shutil.copytree(group.members[NODE].directory, directory / NODE, ignore=kept)
 
 
 def _write_backup(path: Path, replica: RaftReplica) -> None:
@@ -96,6 +93,5 @@ def _expected(machine: Machine, index: int, snapshot_index: int) -> Fixture:
     return Fixture(machine.state_hash, index, snapshot_index, tasks, queues)
 
 
-def run(folder: Path, before: Story, after: Story) -> None:
-    """Write a fixture."""
-    asyncio.run(write(folder, before, after))
+def run(directory: Path, before: Story, after: Story) -> None:
+    asyncio.run(write(directory, before, after))

@@ -1,4 +1,4 @@
-"""Cancel, confirm, edit, sweep, and what somebody sets."""
+"""Cancel, confirm, edit, bulk actions and settings."""
 
 from msgspec import UNSET, structs
 from tests.support.model import limit_keys, moves
@@ -10,12 +10,12 @@ from tests.support.model.world import (
     DEAD,
     DONE,
     EXPIRED,
+    FOR_GOOD,
     LEASED,
     READY,
     WAITING,
     SlowLimit,
     SlowTask,
-    SlowUnique,
     World,
 )
 
@@ -35,14 +35,13 @@ def cancel(world: World, task_id: bytes) -> SettledTask:
         return UNKNOWN
     if task.state in (DONE, EXPIRED):
         return SettledTask(task.state, "conflict")
-    if task.state is not CANCELLED:
+    if not task.is_final:
         moves.cancel(world, task)
-        moves.tell_children(world)
+        moves.notify_children(world)
     return SettledTask(CANCELLED)
 
 
 def confirm(world: World, task_id: bytes) -> SettledTask:
-    """Let a prepared task go on."""
     task = world.find_over(task_id)
     if task is None:
         return UNKNOWN
@@ -66,7 +65,7 @@ def confirm(world: World, task_id: bytes) -> SettledTask:
 
 
 def time_is_up(world: World, task: SlowTask) -> None:
-    """The time in which a task had to be started or confirmed is over."""
+    """Handle a task whose expiry or confirmation deadline has been reached."""
     check_queue = task.options.check_queue
     take_out(world, task)
     if check_queue is None or 0 < task.expires_at_ms <= world.wall_now_ms:
@@ -86,7 +85,7 @@ def move(world: World, task: SlowTask, to_queue: str) -> None:
 
 
 def edit(world: World, command: Edit) -> Settled | Rejected:
-    """Change when or how soon a task that waits is run."""
+    """Change the start time or priority of a waiting task."""
     if command.delay_ms is not None and command.not_before_at_ms is not None:
         return Rejected("invalid_request", "")
     if (command.not_before_at_ms or 0) - world.wall_now_ms > limits.DELAY_MS_MAX:
@@ -103,7 +102,7 @@ def edit(world: World, command: Edit) -> Settled | Rejected:
     if command.not_before_at_ms is not None:
         not_before_at_ms = command.not_before_at_ms
     is_put_off = command.delay_ms is not None or command.not_before_at_ms is not None
-    if is_put_off and task.home_queue is not None:  # Its check goes on as it would have.
+    if is_put_off and task.home_queue is not None:  # Its check is not postponed.
         task.home_not_before_at_ms = not_before_at_ms
         not_before_at_ms = task.not_before_at_ms
     if (priority, not_before_at_ms) == (task.priority, task.not_before_at_ms):
@@ -121,7 +120,7 @@ def edit(world: World, command: Edit) -> Settled | Rejected:
 
 
 def matches(task: SlowTask, wanted: TaskFilter) -> bool:
-    """Tell whether a task is one of those that a filter describes."""
+    """Return whether a task matches a filter."""
     options = task.options
     newest = task.history[-1].error if task.history else ""
     return all(
@@ -142,18 +141,19 @@ def matches(task: SlowTask, wanted: TaskFilter) -> bool:
 
 
 def sweep(world: World, command: Sweep) -> Swept | Rejected:
-    """Do one thing with many tasks."""
+    """Apply a bulk action."""
     is_new = command.to_queue is not None and world.queue(command.to_queue) is None
     is_move = command.action is SweepAction.MOVE
     if is_move and (not command.to_queue or (is_new and len(world.queues) >= limits.QUEUES_MAX)):
         return Rejected("invalid_request", "")
     until = command.until or world.last_number
     changed, looked_at, last = 0, 0, command.after
-    for task in world.where(lambda each: command.after < each.number <= until):
+    page = world.where(lambda each: command.after < each.number <= until)
+    for task in [each for each in page if command.filter.queue in (None, each.queue)]:
         looked_at, last = looked_at + 1, task.number
         if matches(task, command.filter):
             changed += _sweep_one(world, task, command)
-            moves.tell_children(world)
+            moves.notify_children(world)
         if changed == command.tasks_max or looked_at == limits.TASKS_LOOKED_AT_MAX:
             return Swept(changed, last, until, world.index)
     return Swept(changed, None, until, world.index)
@@ -163,6 +163,9 @@ def _sweep_one(world: World, task: SlowTask, command: Sweep) -> bool:
     match command.action:
         case SweepAction.CANCEL if task.state in (*WAITING, LEASED, DEAD):
             moves.cancel(world, task)
+        case SweepAction.CANCEL if task.is_resumable:
+            moves.cancel(world, task)
+            return False
         case SweepAction.DISCARD if task.state is DEAD:
             moves.cancel(world, task)
         case SweepAction.REDRIVE if task.state is DEAD:
@@ -192,14 +195,16 @@ def _move_waiting(world: World, task: SlowTask, to_queue: str) -> None:
         change(world, task, was, by)
 
 
-def redrive(world: World, task: SlowTask) -> bool:
-    """Let a dead task begin anew, unless another has its unique key."""
-    key = task.options.unique_key
-    holders = [each.number for each in world.uniques if each.key == key]
-    if key is not None and holders not in ([], [task.number]):
+def redrive(world: World, task: SlowTask, from_step: str | None = None) -> bool:
+    """Retry a dead task and resume its descendants, unless another task holds its unique key."""
+    if not moves.take_unique_key_again(world, task):
         return False
-    if key is not None and not holders and not task.options.unique_ms:
-        world.uniques.append(SlowUnique(key, task.number, task.new.id, 0))
+    if from_step is not None:
+        del task.steps[[each.name for each in task.steps].index(from_step) :]
+        task.restarts += 1
+    elif task.steps and task.steps[-1].kind in ("timeout", "tasks"):
+        task.steps.pop()
+    world.over.append(task)
     task.failures = task.crashes = task.finished_at_ms = 0
     pass_gates(world, task, 2)
     return True
@@ -209,7 +214,6 @@ def redrive(world: World, task: SlowTask) -> bool:
 
 
 def set_queue(world: World, command: SetQueue) -> Done | Rejected:
-    """Change settings of a queue."""
     if world.queue(command.queue) is None and len(world.queues) >= limits.QUEUES_MAX:
         return Rejected("invalid_request", "")
     is_new = world.queue(command.queue) is None or world.queue(command.queue).is_deleted
@@ -220,6 +224,10 @@ def set_queue(world: World, command: SetQueue) -> Done | Rejected:
     unused_ms = changes.pop("expires_unused_ms", queue.expires_unused_ms)
     if unused_ms != queue.expires_unused_ms:
         queue.expires_unused_ms, is_new = unused_ms, True
+        world.step()
+    history_ms = changes.pop("history_ms", queue.history_ms)
+    if history_ms != queue.history_ms:
+        queue.history_ms, is_new = history_ms, True
         world.step()
     before = queue.settings
     queue.settings = structs.replace(before, **changes)
@@ -235,19 +243,21 @@ def delete_queue(world: World, name: str) -> Done | Rejected:
     queue = world.queue(name)
     if queue is None or queue.is_deleted:
         return Done(False, world.index)
-    needed = [each.queue for each in world.tasks if each.is_live]
+    needed = [each.queue for each in world.tasks if each.state not in FOR_GOOD]
     if name in needed + [each.schedule.queue for each in world.schedules]:
         return Rejected("conflict", "")
+    for task in world.where(lambda each: each.queue == name and each.is_resumable):
+        moves.cancel(world, task)
+    moves.notify_children(world)
     set_queue(world, SetQueue(name, QueueChanges(**structs.asdict(QueueSettings()))))
     queue.is_deleted = True
-    queue.expires_unused_ms = None
+    queue.expires_unused_ms = queue.history_ms = None
     world.bindings = {key: each for key, each in world.bindings.items() if each.queue != name}
     world.step()
     return Done(True, world.index)
 
 
 def set_limit(world: World, command: SetLimit) -> Done | Rejected:
-    """Set or remove what holds for a limit key."""
     found = world.limit(command.key)
     if (found.limit if found else KeyLimit()) == command.limit:
         return Done(False, world.index)
@@ -266,7 +276,6 @@ def set_limit(world: World, command: SetLimit) -> Done | Rejected:
 
 
 def set_quota(world: World, quota: Quota) -> Done:
-    """Set the quota of the cluster."""
     is_changed = quota != world.quota
     if is_changed:
         world.step()

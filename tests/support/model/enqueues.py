@@ -1,17 +1,19 @@
-"""Enqueueing: what speaks against it is found first, then all tasks are created or none."""
+"""Enqueues: everything is validated first, and then all tasks are created or none."""
 
 from dataclasses import dataclass
 
 from msgspec import structs
+from tests.support.model import debounce
 from tests.support.model.buckets import SlowBucket
 from tests.support.model.moves import (
+    can_resume,
     cancel,
     cancels,
     depends,
     end,
     keeps_waiting,
+    notify_children,
     pass_gates,
-    tell_children,
 )
 from tests.support.model.world import (
     CANCELLED,
@@ -30,8 +32,8 @@ from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Enqueued, EnqueuedTask, Rejected
 
 
-class Refused(Exception):
-    """Something speaks against an enqueue."""
+class RejectedError(Exception):
+    """The enqueue is rejected."""
 
     def __init__(self, code: str, retry_after_ms: int = 0) -> None:
         super().__init__(code)
@@ -41,35 +43,34 @@ class Refused(Exception):
 
 @dataclass
 class Planned:
-    """What becomes of one task of an enqueue."""
+    """The plan for one task of an enqueue."""
 
     queue: str
     new: NewTask
     known: EnqueuedTask | None = None
-    """What is told of the task that was there before, if no task is created."""
+    """The response for the existing task, if no task is created."""
     same_as: bytes | None = None
     """The id of an earlier task of the same enqueue that has the unique key."""
 
     @property
     def is_created(self) -> bool:
-        """Tell whether a task is created."""
         return self.known is None and self.same_as is None
 
 
 def enqueue(world: World, parts: list[EnqueuePart]) -> Enqueued | Rejected:
-    """Do what a producer asks, or refuse it."""
+    """Execute or reject an enqueue."""
     try:
         plan = planned(world, parts)
         _check_quotas(world, plan)
-    except Refused as refused:
-        return Rejected(refused.code, "", refused.retry_after_ms)
+    except RejectedError as rejection:
+        return Rejected(rejection.code, "", rejection.retry_after_ms)
     _take_from_rates(world, plan)
     carry_out(world, plan)
-    tell_children(world)
-    return Enqueued([_answer(world, each) for each in plan], world.index)
+    notify_children(world)
+    return Enqueued([answer(world, each) for each in plan], world.index)
 
 
-def _answer(world: World, planned: Planned) -> EnqueuedTask:
+def answer(world: World, planned: Planned) -> EnqueuedTask:
     if planned.known is not None:
         return planned.known
     task = world.find(planned.same_as or planned.new.id)
@@ -85,11 +86,11 @@ def carry_out(world: World, plan: list[Planned]) -> None:
 
 
 def planned(
-    world: World, parts: list[EnqueuePart], ending: SlowTask | None = None
+    world: World, parts: list[EnqueuePart], ending: SlowTask | None = None, reserved_queues: int = 0
 ) -> list[Planned]:
-    """Return what becomes of each task; raise if something speaks against any of them.
+    """Return the plan for each task, and raise if any of them is rejected.
 
-    What `ending` gives up with its end is free for them.
+    The unique key of `ending` is available to them.
     """
     names = {part.queue for part in parts} | {
         new.options.check_queue
@@ -98,13 +99,13 @@ def planned(
         if new.options is not None and new.options.check_queue
     }
     known = {each.name for each in world.queues}
-    if names - known and len(names | known) > limits.QUEUES_MAX:
-        raise Refused("invalid_request")
+    if names - known and len(names | known) > limits.QUEUES_MAX + reserved_queues:
+        raise RejectedError("invalid_request")
     plan: list[Planned] = []
     for part in parts:
         for new in part.tasks:
             if any(each.new.id == new.id for each in plan):
-                raise Refused("invalid_request")
+                raise RejectedError("invalid_request")
             plan.append(_planned_one(world, part.queue, new, plan, ending))
     return plan
 
@@ -117,41 +118,54 @@ def _planned_one(
         is_same_queue = queue in (known.queue, known.first_queue, known.home_queue)
         is_same = is_same_queue and new.payload == known.new.payload
         if not is_same or known.state is None:
-            raise Refused("conflict")
+            raise RejectedError("conflict")
         return Planned(queue, new, EnqueuedTask(new.id, known.state, False))
     if new.not_before_at_ms - world.wall_now_ms > limits.DELAY_MS_MAX:
-        raise Refused("invalid_request")
+        raise RejectedError("invalid_request")
     if new.options is None:
         return Planned(queue, new)
     options = new.options
     if options.check_queue and not options.confirm_within_ms:
-        raise Refused("invalid_request")
+        raise RejectedError("invalid_request")
     if options.unique_ms and not options.unique_key:
-        raise Refused("invalid_request")
+        raise RejectedError("invalid_request")
+    has_others = options.unique_key or options.order_key or options.depends_on
+    if options.debounce_key and (has_others or options.confirm_within_ms):
+        raise RejectedError("invalid_request")
+    if options.debounce_max_ms and not options.debounce_key:
+        raise RejectedError("invalid_request")
     parents = _parents(world, new.id, options.depends_on, plan)
     new = structs.replace(new, options=structs.replace(options, depends_on=parents))
     return _with_unique_key(world, queue, new, plan, ending)
 
 
 def _parents(world: World, child: bytes, named: list[bytes], plan: list[Planned]) -> list[bytes]:
-    """Return the tasks that there will be for the ids that a child names."""
+    """Resolve the ids of a child's parents."""
     stands_for = {
         each.new.id: each.known.id if each.known else each.same_as or each.new.id for each in plan
     }
     parents = [stands_for.get(each, each) for each in named]
     if len(set(parents)) < len(parents):
-        raise Refused("invalid_request")
+        raise RejectedError("invalid_request")
     created = [each.new.id for each in plan if each.is_created]
     for parent in parents:
         if parent == child:
-            raise Refused("invalid_request")
+            raise RejectedError("invalid_request")
         if world.find(parent) is None and parent not in created:
-            raise Refused("unknown_task")
+            raise RejectedError("unknown_task")
+        if _is_debounced(world, parent, plan):
+            raise RejectedError("invalid_request")
         children = [each for each in world.tasks if depends(each, parent)]
         more = [each for each in plan if each.is_created and _names(each.new, parent)]
         if len(children) + len(more) >= limits.CHILDREN_MAX:
-            raise Refused("invalid_request")
+            raise RejectedError("invalid_request")
     return parents
+
+
+def _is_debounced(world: World, task_id: bytes, plan: list[Planned]) -> bool:
+    if task := world.find(task_id):
+        return task.debounce_key is not None
+    return any(x.new.id == task_id and x.new.options and x.new.options.debounce_key for x in plan)
 
 
 def _names(new: NewTask, parent: bytes) -> bool:
@@ -161,7 +175,7 @@ def _names(new: NewTask, parent: bytes) -> bool:
 def _with_unique_key(
     world: World, queue: str, new: NewTask, plan: list[Planned], ending: SlowTask | None
 ) -> Planned:
-    """Judge the unique key of a task, which may be taken by a task of the same enqueue."""
+    """Check the unique key of a task, which an earlier task of the same enqueue may hold."""
     assert new.options is not None
     key, policy = new.options.unique_key, new.options.on_conflict
     if key is None:
@@ -172,7 +186,7 @@ def _with_unique_key(
         if was_known or options is None or options.unique_key != key:
             continue
         if policy is not OnConflict.EXISTING:
-            raise Refused("key_taken")
+            raise RejectedError("key_taken")
         first = None if each.known else each.same_as or each.new.id
         return Planned(queue, new, each.known, first)
     taken = next((each for each in world.uniques if each.key == key), None)
@@ -183,8 +197,9 @@ def _with_unique_key(
         state = taken.ended_as if holder is None else holder.state
         assert state is not None
         return Planned(queue, new, EnqueuedTask(taken.task_id, state, False))
-    if policy is OnConflict.REJECT or (holder is not None and holder.state is LEASED):
-        raise Refused("key_taken")
+    is_between_steps = holder is not None and holder.state in WAITING and holder.is_mid_run
+    if policy is OnConflict.REJECT or is_between_steps or (holder and holder.state is LEASED):
+        raise RejectedError("key_taken")
     return Planned(queue, new)
 
 
@@ -215,13 +230,13 @@ def _check(
     more_bytes = sum(len(each.payload) for each in new)
     is_full = tasks_max is not None and len(live) + len(new) > tasks_max
     if is_full or (bytes_max is not None and held_bytes + more_bytes > bytes_max):
-        raise Refused("queue_full", limits.RETRY_AFTER_MS)
+        raise RejectedError("queue_full", limits.RETRY_AFTER_MS)
 
 
 def _check_rate(bucket: SlowBucket, count: int, now_ms: int) -> None:
     wait_ms = bucket.wait_ms(count, now_ms)
     if wait_ms:
-        raise Refused("rate_limited", wait_ms)
+        raise RejectedError("rate_limited", wait_ms)
 
 
 def _take_from_rates(world: World, plan: list[Planned]) -> None:
@@ -255,11 +270,15 @@ def _create(world: World, planned: Planned) -> SlowTask:
     task.is_unconfirmed = task.options.confirm_within_ms > 0
     if task.options.check_queue:
         world.queue_made(task.options.check_queue)
-    _take_unique_key(world, task)  # First: who loses the key ends before this task exists.
+    _take_unique_key(world, task)  # The previous holder ends before this task exists.
+    if task.options.debounce_key:
+        debounce.accept(world, task)
     world.tasks.append(task)
     parents = [each for each in world.tasks if each.new.id in task.options.depends_on]
-    task.waits_for = [each.new.id for each in parents if keeps_waiting(task, each)]
-    if any(cancels(task, each) for each in parents if not keeps_waiting(task, each)):
+    failed = [each for each in parents if cancels(task, each)]
+    task.waits_for = [x.new.id for x in parents if keeps_waiting(task, x) or cancels(task, x)]
+    if failed:
+        task.is_resumable = all(can_resume(task, each) for each in failed)
         end(world, task, CANCELLED)
     elif 0 < task.expires_at_ms <= now_ms:
         end(world, task, EXPIRED)

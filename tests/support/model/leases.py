@@ -1,10 +1,13 @@
-"""Who is given out next, what holds it back, and the granting."""
+"""Selects the next tasks, applies the limits, and grants leases."""
 
 from tests.support.model.limit_keys import is_free, is_gone, park
 from tests.support.model.lines import change, charge, first_of_line
+from tests.support.model.moves import end, notify_children, take_out
 from tests.support.model.world import (
+    EXPIRED,
     LEASED,
     READY,
+    SCHEDULED,
     SlowLease,
     SlowRequest,
     SlowTask,
@@ -12,12 +15,12 @@ from tests.support.model.world import (
 )
 
 from raftq.protocol import limits
-from raftq.protocol.commands import Lease
+from raftq.protocol.commands import Lease, WorkerLease
 from raftq.protocol.replies import Leased, LeasedTask
 
 
 def first_ready(world: World, queue: str) -> SlowTask | None:
-    """Return the task of a queue that is given out next, whatever the gates say."""
+    """Return the next task of a queue, ignoring limits."""
     heads = [
         head
         for priority in range(limits.PRIORITY_MAX + 1)
@@ -34,7 +37,7 @@ def first_ready(world: World, queue: str) -> SlowTask | None:
 
 
 def room(world: World, queue: str) -> int | None:
-    """Return how many tasks of a queue its own gates let through now; None is any number."""
+    """Return how many tasks the queue's own limits admit now, or None for any number."""
     settings = world.settings(queue)
     if settings.paused:
         return 0
@@ -57,7 +60,7 @@ def leasable(world: World, queue: str) -> int:
 
 
 def tokens_at_ms(world: World) -> list[int]:
-    """Return when tokens come that ready tasks of queues wait for."""
+    """Return the times at which rate-limited queues with ready tasks get a token."""
     now_ms = world.wall_now_ms
     instants: list[int] = []
     for queue in world.queues:
@@ -72,35 +75,74 @@ def tokens_at_ms(world: World) -> list[int]:
 
 
 def lease(world: World, command: Lease) -> Leased:
-    """Answer a lease call."""
     for request in world.requests:
         if (request.worker, request.request_id) == (command.worker, command.request_id):
             found = [holder(world, token) for token in request.tokens]
             return Leased([_leased(world, each) for each in found if each], is_repeat=True)
     granted: list[SlowTask] = []
     for queue in command.queues:
-        _lease_from(world, queue, command, granted)
+        may_continue = _lease_from(world, queue, command, granted)
+        notify_children(world)
+        if not may_continue:
+            break
     if granted:
         _remember(world, command, [task.token for task in granted])
     return Leased([_leased(world, task) for task in granted])
 
 
-def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask]) -> None:
-    """Grant tasks of one queue, until there is a reason to stop."""
+def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask]) -> bool:
+    """Grant tasks of one queue, and return whether later queues may be tried."""
     parked = 0
     while len(granted) < command.count and parked < limits.PARKED_PER_COMMAND_MAX:
         task = first_ready(world, queue)
         if task is None or room(world, queue) == 0:
-            return
-        if not is_free(world, task.limit_key):
+            return True
+        is_worker = isinstance(command, WorkerLease)
+        is_prefetch = is_worker and len(granted) >= command.count - command.prefetch
+        if is_prefetch and _queue_forbids_prefetch(world, queue):
+            return False
+        if _passes_over(world, task, takes_steps=is_worker and command.takes_steps):
             parked += 1
-            park(world, task)
             continue
+        crashed = task.crashes > 0 and task.history[-1].end in ("crashed", "lease ran out")
+        if is_prefetch and (crashed or _task_forbids_prefetch(world, task)):
+            return False
         payload_bytes = sum(len(each.new.payload) for each in [*granted, task])
         if granted and payload_bytes > limits.LEASE_REPLY_BYTES_MAX:
-            return
+            return True
         _grant(world, task, command)
         granted.append(task)
+        if is_worker and crashed:
+            return False
+    return True
+
+
+def _passes_over(world: World, task: SlowTask, *, takes_steps: bool) -> bool:
+    """Take a task from its line if this lease must not get it, and return whether it must not."""
+    if task.is_mid_run and not takes_steps:
+        take_out(world, task)
+        task.not_before_at_ms = world.wall_now_ms + limits.PASSED_OVER_MS
+        change(world, task, SCHEDULED)
+    elif 0 < task.expires_at_ms <= world.wall_now_ms:  # It has resumed too late.
+        take_out(world, task)
+        end(world, task, EXPIRED)
+    elif not is_free(world, task.limit_key):
+        park(world, task)
+    else:
+        return False
+    return True
+
+
+def _queue_forbids_prefetch(world: World, queue: str) -> bool:
+    settings = world.settings(queue)
+    is_limited = (settings.rate, settings.concurrency) != (None, None)
+    return is_limited or settings.crashes_max < limits.CRASHES_MAX
+
+
+def _task_forbids_prefetch(world: World, task: SlowTask) -> bool:
+    options = task.options
+    has_deadline = options.expires_at_ms or options.expires_after_ms
+    return bool(has_deadline or options.crashes_max or world.limit(options.limit_key))
 
 
 def _grant(world: World, task: SlowTask, command: Lease) -> None:
@@ -110,7 +152,7 @@ def _grant(world: World, task: SlowTask, command: Lease) -> None:
     task.token, task.ended_by, task.worker = world.tokens, None, command.worker
     deadline_ms = world.lease_now_ms + command.lease_ms
     task.lease = SlowLease(command.worker, deadline_ms, world.wall_now_ms)
-    if task.home_queue is None:  # Else it is only checked whether it shall be run.
+    if task.home_queue is None:  # Otherwise the lease is only for its check.
         task.expires_at_ms = 0
         limit = world.limit(task.limit_key)
         if limit is not None:

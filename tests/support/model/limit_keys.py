@@ -1,4 +1,4 @@
-"""Limit keys: who may start, and which of the parked tasks go on when another may."""
+"""Limit keys: which tasks may start, and which parked tasks are released."""
 
 from tests.support.model.lines import change, to_front
 from tests.support.model.world import BLOCKED, SlowLimit, SlowTask, World
@@ -10,7 +10,7 @@ def held_slots(world: World, key: str) -> int:
 
 
 def is_free(world: World, key: str | None) -> bool:
-    """Tell whether a task of a limit key may start now."""
+    """Return whether a task of a limit key may start now."""
     return key is None or free(world, key) != 0
 
 
@@ -29,18 +29,18 @@ def free(world: World, key: str) -> int | None:
 
 
 def park(world: World, task: SlowTask) -> None:
-    """Let a task that was about to be leased wait for its key."""
+    """Park a task that was about to be leased."""
     change(world, task, BLOCKED, "limit_key")
 
 
 def parked(world: World, key: str | None) -> list[SlowTask]:
-    """Return who waits for a key, the first of each queue first."""
+    """Return the parked tasks of a key, in the order of unparking."""
     waiting = world.where(lambda each: each.blocked_by == "limit_key" and each.limit_key == key)
     return sorted(waiting, key=lambda each: (each.queue, each.priority, each.number))
 
 
 def _wake_firsts(world: World, key: str | None, count: int, queue: str | None = None) -> None:
-    """Let the first so many of each queue, or of one, go on."""
+    """Unpark the first tasks of each queue, or of one queue."""
     waiting = parked(world, key)
     for name in sorted({each.queue for each in waiting if queue in (None, each.queue)}):
         for task in [each for each in waiting if each.queue == name][:count]:
@@ -48,25 +48,25 @@ def _wake_firsts(world: World, key: str | None, count: int, queue: str | None = 
 
 
 def is_released(world: World, key: str | None) -> None:
-    """A lease of the key has ended: of each queue the first one goes on."""
+    """Unpark the first task of each queue after a lease has ended."""
     if is_free(world, key):
         _wake_firsts(world, key, 1)
 
 
 def is_gone(world: World, key: str, queue: str) -> None:
-    """A ready task of a queue was leased or went elsewhere: another one is ready for it."""
+    """Unpark a replacement for a ready task that left its line."""
     if is_free(world, key):
         _wake_firsts(world, key, 1, queue)
 
 
 def is_changed(world: World, key: str) -> None:
-    """The limit is another one: as many of each queue go on as may start now."""
+    """After a change of the limit, unpark as many tasks per queue as may start now."""
     count = free(world, key)
     _wake_firsts(world, key, len(world.tasks) if count is None else count)
 
 
 def tokens_came(world: World, before_ms: int) -> None:
-    """Time passed: where tasks waited for a token and one came, of each queue the first goes on."""
+    """Unpark the first task of each queue for every key that has received a token."""
     came: list[tuple[int, str]] = []
     for limit in world.limits:
         wait_ms = _wait_ms(limit, before_ms)
@@ -81,7 +81,7 @@ def _wait_ms(limit: SlowLimit, now_ms: int) -> int:
 
 
 def tokens_at_ms(world: World) -> list[int]:
-    """Return when tokens come that parked tasks wait for."""
+    """Return the times at which parked tasks get a token."""
     return [
         world.wall_now_ms + _wait_ms(each, world.wall_now_ms)
         for each in world.limits

@@ -1,4 +1,4 @@
-"""The states of tasks, and the lines in which the ready ones stand."""
+"""Task states, and the lines of ready tasks."""
 
 from tests.support.model.world import READY, SlowLine, SlowTask, World
 
@@ -33,7 +33,7 @@ def to_back(world: World, task: SlowTask) -> None:
 
 
 def to_front(world: World, task: SlowTask) -> None:
-    """Put a task that came back before those that did not."""
+    """Put a returned task before those that were not returned."""
     _make_ready(world, task, (0, task.number))
 
 
@@ -56,12 +56,12 @@ def _make_ready(world: World, task: SlowTask, place: tuple[int, int]) -> None:
 
 
 def _clear(line: SlowLine) -> None:
-    """Nobody is in a line: nobody is there to be treated unfairly."""
+    """Reset the virtual times of an empty line."""
     line.is_fair, line.now, line.times = False, 0, {}
 
 
 def first_of_line(world: World, queue: str, priority: int) -> SlowTask | None:
-    """Return the task of a line that is taken next: of the key that had least, its first one."""
+    """Return the first task of the fair key with the lowest virtual time."""
     times = world.line(queue, priority).times
     return min(
         _ready(world, queue, priority),

@@ -1,4 +1,4 @@
-"""The gates that a waiting task passes, and the ways in which it ends."""
+"""The gates that a waiting task passes, and the ways in which it finishes."""
 
 from google_crc32c import value as crc32c
 from tests.support.model import limit_keys
@@ -9,12 +9,12 @@ from tests.support.model.world import (
     DEAD,
     DONE,
     EXPIRED,
-    FOR_GOOD,
+    FINISHED_STATES,
     LEASED,
-    OVER,
     READY,
     SCHEDULED,
     SlowTask,
+    SlowUnique,
     World,
 )
 
@@ -22,15 +22,18 @@ from raftq.protocol import limits
 from raftq.protocol.fields import BackoffKind, OnParentFailure, TaskState
 from raftq.protocol.options import Backoff
 from raftq.protocol.replies import Attempt
+from raftq.protocol.steps import RecordedStep, StepKind
 
 # ---------------------------------------------------------------- gates
 
 
 def pass_gates(world: World, task: SlowTask, first: int, *, is_back: bool = False) -> None:
-    """Let a task through the gates from the one of a number on, as far as it comes.
+    """Pass a task through the gates, starting at the given one, until one of them stops it.
 
-    One that came back stands before those that did not.
+    A returned task goes before the others.
     """
+    if task.wait is not None and task.not_before_at_ms <= world.wall_now_ms:
+        _time_out(world, task)
     if first <= 1 and task.is_unconfirmed and task.home_queue is None:
         change(world, task, BLOCKED, "unconfirmed")
     elif first <= 2 and task.waits_for and task.home_queue is None:
@@ -45,8 +48,16 @@ def pass_gates(world: World, task: SlowTask, first: int, *, is_back: bool = Fals
         to_back(world, task)
 
 
+def _time_out(world: World, task: SlowTask) -> None:
+    """End a wait by time. A wait without a timeout was edited, and the task starts it again."""
+    wait, task.wait = task.wait, None
+    if wait.has_timeout:
+        kind = StepKind.TIMEOUT if wait.signals or wait.tasks else StepKind.SLEEP
+        task.steps.append(RecordedStep(wait.name, kind, world.wall_now_ms))
+
+
 def has_order_key(world: World, task: SlowTask) -> bool:
-    """Give a task its place in the line of its order key; tell whether it holds the key."""
+    """Queue a task for its order key, and return whether it holds the key."""
     key = task.options.order_key
     if key is None or task.home_queue is not None:
         return True
@@ -57,7 +68,7 @@ def has_order_key(world: World, task: SlowTask) -> bool:
 
 
 def give_up_order_key(world: World, task: SlowTask) -> None:
-    """Take a task out of the line of its key; the next one goes on."""
+    """Remove a task from the queue of its order key, and unblock the next one."""
     key = task.options.order_key
     line = world.order_lines.get(key or "", [])
     if key is None or task.number not in line:
@@ -76,14 +87,29 @@ def give_up_order_key(world: World, task: SlowTask) -> None:
 
 
 def end(world: World, task: SlowTask, state: TaskState) -> None:
-    """Record that a task is over, and let those go on that waited for it."""
+    """Finish a task, and unblock the tasks that waited for it."""
     change(world, task, state)
     task.finished_at_ms, task.finished_number = world.wall_now_ms, world.step()
     world.finished.append(task.new.id)
     _give_up_unique_key(world, task)
+    _pass_on(world, task)
+
+
+def _pass_on(world: World, task: SlowTask) -> None:
+    if task.is_final:
+        task.steps, task.wait, task.signals, task.watched, task.restarts = [], None, [], {}, 0
     world.over.append(task)
     if task.lease is None:
         leave(world, task)
+
+
+def take_unique_key_again(world: World, task: SlowTask) -> bool:
+    """Return the unique key to a task that comes back, unless another task holds it."""
+    key = task.options.unique_key
+    holders = [each.number for each in world.uniques if each.key == key]
+    if key is not None and not holders:
+        world.uniques.append(SlowUnique(key, task.number, task.new.id, 0))
+    return holders in ([], [task.number])
 
 
 def _give_up_unique_key(world: World, task: SlowTask) -> None:
@@ -95,9 +121,9 @@ def _give_up_unique_key(world: World, task: SlowTask) -> None:
 
 
 def leave(world: World, task: SlowTask) -> None:
-    """A task is over, and nobody runs it any more."""
+    """Release what a finished task held, once no worker is running it."""
     give_up_order_key(world, task)
-    if task.state not in FOR_GOOD:
+    if not task.is_final:
         return
     for parent in world.where(lambda each: each.new.id in task.options.depends_on):
         if parent.is_gone and parent not in world.outcomes:
@@ -106,7 +132,7 @@ def leave(world: World, task: SlowTask) -> None:
 
 
 def depends(child: SlowTask, parent: bytes) -> bool:
-    """Tell whether a child that may still run depends on a parent."""
+    """Return whether a child that may still run depends on a parent."""
     return parent in child.options.depends_on and not child.is_gone
 
 
@@ -115,46 +141,72 @@ def keep_outcome(world: World, task: SlowTask) -> None:
     if not any(depends(each, task.new.id) for each in world.tasks):
         ttl_ms = task.options.result_ttl_ms or world.settings(task.queue).result_ttl_ms
         task.keep_ms = max(ttl_ms, limits.RETRY_MEMORY_MS)
-        task.over_since_ms = world.lease_now_ms
+        task.retained_since_ms = world.lease_now_ms
         world.outcomes.append(task)
 
 
-def tell_children(world: World) -> None:
-    """Let the children of tasks that are over know it; done after each command."""
+def notify_children(world: World) -> None:
+    """Notify the children of finished tasks. This runs after each command."""
     while world.over:
         parent = world.over.pop(0)
         for child in list(world.tasks):
-            if parent.new.id in child.waits_for and child.state not in FOR_GOOD:
-                _judge_parent(world, child, parent)
+            if parent.new.id in child.waits_for and not child.is_final:
+                _notify_child(world, child, parent)
 
 
-def _judge_parent(world: World, child: SlowTask, parent: SlowTask) -> None:
-    """Tell a child that a parent is over."""
-    if keeps_waiting(child, parent):
-        return
+def _notify_child(world: World, child: SlowTask, parent: SlowTask) -> None:
+    """Notify a child that a parent has finished, or has come back."""
     if cancels(child, parent):
-        cancel(world, child)
+        if not can_resume(child, parent):
+            cancel(world, child)
+        elif not child.is_resumable:
+            child.is_resumable = True
+            take_out(world, child)
+            end(world, child, CANCELLED)
         return
-    child.waits_for.remove(parent.new.id)
-    if not child.waits_for and child.blocked_by == "parents":
+    if not keeps_waiting(child, parent):
+        child.waits_for.remove(parent.new.id)
+    if child.is_resumable:
+        if not any(cancels(child, world.find(each)) for each in child.waits_for):
+            _resume(world, child)
+    elif not child.waits_for and child.blocked_by == "parents":
         pass_gates(world, child, 3)
 
 
+def can_resume(child: SlowTask, parent: SlowTask) -> bool:
+    """Return whether a retry can undo the cancellation of a child by a parent."""
+    return (parent.state is DEAD or parent.is_resumable) and not child.is_unconfirmed
+
+
+def _resume(world: World, task: SlowTask) -> None:
+    if not take_unique_key_again(world, task):
+        cancel(world, task)
+        return
+    task.is_resumable, task.finished_at_ms = False, 0
+    pass_gates(world, task, 2)
+    world.over.append(task)
+
+
 def keeps_waiting(child: SlowTask, parent: SlowTask) -> bool:
-    """Tell whether a child waits for a parent."""
+    """Return whether a child waits for a parent."""
     is_redrivable = parent.state is DEAD
     waits = child.options.on_parent_failure is OnParentFailure.WAIT
-    return parent.state not in OVER or (is_redrivable and waits)
+    return parent.state not in FINISHED_STATES or (is_redrivable and waits)
 
 
 def cancels(child: SlowTask, parent: SlowTask) -> bool:
-    """Tell whether a parent that is over takes its child along."""
+    """Return whether a finished parent cancels its child."""
     is_failed = parent.state in (DEAD, CANCELLED, EXPIRED)
-    return is_failed and child.options.on_parent_failure is not OnParentFailure.RUN
+    runs_anyway = child.options.on_parent_failure is OnParentFailure.RUN
+    return is_failed and not runs_anyway and not keeps_waiting(child, parent)
 
 
 def cancel(world: World, task: SlowTask) -> None:
-    """Cancel a task that is not over, or dead; one that is leased keeps its lease."""
+    """Cancel a task permanently. A leased task keeps its lease."""
+    if task.is_resumable:
+        task.is_resumable = False
+        _pass_on(world, task)
+        return
     if task.state is LEASED:
         note(world, task, "cancelled", "")
     elif task.state is not DEAD:
@@ -170,7 +222,7 @@ def finish(world: World, task: SlowTask, result: bytes | None) -> None:
 
 
 def release(world: World, task: SlowTask, by: str) -> None:
-    """End the lease of a task; what it used is free again."""
+    """End the lease of a task, and free its slots."""
     task.lease, task.ended_by = None, by
     if task.limit_key is not None:
         limit_keys.is_released(world, task.limit_key)
@@ -189,7 +241,7 @@ def take_out(world: World, task: SlowTask) -> None:
 
 
 def note(world: World, task: SlowTask, how: str, error: str) -> None:
-    """Write a run that did not succeed into the history; its lease is still held."""
+    """Add an unsuccessful attempt to the history, while its lease is still held."""
     assert task.lease is not None
     attempt = Attempt(
         task.failures + task.crashes + 1,
@@ -203,7 +255,7 @@ def note(world: World, task: SlowTask, how: str, error: str) -> None:
 
 
 def is_spent(world: World, task: SlowTask) -> bool:
-    """Tell whether a task has failed or crashed too often."""
+    """Return whether a task has failed or crashed too often."""
     settings = world.settings(task.queue)
     attempts_max = task.new.attempts_max or settings.attempts_max
     crashes_max = task.options.crashes_max or settings.crashes_max
@@ -211,14 +263,14 @@ def is_spent(world: World, task: SlowTask) -> bool:
 
 
 def retry(world: World, task: SlowTask, pause_ms: int) -> None:
-    """Let a task run again after a pause, in which it keeps its order key."""
+    """Retry a task after a backoff, during which it keeps its order key."""
     if pause_ms:
         task.not_before_at_ms = world.wall_now_ms + pause_ms
     pass_gates(world, task, 3)
 
 
 def pause_of(backoff: Backoff, task_id: bytes, number: int) -> int:
-    """Return the pause after so many failures, or so many crashes."""
+    """Return the backoff after the given number of failures or crashes."""
     match backoff.kind:
         case BackoffKind.FIXED:
             full_ms = backoff.base_ms

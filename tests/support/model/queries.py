@@ -1,8 +1,9 @@
-"""What readers should be told."""
+"""The expected results of queries."""
 
+from tests.support.model.debounce import replacement
 from tests.support.model.leases import leasable
 from tests.support.model.limit_keys import held_slots
-from tests.support.model.world import DONE, LEASED, SlowTask, World
+from tests.support.model.world import DONE, LEASED, WAITING, SlowTask, World
 
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import KeyLimit, QueueSettings, TaskOptions
@@ -17,7 +18,6 @@ from raftq.protocol.replies import (
 
 
 def status(world: World, task: SlowTask) -> TaskStatus:
-    """Return what a reader of a task should be told."""
     assert task.state is not None
     attempts_max = task.new.attempts_max or world.settings(task.queue).attempts_max
     was_cancelled = bool(task.history) and task.history[-1].end == "cancelled"
@@ -47,11 +47,13 @@ def status(world: World, task: SlowTask) -> TaskStatus:
         is_call=task.function is not None,
         leased_at_ms=None if task.lease is None else task.lease.granted_at_ms,
         sequence=task.number,
+        is_resumable=task.is_resumable,
+        replaced_by=replacement(world, task),
     )
 
 
 def counts(world: World, queue: str) -> dict[str, int]:
-    """Return the tasks of a queue by state, forgotten ones counted."""
+    """Return the counts of a queue's tasks by state, including evicted ones."""
     found = world.queue(queue)
     states = [each.state for each in world.tasks if each.queue == queue]
     states += [] if found is None else found.forgotten
@@ -59,7 +61,7 @@ def counts(world: World, queue: str) -> dict[str, int]:
 
 
 def queue_status(world: World, queue: str) -> QueueStatus:
-    """Return what a reader of a queue should be told, but for the age of its first task."""
+    """Return the expected status of a queue, without the age of its first task."""
     found = world.queue(queue)
     if found is not None and found.is_deleted:
         return QueueStatus(queue, 0, {state.value: 0 for state in TaskState})
@@ -71,6 +73,8 @@ def queue_status(world: World, queue: str) -> QueueStatus:
         QueueSettings() if found is None else found.settings,
         sum(len(each.new.payload) for each in live),
         expires_unused_ms=found and found.expires_unused_ms,
+        retrying=sum(x.state in WAITING and x.failures + x.crashes > 0 for x in live),
+        history_ms=found and found.history_ms,
     )
 
 

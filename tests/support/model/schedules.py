@@ -1,8 +1,8 @@
 """Schedules: set, deleted, and fired once per tick."""
 
-from tests.support.model.enqueues import Refused, carry_out, planned
-from tests.support.model.moves import cancel, tell_children
-from tests.support.model.world import OVER, SlowSchedule, World
+from tests.support.model.enqueues import RejectedError, carry_out, planned
+from tests.support.model.moves import cancel, notify_children
+from tests.support.model.world import FINISHED_STATES, SlowSchedule, World
 
 from raftq.protocol import limits
 from raftq.protocol.commands import DeleteSchedule, EnqueuePart, FireSchedule, SetSchedule
@@ -81,17 +81,18 @@ def fire(world: World, command: FireSchedule) -> Done:
 def _run(world: World, schedule: SlowSchedule, new: NewTask) -> bytes | None:
     """Enqueue the task of a tick; return the id of the task that there is then."""
     earlier = None if schedule.last_task is None else world.find(schedule.last_task)
-    is_overlap = earlier is not None and earlier.state not in OVER
+    is_overlap = earlier is not None and earlier.state not in FINISHED_STATES
     if is_overlap and schedule.schedule.overlap is Overlap.SKIP:
         return None
     parts = [EnqueuePart(schedule.schedule.queue, [new])]
     try:
         if earlier is not None and is_overlap and schedule.schedule.overlap is Overlap.REPLACE:
-            planned(world, parts, earlier)  # Refused before anything is cancelled.
+            # It is rejected before anything is cancelled.
+            planned(world, parts, earlier, limits.QUEUES_RESERVED)
             cancel(world, earlier)
-            tell_children(world)
-        plan = planned(world, parts)
-    except Refused:
+            notify_children(world)
+        plan = planned(world, parts, None, limits.QUEUES_RESERVED)
+    except RejectedError:
         return None
     carry_out(world, plan)
     return plan[0].known.id if plan[0].known else new.id

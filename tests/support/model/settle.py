@@ -1,18 +1,18 @@
-"""Reports about leases: ack, fail, requeue and extend."""
+"""Ack, fail, requeue and extend."""
 
-from tests.support.model import first_answers
-from tests.support.model.enqueues import Refused, carry_out, planned
+from tests.support.model import debounce, stored_responses
+from tests.support.model.enqueues import RejectedError, carry_out, planned
 from tests.support.model.moves import (
     end,
     finish,
     is_spent,
     leave,
     note,
+    notify_children,
     pass_gates,
     pause_of,
     release,
     retry,
-    tell_children,
 )
 from tests.support.model.world import CANCELLED, DEAD, DONE, LEASED, SlowTask, World
 
@@ -24,14 +24,14 @@ LOST = SettledTask(None, "lease_lost")
 STOP = SettledTask(CANCELLED, "cancelled")
 
 
-def _held(world: World, token: int) -> SlowTask | None:
+def held(world: World, token: int) -> SlowTask | None:
     """Return the task whose newest lease has a token and is held, cancelled or not."""
-    held = world.where(lambda each: each.token == token and each.lease is not None)
-    return held[0] if held else None
+    found = world.where(lambda each: each.token == token and each.lease is not None)
+    return found[0] if found else None
 
 
 def _ended(world: World, token: int, by: str = "no report") -> SettledTask:
-    """Answer a report whose lease is over: the same ack again is answered again."""
+    """Respond to a request for an ended lease. A retried ack gets the same response."""
     for task in [*world.tasks, *world.tombstones]:
         if task.token == token and task.ended_by == by:
             return SettledTask(task.state)
@@ -40,9 +40,9 @@ def _ended(world: World, token: int, by: str = "no report") -> SettledTask:
     return LOST
 
 
-def _repeated(world: World, token: int, by: str) -> SettledTask:
-    """Answer a report whose lease is over, and which perhaps ended it."""
-    known = first_answers.of_end(world, token, by)
+def repeated(world: World, token: int, by: str) -> SettledTask:
+    """Respond to a settlement of an ended lease, which may be a retry."""
+    known = stored_responses.of_end(world, token, by)
     if known is not None:
         return known
     ends = [each.ended_by for each in [*world.tasks, *world.tombstones] if each.token == token]
@@ -52,82 +52,85 @@ def _repeated(world: World, token: int, by: str) -> SettledTask:
     return _ended(world, token, by)
 
 
-def _told(world: World, token: int, by: str, task: SlowTask) -> SettledTask:
-    """Answer the report that ended a lease, now and whenever it is repeated."""
-    told = SettledTask(task.state)
-    first_answers.keep(world, (token, by), told)
-    return told
+def store_response(world: World, token: int, by: str, task: SlowTask) -> SettledTask:
+    """Store and return the response to a settlement."""
+    reply = SettledTask(task.state)
+    stored_responses.keep(world, (token, by), reply)
+    return reply
 
 
-def _stop(world: World, task: SlowTask) -> SettledTask:
-    """A worker has settled a task that was cancelled: nothing of it runs any more."""
+def stop(world: World, task: SlowTask) -> SettledTask:
+    """End the lease of a cancelled task whose worker has stopped."""
     release(world, task, "cancel")
     leave(world, task)
     return STOP
 
 
 def ack(world: World, item: AckItem) -> SettledTask:
-    """Record a task as done, and enqueue what follows."""
-    task = _held(world, item.token)
+    """Record a task as done, and enqueue its follow-ups."""
+    task = held(world, item.token)
     if task is None:
         return _ended(world, item.token, "ack")
     if task.state is CANCELLED:
-        return _stop(world, task)
+        return stop(world, task)
     if sum(len(part.tasks) for part in item.follow_ups) > limits.FOLLOW_UPS_MAX:
         return SettledTask(None, "invalid_request")
     try:
-        plan = planned(world, item.follow_ups, task)
-    except Refused as refused:
-        return SettledTask(None, refused.code)
+        plan = planned(world, item.follow_ups, task, limits.QUEUES_RESERVED)
+    except RejectedError as rejection:
+        return SettledTask(None, rejection.code)
     finish(world, task, item.result)
     carry_out(world, plan)
     if item.follow_ups:
-        tell_children(world)
+        notify_children(world)
     return SettledTask(DONE)
 
 
 def fail(world: World, item: FailItem) -> SettledTask:
-    """Record a run that failed or crashed: another attempt, or dead."""
-    task = _held(world, item.token)
+    """Record a failure or crash. The task is retried or becomes dead."""
+    task = held(world, item.token)
     if task is None:
-        return _repeated(world, item.token, "fail")
+        return repeated(world, item.token, "fail")
     if task.state is CANCELLED:
-        return _stop(world, task)
+        return stop(world, task)
     note(world, task, "crashed" if item.is_crash else "failed", item.error)
     if item.is_crash:
         task.crashes += 1
     else:
         task.failures += 1
     release(world, task, "fail")
+    if debounce.replace_retry(world, task):
+        return store_response(world, item.token, "fail", task)
     if item.is_final or is_spent(world, task):
         end(world, task, DEAD)
-        return _told(world, item.token, "fail", task)
+        return store_response(world, item.token, "fail", task)
     backoff = task.options.backoff or world.settings(task.queue).backoff
     pause_ms = item.delay_ms
     if pause_ms is None:
         number = task.crashes if item.is_crash else task.failures
         pause_ms = pause_of(backoff, task.new.id, number)
     retry(world, task, pause_ms)
-    return _told(world, item.token, "fail", task)
+    return store_response(world, item.token, "fail", task)
 
 
 def requeue(world: World, item: RequeueItem) -> SettledTask:
-    """Take a lease back; it burns no attempt."""
-    task = _held(world, item.token)
+    """Requeue a task without using up an attempt."""
+    task = held(world, item.token)
     if task is None:
-        return _repeated(world, item.token, "requeue")
+        return repeated(world, item.token, "requeue")
     if task.state is CANCELLED:
-        return _stop(world, task)
+        return stop(world, task)
     release(world, task, "requeue")
+    if item.delay_ms and debounce.replace_retry(world, task):
+        return store_response(world, item.token, "requeue", task)
     if item.delay_ms:
         task.not_before_at_ms = world.wall_now_ms + item.delay_ms
     pass_gates(world, task, 3, is_back=True)
-    return _told(world, item.token, "requeue", task)
+    return store_response(world, item.token, "requeue", task)
 
 
 def extend(world: World, item: ExtendItem) -> SettledTask:
-    """Prolong a lease."""
-    task = _held(world, item.token)
+    task = held(world, item.token)
     if task is None:
         return _ended(world, item.token)
     if task.state is CANCELLED:
@@ -142,7 +145,7 @@ def extend(world: World, item: ExtendItem) -> SettledTask:
 
 
 def run_out(world: World, task: SlowTask) -> None:
-    """The lease of a task ran out."""
+    """End an expired lease."""
     assert task.lease is not None
     if task.state is CANCELLED:
         release(world, task, "time")
@@ -151,6 +154,8 @@ def run_out(world: World, task: SlowTask) -> None:
     note(world, task, "lease ran out", f"lease ran out (worker {task.lease.worker})")
     task.crashes += 1
     release(world, task, "time")
+    if debounce.replace_retry(world, task):
+        return
     if is_spent(world, task):
         end(world, task, DEAD)
     else:

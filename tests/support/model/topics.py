@@ -52,7 +52,7 @@ def publish(world, command):
     return Published([Copy(*structs.astuple(x), to.queue, to.name) for x, to in both], world.index)
 
 
-def _said(value, usual):
+def _specified(value, usual):
     fields = usual.__struct_fields__
     return {
         x: getattr(value, x)
@@ -62,13 +62,13 @@ def _said(value, usual):
 
 
 def _copy(binding, task):
-    options = _said(task.options, TaskOptions())
+    options = _specified(task.options, TaskOptions())
     for key in options.keys() & {"unique_key", "order_key"}:
         options[key] += "@" + "/".join(filter(None, [binding.queue, binding.name]))
-    options = _said(binding.options, TaskOptions()) | options
+    options = _specified(binding.options, TaskOptions()) | options
     if binding.name:
         options["name"] = binding.name
-    fields = _said(binding, NewTask(b"", b"")) | _said(task, NewTask(b"", b""))
+    fields = _specified(binding, NewTask(b"", b"")) | _specified(task, NewTask(b"", b""))
     fields["options"] = TaskOptions(**options) if task.options or binding.options else None
     return NewTask(**fields | {"id": copy_for(binding, task).id})
 

@@ -1,4 +1,4 @@
-"""All that the slow model knows: lists, in which everything is found by looking at each element."""
+"""The state of the reference model: plain lists that are searched linearly."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -10,12 +10,13 @@ from tests.support.model.buckets import SlowBucket
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import KeyLimit, NewTask, QueueSettings, Quota, Schedule, TaskOptions
 from raftq.protocol.replies import Attempt, CommandReply, SettledTask
+from raftq.protocol.steps import ChildOutcome, RecordedStep, UnreadSignal, Wait
 
 SCHEDULED, BLOCKED, READY = TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY
 LEASED, DONE, DEAD = TaskState.LEASED, TaskState.DONE, TaskState.DEAD
 CANCELLED, EXPIRED = TaskState.CANCELLED, TaskState.EXPIRED
 WAITING: Final = (SCHEDULED, BLOCKED, READY)
-OVER: Final = (DONE, DEAD, CANCELLED, EXPIRED)
+FINISHED_STATES: Final = (DONE, DEAD, CANCELLED, EXPIRED)
 FOR_GOOD: Final = (DONE, CANCELLED, EXPIRED)
 
 
@@ -42,8 +43,8 @@ class SlowTask:
     state: TaskState | None = None
     blocked_by: str | None = None
     place: tuple[int, int] = (0, 0)
-    """Where it stands among the ready ones of its fair key: (0, number) if it came back, (1, when
-    it became ready) otherwise."""
+    """Its sort key within its fair key: (0, number) if it was returned, and otherwise (1, when it
+    became ready)."""
     token: int = 0
     ended_by: str | None = None
     """How its newest lease ended: ack, fail, requeue, cancel, confirm or time."""
@@ -63,28 +64,50 @@ class SlowTask:
     """Where it goes when it is confirmed, while it is in its check queue."""
     home_not_before_at_ms: int = 0
     waits_for: list[bytes] = field(default_factory=list[bytes])
-    """Parents that are not over for it."""
+    """The parents that it still waits for."""
     keep_ms: int = 0
     """How long its outcome is kept."""
-    over_since_ms: int = 0
+    retained_since_ms: int = 0
     """Lease time at which it became an outcome."""
+    first_payload: bytes | None = None
+    """The payload that named it, if it was retried with another one."""
+    is_resumable: bool = False
+    """Whether it is cancelled only until a dead ancestor is retried."""
+    steps: list[RecordedStep] = field(default_factory=list)
+    wait: Wait | None = None
+    signals: list[UnreadSignal] = field(default_factory=list)
+    watched: dict[bytes, ChildOutcome | None] = field(default_factory=dict)
+    """The tasks that it started or waited for, with the outcomes of the finished ones."""
+    restarts: int = 0
+    debounce_key: str | None = None
+    start_by_ms: int = 0
+    """The earliest deadline of the debounced calls that it stands for, or 0."""
+    replaced_by: bytes | None = None
+
+    @property
+    def is_final(self) -> bool:
+        """Return whether its state can never change again."""
+        return self.state in FOR_GOOD and not self.is_resumable
+
+    @property
+    def is_mid_run(self) -> bool:
+        """Return whether running it from the top would lose a step or a wait."""
+        return bool(self.steps or self.wait)
 
     @property
     def options(self) -> TaskOptions:
-        """Return its options; a plain task has those by default."""
         return self.new.options or TaskOptions()
 
     @property
     def function(self) -> str | None:
         """Return the function that it calls, if it is an App's call."""
         try:
-            return msgpack.unpackb(self.new.payload)[1]
+            return msgpack.unpackb(self.first_payload or self.new.payload)[1]
         except (ValueError, TypeError):
             return None
 
     @property
     def name(self) -> str | None:
-        """Return its name."""
         return self.options.name or self.function
 
     @property
@@ -99,18 +122,19 @@ class SlowTask:
 
     @property
     def ready_at_ms(self) -> int:
-        """Return since when it waits to be leased, for the ageing."""
+        """Return when it became ready, for ageing."""
         return max(self.enqueued_at_ms, self.not_before_at_ms)
 
     @property
     def is_gone(self) -> bool:
-        """Tell whether it is over for good and nobody runs it any more."""
-        return self.state in FOR_GOOD and self.lease is None
+        """Return whether it is in a terminal state and no worker is running it."""
+        return self.is_final and self.lease is None
 
     @property
     def is_live(self) -> bool:
-        """Tell whether it counts against quotas: it is not over for good."""
-        return self.state not in FOR_GOOD
+        """Return whether it counts against quotas, which it does until it reaches a terminal
+        state."""
+        return not self.is_final
 
 
 @dataclass
@@ -125,16 +149,17 @@ class SlowRequest:
 
 @dataclass
 class SlowQueue:
-    """What is known of a queue beside its tasks."""
+    """The state of a queue apart from its tasks."""
 
     name: str
     settings: QueueSettings = field(default_factory=QueueSettings)
     expires_unused_ms: int | None = None
+    history_ms: int | None = None
     is_deleted: bool = False
     enqueued: int = 0
     """Tasks ever enqueued into it, with those moved here and without those moved away."""
     forgotten: list[TaskState] = field(default_factory=list[TaskState])
-    """States of forgotten tasks."""
+    """The final states of evicted tasks."""
     starts: SlowBucket = field(default_factory=SlowBucket)
     intake: SlowBucket = field(default_factory=SlowBucket)
 
@@ -154,7 +179,7 @@ class SlowLine:
 
 @dataclass
 class SlowLimit:
-    """A limit key that somebody set."""
+    """A limit key that has a limit."""
 
     key: str
     limit: KeyLimit
@@ -163,11 +188,11 @@ class SlowLimit:
 
 @dataclass
 class SlowUnique:
-    """Who has a unique key, and until when if not until it is over."""
+    """The holder of a unique key, with its expiry if it holds the key for a fixed time."""
 
     key: str
     number: int
-    """Of the task: once that is forgotten, another may have its id."""
+    """The task's number, because its id can be reused after eviction."""
     task_id: bytes
     until_ms: int
     ended_as: TaskState | None = None
@@ -176,7 +201,7 @@ class SlowUnique:
 
 @dataclass
 class SlowSchedule:
-    """A schedule and where it stands."""
+    """A schedule and its progress."""
 
     name: str
     schedule: Schedule
@@ -190,7 +215,7 @@ class SlowSchedule:
 
 @dataclass
 class SlowAnswer:
-    """What was answered to a call with a mark, or to the report that ended a lease."""
+    """The stored response for an idempotency key or a settled lease."""
 
     key: bytes | tuple[int, str]
     at_ms: int
@@ -200,40 +225,40 @@ class SlowAnswer:
 
 @dataclass
 class World:
-    """Everything."""
-
     lease_now_ms: int = 0
     wall_now_ms: int = 0
     index: int = 0
     cluster_id: str | None = None
     tasks: list[SlowTask] = field(default_factory=list[SlowTask])
-    """All that are known, oldest first."""
+    """All stored tasks, oldest first."""
     tombstones: list[SlowTask] = field(default_factory=list[SlowTask])
-    """Forgotten tasks of which callers may still repeat a call, in the order of being forgotten."""
+    """The evicted tasks that have a tombstone, in eviction order."""
     last_number: int = 0
     forgotten_ids: list[bytes] = field(default_factory=list[bytes])
     requests: list[SlowRequest] = field(default_factory=list[SlowRequest])
     queues: list[SlowQueue] = field(default_factory=list[SlowQueue])
     lines: list[SlowLine] = field(default_factory=list[SlowLine])
     order_lines: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
-    """Of each order key the numbers of the tasks that have a place, the holder first."""
+    """The numbers of the tasks queued for each order key, starting with the holder."""
     limits: list[SlowLimit] = field(default_factory=list[SlowLimit])
     uniques: list[SlowUnique] = field(default_factory=list[SlowUnique])
     quota: Quota = field(default_factory=Quota)
     intake: SlowBucket = field(default_factory=SlowBucket)
     schedules: list[SlowSchedule] = field(default_factory=list[SlowSchedule])
     over: list[SlowTask] = field(default_factory=list[SlowTask])
-    """Tasks that are over and whose children do not know it yet."""
+    """The finished tasks whose children have not been notified."""
     outcomes: list[SlowTask] = field(default_factory=list[SlowTask])
-    """Tasks that are over for good and that nobody runs any more, in that order."""
+    """The tasks in a terminal state that no worker is running, oldest first."""
     answers: list[SlowAnswer] = field(default_factory=list[SlowAnswer])
-    """What repetitions are told, oldest first."""
+    """The responses for retries, oldest first."""
     answers_lost_until_ms: int = -(2**60)
-    """What was answered then or before may be forgotten."""
+    """Responses from this time or earlier may have been evicted."""
     lost_token: int = 0
-    """The greatest token of a lease whose end was forgotten for want of room."""
+    """The highest token whose settlement response was evicted early."""
     bindings: dict = field(default_factory=dict)
     values: dict = field(default_factory=dict)
+    result_indexes: dict = field(default_factory=dict)
+    """The log index of each write of a result, by the step of that write."""
     tokens: int = 0
     steps: int = 0
     ready: list[str] = field(default_factory=list[str])
@@ -244,20 +269,18 @@ class World:
     )
 
     def find(self, task_id: bytes) -> SlowTask | None:
-        """Return the task of an id."""
         return next((each for each in self.tasks if each.new.id == task_id), None)
 
     def find_over(self, task_id: bytes) -> SlowTask | None:
-        """Return the task of an id, or one that is forgotten and has a tombstone."""
+        """Return the task with an id, including an evicted one that has a tombstone."""
         tombstones = (each for each in self.tombstones if each.new.id == task_id)
         return self.find(task_id) or next(tombstones, None)
 
     def numbered(self, number: int) -> SlowTask:
-        """Return the task of a number."""
         return next(each for each in self.tasks if each.number == number)
 
     def holder(self, unique: SlowUnique) -> SlowTask | None:
-        """Return the task that has a unique key, unless it is forgotten."""
+        """Return the holder of a unique key, unless it was evicted."""
         return next((each for each in self.tasks if each.number == unique.number), None)
 
     def where(self, condition: Callable[[SlowTask], bool]) -> list[SlowTask]:
@@ -265,7 +288,6 @@ class World:
         return [each for each in self.tasks if condition(each)]
 
     def queue(self, name: str) -> SlowQueue | None:
-        """Return a queue that exists."""
         return next((each for each in self.queues if each.name == name), None)
 
     def queue_made(self, name: str) -> SlowQueue:

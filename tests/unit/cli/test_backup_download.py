@@ -1,4 +1,4 @@
-"""Fetching a backup: the whole of a good one, or nothing; and tried again when that may help."""
+"""A backup download keeps a complete file or nothing, and retries when that may help."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from raftq.storage.backups import BackupMeta, encode_backup
 
 META = BackupMeta(7, 3, "beef", "cafe", "n1", 1_700_000_000_000, "0.1.0")
 WHOLE = b"".join(encode_backup(META, [b"x" * 1_000, b"y" * 1_000]))
-FACTS = {
+METADATA = {
     **{"bytes": len(WHOLE), "index": 7, "state_hash": "beef", "cluster_id": "cafe"},
     **{"node": "n1", "taken_at_ms": 1_700_000_000_000},
 }
@@ -32,7 +32,7 @@ def cut(handler: BaseHTTPRequestHandler) -> None:
 
 
 def shortened(handler: BaseHTTPRequestHandler) -> None:
-    """A proxy that ends a broken answer politely."""
+    """Simulate a proxy that terminates a truncated response properly."""
     send_chunks(handler, WHOLE[:-1], is_ended=True)
 
 
@@ -44,9 +44,9 @@ def something_else(handler: BaseHTTPRequestHandler) -> None:
     send_chunks(handler, b"<html>login</html>", is_ended=True)
 
 
-def refusal(status: int, code: str) -> Answer:
+def error_response(status: int, code: str) -> Answer:
     def answer(handler: BaseHTTPRequestHandler) -> None:
-        body = json.dumps({"code": code, "detail": f"said {code}"}).encode()
+        body = json.dumps({"code": code, "detail": f"detail of {code}"}).encode()
         handler.send_response(status)
         handler.send_header("Content-Length", str(len(body)))
         handler.end_headers()
@@ -68,7 +68,7 @@ def send_chunks(handler: BaseHTTPRequestHandler, data: bytes, *, is_ended: bool)
 
 
 class Node:
-    """A node that answers each request as it is told, the last way for ever."""
+    """A fake node that sends the given responses in order and then repeats the last."""
 
     def __init__(self) -> None:
         self.answers: list[Answer] = []
@@ -108,43 +108,48 @@ def fetch(node: Node, file: Path, timeout: float = 20.0) -> dict[str, object]:
     return download(file, lambda: [node.address], "linearizable", timeout)
 
 
-def test_a_whole_backup_takes_its_name(node: Node, tmp_path: Path) -> None:
+def test_complete_backup_gets_its_final_name(node: Node, tmp_path: Path) -> None:
     node.answers = [whole]
-    assert fetch(node, tmp_path / "a") == {"file": str(tmp_path / "a"), **FACTS}
+    assert fetch(node, tmp_path / "a") == {"file": str(tmp_path / "a"), **METADATA}
     assert (tmp_path / "a").read_bytes() == WHOLE
     assert [path.name for path in tmp_path.iterdir()] == ["a"]
     assert node.requests[0][0].startswith("/v1/backup?consistency=linearizable&timeout_ms=")
 
 
 @pytest.mark.parametrize("answer", [cut, shortened, damaged, something_else])
-def test_anything_but_a_whole_backup_is_fetched_again_from_the_start(
+def test_incomplete_backup_is_downloaded_again_from_the_start(
     node: Node, tmp_path: Path, answer: Answer
 ) -> None:
-    node.answers = [answer, refusal(503, "no_leader"), refusal(429, "rate_limited"), whole]
+    node.answers = [
+        answer,
+        error_response(503, "no_leader"),
+        error_response(429, "rate_limited"),
+        whole,
+    ]
     fetch(node, tmp_path / "a")
     assert (tmp_path / "a").read_bytes() == WHOLE
     assert len(node.requests) == 4
 
 
-@pytest.mark.parametrize("answer", [cut, damaged, refusal(503, "not_ready")])
-def test_when_time_is_up_nothing_is_left(
+@pytest.mark.parametrize("answer", [cut, damaged, error_response(503, "not_ready")])
+def test_timeout_leaves_no_file(
     node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[str], answer: Answer
 ) -> None:
     node.answers = [answer]
     with pytest.raises(typer.Exit) as caught:
         fetch(node, tmp_path / "a", timeout=0.5)
     assert caught.value.exit_code == 4
-    assert "no backup could be taken in time; at last" in capsys.readouterr().err
+    assert "no backup could be taken in time; last error" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_refusal_that_stays_is_not_repeated(
+def test_permanent_error_is_not_retried(
     node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    node.answers = [refusal(401, "forbidden")]
+    node.answers = [error_response(401, "forbidden")]
     with pytest.raises(typer.Exit) as caught:
         fetch(node, tmp_path / "a")
-    assert caught.value.exit_code == 5 and "said forbidden" in capsys.readouterr().err
+    assert caught.value.exit_code == 5 and "detail of forbidden" in capsys.readouterr().err
     assert len(node.requests) == 1 and list(tmp_path.iterdir()) == []
 
 
@@ -179,14 +184,14 @@ def test_two_commands_never_write_to_one_file(
     assert (tmp_path / "a").read_bytes() == WHOLE
 
 
-def test_what_an_earlier_command_left_behind_is_written_over(node: Node, tmp_path: Path) -> None:
+def test_leftover_temporary_file_is_overwritten(node: Node, tmp_path: Path) -> None:
     (tmp_path / "a.new").write_bytes(b"left behind" * 1_000)
     node.answers = [whole]
     fetch(node, tmp_path / "a")
     assert (tmp_path / "a").read_bytes() == WHOLE
 
 
-def test_the_last_bytes_of_a_disk_are_left_to_the_nodes_on_it(
+def test_download_does_not_use_the_journal_reserve(
     node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = os.statvfs(tmp_path).f_bavail * os.statvfs(tmp_path).f_frsize
@@ -195,11 +200,11 @@ def test_the_last_bytes_of_a_disk_are_left_to_the_nodes_on_it(
     with pytest.raises(typer.Exit) as caught:
         fetch(node, tmp_path / "a")
     assert caught.value.exit_code == 1
-    assert "MiB of a disk are left to the nodes on it" in capsys.readouterr().err
+    assert "MiB of a disk are reserved for nodes" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_folder_that_cannot_be_written_is_named(
+def test_a_directory_that_cannot_be_written_is_named(
     node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(typer.Exit) as caught:

@@ -17,10 +17,10 @@ from raftq.cli.certificates import CA_DAYS, BadCertificate, new_ca, new_node
 NOW = datetime(2026, 11, 1, tzinfo=UTC)
 
 
-def new(folder: Path, *nodes: str, **options: str) -> Ended:
+def new(directory: Path, *nodes: str, **options: str) -> Ended:
     words = [word for node in nodes for word in ("--node", node)]
     words += [word for name, value in options.items() for word in (f"--{name}", value)]
-    return raftq_inside("certs", "new", "--out", str(folder), *words)
+    return raftq_inside("certs", "new", "--out", str(directory), *words)
 
 
 def read(path: Path) -> x509.Certificate:
@@ -31,20 +31,20 @@ def names(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
     return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
 
 
-def modes(folder: Path) -> dict[str, int]:
-    return {path.name: stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()}
+def modes(directory: Path) -> dict[str, int]:
+    return {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
 
 
 def test_the_first_call_makes_a_ca_and_each_node_with_private_keys(tmp_path: Path) -> None:
-    folder = tmp_path / "certs"
-    made = new(folder, "n1", "n2")
+    directory = tmp_path / "certs"
+    made = new(directory, "n1", "n2")
     assert (made.code, made.err) == (0, "")
-    assert modes(folder) == {
+    assert modes(directory) == {
         **{"ca.crt": 0o644, "ca.key": 0o600, "n1.crt": 0o644, "n1.key": 0o600},
         **{"n2.crt": 0o644, "n2.key": 0o600},
     }
-    assert stat.S_IMODE(folder.stat().st_mode) == 0o700
-    assert sorted(made.out.split()) == sorted(str(path) for path in folder.iterdir())
+    assert stat.S_IMODE(directory.stat().st_mode) == 0o700
+    assert sorted(made.out.split()) == sorted(str(path) for path in directory.iterdir())
 
 
 def test_a_node_is_added_to_the_same_ca(tmp_path: Path) -> None:
@@ -66,43 +66,43 @@ def test_nothing_is_ever_overwritten(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lost", ["ca.crt", "ca.key"])
-def test_half_a_ca_is_refused_and_not_replaced(tmp_path: Path, lost: str) -> None:
+def test_incomplete_ca_is_rejected_and_not_replaced(tmp_path: Path, lost: str) -> None:
     new(tmp_path, "n1")
     (tmp_path / lost).unlink()
-    refused = new(tmp_path, "n2")
-    assert refused.code == 2 and f"{lost} is missing" in refused.err
+    rejected = new(tmp_path, "n2")
+    assert rejected.code == 2 and f"{lost} is missing" in rejected.err
     assert not (tmp_path / "n2.crt").exists() and not (tmp_path / lost).exists()
 
 
-def test_a_ca_whose_halves_do_not_belong_together_is_refused(tmp_path: Path) -> None:
+def test_ca_with_a_mismatched_key_is_rejected(tmp_path: Path) -> None:
     new(tmp_path / "a", "n1")
     new(tmp_path / "b", "n1")
     (tmp_path / "a" / "ca.key").write_bytes((tmp_path / "b" / "ca.key").read_bytes())
-    refused = new(tmp_path / "a", "n2")
-    assert refused.code == 2 and "do not belong together" in refused.err
+    rejected = new(tmp_path / "a", "n2")
+    assert rejected.code == 2 and "do not belong together" in rejected.err
 
 
 @pytest.mark.parametrize("content", [b"", b"-----BEGIN CERTIFICATE-----\n", b"\xff\x00"])
-def test_a_broken_ca_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_unreadable_ca_is_rejected(tmp_path: Path, content: bytes) -> None:
     new(tmp_path, "n1")
     (tmp_path / "ca.crt").write_bytes(content)
     assert "the CA cannot be read" in new(tmp_path, "n2").err
 
 
 @pytest.mark.parametrize("node", ["", "a b", "a/b", "../n1", "ca", "n" * 129])
-def test_a_node_that_is_no_name_is_refused(tmp_path: Path, node: str) -> None:
-    refused = new(tmp_path, node)
-    assert refused.code == 2 and refused.err.startswith("raftq: node ")
+def test_invalid_node_id_is_rejected(tmp_path: Path, node: str) -> None:
+    rejected = new(tmp_path, node)
+    assert rejected.code == 2 and rejected.err.startswith("raftq: node ")
     assert not list(tmp_path.iterdir())
 
 
-def test_a_node_that_is_named_twice_is_refused(tmp_path: Path) -> None:
+def test_duplicate_node_id_is_rejected(tmp_path: Path) -> None:
     assert new(tmp_path, "n1", "n1=example.org").code == 2
 
 
-def test_a_host_that_is_neither_name_nor_address_is_refused(tmp_path: Path) -> None:
-    refused = new(tmp_path, "n1=ok.example.org,not_a host")
-    assert refused.code == 2 and "'not_a host' is neither" in refused.err
+def test_invalid_host_is_rejected(tmp_path: Path) -> None:
+    rejected = new(tmp_path, "n1=ok.example.org,not_a host")
+    assert rejected.code == 2 and "'not_a host' is neither" in rejected.err
 
 
 def test_a_certificate_names_its_node_and_every_host(tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_a_certificate_names_its_node_and_every_host(tmp_path: Path) -> None:
     assert second.get_values_for_type(x509.DNSName) == ["localhost"], "N_2 is no host name"
 
 
-def test_days_bound_the_certificate_and_the_ca_bounds_them(tmp_path: Path) -> None:
+def test_certificate_expires_after_days_or_with_the_ca(tmp_path: Path) -> None:
     new(tmp_path, "n1", days="30")
     left = read(tmp_path / "n1.crt").not_valid_after_utc - datetime.now(UTC)
     assert timedelta(days=29) < left <= timedelta(days=30)
@@ -146,7 +146,7 @@ def test_the_strictest_verification_accepts_it_for_both_ends(tmp_path: Path) -> 
 
 
 def test_a_node_cannot_sign_another_node(tmp_path: Path) -> None:
-    """Whoever has one node's key must not be able to become another node."""
+    """A node's key must not allow impersonating another node."""
     new(tmp_path / "real", "n1")
     forged = tmp_path / "forged"
     forged.mkdir()

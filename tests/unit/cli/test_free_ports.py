@@ -3,11 +3,11 @@
 import socket
 from random import Random
 
-from raftq.cli.local_cluster import free_ports
+from raftq.local_cluster import free_ports
 
 
 def test_a_port_is_given_out_once_even_before_its_node_listens(monkeypatch):
-    monkeypatch.setattr("raftq.cli.local_cluster.SystemRandom", lambda: Random(1))
+    monkeypatch.setattr("raftq.local_cluster.SystemRandom", lambda: Random(1))
     ports = free_ports(3) + free_ports(3)
     assert len(set(ports)) == 6
     for port in ports:

@@ -1,4 +1,4 @@
-"""Signals are put off, never lost, while a process is being started."""
+"""Signals are deferred, and never lost, while a process is being started."""
 
 import signal
 import threading
@@ -6,7 +6,7 @@ from collections.abc import Generator
 
 import pytest
 
-from raftq.cli.local_cluster import SIGNALS, interrupts_held, raise_keyboard_interrupts
+from raftq.local_cluster import SIGNALS, interrupts_held, raise_keyboard_interrupts
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +32,7 @@ def test_a_signal_ends_the_command_after_the_block_and_not_in_it(number: signal.
         signal.raise_signal(number)
 
 
-def test_a_failure_in_the_block_is_told_and_the_signal_not_lost() -> None:
+def test_error_in_the_block_is_chained_and_the_signal_is_not_lost() -> None:
     raise_keyboard_interrupts()
     with pytest.raises(KeyboardInterrupt) as ended, interrupts_held():
         signal.raise_signal(signal.SIGTERM)
@@ -40,7 +40,7 @@ def test_a_failure_in_the_block_is_told_and_the_signal_not_lost() -> None:
     assert isinstance(ended.value.__context__, OSError)
 
 
-def test_other_threads_have_nothing_to_put_off() -> None:
+def test_other_threads_defer_nothing() -> None:
     reached: list[str] = []
 
     def start() -> None:

@@ -1,6 +1,7 @@
 """What the command line does without a cluster."""
 
 import json
+import re
 import resource
 import subprocess
 import sys
@@ -8,11 +9,15 @@ import threading
 from collections.abc import Generator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
+import typer.main
 from tests.support.clusters import ENVIRONMENT, raftq, raftq_inside
 
 from raftq.cli import output
+from raftq.cli.commands import build
 from raftq.cli.main import main
 from raftq.protocol.errors import ERRORS_BY_CODE, OutcomeUnknown, UnavailableError
 
@@ -35,6 +40,54 @@ def test_each_command_explains_itself(command: str) -> None:
     assert ended.code == 0 and f"raftq {command}" in ended.out
 
 
+def command_paths() -> list[list[str]]:
+    root: Any = typer.main.get_command(build())
+    paths: list[list[str]] = [[]]
+    for name, command in root.commands.items():
+        paths += [name.split(), *([name, each] for each in getattr(command, "commands", ()))]
+    return paths
+
+
+def test_help_shows_no_python_types() -> None:
+    for path in command_paths():
+        ended = raftq_inside(*path, "--help")
+        assert ended.code == 0 and not re.search(r"<[a-z][^>]*>|list\[", ended.out), path
+
+
+@pytest.mark.parametrize(
+    ("command", "limit"),
+    [
+        ("enqueue", "attempts"),
+        ("enqueue", "crashes"),
+        ("queue set", "payload-bytes"),
+        ("quota set", "tasks"),
+        ("schedule set", "attempts"),
+        ("worker", "child-memory"),
+    ],
+)
+def test_help_lists_the_released_spelling_second(command: str, limit: str) -> None:
+    text = raftq_inside(*command.split(), "--help", COLUMNS="200").out
+    assert text.index(f" --max-{limit}") < text.index(f" --{limit}-max")
+
+
+@pytest.mark.parametrize("app", [("mail:app",), ("-A", "mail:app"), ("--app", "mail:app")])
+def test_worker_accepts_the_options_of_celery(
+    app: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = MagicMock(return_value=0)
+    monkeypatch.setattr("raftq.cli.commands.worker._run", run)
+    assert raftq_inside("worker", *app, "-Q", "a,b", "-q", "c").code == 0
+    assert raftq_inside("worker", "mail:app", "--queue", "a,b,c").code == 0
+    given, expected = (call.args[0] for call in run.call_args_list)
+    assert given == expected and (given.target, len(given.queues)) == ("mail:app", 3)
+
+
+@pytest.mark.parametrize("arguments", [(), ("a:app", "-A", "b:app")])
+def test_worker_needs_exactly_one_app(arguments: tuple[str, ...]) -> None:
+    ended = raftq_inside("worker", *arguments)
+    assert ended.code == 2 and "raftq worker -A mail:app" in ended.err
+
+
 def test_the_version_is_one_line() -> None:
     ended = raftq("--version")
     assert (ended.code, ended.err) == (0, "")
@@ -50,16 +103,17 @@ def test_an_unknown_command_is_a_usage_error_with_a_suggestion() -> None:
 @pytest.mark.parametrize("arguments", [("--help",), ("enqeue",)])
 def test_no_color_is_obeyed(arguments: tuple[str, ...]) -> None:
     ended = raftq(*arguments, NO_COLOR="1", FORCE_COLOR="")
-    assert "\x1b" not in ended.out + ended.err
+    # Rich 13 treats an empty FORCE_COLOR as a terminal, where bold and dim text are allowed.
+    assert "\x1b" not in re.sub(r"\x1b\[[012;]+m", "", ended.out + ended.err)
 
 
-def test_without_a_cluster_the_error_says_what_to_do() -> None:
+def test_error_without_a_cluster_gives_advice() -> None:
     ended = raftq_inside("queue", "q", "--timeout", "300ms", "--address", "127.0.0.1:1")
     assert (ended.code, ended.out) == (4, "")
     assert "127.0.0.1:1" in ended.err and "raftq dev" in ended.err
 
 
-def test_addresses_of_the_environment_give_way_to_the_flag() -> None:
+def test_address_flag_overrides_the_environment() -> None:
     short = ("--timeout", "100ms")
     assert "127.0.0.1:2" in raftq_inside("queue", "q", *short, RAFTQ_ADDRESSES="127.0.0.1:2").err
     flag = ("--address", "127.0.0.1:3")
@@ -69,7 +123,7 @@ def test_addresses_of_the_environment_give_way_to_the_flag() -> None:
     )
 
 
-def test_each_error_code_has_the_exit_code_of_what_to_do_about_it() -> None:
+def test_each_error_code_maps_to_its_exit_status() -> None:
     expected = {
         "unknown_task": 3,
         "forgotten_task": 3,
@@ -186,8 +240,10 @@ def test_commands_load_only_what_they_need() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=ENVIRONMENT
     )
     loaded = ended.stdout.split()
-    assert "raftq.cli.commands.task" in loaded
-    assert not {"raftq.cli.commands.dev", "raftq.cli.bench", "raftq.core", "tornado"} & set(loaded)
+    assert "raftq.cli.commands.task_show" in loaded
+    assert not {"raftq.cli.commands.dev", "raftq.selftest.bench", "raftq.core", "tornado"} & set(
+        loaded
+    )
 
 
 # ---------------------------------------------------------------- tables
@@ -200,7 +256,7 @@ def test_tables_keep_long_values_whole(capsys: pytest.CaptureFixture[str]) -> No
     assert lines[0].split() == ["a", "b"] and lines[2].split() == ["1", "[bold]"]
 
 
-def test_numbers_stand_to_the_right_and_words_to_the_left(
+def test_numbers_are_right_aligned_and_strings_left_aligned(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     output.print_table(("queue", "ready", "is_voter"), [("a", 5, True), ("long", 12_345, False)])

@@ -1,4 +1,4 @@
-"""What is written on the command line: settings, instants, ids; read and shown alike."""
+"""Settings, timestamps and ids are printed in the syntax in which they are parsed."""
 
 from datetime import datetime, timedelta
 
@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftq.cli import settings_text, times
-from raftq.cli.settings_text import backoff_text, rate_text, settings_words, weights_text
+from raftq.cli.settings_text import backoff_text, rate_text, settings_fields, weights_text
 from raftq.cli.suggestions import _is_near  # pyright: ignore[reportPrivateUsage]  # The rule.
 from raftq.client import Backoff, BackoffKind, QueueSettings, Rate
 from raftq.client.arguments.rates import rate_of
@@ -71,13 +71,13 @@ def test_rates_are_shown_in_few_words(rate: Rate, shown: str) -> None:
         ("1s  fixed  jitter 0%", Backoff(1_000, BackoffKind.FIXED, jitter_percent=0)),
     ],
 )
-def test_what_a_backoff_does_not_say_is_as_usual(text: str, expected: Backoff) -> None:
+def test_omitted_backoff_parts_have_their_defaults(text: str, expected: Backoff) -> None:
     assert settings_text.read_backoff(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "fast", "1s cubic", "1s max", "1s jitter 2 max 3s", "-1s"])
-def test_what_is_no_backoff_is_refused(text: str) -> None:
-    with pytest.raises(InvalidRequest, match="is no"):
+def test_invalid_backoff_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidRequest, match=r"invalid|is no"):
         settings_text.read_backoff(text)
 
 
@@ -90,7 +90,7 @@ def test_sizes_are_bytes_or_have_a_unit(text: str, expected: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "1G", "-1", "1.5", "²", "many"])
-def test_what_is_no_size_or_number_is_refused(text: str) -> None:
+def test_invalid_size_or_number_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest):
         size_bytes(text)
     with pytest.raises(InvalidRequest):
@@ -113,20 +113,20 @@ def test_weights_are_set_one_by_one_and_a_weight_of_one_is_left_out() -> None:
 
 
 def test_every_setting_of_a_queue_is_shown_by_the_name_of_its_option() -> None:
-    words = settings_words(QueueSettings(rate=Rate(10), result_ttl_ms=90_000))
+    words = settings_fields(QueueSettings(rate=Rate(10), result_ttl_ms=90_000))
     assert len(words) == len(QueueSettings.__struct_fields__)
-    assert (words["rate"], words["result-ttl"], words["tasks-max"]) == ("10/s", "90s", "none")
+    assert (words["rate"], words["result-ttl"], words["max-tasks"]) == ("10/s", "90s", "none")
 
 
-# ---------------------------------------------------------------- instants
+# ---------------------------------------------------------------- timestamps
 
 
-def test_an_instant_without_an_offset_is_local_time() -> None:
-    assert times.read_instant("2026-12-24T18:00") == datetime(2026, 12, 24, 18).astimezone()
-    assert times.read_instant("2026-12-24T18:00+01:00").timestamp() == 1_798_131_600
+def test_timestamp_without_an_offset_is_local_time() -> None:
+    assert times.read_timestamp("2026-12-24T18:00") == datetime(2026, 12, 24, 18).astimezone()
+    assert times.read_timestamp("2026-12-24T18:00+01:00").timestamp() == 1_798_131_600
 
 
-def test_the_past_is_an_instant_or_how_long_ago() -> None:
+def test_past_time_is_a_timestamp_or_an_age() -> None:
     ago = datetime.now().astimezone() - times.read_past("1h")
     assert timedelta(minutes=59) < ago < timedelta(minutes=61)
     assert times.read_past("2026-12-24") == datetime(2026, 12, 24).astimezone()
@@ -146,13 +146,13 @@ def test_the_past_is_an_instant_or_how_long_ago() -> None:
         (90_000_000, "1d 1h"),
     ],
 )
-def test_spans_are_told_in_at_most_two_units(span_ms: int, shown: str) -> None:
+def test_spans_have_at_most_two_units(span_ms: int, shown: str) -> None:
     assert times.span(span_ms) == shown
 
 
-def test_an_instant_is_shown_with_its_distance() -> None:
-    assert times.instant(1_795_000_000_000, 1_795_000_200_000).endswith("(3m 20s ago)")
-    assert times.instant(1_795_000_200_000, 1_795_000_000_000).endswith("(in 3m 20s)")
+def test_timestamp_is_shown_with_its_distance_from_now() -> None:
+    assert times.timestamp(1_795_000_000_000, 1_795_000_200_000).endswith("(3m 20s ago)")
+    assert times.timestamp(1_795_000_200_000, 1_795_000_000_000).endswith("(in 3m 20s)")
 
 
 # ---------------------------------------------------------------- mistyped ids

@@ -1,4 +1,4 @@
-"""What a payload asks for, read without its App."""
+"""Displaying a task's call without importing its App."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -6,8 +6,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftq.cli.task_text import call_facts, call_words
-from raftq.worker.serialising import envelope
+from raftq.app.serialization import envelope
+from raftq.cli.task_text import call_fields, call_json
 
 
 def payload(*args: object, serializer: str = envelope.MSGPACK, **kwargs: object) -> bytes:
@@ -29,16 +29,16 @@ CASES: list[tuple[object, str]] = [
 
 
 @pytest.mark.parametrize(("value", "shown"), CASES)
-def test_any_value_is_shown_so_that_a_terminal_and_json_can_take_it(value: Any, shown: str) -> None:
+def test_any_value_is_displayed_safely_as_text_and_json(value: Any, shown: str) -> None:
     written = payload(value)
-    assert call_words(written) == {"call": shown}
-    msgspec.json.encode(call_facts(written))
+    assert call_fields(written) == {"call": shown}
+    msgspec.json.encode(call_json(written))
 
 
 def test_arguments_of_another_serializer_are_shown_as_bytes() -> None:
-    assert call_words(payload(300, serializer="own")) == {"call": "send(<3 bytes of own>)"}
+    assert call_fields(payload(300, serializer="own")) == {"call": "send(<3 bytes of own>)"}
 
 
-def test_what_is_not_kept_any_more_is_not_shown() -> None:
-    assert call_words(None) == {}
-    assert call_facts(None) == {"call": None, "payload_base64": None}
+def test_missing_payload_is_not_shown() -> None:
+    assert call_fields(None) == {}
+    assert call_json(None) == {"call": None, "payload_base64": None}

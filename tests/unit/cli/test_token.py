@@ -1,15 +1,15 @@
-"""`raftq token new` makes tokens that a node lets in, and shows each only once."""
+"""`raftq token new` creates tokens that a node accepts, and prints each only once."""
 
 import json
 
 import pytest
 from tests.support.clusters import raftq_inside
 
-from raftq.protocol.credentials import TOKEN_PREFIX, token_hash, token_line
+from raftq.protocol.auth.credentials import TOKEN_PREFIX, token_hash, token_line
 from raftq.server.authentication import parse_tokens
 
 
-def test_the_line_lets_the_token_in_and_does_not_contain_it() -> None:
+def test_line_matches_the_token_without_containing_it() -> None:
     made = json.loads(raftq_inside("token", "new", "app", "--json").out)
     (grant,) = parse_tokens(made["line"])
     assert grant.name == made["name"] == "app"
@@ -26,12 +26,12 @@ def test_every_token_is_new_long_and_easy_to_find_in_leaks() -> None:
 
 def test_the_plain_form_shows_both() -> None:
     made = raftq_inside("token", "new", "app")
-    facts = dict(line.split(maxsplit=1) for line in made.out.splitlines())
-    assert facts["line"] == token_line("app", facts["token"])
+    fields = dict(line.split(maxsplit=1) for line in made.out.splitlines())
+    assert fields["line"] == token_line("app", fields["token"])
 
 
 @pytest.mark.parametrize("name", ["a b", "a:b", "", "a\nb"])
-def test_a_name_that_would_break_the_file_is_refused(name: str) -> None:
-    refused = raftq_inside("token", "new", name)
-    assert (refused.code, refused.out) == (2, "")
-    assert "name is" in refused.err
+def test_name_that_would_break_the_file_is_rejected(name: str) -> None:
+    rejected = raftq_inside("token", "new", name)
+    assert (rejected.code, rejected.out) == (2, "")
+    assert "name is" in rejected.err

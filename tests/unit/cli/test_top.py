@@ -1,4 +1,4 @@
-"""`raftq top`: rates from looks, and how they are drawn on screens of any size."""
+"""`raftq top`: rates computed from samples, and their display on screens of any size."""
 
 import asyncio
 from collections.abc import Sequence
@@ -8,10 +8,18 @@ from rich.console import Console
 from tests.support.fake_node import FakeCluster, Silent
 from tests.support.fake_node import run as run_fake
 
-from raftq.cli.top.sampling import Look, Looks, Nodes, NodeView, View, look, views
+from raftq.cli.top.sampling import (
+    ClusterSample,
+    NodeConnections,
+    NodeView,
+    SampleHistory,
+    TopView,
+    take_sample,
+    views,
+)
 from raftq.cli.top.screen import draw, number, rate
 from raftq.client import AsyncClient, QueueSettings, QueueStatus
-from raftq.client.transport.credentials import Credentials
+from raftq.client.transport.credentials import ClientCredentials
 from raftq.protocol.calls import ClusterCall, QueuesCall
 from raftq.protocol.replies import ClusterStatus, NodeStatus, QueueList
 
@@ -29,45 +37,51 @@ def queue(
     return QueueStatus(name, enqueued, counts, QueueSettings(paused=paused), 0, oldest)
 
 
-def seen(at: float, *queues: QueueStatus, leader: str | None = "n1") -> Look:
-    return Look(at, AT_MS, "5f0c0d3e9ab1", leader, 3, 1_204, NODES, list(queues))
+def seen(at: float, *queues: QueueStatus, leader: str | None = "n1") -> ClusterSample:
+    return ClusterSample(at, AT_MS, "5f0c0d3e9ab1", leader, 3, 1_204, NODES, list(queues))
 
 
-def drawn(view: View, width: int, height: int | None = None, trouble: str | None = None) -> str:
+def drawn(view: TopView, width: int, height: int | None = None, warning: str | None = None) -> str:
     console = Console(width=width, height=height or 100, color_system=None)
     with console.capture() as capture:
-        console.print(draw(view, width, height, trouble))
+        console.print(draw(view, width, height, warning))
     return capture.get()
 
 
 # ---------------------------------------------------------------- rates
 
 
-def test_rates_are_those_between_the_first_and_the_newest_look() -> None:
-    looks = Looks()
-    first = looks.add(seen(0.0, queue("a", 100, done=50)))
+def test_rates_span_the_oldest_and_newest_samples() -> None:
+    history = SampleHistory()
+    first = history.add(seen(0.0, queue("a", 100, done=50)))
     assert (first.enqueued_per_second, first.done_per_second) == (0, 0)
-    second = looks.add(seen(2.0, queue("a", 140, done=60)))
+    second = history.add(seen(2.0, queue("a", 140, done=60)))
     assert (second.enqueued_per_second, second.done_per_second) == (20, 5)
 
 
-def test_rates_forget_what_is_older_than_five_seconds() -> None:
-    looks = Looks()
-    looks.add(seen(0.0, queue("a", 0)))
-    views = [looks.add(seen(float(at), queue("a", 1_000))) for at in range(1, 11)]
+def test_rates_ignore_samples_older_than_five_seconds() -> None:
+    history = SampleHistory()
+    history.add(seen(0.0, queue("a", 0)))
+    views = [history.add(seen(float(at), queue("a", 1_000))) for at in range(1, 11)]
     assert (views[0].enqueued_per_second, views[-1].enqueued_per_second) == (1_000, 0)
 
 
-def test_a_new_queue_began_with_nothing_and_counts_that_fall_are_no_rate() -> None:
-    looks = Looks()
-    looks.add(seen(0.0, queue("a", 100, done=9)))
-    view = looks.add(seen(1.0, queue("a", 90, done=8), queue("b", 5, done=3)))
+def test_new_queue_starts_from_zero_and_falling_counts_give_no_rate() -> None:
+    history = SampleHistory()
+    history.add(seen(0.0, queue("a", 100, done=9)))
+    view = history.add(seen(1.0, queue("a", 90, done=8), queue("b", 5, done=3)))
     rates = {each.name: (each.enqueued_per_second, each.done_per_second) for each in view.queues}
     assert rates == {"a": (0, 0), "b": (5, 3)}
 
 
-def test_queues_with_the_most_to_do_come_first_and_are_summed() -> None:
-    view = Looks().add(
+def test_backlogs_and_dead_tasks_sort_before_scheduled_tasks() -> None:
+    queues = queue("later", scheduled=900), queue("failing", dead=1), queue("late", ready=2)
+    view = SampleHistory().add(seen(0.0, *queues))
+    assert [each.name for each in view.queues] == ["late", "failing", "later"]
+
+
+def test_busiest_queues_come_first_and_are_summed() -> None:
+    view = SampleHistory().add(
         seen(
             0.0,
             queue("idle", 9, done=9, dead=1),
@@ -89,7 +103,7 @@ def status(node: str, applied: int, commit: int, roles: Sequence[str]) -> Cluste
     return ClusterStatus("c", node, "n1", 1, commit, applied, "", nodes)
 
 
-def test_a_node_is_as_far_behind_as_any_node_knows_of_commits() -> None:
+def test_lag_is_measured_from_the_highest_known_commit_index() -> None:
     roles = ("leader", "follower", "follower")
     leader, follower = status("n1", 9, 10, roles), status("n2", 6, 7, roles)
     found, committed = views(leader.nodes, [leader, follower, None])
@@ -98,21 +112,23 @@ def test_a_node_is_as_far_behind_as_any_node_knows_of_commits() -> None:
     assert [each.role for each in found] == list(roles)
 
 
-def test_every_node_is_asked_itself_and_one_that_is_silent_holds_nobody_up() -> None:
-    async def main() -> Look:
+def test_every_node_is_queried_directly_and_a_silent_one_blocks_nothing() -> None:
+    async def main() -> ClusterSample:
         async with FakeCluster() as cluster, AsyncClient(cluster.addresses) as client:
             members = cluster.greeting("n1").nodes
             for at, node in enumerate(cluster.nodes):
-                told = ClusterStatus("c", node.id, "n1", 1, 10, 10 - at, "", members)
-                node.fallback = lambda received, told=told: (
+                reply = ClusterStatus("c", node.id, "n1", 1, 10, 10 - at, "", members)
+                node.fallback = lambda received, reply=reply: (
                     QueueList([queue("mail", 3, ready=3)])
                     if isinstance(received.call, QueuesCall)
-                    else told
+                    else reply
                 )
             cluster["n3"].fallback = lambda received: Silent()
-            nodes = Nodes(Credentials(), seconds=2.0)  # A busy machine may take long to answer.
+            nodes = NodeConnections(
+                ClientCredentials(), seconds=2.0
+            )  # A busy machine may take long to answer.
             try:
-                found = await look(client, nodes, 5.0)
+                found = await take_sample(client, nodes, 5.0)
                 for _ in range(3):
                     assert None not in await nodes.ask(members[:2])
                 asked = [node.calls.count(ClusterCall()) for node in cluster.nodes]
@@ -132,8 +148,8 @@ def test_every_node_is_asked_itself_and_one_that_is_silent_holds_nobody_up() -> 
 # ---------------------------------------------------------------- drawing
 
 
-def busy() -> View:
-    looks = Looks()
+def busy() -> TopView:
+    history = SampleHistory()
     many = [queue(f"queue-{at:03}", 4, ready=2) for at in range(40)]
     long = queue(
         "reports-of-the-night-that-take-very-long-indeed",
@@ -146,8 +162,8 @@ def busy() -> View:
         leased=1_000,
         dead=123_456,
     )
-    looks.add(seen(0.0, *many))
-    return looks.add(seen(1.0, long, *many))
+    history.add(seen(0.0, *many))
+    return history.add(seen(1.0, long, *many))
 
 
 @pytest.mark.parametrize("width", [40, 60, 80, 100, 140])
@@ -172,17 +188,17 @@ def test_the_view_fits_the_height_of_the_screen(height: int) -> None:
     lines = drawn(busy(), 80, height, "no node answers").splitlines()
     assert len(lines) <= max(height, 14), "three queues are shown at any rate"
     shown = sum(line.startswith(("queue-", "repor")) for line in lines)
-    assert (f"and {41 - shown} more with less to do" in lines) == (shown < 41)
+    assert (f"and {41 - shown} less busy queues" in lines) == (shown < 41)
 
 
-def test_leader_nodes_and_trouble_are_told() -> None:
-    text = drawn(busy(), 80, 24, "no node answers: refused")
-    assert "leader n1" in text and "no node answers: refused" in text
+def test_leader_nodes_and_warning_are_shown() -> None:
+    text = drawn(busy(), 80, 24, "no node answers: timeout")
+    assert "leader n1" in text and "no node answers: timeout" in text
     rows = {line.split()[0]: line for line in text.splitlines() if line.startswith("n")}
     assert rows["n1"].split() == ["n1", "leader", "1,204", "0"]
     assert rows["n2"].split() == ["n2", "follower,", "learner", "4", "1,200"]
     assert "no answer" in rows["n3"]
-    assert "no leader" in drawn(Looks().add(seen(0.0, leader=None)), 80)
+    assert "no leader" in drawn(SampleHistory().add(seen(0.0, leader=None)), 80)
 
 
 @pytest.mark.parametrize(

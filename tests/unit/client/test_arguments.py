@@ -1,4 +1,4 @@
-"""What callers write becomes what is sent, or is refused by name."""
+"""Arguments are converted to their wire form, or rejected with the name of the option."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone
@@ -11,7 +11,7 @@ from raftq.client import backoff
 from raftq.client.arguments.filters import FilterKeywords, task_filter
 from raftq.client.arguments.rates import backoff_of, rate_of
 from raftq.client.arguments.task_options import TASK_KEYWORDS, TaskKeywords, make_task
-from raftq.client.arguments.times import instant_ms
+from raftq.client.arguments.times import timestamp_ms
 from raftq.client.methods.settings import QueueKeywords, queue_changes
 from raftq.protocol.commands import swept_states
 from raftq.protocol.errors import InvalidRequest
@@ -24,7 +24,7 @@ NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)
 NOON_MS = 1_798_113_600_000
 
 
-def test_a_task_that_is_told_nothing_special_carries_no_options() -> None:
+def test_plain_task_has_no_options() -> None:
     plain: TaskKeywords = {"priority": 1, "delay": "2s", "not_before": NOON, "attempts_max": 3}
     assert make_task(ID, b"x", {}) == NewTask(ID, b"x")
     assert make_task(ID, b"x", plain) == NewTask(ID, b"x", 1, 2_000, 3, NOON_MS)
@@ -33,7 +33,7 @@ def test_a_task_that_is_told_nothing_special_carries_no_options() -> None:
 
 
 def test_every_option_of_a_task_has_a_keyword() -> None:
-    told: TaskKeywords = {
+    given: TaskKeywords = {
         "crashes_max": 2,
         "backoff": "5s",
         "expires": "1m",
@@ -51,7 +51,7 @@ def test_every_option_of_a_task_has_a_keyword() -> None:
         "check_queue": "checks",
         "name": "n",
     }
-    options = make_task(ID, b"x", told).options
+    options = make_task(ID, b"x", given).options
     assert options == TaskOptions(
         expires_at_ms=NOON_MS,
         expires_after_ms=60_000,
@@ -71,41 +71,40 @@ def test_every_option_of_a_task_has_a_keyword() -> None:
         name="n",
     )
     fields = set(TaskOptions.__struct_fields__)
-    assert len(told) == len(fields), "each field of the options can be told"
+    fields -= {"debounce_key", "debounce_max_ms"}  # They exclude others; see test_debounce.py.
+    assert len(given) == len(fields), "each field of the options has a keyword"
     assert TaskKeywords.__annotations__.keys() == TASK_KEYWORDS
 
 
 @pytest.mark.parametrize(
-    ("keyword", "value", "said"),
+    ("keyword", "value", "message"),
     [
         ("unique_kee", "x", "did you mean 'unique_key'"),
-        ("on_conflict", "ignore", "on_conflict: 'ignore' is no choice"),
+        ("on_conflict", "ignore", "on_conflict: 'ignore' is not a choice"),
         ("expires_at", datetime(2026, 1, 1), "time zone"),
-        ("expires_at", 1.5, "no instant"),
-        ("not_before", 0, "no instant"),
-        ("backoff", "soon", "no backoff"),
-        ("depends_on", 7, "depends_on: 7 is no task id"),
+        ("expires_at", 1.5, "invalid timestamp"),
+        ("not_before", 0, "invalid timestamp"),
+        ("backoff", "soon", "invalid backoff"),
+        ("depends_on", 7, "depends_on: invalid task id 7"),
         ("expires", 0, "expires is 0: it must be more than 0"),
         ("attempts_max", 0, "attempts_max is 0: it must be more than 0"),
         ("crashes_max", 0, "crashes_max is 0"),
         ("result_ttl", "0s", "result_ttl is '0s'"),
         ("unique_for", 0, "unique_for is 0"),
         ("confirm_within", 0, "confirm_within is 0"),
-        ("delay", "soon", "^delay: 'soon' is no duration"),
-        ("expires", {}, "^expires: {} is no duration"),
+        ("delay", "soon", "^delay: invalid duration 'soon'"),
+        ("expires", {}, "^expires: invalid duration {}"),
     ],
 )
-def test_what_is_not_written_as_it_must_be_is_refused_by_name(
-    keyword: str, value: object, said: str
-) -> None:
-    told: Any = {keyword: value}
-    with pytest.raises(InvalidRequest, match=said):
-        make_task(ID, b"x", told)
+def test_invalid_option_is_rejected_by_name(keyword: str, value: object, message: str) -> None:
+    given: Any = {keyword: value}
+    with pytest.raises(InvalidRequest, match=message):
+        make_task(ID, b"x", given)
 
 
-def test_an_instant_is_the_same_in_every_time_zone() -> None:
+def test_timestamp_is_the_same_in_every_time_zone() -> None:
     there = NOON.astimezone(timezone(timedelta(hours=9)))
-    assert instant_ms(there) == instant_ms(NOON) == instant_ms(NOON_MS) == NOON_MS
+    assert timestamp_ms(there) == timestamp_ms(NOON) == timestamp_ms(NOON_MS) == NOON_MS
 
 
 @pytest.mark.parametrize(
@@ -117,28 +116,28 @@ def test_an_instant_is_the_same_in_every_time_zone() -> None:
         (Rate(1, 2, 3), Rate(1, 2, 3)),
     ],
 )
-def test_a_rate_is_a_number_in_a_time(text: Rate | str, rate: Rate) -> None:
+def test_rate_is_a_count_per_interval(text: Rate | str, rate: Rate) -> None:
     assert rate_of(text) == rate
 
 
 @pytest.mark.parametrize("text", ["10", "/s", "10/", "x/s", "10/s burst", "10/fortnight", "-1/s"])
-def test_what_is_no_rate_is_refused(text: str) -> None:
-    with pytest.raises(InvalidRequest, match="is no rate"):
+def test_invalid_rate_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidRequest, match="invalid rate"):
         rate_of(text)
 
 
-def test_a_backoff_is_a_struct_or_its_first_pause() -> None:
+def test_backoff_is_a_struct_or_its_initial_delay() -> None:
     assert backoff_of("5s") == Backoff(5_000)
     assert backoff_of("20m").max_ms == 1_200_000, "the longest pause is not below the first"
     own = backoff("1s", "linear", max="1h", jitter_percent=0)
     assert backoff_of(own) == own == Backoff(1_000, BackoffKind.LINEAR, 3_600_000, 0)
     wrong: Any = "random"
-    with pytest.raises(InvalidRequest, match="there are fixed, linear, exponential"):
+    with pytest.raises(InvalidRequest, match="one of fixed, linear, exponential"):
         backoff(1, wrong)
 
 
 def test_every_criterion_of_a_filter_has_a_keyword() -> None:
-    told: FilterKeywords = {
+    given: FilterKeywords = {
         "queue": "q",
         "states": ["dead", TaskState.READY],
         "unique_key": "u",
@@ -152,23 +151,23 @@ def test_every_criterion_of_a_filter_has_a_keyword() -> None:
         "name": "n",
     }
     states = [TaskState.DEAD, TaskState.READY]
-    assert task_filter(told) == TaskFilter(
+    assert task_filter(given) == TaskFilter(
         "q", states, "u", "o", "l", "f", 3, NOON_MS, 5, "disk", "n"
     )
-    assert len(told) == len(TaskFilter.__struct_fields__)
+    assert len(given) == len(TaskFilter.__struct_fields__)
     assert task_filter({"states": "dead"}).states == [TaskState.DEAD]
 
 
 @pytest.mark.parametrize(
-    ("told", "said"),
-    [({"que": "q"}, "did you mean 'queue'"), ({"states": "gone"}, "there are scheduled")],
+    ("given", "message"),
+    [({"que": "q"}, "did you mean 'queue'"), ({"states": "gone"}, "one of scheduled")],
 )
-def test_a_filter_that_is_none_is_refused(told: Any, said: str) -> None:
-    with pytest.raises(InvalidRequest, match=said):
-        task_filter(told)
+def test_invalid_filter_is_rejected(given: Any, message: str) -> None:
+    with pytest.raises(InvalidRequest, match=message):
+        task_filter(given)
 
 
-def test_a_sweep_changes_tasks_only_in_the_states_where_it_has_a_meaning() -> None:
+def test_bulk_action_applies_only_to_the_states_that_support_it() -> None:
     ready = TaskFilter(states=[TaskState.READY, TaskState.DONE])
     assert swept_states(SweepAction.CANCEL, ready) == [TaskState.READY]
     assert swept_states(SweepAction.REDRIVE, ready) == []
@@ -177,7 +176,7 @@ def test_a_sweep_changes_tasks_only_in_the_states_where_it_has_a_meaning() -> No
 
 
 def test_every_setting_of_a_queue_has_a_keyword() -> None:
-    told: QueueKeywords = {
+    given: QueueKeywords = {
         "paused": True,
         "concurrency": 3,
         "rate": "10/s",
@@ -191,8 +190,9 @@ def test_every_setting_of_a_queue_has_a_keyword() -> None:
         "enqueue_rate": None,
         "fair_weights": {"a": 2},
         "expires_unused": "1m",
+        "history": "2h",
     }
-    assert queue_changes(told) == QueueChanges(
+    assert queue_changes(given) == QueueChanges(
         paused=True,
         concurrency=3,
         rate=Rate(10, 1_000),
@@ -206,15 +206,16 @@ def test_every_setting_of_a_queue_has_a_keyword() -> None:
         enqueue_rate=None,
         fair_weights={"a": 2},
         expires_unused_ms=60_000,
+        history_ms=7_200_000,
     )
-    assert len(told) == len(QueueChanges.__struct_fields__)
+    assert len(given) == len(QueueChanges.__struct_fields__)
     wrong: Any = {"concurency": 1}
     with pytest.raises(InvalidRequest, match="did you mean 'concurrency'"):
         queue_changes(wrong)
 
 
 @pytest.mark.parametrize("read", [rate_of, backoff_of])
-def test_text_that_is_neither_rate_nor_duration_names_what_it_was(
+def test_error_for_an_invalid_rate_or_duration_quotes_the_value(
     read: Callable[[str], object],
 ) -> None:
     with pytest.raises(InvalidRequest, match="often"):

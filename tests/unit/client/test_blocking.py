@@ -1,4 +1,4 @@
-"""The blocking client is the asyncio client, for threads."""
+"""The blocking client behaves like the asyncio client and is thread-safe."""
 
 import asyncio
 import inspect
@@ -21,11 +21,11 @@ from raftq.protocol.errors import Conflict, ConnectionLost, InvalidRequest
 from raftq.protocol.replies import Reply, TaskStatus
 
 FOREIGN = {"run"}
-"""What only `Client` has."""
+"""The methods that only `Client` has."""
 
 
 def public(cls: type) -> dict[str, object]:
-    # What makes a client of something else than addresses differs: `over`.
+    # The alternative constructor `over` differs between the clients.
     names = [name for name in dir(cls) if not name.startswith("_") and name != "over"]
     members = {name: getattr(cls, name) for name in names}
     return {name: value for name, value in members.items() if callable(value)}
@@ -48,6 +48,11 @@ def test_a_method_takes_the_same_arguments_in_both_clients(name: str) -> None:
             AsyncIterator[TaskStatus],
             Iterator[TaskStatus],
         )
+    elif name == "group":
+        assert (asynchronous.return_annotation, blocking.return_annotation) == (
+            "AsyncClient",
+            "Client",
+        )
     else:
         assert blocking.return_annotation == asynchronous.return_annotation
 
@@ -60,23 +65,23 @@ def test_a_blocking_method_returns_the_answer_and_raises_the_error() -> None:
         client.enqueue("q", b"x")
 
 
-def test_arguments_that_do_not_fit_are_refused_at_once_and_harm_no_other_call() -> None:
-    refusals: list[str] = []
+def test_invalid_arguments_are_rejected_at_once_without_affecting_other_calls() -> None:
+    errors: list[str] = []
     with node() as address, Client(address) as client:
 
         def call_wrongly() -> None:
             try:
                 client.enqueue("q")  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
             except TypeError as error:
-                refusals.append(str(error))
+                errors.append(str(error))
 
         caller = threading.Thread(target=call_wrongly, daemon=True)
         caller.start()
         caller.join(10)
         assert not caller.is_alive(), "it waits for a call that was never made"
         assert client.enqueue("q", b"x").created
-    assert len(refusals) == 1
-    assert "payload" in refusals[0]
+    assert len(errors) == 1
+    assert "payload" in errors[0]
 
 
 def test_threads_share_a_client() -> None:
@@ -92,7 +97,7 @@ def test_ids_made_on_many_threads_differ() -> None:
         assert len({each for call in calls for each in call.result(20)}) == 16 * 500
 
 
-def test_a_closed_client_refuses_calls_and_closing_again_is_harmless() -> None:
+def test_closed_client_rejects_calls_and_close_is_idempotent() -> None:
     with node() as address:
         client = Client(address)
         client.enqueue("q", b"x")
@@ -111,7 +116,7 @@ def test_any_thread_may_close_a_closed_client() -> None:
     client.close()
     with ThreadPoolExecutor(
         1
-    ) as thread:  # The system is likely to call it like the one that ended.
+    ) as thread:  # The system is likely to reuse the id of the thread that ended.
         thread.submit(client.close).result(10)
 
 
@@ -120,7 +125,7 @@ def test_close_ends_the_calls_of_other_threads() -> None:
         client = Client(address)
         with ThreadPoolExecutor(4) as pool:
             calls = [pool.submit(client.enqueue, "q", b"x", timeout=50) for _ in range(4)]
-            while client.run(_open_calls) < 5:  # This one, too.
+            while client.run(_open_calls) < 5:  # The count includes this call.
                 time.sleep(0.005)
             began = time.monotonic()
             client.close()
@@ -146,7 +151,7 @@ def test_calls_that_race_with_close_end_and_never_hang() -> None:
                     assert error is None or isinstance(error, InvalidRequest | ConnectionLost)
 
 
-def test_its_own_thread_cannot_wait_for_itself() -> None:
+def test_blocking_call_on_the_clients_own_thread_is_rejected() -> None:
     with node() as address, Client(address) as client:
 
         async def within(_: AsyncClient) -> None:
@@ -160,7 +165,7 @@ def test_its_own_thread_cannot_wait_for_itself() -> None:
 
 
 class Dropped:
-    """Something that makes a call when nobody needs it any more."""
+    """An object that makes a call from its finalizer."""
 
     def __init__(self, call: Callable[[], object]) -> None:
         self._call = call
@@ -169,7 +174,7 @@ class Dropped:
         self._call()
 
 
-def test_what_is_dropped_on_the_thread_of_a_client_makes_its_calls() -> None:
+def test_finalizer_on_the_clients_thread_can_make_calls() -> None:
     queues: list[str] = []
 
     def note(received: Received) -> Reply:
@@ -188,7 +193,7 @@ def test_what_is_dropped_on_the_thread_of_a_client_makes_its_calls() -> None:
         assert sorted(queues) == ["dropped", "dropped", "finalized", "finalized"]
 
 
-def test_a_call_of_a_dropped_object_that_fails_is_told_to_the_log(
+def test_failed_call_of_a_finalizer_is_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def drop(_: AsyncClient) -> None:
@@ -200,7 +205,7 @@ def test_a_call_of_a_dropped_object_that_fails_is_told_to_the_log(
     assert (record.message, vars(record)["error"]) == ("call_of_dropped_object_failed", "other")
 
 
-def test_what_is_dropped_on_a_clients_own_thread_can_close_it() -> None:
+def test_finalizer_on_the_clients_thread_can_close_it() -> None:
     async def drop(_: AsyncClient) -> None:
         Dropped(client.close)
 
@@ -210,7 +215,7 @@ def test_what_is_dropped_on_a_clients_own_thread_can_close_it() -> None:
             client.enqueue("q", b"x")
 
 
-def test_a_call_that_exits_exits_its_caller_and_no_other() -> None:
+def test_system_exit_in_a_call_affects_only_its_caller() -> None:
     async def leave(_: AsyncClient) -> None:
         sys.exit(3)
 
@@ -220,7 +225,7 @@ def test_a_call_that_exits_exits_its_caller_and_no_other() -> None:
         assert client.enqueue("q", b"x").created
 
 
-def test_an_address_that_is_none_is_refused_before_a_thread_is_started() -> None:
+def test_invalid_address_is_rejected_before_a_thread_starts() -> None:
     before = threading.active_count()
     with pytest.raises(InvalidRequest):
         Client("nowhere:x")
@@ -254,7 +259,7 @@ def test_a_program_ends_without_a_warning(end: str) -> None:
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "", "")
 
 
-def test_an_interrupted_caller_takes_its_call_with_it() -> None:
+def test_interrupting_a_caller_cancels_its_call() -> None:
     program = """
 import asyncio, signal, sys, threading, time
 from raftq.client import Client

@@ -1,4 +1,4 @@
-"""Closing a client, and cancelling a call: what ends, and what goes on."""
+"""The effects of closing a client and of cancelling a call."""
 
 import asyncio
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from raftq.protocol.errors import ConnectionLost, InvalidRequest, NoLeader, Raft
 from raftq.protocol.replies import Leased, LeasedTask
 
 
-def test_a_closed_client_refuses_calls_and_closing_twice_is_harmless() -> None:
+def test_closed_client_rejects_calls_and_close_is_idempotent() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             client = AsyncClient(cluster.addresses)
@@ -47,7 +47,7 @@ def pausing(cluster: FakeCluster) -> None:
         (pausing, InvalidRequest),
     ],
 )
-def test_close_ends_open_calls_at_once_and_says_whether_they_may_have_happened(
+def test_close_fails_pending_calls_and_reports_whether_they_may_have_been_executed(
     prepare: Callable[[FakeCluster], None], expected: type[RaftqError]
 ) -> None:
     async def main() -> None:
@@ -66,7 +66,7 @@ def test_close_ends_open_calls_at_once_and_says_whether_they_may_have_happened(
     run(main)
 
 
-def test_a_cancelled_call_leaves_the_connection_to_the_others() -> None:
+def test_cancelled_call_leaves_the_connection_usable() -> None:
     async def main() -> None:
         async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
             cluster["n1"].script.append(slowly(0.1, success))
@@ -81,7 +81,7 @@ def test_a_cancelled_call_leaves_the_connection_to_the_others() -> None:
     run(main)
 
 
-def test_a_cancelled_lease_call_gives_back_what_it_was_granted_meanwhile() -> None:
+def test_cancelled_lease_call_requeues_its_leases() -> None:
     leased = LeasedTask(bytes(16), "q", 77, 1, b"x", 30_000)
 
     def grant(received: Received) -> Leased | Silent:
@@ -105,7 +105,7 @@ def test_a_cancelled_lease_call_gives_back_what_it_was_granted_meanwhile() -> No
     run(main)
 
 
-def test_a_lease_call_cancelled_while_its_answer_arrives_gives_the_leases_back() -> None:
+def test_lease_call_cancelled_during_its_reply_requeues_its_leases() -> None:
     leased = LeasedTask(bytes(16), "q", 78, 1, b"x", 30_000)
 
     async def main() -> None:
@@ -120,7 +120,8 @@ def test_a_lease_call_cancelled_while_its_answer_arrives_gives_the_leases_back()
             cluster["n1"].script.extend([grant, Leased([leased], is_repeat=True)])
             call = asyncio.create_task(client.lease("q", worker="w", wait=30))
             await answered.wait()
-            while not call.done():  # Every turn of the loop between the answer and the end.
+            # Cancel in every event-loop iteration between the reply and the return.
+            while not call.done():
                 call.cancel()
                 await asyncio.sleep(0)
             await until(lambda: any(isinstance(each, Requeue) for each in cluster.calls))

@@ -18,7 +18,7 @@ from tests.support.fake_node import (
 )
 
 from raftq.client.transport.connection import Connection, open_connection
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.calls import Call, ClusterCall, QueueCall
 from raftq.protocol.commands import Ack, AckItem, Enqueue
 from raftq.protocol.errors import (
@@ -31,12 +31,13 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import QueueStatus
+from raftq.protocol.wire import codec
 
 Body = Callable[[FakeNode, Connection], Awaitable[None]]
 
 
-class Told:
-    """What a connection told its owner."""
+class Callbacks:
+    """The callbacks that a connection has made."""
 
     def __init__(self) -> None:
         self.pushes: list[tuple[str, list[object]]] = []
@@ -49,9 +50,9 @@ class Told:
         self.losses += 1
 
 
-def connected(body: Body, told: Told | None = None) -> None:
+def connected(body: Body, callbacks: Callbacks | None = None) -> None:
     """Run a body with a node and a connection to it."""
-    owner = told or Told()
+    owner = callbacks or Callbacks()
 
     async def main() -> None:
         async with FakeCluster(1) as cluster:
@@ -90,7 +91,7 @@ def test_answers_out_of_order_reach_their_callers() -> None:
     connected(body)
 
 
-def test_an_answer_in_single_bytes_is_put_together() -> None:
+def test_reply_is_reassembled_from_single_bytes() -> None:
     async def body(node: FakeNode, connection: Connection) -> None:
         async def drip(received: Received) -> Action:
             answer = codec.encode([1, received.call_id, None, success(received)])
@@ -127,7 +128,7 @@ def test_an_answer_in_single_bytes_is_put_together() -> None:
     ],
 )
 def test_garbage_ends_the_connection_and_every_call_on_it(garbage: bytes) -> None:
-    told = Told()
+    callbacks = Callbacks()
 
     async def body(node: FakeNode, connection: Connection) -> None:
         node.fallback = Silent()
@@ -143,8 +144,8 @@ def test_garbage_ends_the_connection_and_every_call_on_it(garbage: bytes) -> Non
         with pytest.raises(NoLeader, match="closed"):
             connection.call(ClusterCall(), 1_000)
 
-    connected(body, told)
-    assert told.losses == 1
+    connected(body, callbacks)
+    assert callbacks.losses == 1
 
 
 def test_an_answer_over_the_limit_ends_the_connection_before_it_is_complete() -> None:
@@ -168,12 +169,12 @@ def test_answers_to_unknown_calls_are_ignored() -> None:
     connected(body)
 
 
-def test_an_answer_to_a_forgotten_call_is_ignored() -> None:
+def test_reply_to_an_abandoned_call_is_ignored() -> None:
     async def body(node: FakeNode, connection: Connection) -> None:
         node.script.append(Silent())
         forgotten = connection.call(QueueCall("q"), 1_000)
         await until(lambda: node.received)
-        connection.forget(forgotten)
+        connection.abandon(forgotten)
         node.send(codec.encode([1, node.received[0].call_id, None, [104, "late", 0, {}]]))
         assert isinstance(await asked(connection), QueueStatus)
         assert not forgotten.done()
@@ -213,7 +214,7 @@ def test_a_malformed_error_is_still_an_error_of_that_call(error: object) -> None
     connected(body)
 
 
-def test_a_known_code_is_its_class_with_its_facts() -> None:
+def test_known_error_code_maps_to_its_class_with_details() -> None:
     async def body(node: FakeNode, connection: Connection) -> None:
         node.fallback = LeaseLost("gone", token=7)
         with pytest.raises(LeaseLost, match="gone") as caught:
@@ -234,48 +235,48 @@ def test_a_malformed_answer_is_an_error_of_that_call_only(result: list[object]) 
     connected(body)
 
 
-def test_an_answer_with_further_fields_of_a_newer_server_is_understood() -> None:
+def test_reply_with_additional_fields_from_a_newer_server_is_accepted() -> None:
     async def body(node: FakeNode, connection: Connection) -> None:
-        node.fallback = [104, "q", 3, {"ready": 1}, {}, 0, None, None, "new", 7]
+        node.fallback = [104, "q", 3, {"ready": 1}, {}, 0, None, None, 0, None, "new", 7]
         answer = await asked(connection)
         assert isinstance(answer, QueueStatus) and answer.enqueued == 3
 
     connected(body)
 
 
-def test_notifications_are_handed_on_and_unknown_ones_do_no_harm() -> None:
-    told = Told()
+def test_notifications_are_delivered_and_unknown_ones_are_ignored() -> None:
+    callbacks = Callbacks()
 
     async def body(node: FakeNode, connection: Connection) -> None:
         node.push("leader", ["n2", 7])
         node.push("weather", [{"sky": "grey"}])
         await asked(connection)
-        assert told.pushes == [("leader", ["n2", 7]), ("weather", [{"sky": "grey"}])]
+        assert callbacks.pushes == [("leader", ["n2", 7]), ("weather", [{"sky": "grey"}])]
 
-    connected(body, told)
+    connected(body, callbacks)
 
 
-def test_a_node_that_hangs_while_calls_are_open_is_given_up() -> None:
-    told = Told()
+def test_node_that_hangs_with_pending_calls_is_disconnected() -> None:
+    callbacks = Callbacks()
 
     async def body(node: FakeNode, connection: Connection) -> None:
         node.fallback = Silent()
         node.hello = Silent()
-        with pytest.raises(ConnectionLost, match="silent"):
+        with pytest.raises(ConnectionLost, match="stopped responding"):
             await asked(connection)
 
-    connected(body, told)
-    assert told.losses == 1
+    connected(body, callbacks)
+    assert callbacks.losses == 1
 
 
-def test_a_node_that_answers_signs_of_life_keeps_its_long_poll() -> None:
+def test_node_that_answers_pings_keeps_its_long_poll() -> None:
     async def body(node: FakeNode, connection: Connection) -> None:
         node.fallback = Silent()
         call = connection.call(QueueCall("q"), 1_000)
         greeted = node.hellos
         await until(lambda: node.hellos >= greeted + 2)
         assert not connection.is_lost
-        connection.forget(call)
+        connection.abandon(call)
 
     connected(body)
 
@@ -285,25 +286,27 @@ def test_a_node_that_answers_signs_of_life_keeps_its_long_poll() -> None:
     [Silent(), Raw(b"\xc1"), Raw(b"SSH-2.0-OpenSSH_9.6\r\n"), ["not", "a", "greeting"]],
     ids=["silent", "garbage", "ssh", "malformed"],
 )
-def test_a_node_that_does_not_greet_is_unreachable(greeting: Action) -> None:
+def test_node_without_a_handshake_is_unreachable(greeting: Action) -> None:
     async def main() -> None:
         async with FakeCluster(1) as cluster:
-            node, told = cluster["n1"], Told()
+            node, callbacks = cluster["n1"], Callbacks()
             node.hello = greeting
             address = ("127.0.0.1", node.port)
             with pytest.raises(NoLeader, match="cannot reach"):
-                await open_connection(address, "test", 0.3, told.push, told.lost)
+                await open_connection(address, "test", 0.3, callbacks.push, callbacks.lost)
 
     run(main)
 
 
-def test_a_node_of_another_version_says_so() -> None:
+def test_version_mismatch_is_reported() -> None:
     async def main() -> None:
         async with FakeCluster(1) as cluster:
-            node, told = cluster["n1"], Told()
+            node, callbacks = cluster["n1"], Callbacks()
             node.hello = UnsupportedVersion("this node speaks 9")
             with pytest.raises(UnsupportedVersion, match="speaks 9"):
-                await open_connection(("127.0.0.1", node.port), "t", 5, told.push, told.lost)
+                await open_connection(
+                    ("127.0.0.1", node.port), "t", 5, callbacks.push, callbacks.lost
+                )
             await until(lambda: not node.is_connected)
 
     run(main)
@@ -329,7 +332,7 @@ def test_a_call_that_cannot_be_encoded_leaves_the_connection_usable() -> None:
     ],
     ids=["a map", "too many tasks", "too many items", "a long name", "a long text"],
 )
-def test_a_call_that_would_end_the_connection_is_refused_and_disturbs_no_other(call: Call) -> None:
+def test_oversized_call_is_rejected_without_affecting_others(call: Call) -> None:
     async def body(_node: FakeNode, connection: Connection) -> None:
         with pytest.raises(InvalidRequest, match=r"is wrong|must be|at most|a name has"):
             connection.call(call, 1_000)

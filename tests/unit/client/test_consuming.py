@@ -1,4 +1,4 @@
-"""A consumer, a temporary queue and a URL, on the cluster in memory."""
+"""Consumers, temporary queues and cluster URLs, tested on the in-memory cluster."""
 
 import threading
 from contextlib import closing
@@ -25,7 +25,7 @@ def taken(consumer, count):
     return tasks
 
 
-def test_it_holds_no_more_than_it_may_and_gives_back_what_is_unreported(client):
+def test_consumer_respects_its_limit_and_requeues_unsettled_tasks_on_close(client):
     client.enqueue_many("q", [b""] * 9)
     with closing(Consumer(client, int)) as consumer:
         consumer.follow(["q"], 3)
@@ -37,7 +37,7 @@ def test_it_holds_no_more_than_it_may_and_gives_back_what_is_unreported(client):
     assert (counts["done"], counts["dead"], counts["ready"]) == (1, 1, 7)
 
 
-def test_it_follows_more_queues_and_tasks_than_one_call_has(client):
+def test_consumer_follows_more_queues_and_tasks_than_fit_in_one_request(client):
     queues = [f"q{number}" for number in range(40)]
     client.enqueue_parts({each: [b""] * 20 for each in queues})
     with closing(Consumer(client, int)) as consumer:
@@ -45,7 +45,7 @@ def test_it_follows_more_queues_and_tasks_than_one_call_has(client):
         assert len({each.task_id for each in taken(consumer, 800)}) == 800
 
 
-def test_a_queue_that_is_left_gets_its_tasks_back_and_a_refusal_is_raised(client):
+def test_unfollowed_queue_gets_its_tasks_back_and_a_rejection_is_raised(client):
     client.enqueue("q", b"")
     woken = threading.Event()
     with closing(Consumer(client, woken.set)) as consumer:
@@ -57,7 +57,7 @@ def test_a_queue_that_is_left_gets_its_tasks_back_and_a_refusal_is_raised(client
             taken(consumer, 1)
 
 
-def test_a_temporary_queue_that_ended_comes_back_with_its_bindings(client):
+def test_deleted_temporary_queue_is_recreated_with_its_bindings(client):
     kept = TemporaryQueue(client, "q", 1, {"t": Binding("q", "t")})
     (copy,) = client.publish("t", b"")
     drop_queue(client, "q")
@@ -67,7 +67,7 @@ def test_a_temporary_queue_that_ended_comes_back_with_its_bindings(client):
     kept.release()
 
 
-def test_urls_and_names():
+def test_urls_are_parsed_and_names_are_sanitized():
     url = ClusterUrl.parse("raftq://me:s%2Fx@a:1,[::1]:2/shop/?lease=5s; raftq://b:3")
     assert url == ClusterUrl("a:1,[::1]:2,b:3", "s/x", "shop", lease="5s")
     assert repr(url) == "raftq://:**@a:1,[::1]:2,b:3/shop"
@@ -78,7 +78,7 @@ def test_urls_and_names():
 
 
 @pytest.mark.parametrize("sign", "/?@;")
-def test_a_token_that_is_not_escaped_is_refused_and_not_shown(sign):
-    with pytest.raises(InvalidRequest, match="%2F") as refused:
+def test_unescaped_token_is_rejected_and_not_shown(sign):
+    with pytest.raises(InvalidRequest, match="%2F") as rejected:
         ClusterUrl.parse(f"raftq://:secret{sign}secret@a:1")
-    assert "secret" not in str(refused.value)
+    assert "secret" not in str(rejected.value)

@@ -1,4 +1,4 @@
-"""What a client shows to nodes, and what it asks of them before it shows anything."""
+"""A client sends its token only after it has verified the node."""
 
 import asyncio
 import ssl
@@ -12,7 +12,7 @@ from tests.support.fake_node import FakeCluster, Silent, run
 from raftq.client import AsyncClient, Client, Forbidden, NoLeader
 from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS
 from raftq.client.transport.connection import open_connection
-from raftq.client.transport.credentials import SYSTEM_CA, Credentials, credentials
+from raftq.client.transport.credentials import SYSTEM_CA, ClientCredentials, credentials
 from raftq.protocol.errors import Forbidden as WireForbidden
 from raftq.protocol.errors import InvalidRequest
 
@@ -44,25 +44,25 @@ async def test_a_token_is_the_third_param_of_every_hello() -> None:
 
 @pytest.mark.parametrize("token", [None, ""])
 @asynchronous
-async def test_without_a_token_hello_is_as_it_always_was(token: str | None) -> None:
+async def test_hello_without_a_token_is_unchanged(token: str | None) -> None:
     async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses, token=token) as client:
         await client.cluster()
         assert cluster["n1"].tokens == [[]]
 
 
 @asynchronous
-async def test_a_refused_client_hears_it_at_once_from_the_first_node() -> None:
+async def test_invalid_token_is_reported_by_the_first_node() -> None:
     async with FakeCluster(3) as cluster:
         for node in cluster.nodes:
             node.hello = WireForbidden("the token is not known on this node")
         async with AsyncClient(cluster.addresses, token=TOKEN, timeout=30) as client:
-            with pytest.raises(Forbidden, match="not known") as refused:
+            with pytest.raises(Forbidden, match="not known") as caught:
                 await within(5.0, client.cluster())
         assert sum(node.hellos for node in cluster.nodes) == 1
-        assert TOKEN not in repr(refused.value)
+        assert TOKEN not in repr(caught.value)
 
 
-def test_the_blocking_client_takes_the_same(authority: Authority) -> None:
+def test_blocking_client_accepts_the_same_credentials(authority: Authority) -> None:
     async def main() -> None:
         async with FakeCluster(1) as cluster:
             await cluster["n1"].stop()
@@ -79,7 +79,7 @@ def test_the_blocking_client_takes_the_same(authority: Authority) -> None:
     run(main)
 
 
-def test_a_node_must_prove_its_name_before_it_sees_the_token(
+def test_token_is_sent_only_after_host_name_verification(
     authority: Authority, tmp_path: Path
 ) -> None:
     stranger, old = Authority(tmp_path / "stranger"), expired(tmp_path / "old")
@@ -105,12 +105,12 @@ def test_a_node_must_prove_its_name_before_it_sees_the_token(
     run(main)
 
 
-def test_a_client_that_expects_tls_says_nothing_to_a_node_without(authority: Authority) -> None:
+def test_tls_client_sends_nothing_to_a_plaintext_node(authority: Authority) -> None:
     async def main() -> None:
-        heard = bytearray()
+        received_bytes = bytearray()
 
         async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            heard.extend(await reader.read(65_536))
+            received_bytes.extend(await reader.read(65_536))
             writer.write(b"\x94\x01\xc0\x93\xa1x\xa1x\x80\xc0")
             writer.close()
 
@@ -121,12 +121,12 @@ def test_a_client_that_expects_tls_says_nothing_to_a_node_without(authority: Aut
             with pytest.raises(NoLeader, match="does not speak TLS"):
                 await client.cluster()
         server.close()
-        assert heard and TOKEN.encode() not in heard
+        assert received_bytes and TOKEN.encode() not in received_bytes
 
     run(main)
 
 
-def test_a_good_certificate_of_another_host_is_refused(
+def test_valid_certificate_of_another_host_is_rejected(
     authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -144,7 +144,7 @@ def test_a_good_certificate_of_another_host_is_refused(
     run(main)
 
 
-def test_a_plain_client_of_a_tls_node_is_told_what_is_missing(authority: Authority) -> None:
+def test_plaintext_client_of_a_tls_node_gets_a_hint(authority: Authority) -> None:
     async def main() -> None:
         async with FakeCluster(1) as cluster:
             await cluster["n1"].stop()
@@ -161,17 +161,17 @@ def test_a_plain_client_of_a_tls_node_is_told_what_is_missing(authority: Authori
 
 
 def test_a_token_is_never_shown() -> None:
-    assert TOKEN not in repr(credentials(TOKEN, None)) + str(Credentials(TOKEN))
+    assert TOKEN not in repr(credentials(TOKEN, None)) + str(ClientCredentials(TOKEN))
 
 
 @pytest.mark.parametrize("token", ["a b", "rq_x\n", "rq_é", "rq_\x00", "\ttoken"])
-def test_a_token_that_cannot_be_one_is_refused_and_not_quoted(token: str) -> None:
-    with pytest.raises(InvalidRequest) as refused:
+def test_malformed_token_is_rejected_and_not_quoted(token: str) -> None:
+    with pytest.raises(InvalidRequest) as caught:
         AsyncClient("h", token=token)
-    assert token not in str(refused.value)
+    assert token not in str(caught.value)
 
 
-def test_a_ca_that_is_none_is_named(tmp_path: Path) -> None:
+def test_invalid_ca_file_is_named(tmp_path: Path) -> None:
     broken = tmp_path / "broken.crt"
     broken.write_text("x")
     for wrong in (tmp_path / "missing.crt", broken, tmp_path):
@@ -184,6 +184,6 @@ def test_the_systems_cas_can_be_trusted() -> None:
     assert tls is not None and tls.verify_mode == ssl.CERT_REQUIRED and tls.check_hostname
 
 
-def test_a_scheme_that_does_not_exist_says_what_does() -> None:
+def test_unknown_scheme_error_lists_the_valid_ones() -> None:
     with pytest.raises(InvalidRequest, match="tls_ca"):
         AsyncClient("raftqs://n1:7601")

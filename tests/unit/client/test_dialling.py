@@ -1,4 +1,4 @@
-"""Calls and events reach a node over slow names and long lines; a wrong port is named."""
+"""Calls and events tolerate slow DNS and high latency, and a wrong port is diagnosed."""
 
 import asyncio
 import socket
@@ -57,7 +57,7 @@ def test_a_name_may_come_from_the_second_name_server(monkeypatch, use):
 @both
 def test_a_silent_name_server_is_named(monkeypatch, use):
     NameServer(monkeypatch, seconds=100)
-    with pytest.raises(NoLeader, match=r"node\.test:7601: no answer from the name server"):
+    with pytest.raises(NoLeader, match=r"node\.test:7601(: | \()no answer from the name server"):
         run(lambda: use("node.test"))
 
 
@@ -89,7 +89,7 @@ def test_the_second_address_serves_if_the_first_ends_the_handshake(monkeypatch, 
 
 @both
 @pytest.mark.parametrize(("version", "round_trip"), [("TLSv1_2", 0.3), ("TLSv1_3", 0.6)])
-def test_tls_works_over_a_long_line(monkeypatch, secured, use, version, round_trip):
+def test_tls_works_over_a_high_latency_link(monkeypatch, secured, use, version, round_trip):
     """TLS 1.3 takes one round trip (RFC 8446, section 2), and 1.2 two (RFC 5246, section 7.3)."""
     access, ca = secured
     access.tls.maximum_version = ssl.TLSVersion[version]
@@ -117,7 +117,7 @@ def test_the_http_port_is_named_at_once(secured, use, has_tls):
     run(main)
 
 
-def test_an_http_port_beside_a_node_that_is_away_ends_no_call():
+def test_http_port_does_not_fail_a_call_while_another_node_is_down():
     async def main():
         async with serving() as bench, FakeCluster(1) as cluster:
             addresses = [f"127.0.0.1:{bench.http_port}", cluster.addresses]
@@ -155,7 +155,7 @@ def test_tls_on_one_side_only_is_named(secured):
     run(main)
 
 
-def test_small_calls_are_not_held_back():
+def test_small_calls_are_not_delayed_by_nagle():
     async def main():
         async with FakeCluster(1) as cluster:
             address = ("127.0.0.1", cluster["n1"].port)

@@ -1,4 +1,4 @@
-"""Which node is tried next, from what was given, told and met."""
+"""Node selection from the configured addresses, notifications and failures."""
 
 from random import Random
 
@@ -28,11 +28,11 @@ def endpoints(seeds: list[Address] | None = None, clock: Clock | None = None) ->
     return Endpoints(seeds or [A, B, C], Random(1), clock or Clock())
 
 
-def told(**addresses: str) -> list[NodeStatus]:
+def informed(**addresses: str) -> list[NodeStatus]:
     return [NodeStatus(node, at, "", "", "follower", True) for node, at in addresses.items()]
 
 
-CLUSTER = told(n1="10.0.0.1:7601", n2="10.0.0.2:7601", n3="10.0.0.3:7601")
+CLUSTER = informed(n1="10.0.0.1:7601", n2="10.0.0.2:7601", n3="10.0.0.3:7601")
 
 
 def chosen(endpoints: Endpoints, times: int = 60) -> set[Address]:
@@ -64,7 +64,7 @@ def test_addresses_are_read_with_and_without_scheme_and_port(
         *("[::1", "::1]", "[]", "[x]:1", "http://a:1", "a b:1", "a/b:1", "a:" + "9" * 5_000),
     ],
 )
-def test_what_is_no_address_is_refused_with_an_example(written: str | list[str]) -> None:
+def test_invalid_address_is_rejected_with_an_example(written: str | list[str]) -> None:
     with pytest.raises(InvalidRequest, match=r"127\.0\.0\.1:7601"):
         parse_addresses(written)
 
@@ -79,12 +79,12 @@ def test_a_known_leader_is_chosen() -> None:
     assert chosen(known) == {B}
 
 
-def test_a_call_that_any_node_may_answer_spares_the_leader_and_avoids_bad_nodes() -> None:
+def test_stale_read_spreads_over_healthy_nodes() -> None:
     nodes = endpoints()
     nodes.learn(CLUSTER, "n1")
-    assert {nodes.choose(any_will_do=True) for _ in range(60)} == {A, B, C}
+    assert {nodes.choose(any_node=True) for _ in range(60)} == {A, B, C}
     nodes.failed(B)
-    assert {nodes.choose(any_will_do=True) for _ in range(60)} == {A, C}
+    assert {nodes.choose(any_node=True) for _ in range(60)} == {A, C}
 
 
 def test_a_leader_that_failed_is_left_for_the_others() -> None:
@@ -108,7 +108,7 @@ def test_a_success_clears_failures() -> None:
     assert chosen(known) == {A, B, C}
 
 
-def test_failures_fade_so_that_a_leader_that_was_slow_once_is_used_again() -> None:
+def test_failures_expire_so_that_a_once_slow_leader_is_used_again() -> None:
     clock = Clock()
     known = endpoints(clock=clock)
     known.learn(CLUSTER, "n2")
@@ -128,7 +128,7 @@ def test_a_node_that_shuts_down_is_avoided_although_it_still_answers() -> None:
     assert chosen(known) == {A}
 
 
-def test_a_node_that_says_hello_with_an_old_leader_does_not_overrule_a_push() -> None:
+def test_stale_handshake_does_not_override_a_leader_notification() -> None:
     known = endpoints()
     known.learn(CLUSTER, "n1")
     known.set_leader("n2", 5)
@@ -168,7 +168,7 @@ def test_a_node_that_denies_leading_is_not_asked_again_at_once() -> None:
     assert chosen(known) == {B}
 
 
-def test_nodes_beyond_the_given_ones_are_learnt() -> None:
+def test_nodes_beyond_the_seeds_are_discovered() -> None:
     known = endpoints([A])
     known.learn(CLUSTER, None)
     assert chosen(known) == {A, B, C}
@@ -176,7 +176,7 @@ def test_nodes_beyond_the_given_ones_are_learnt() -> None:
 
 def test_a_given_address_stays_usable_when_the_advertised_ones_fail() -> None:
     known = endpoints([A])
-    known.learn(told(n1="192.168.0.9:7601"), "n1")
+    known.learn(informed(n1="192.168.0.9:7601"), "n1")
     known.failed(("192.168.0.9", 7601))
     assert chosen(known) == {A}
 
@@ -184,14 +184,14 @@ def test_a_given_address_stays_usable_when_the_advertised_ones_fail() -> None:
 @pytest.mark.parametrize("nonsense", ["", "[::", "x:y", ":0"])
 def test_a_node_that_advertises_nonsense_is_reached_by_its_given_address(nonsense: str) -> None:
     known = endpoints([A])
-    known.learn(told(n1=nonsense), "n1")
+    known.learn(informed(n1=nonsense), "n1")
     assert chosen(known) == {A}
 
 
-def test_greetings_full_of_new_names_do_not_pile_up() -> None:
+def test_handshakes_with_new_nodes_do_not_leak_memory() -> None:
     known = endpoints([A])
     for number in range(50):
-        known.learn(told(**{f"x{number}": f"10.1.0.{number}:7601"}), None)
+        known.learn(informed(**{f"x{number}": f"10.1.0.{number}:7601"}), None)
         known.failed((f"10.1.0.{number}", 7601))
     assert chosen(known) == {A}
     known.failed(A)

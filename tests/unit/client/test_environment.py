@@ -1,4 +1,4 @@
-"""Where the command line finds its credentials, and what it says when it does not."""
+"""How the command line finds its credentials, and the errors if it cannot."""
 
 import re
 from pathlib import Path
@@ -12,7 +12,7 @@ from raftq.client.transport.credentials import client_credentials, credentials
 from raftq.protocol.errors import InvalidRequest
 
 
-def test_a_token_in_the_environment_goes_before_one_in_a_file(tmp_path: Path) -> None:
+def test_token_variable_overrides_the_token_file(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("rq_file\n")
     assert client_credentials({}) == (None, None)
@@ -23,7 +23,7 @@ def test_a_token_in_the_environment_goes_before_one_in_a_file(tmp_path: Path) ->
     assert client_credentials({"RAFTQ_TOKEN": "", "RAFTQ_TLS_CA": "ca.crt"}) == (None, "ca.crt")
 
 
-def test_a_byte_order_mark_is_no_part_of_a_token(tmp_path: Path) -> None:
+def test_byte_order_mark_is_stripped_from_a_token(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("\ufeffrq_file\r\n", "utf-8")
     assert client_credentials({"RAFTQ_TOKEN_FILE": str(file)})[0] == "rq_file"
@@ -31,7 +31,7 @@ def test_a_byte_order_mark_is_no_part_of_a_token(tmp_path: Path) -> None:
     assert credentials("\ufeffrq_code", None).token == "rq_code"
 
 
-def test_a_token_file_in_another_encoding_says_what_to_do(tmp_path: Path) -> None:
+def test_token_file_in_another_encoding_gets_advice(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("rq_größe\r\n", "cp1252")
     with pytest.raises(InvalidRequest, match="save it as UTF-8"):
@@ -48,12 +48,12 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
         assert (ended.code, ended.out) == (2, "") and str(wrong) in ended.err
 
 
-TASK_KEYS = {"--unique-key", "--order-key", "--limit-key", "--fair-key", "key"}
-"""Keys of tasks, which are names and no secrets."""
+TASK_KEYS = {"--unique-key", "--order-key", "--limit-key", "--fair-key", "--debounce-key", "key"}
+"""Keys of tasks are names, not secrets."""
 
 
 def test_no_command_takes_a_secret_as_an_argument() -> None:
-    """Arguments stand in shell histories and in the list of processes."""
+    """Arguments appear in shell histories and process lists."""
     root = typer.main.get_command(build())
     pending, options = [root], list[str]()
     while pending:
@@ -61,5 +61,5 @@ def test_no_command_takes_a_secret_as_an_argument() -> None:
         pending += getattr(command, "commands", {}).values()
         options += [name for each in command.params for name in each.opts]
     assert len(options) > 30
-    telling = [name for name in options if re.search("token|secret|password|key", name)]
-    assert [name for name in telling if name not in TASK_KEYS] == ["token"] * 4
+    suspicious = [name for name in options if re.search("token|secret|password|key", name)]
+    assert [name for name in suspicious if name not in TASK_KEYS] == ["token"] * 4

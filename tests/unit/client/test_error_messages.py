@@ -1,4 +1,4 @@
-"""What no node would execute is refused in the words of the caller."""
+"""Invalid calls are rejected with messages that use the caller's keywords."""
 
 from collections.abc import Callable
 from typing import Any
@@ -52,7 +52,7 @@ def set_queue(**keywords: Any) -> Call:
         (lambda: enqueue(unique_key="k" * 300), "unique_key is too long: at most 256 characters"),
         (lambda: enqueue(unique_key=7), "unique_key must be text, not int"),
         (lambda: set_queue(concurrency=0), "concurrency must be at least 1"),
-        (lambda: set_queue(attempts_max=0), "attempts_max must be at least 1"),
+        (lambda: set_queue(attempts_max=0), "max_attempts must be at least 1"),
         (lambda: set_queue(result_ttl=0), "result_ttl is too short: at least 1ms"),
         (lambda: set_queue(fair_weights={"a": 0}), "fair_weights must be at least 1"),
         (lambda: SetLimit("k", KeyLimit(rate=Rate(0))), "rate: count must be at least 1"),
@@ -61,9 +61,9 @@ def set_queue(**keywords: Any) -> Call:
     ],
 )  # fmt: skip
 def test_a_value_out_of_range_is_named_by_its_keyword(make: Callable[[], Call], words: str) -> None:
-    with pytest.raises(InvalidRequest) as refused:
+    with pytest.raises(InvalidRequest) as caught:
         request_frame(1, 1_000, make())
-    assert refused.value.message == words
+    assert caught.value.message == words
 
 
 @pytest.mark.parametrize(
@@ -73,10 +73,10 @@ def test_a_value_out_of_range_is_named_by_its_keyword(make: Callable[[], Call], 
         (Ack([AckItem(1, bytes(limits.RESULT_BYTES_MAX + 1))]), "a result is over"),
     ],
 )
-def test_what_is_too_large_keeps_its_error(call: Call, words: str) -> None:
-    with pytest.raises(PayloadTooLarge, match=words) as refused:
+def test_oversized_value_keeps_its_error_type(call: Call, words: str) -> None:
+    with pytest.raises(PayloadTooLarge, match=words) as caught:
         request_frame(1, 1_000, call)
-    assert "$" not in refused.value.message and "bytes_max" in refused.value.facts
+    assert "$" not in caught.value.message and "bytes_max" in caught.value.facts
 
 
 @pytest.mark.parametrize(

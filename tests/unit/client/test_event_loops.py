@@ -18,7 +18,7 @@ def test_a_client_is_used_in_one_loop_after_the_other() -> None:
         client = AsyncClient(address)
         for _ in range(4):
             assert asyncio.run(client.enqueue("q", b"x")).created
-    gc.collect()  # Which warns of connections that nobody closed.
+    gc.collect()  # This warns about unclosed connections.
 
 
 def test_a_client_is_used_in_several_loops_at_the_same_time() -> None:
@@ -46,7 +46,7 @@ def test_a_loop_that_ends_closes_its_connections() -> None:
     run(main)
 
 
-def test_closing_ends_the_calls_of_other_loops_and_refuses_new_ones() -> None:
+def test_close_fails_the_calls_of_other_loops_and_rejects_new_ones() -> None:
     async def main() -> None:
         async with FakeCluster(1) as cluster:
             client = AsyncClient(cluster.addresses, timeout=50)

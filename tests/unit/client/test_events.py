@@ -1,4 +1,4 @@
-"""Following events from node to node: each once, in order, whatever happens to single nodes."""
+"""Events arrive once and in order, regardless of node failures."""
 
 import asyncio
 import contextlib
@@ -20,7 +20,7 @@ from tests.support.server_bench import ServerBench, serving
 from raftq.client import AsyncClient, Client
 from raftq.client.events import Events
 from raftq.client.transport import event_connection as link_module
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.errors import (
     EventsLost,
     InvalidRequest,
@@ -31,12 +31,13 @@ from raftq.protocol.errors import (
 from raftq.protocol.events import Position, TaskEvent
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import HelloReply
+from raftq.protocol.wire import codec
 
 SECONDS = 10.0
 
 
 class Nodes:
-    """Servers that apply the same entries, each when a test lets it."""
+    """Servers that apply the same entries under the control of a test."""
 
     def __init__(self, benches: list[ServerBench]) -> None:
         self.benches = benches
@@ -89,7 +90,7 @@ async def some(events: Events, count: int) -> list[TaskEvent]:
 
 
 @asynchronous
-async def test_events_come_with_all_that_is_known_of_them() -> None:
+async def test_events_carry_all_their_fields() -> None:
     async with cluster() as (nodes, client), client.events(after_index=0) as events:
         nodes.entry(1, 2)
         assert await some(events, 2) == [
@@ -99,7 +100,7 @@ async def test_events_come_with_all_that_is_known_of_them() -> None:
 
 
 @asynchronous
-async def test_events_are_followed_from_node_to_node_without_a_gap_and_none_twice() -> None:
+async def test_failover_has_no_gaps_or_duplicates() -> None:
     async with cluster() as (nodes, client):
         chance, seen = Random(3), list[TaskEvent]()
         events = client.events(after_index=0)
@@ -140,7 +141,7 @@ async def test_a_node_that_lags_is_waited_for() -> None:
 
 
 @asynchronous
-async def test_what_one_node_does_not_keep_another_may() -> None:
+async def test_events_evicted_on_one_node_are_read_from_another() -> None:
     async with cluster(3) as (nodes, client):
         nodes.benches[0].replica.base_index = nodes.benches[1].replica.base_index = 5
         for number in range(8):
@@ -153,7 +154,7 @@ async def test_what_one_node_does_not_keep_another_may() -> None:
 
 
 async def left(nodes: Nodes) -> None:
-    """Wait until nobody is subscribed."""
+    """Wait until there are no subscribers."""
     async with asyncio.timeout(SECONDS):
         while nodes.subscribed():
             await asyncio.sleep(0.001)
@@ -175,7 +176,7 @@ async def test_events_are_lost_when_no_node_keeps_them() -> None:
 
 
 @asynchronous
-async def test_a_node_that_is_away_does_not_hide_that_events_are_lost() -> None:
+async def test_unreachable_node_does_not_hide_lost_events() -> None:
     async with cluster(3) as (nodes, client):
         for bench in nodes.benches:
             bench.replica.base_index = 5
@@ -185,7 +186,7 @@ async def test_a_node_that_is_away_does_not_hide_that_events_are_lost() -> None:
 
 
 @asynchronous
-async def test_without_a_position_the_events_begin_where_they_are_entered() -> None:
+async def test_subscription_without_a_position_starts_on_entry() -> None:
     async with cluster() as (nodes, client), client.events() as events:
         assert events.position == Position(0)
         nodes.entry(1)
@@ -193,17 +194,17 @@ async def test_without_a_position_the_events_begin_where_they_are_entered() -> N
 
 
 @asynchronous
-async def test_the_position_is_behind_what_was_returned_and_not_what_came() -> None:
+async def test_position_follows_the_returned_events_not_the_buffered_ones() -> None:
     async with cluster() as (nodes, client), client.events(after_index=0) as events:
         nodes.entry(1, 2, 3)
         nodes.entry(4)
         await some(events, 2)
         async with asyncio.timeout(SECONDS):
-            while len(events._buffer) < 2:  # pyright: ignore[reportPrivateUsage]
-                link = events._subscription.link  # pyright: ignore[reportPrivateUsage]
+            while len(events._home._buffer) < 2:  # pyright: ignore[reportPrivateUsage]
+                link = events._home._subscription.link  # pyright: ignore[reportPrivateUsage]
                 assert link is not None
                 await link.wait()
-                events._receive(link)  # pyright: ignore[reportPrivateUsage]
+                events._home._receive(link)  # pyright: ignore[reportPrivateUsage]
         position = events.position
         assert position is not None and (position.log_index, position.number) == (1, 1)
         async with client.events(
@@ -213,7 +214,7 @@ async def test_the_position_is_behind_what_was_returned_and_not_what_came() -> N
 
 
 @asynchronous
-async def test_only_what_is_asked_for_comes() -> None:
+async def test_only_matching_events_are_returned() -> None:
     async with cluster(1) as (nodes, client):
         nodes.benches[0].server.service.on_applied(
             applied(
@@ -231,7 +232,7 @@ async def test_only_what_is_asked_for_comes() -> None:
 
 
 @asynchronous
-async def test_what_is_asked_for_must_be_possible() -> None:
+async def test_invalid_filter_is_rejected() -> None:
     async with cluster(1) as (_, client):
         with pytest.raises(InvalidRequest):
             await within(SECONDS, anext(client.events(queue="no name")))
@@ -240,7 +241,7 @@ async def test_what_is_asked_for_must_be_possible() -> None:
 
 
 @asynchronous
-async def test_a_program_that_is_slow_delays_no_call_and_gets_everything_in_the_end() -> None:
+async def test_slow_consumer_delays_no_call_and_receives_everything() -> None:
     async with cluster(1) as (nodes, client), client.events(after_index=0) as events:
         for _ in range(100):
             nodes.entry(*range(100))
@@ -268,7 +269,7 @@ async def test_closing_ends_an_iteration_that_waits() -> None:
 
 
 @asynchronous
-async def test_closing_ends_an_iteration_that_looks_for_a_node() -> None:
+async def test_close_ends_an_iteration_that_is_connecting() -> None:
     subscribed = asyncio.Event()
 
     async def slow(message: list[object], writer: asyncio.StreamWriter) -> None:
@@ -289,7 +290,7 @@ async def collect(events: Events) -> list[TaskEvent]:
 
 
 @asynchronous
-async def test_without_any_node_the_search_ends_and_can_be_taken_up_again() -> None:
+async def test_iteration_times_out_without_a_node_and_can_be_resumed() -> None:
     async with cluster(2) as (nodes, client):
         events = client.events(after_index=0, timeout=0.3)
         nodes.entry(1)
@@ -313,7 +314,7 @@ async def test_without_any_node_the_search_ends_and_can_be_taken_up_again() -> N
 
 
 @asynchronous
-async def test_events_that_nobody_iterates_over_any_more_are_let_go() -> None:
+async def test_dropped_iterator_ends_its_subscription() -> None:
     async with cluster() as (nodes, client):
         nodes.entry(1)
         async for event in client.events(after_index=0):
@@ -324,11 +325,11 @@ async def test_events_that_nobody_iterates_over_any_more_are_let_go() -> None:
         await some(kept, 1)
         assert nodes.subscribed()
         await asyncio.to_thread(gc.collect)
-        assert nodes.subscribed(), "somebody may go on"
+        assert nodes.subscribed(), "the iterator can still be resumed"
 
 
 @asynchronous
-async def test_a_client_leaves_subscriptions_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_subscriptions_per_client_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SUBSCRIPTIONS_PER_CLIENT_MAX", 2)
     async with cluster() as (nodes, client):
         nodes.entry(1)
@@ -349,7 +350,7 @@ Answer = Callable[[list[object], asyncio.StreamWriter], Awaitable[None]]
 
 @asynccontextmanager
 async def scripted(answer: Answer, cluster_id: str = "c") -> AsyncGenerator[str]:
-    """Run a node that says hello, and does what a test wants with a subscription."""
+    """Run a node that completes the handshake and handles subscriptions as the test specifies."""
     (port,) = free_ports(1)
     writers: list[asyncio.StreamWriter] = []
 
@@ -381,15 +382,15 @@ def accepting(message: list[object], writer: asyncio.StreamWriter) -> None:
 
 
 def move_to(client: AsyncClient, address: str) -> None:
-    """Let a client know another node instead of those that it knew."""
-    follower = client._follower  # pyright: ignore[reportPrivateUsage]
+    """Replace the nodes that a client knows."""
+    follower = client._manager  # pyright: ignore[reportPrivateUsage]
     assert follower is not None
     host, _, port = address.partition(":")
     follower.endpoints._seeds[:] = [(host, int(port))]  # pyright: ignore[reportPrivateUsage]
 
 
 @asynchronous
-async def test_a_node_that_falls_silent_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_node_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_module, "SILENCE_SECONDS", 0.1)
 
     async def silent(message: list[object], writer: asyncio.StreamWriter) -> None:
@@ -407,7 +408,7 @@ async def test_a_node_that_falls_silent_is_left(monkeypatch: pytest.MonkeyPatch)
 
 
 @asynchronous
-async def test_events_that_a_node_repeats_are_passed_over() -> None:
+async def test_duplicate_events_are_skipped() -> None:
     async def stammering(message: list[object], writer: asyncio.StreamWriter) -> None:
         accepting(message, writer)
         for index, number in ((1, 0), (1, 0), (1, 1), (1, 0), (2, 0)):
@@ -424,7 +425,7 @@ async def test_events_that_a_node_repeats_are_passed_over() -> None:
 
 
 @asynchronous
-async def test_another_cluster_is_not_followed() -> None:
+async def test_node_of_another_cluster_is_rejected() -> None:
     async def once(message: list[object], writer: asyncio.StreamWriter) -> None:
         accepting(message, writer)
         writer.write(codec.encode([2, "event", [1, 1, 0, 5, bytes(16), "q", "ready"]]))
@@ -437,7 +438,7 @@ async def test_another_cluster_is_not_followed() -> None:
         events = client.events(after_index=0)
         await some(events, 1)
         move_to(client, second)
-        events._subscription.unlink()  # pyright: ignore[reportPrivateUsage]
+        events._home._subscription.unlink()  # pyright: ignore[reportPrivateUsage]
         with pytest.raises(EventsLost, match="another cluster"):
             await within(SECONDS, anext(events))
         await events.close()
@@ -445,28 +446,28 @@ async def test_another_cluster_is_not_followed() -> None:
 
 @asynchronous
 @pytest.mark.parametrize(("first_name", "second_name"), [("", "c"), ("", ""), ("c", "c")])
-async def test_a_cluster_that_is_founded_meanwhile_is_the_same_one(
+async def test_cluster_that_bootstraps_during_the_subscription_is_accepted(
     first_name: str, second_name: str
 ) -> None:
-    async def tell(message: list[object], writer: asyncio.StreamWriter, index: int) -> None:
+    async def send_event(message: list[object], writer: asyncio.StreamWriter, index: int) -> None:
         accepting(message, writer)
         writer.write(codec.encode([2, "event", [1, index, 0, 5, bytes(16), "q", "ready"]]))
 
     async with (
-        scripted(partial(tell, index=1), first_name) as first,
-        scripted(partial(tell, index=2), second_name) as second,
+        scripted(partial(send_event, index=1), first_name) as first,
+        scripted(partial(send_event, index=2), second_name) as second,
         AsyncClient(first) as client,
     ):
         events = client.events(after_index=0)
         await some(events, 1)
         move_to(client, second)
-        events._subscription.unlink()  # pyright: ignore[reportPrivateUsage]
+        events._home._subscription.unlink()  # pyright: ignore[reportPrivateUsage]
         assert [each.index for each in await some(events, 1)] == [2]
         await events.close()
 
 
 @asynchronous
-async def test_a_node_that_knows_of_no_cluster_is_not_followed() -> None:
+async def test_node_without_a_cluster_id_is_rejected() -> None:
     async def once(message: list[object], writer: asyncio.StreamWriter) -> None:
         accepting(message, writer)
         writer.write(codec.encode([2, "event", [1, 1, 0, 5, bytes(16), "q", "ready"]]))
@@ -479,14 +480,14 @@ async def test_a_node_that_knows_of_no_cluster_is_not_followed() -> None:
         events = client.events(after_index=0, timeout=0.3)
         await some(events, 1)
         move_to(client, second)
-        events._subscription.unlink()  # pyright: ignore[reportPrivateUsage]
+        events._home._subscription.unlink()  # pyright: ignore[reportPrivateUsage]
         with pytest.raises(NoLeader, match="no cluster yet"):
             await within(SECONDS, anext(events))
         await events.close()
 
 
 @asynchronous
-async def test_a_node_that_does_not_know_now_is_not_waited_for_long() -> None:
+async def test_node_that_cannot_determine_the_position_is_abandoned_quickly() -> None:
     async with cluster(2) as (nodes, client):
 
         async def unknown(_deadline: float) -> int:
@@ -518,7 +519,7 @@ async def test_blocking_code_follows_events_in_a_loop() -> None:
 
 
 @asynchronous
-async def test_blocking_code_that_leaves_its_loop_lets_the_events_go() -> None:
+async def test_breaking_out_of_a_blocking_loop_ends_the_subscription() -> None:
     async with cluster() as (nodes, _):
         nodes.entry(1)
 

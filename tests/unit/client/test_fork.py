@@ -1,9 +1,9 @@
-"""A blocking client and a fork: it stays the parent's."""
+"""A blocking client remains the parent's after a fork."""
 
 import subprocess
 import sys
 
-REFUSED = """
+REJECTED = """
 import os, warnings
 from raftq.client import Client, InvalidRequest
 
@@ -30,10 +30,10 @@ from raftq.client import Client
 
 warnings.simplefilter("ignore", DeprecationWarning)
 client = Client("127.0.0.1:1")
-is_over = False
+is_done = False
 
 def make_tasks():
-    while not is_over:
+    while not is_done:
         client.new_task(b"")
 
 thread = threading.Thread(target=make_tasks)
@@ -47,14 +47,14 @@ for _ in range(30):
     if os.waitpid(child, 0)[1]:
         print("a child waits for a thread of its parent")
         break
-is_over = True
+is_done = True
 thread.join()
 client.close()
 """
 
 
 def run(program: str) -> str:
-    """Run a program that warns of nothing, and return what it prints."""
+    """Run a program that must emit no warnings, and return its output."""
     ended = subprocess.run(
         [sys.executable, "-X", "dev", "-W", "error", "-c", program],
         capture_output=True,
@@ -65,9 +65,9 @@ def run(program: str) -> str:
     return ended.stdout
 
 
-def test_a_forked_child_is_refused_and_takes_nothing_from_its_parent() -> None:
-    assert run(REFUSED) == "this client was made before the fork; make one in each process\n"
+def test_forked_child_is_rejected_and_does_not_disturb_the_parent() -> None:
+    assert run(REJECTED) == "this client was created before a fork; create one in each process\n"
 
 
-def test_a_forked_child_makes_tasks_whatever_its_parents_threads_were_doing() -> None:
+def test_forked_child_can_create_tasks_regardless_of_the_parents_threads() -> None:
     assert run(BUSY) == ""

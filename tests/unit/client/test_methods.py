@@ -1,4 +1,4 @@
-"""Each method sends the call that it promises, and turns the answer into a value or an error."""
+"""Each method sends the right call and converts the reply to a value or an error."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -90,7 +90,7 @@ STATES = TaskState
 
 
 def talk(*uses: Use, answers: Sequence[Script] = ()) -> tuple[list[object], list[Call]]:
-    """Return what uses of a client return or raise, and the calls that the node got."""
+    """Return the results or errors of client calls, and the requests that the node received."""
 
     async def main() -> tuple[list[object], list[Call]]:
         async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
@@ -122,7 +122,7 @@ def test_an_enqueue_over_several_queues_is_one_call_in_the_order_of_its_parts() 
     assert talk(lambda client: client.enqueue_parts({})) == ([[]], [])
 
 
-def test_a_prepared_task_says_how_long_it_waits_and_who_checks() -> None:
+def test_prepare_sends_its_timeout_and_check_queue() -> None:
     _, calls = talk(
         lambda c: c.prepare("q", b"x", id=ID, confirm_within="5m", check_queue="c", priority=1),
         lambda c: c.prepare("q", b"x", id=ID, confirm_within=60),
@@ -149,7 +149,7 @@ def test_settling_carries_follow_ups_delay_finality_crash_and_progress() -> None
     ]
 
 
-def test_control_sends_what_it_says() -> None:
+def test_control_methods_send_the_right_calls() -> None:
     found, calls = talk(
         lambda c: c.cancel(ID),
         lambda c: c.edit(ID, delay=0, priority=9),
@@ -183,7 +183,7 @@ def test_the_tasks_of_a_schedule_have_no_times_of_their_own() -> None:
     assert isinstance(found, InvalidRequest) and calls == []
 
 
-def test_a_paused_schedule_keeps_all_else() -> None:
+def test_pausing_a_schedule_keeps_its_other_fields() -> None:
     schedule = Schedule("q", b"x", every_ms=60_000)
     status = ScheduleStatus("s", schedule, 3, 7, None, None, 0, 0)
     (found,), calls = talk(
@@ -194,7 +194,7 @@ def test_a_paused_schedule_keeps_all_else() -> None:
     assert calls == [SchedulesCall("s"), SetSchedule("s", paused)]
 
 
-def test_reads_send_what_they_say() -> None:
+def test_reads_send_the_right_calls() -> None:
     _, calls = talk(
         lambda c: c.task(ID, consistency=Consistency.STALE, min_index=4),
         lambda c: c.result(ID, min_index=5),
@@ -221,7 +221,7 @@ def test_reads_send_what_they_say() -> None:
     ]
 
 
-REFUSALS: list[tuple[Use, Script, type[RaftqError]]] = [
+REJECTIONS: list[tuple[Use, Script, type[RaftqError]]] = [
         (lambda c: c.ack(1), Settled([SettledTask(None, "lease_lost")]), LeaseLost),
         (lambda c: c.extend(1, 1), Settled([SettledTask(STATES.CANCELLED, "cancelled")]),
          TaskCancelled),
@@ -238,15 +238,15 @@ REFUSALS: list[tuple[Use, Script, type[RaftqError]]] = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("use", "answer", "kind"), REFUSALS)
-def test_a_refusal_is_an_error_of_its_own_type(
+@pytest.mark.parametrize(("use", "answer", "kind"), REJECTIONS)
+def test_rejection_raises_its_own_error_type(
     use: Use, answer: Script, kind: type[RaftqError]
 ) -> None:
     (found,), _ = talk(use, answers=[answer])
     assert type(found) is kind
 
 
-def test_more_ids_than_a_call_takes_are_cut_into_several() -> None:
+def test_many_ids_are_split_into_several_calls() -> None:
     ids = [UUID(int=number) for number in range(limits.TASKS_PER_CONTROL_MAX + 1)]
     found, calls = talk(lambda c: c.cancel_many(ids), lambda c: c.confirm_many(ids))
     assert found == [
@@ -258,10 +258,10 @@ def test_more_ids_than_a_call_takes_are_cut_into_several() -> None:
     assert sent == [each.bytes for each in ids] * 2
 
 
-# ---------------------------------------------------------------- sweeps
+# Bulk actions.
 
 
-def test_a_sweep_goes_on_until_nothing_is_left_and_never_past_where_it_began() -> None:
+def test_bulk_action_continues_to_the_end_and_ignores_newer_tasks() -> None:
     (found,), calls = talk(
         lambda c: c.cancel_where(queue="q"),
         answers=[Swept(1_000, 40, 90), Swept(0, 70, 90), Swept(3, None, 90)],
@@ -285,7 +285,7 @@ SWEEPS: list[tuple[Use, Sweep]] = [
 
 
 @pytest.mark.parametrize(("use", "sweep"), SWEEPS)
-def test_each_sweep_has_its_action(use: Use, sweep: Sweep) -> None:
+def test_each_bulk_method_sends_its_action(use: Use, sweep: Sweep) -> None:
     _, calls = talk(use)
     assert calls == [structs.replace(sweep, tasks_max=200)]
 
@@ -309,7 +309,7 @@ NEEDING_A_FILTER: list[Use] = [
 
 
 @pytest.mark.parametrize("use", NEEDING_A_FILTER)
-def test_what_takes_tasks_away_must_say_which(use: Use) -> None:
+def test_destructive_bulk_action_requires_a_filter(use: Use) -> None:
     (found,), calls = talk(use)
     assert isinstance(found, InvalidRequest) and calls == []
 
@@ -344,7 +344,7 @@ def test_a_list_is_read_page_by_page_in_both_clients() -> None:
     run(main)
 
 
-def test_a_wait_for_a_result_is_a_wait_of_the_node_beyond_the_timeout() -> None:
+def test_result_wait_is_added_to_the_timeout() -> None:
     async def late(received: Received) -> Reply:
         assert isinstance(received.call, ResultCall) and 2_000 < received.call.wait_ms <= 3_000
         assert received.timeout_ms <= 1_000
@@ -355,7 +355,9 @@ def test_a_wait_for_a_result_is_a_wait_of_the_node_beyond_the_timeout() -> None:
     assert getattr(found, "result", None) == b"r" and len(calls) == 1
 
 
-def test_a_longer_wait_than_a_node_allows_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_beyond_the_nodes_limit_is_split_into_several_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(limits, "WAIT_MS_MAX", 100)
 
     async def not_yet(received: Received) -> Reply:
@@ -369,7 +371,7 @@ def test_a_longer_wait_than_a_node_allows_is_asked_again(monkeypatch: pytest.Mon
     assert len(waits) == len(calls) >= 3 and all(wait <= 100 for wait in waits)
 
 
-def test_the_client_knows_the_newest_index_that_it_was_told() -> None:
+def test_last_index_is_the_highest_received() -> None:
     made = EnqueuedTask(ID.bytes, STATES.READY, True)
     seen: list[int] = []
 
@@ -412,7 +414,7 @@ def test_a_stale_read_is_answered_by_any_node_and_others_by_the_leader() -> None
     assert [node for node in found if Consistency.LINEARIZABLE in found[node]] == ["n1"]
 
 
-def test_a_full_queue_is_tried_again_when_it_says_until_it_takes_the_task() -> None:
+def test_enqueue_on_a_full_queue_is_retried_after_the_advised_delay() -> None:
     (found,), calls = talk(
         lambda c: c.enqueue("q", b"x", id=ID),
         answers=[QueueFull("full", retry_after_ms=50), RateLimited("fast", retry_after_ms=20)],
@@ -420,7 +422,7 @@ def test_a_full_queue_is_tried_again_when_it_says_until_it_takes_the_task() -> N
     assert isinstance(found, EnqueuedTask) and len(calls) == 3
 
 
-def test_calls_that_shared_a_request_over_a_rate_all_wait_before_they_are_tried_again() -> None:
+def test_rate_limited_batch_waits_before_each_call_is_retried() -> None:
     async def main() -> list[Received]:
         async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
             cluster["n1"].script.append(RateLimited("too fast", retry_after_ms=200))

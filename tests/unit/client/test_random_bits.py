@@ -1,4 +1,4 @@
-"""Random bits in blocks: as many as asked for, never the same twice, in no two processes."""
+"""Buffered random bits have the requested length and are never reused, even across a fork."""
 
 import os
 
@@ -23,7 +23,7 @@ def test_no_block_is_used_twice() -> None:
     assert len({draw(64) for _ in range(10_000)}) == 10_000
 
 
-def test_a_forked_process_draws_others() -> None:
+def test_forked_process_gets_different_bits() -> None:
     draw = RandomBits()
     draw(64)
     readable, writable = os.pipe()

@@ -1,4 +1,4 @@
-"""`retry`: one task by its id begins anew, whatever state it is in, and nothing else does."""
+"""`retry` restarts exactly one task by its id."""
 
 import msgspec
 import pytest
@@ -9,6 +9,7 @@ from raftq.protocol.calls import TaskCall
 from raftq.protocol.commands import Edit, Sweep
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.replies import Settled, SettledTask, Swept
+from raftq.protocol.steps import StepList
 
 ID = bytes(range(16))
 FOUND = TaskStatus(ID, "mail", TaskState.DEAD, 5, 5, 0, 5, 5, 7, None, ["x"], 0, 0, 9, sequence=41)
@@ -18,7 +19,7 @@ def in_state(state: TaskState) -> TaskStatus:
     return msgspec.structs.replace(FOUND, state=state)
 
 
-def test_only_the_dead_task_itself_is_redriven() -> None:
+def test_only_the_given_dead_task_is_retried() -> None:
     async def main() -> TaskState:
         async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
             cluster["n1"].script.extend([FOUND, Swept(1, None, 41), in_state(TaskState.READY)])
@@ -32,13 +33,23 @@ def test_only_the_dead_task_itself_is_redriven() -> None:
     assert run(main) is TaskState.READY
 
 
-def test_a_scheduled_task_begins_now() -> None:
+@pytest.mark.parametrize("state", [TaskState.DONE, TaskState.DEAD])
+def test_a_retry_succeeds_even_if_the_task_finishes_again_at_once(state: TaskState) -> None:
+    async def main() -> TaskState:
+        async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
+            cluster["n1"].script.extend([FOUND, Swept(1, None, 41), in_state(state)])
+            return await client.retry(ID)
+
+    assert run(main) is state
+
+
+def test_scheduled_task_starts_now() -> None:
     async def main() -> TaskState:
         async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
             settled = Settled([SettledTask(TaskState.READY)])
-            cluster["n1"].script.extend([in_state(TaskState.SCHEDULED), settled])
+            cluster["n1"].script.extend([in_state(TaskState.SCHEDULED), StepList(ID), settled])
             state = await client.retry(ID)
-            assert cluster.calls[1] == Edit(ID, 0)
+            assert cluster.calls[-1] == Edit(ID, 0)
             return state
 
     assert run(main) is TaskState.READY
@@ -66,7 +77,7 @@ def test_a_task_that_waits_or_runs_is_left_alone(state: TaskState) -> None:
         ([FOUND, Swept(0, None, 41), in_state(TaskState.CANCELLED)], Conflict),
     ],
 )
-def test_what_is_over_or_whose_key_is_taken_is_refused(
+def test_finished_task_or_taken_key_is_rejected(
     answers: list[TaskStatus | Swept], error: type[RaftqError]
 ) -> None:
     async def main() -> None:
@@ -74,6 +85,6 @@ def test_what_is_over_or_whose_key_is_taken_is_refused(
             cluster["n1"].script.extend(answers)
             await client.retry(ID)
 
-    with pytest.raises(error) as refused:
+    with pytest.raises(error) as caught:
         run(main)
-    assert type(refused.value) is error
+    assert type(caught.value) is error

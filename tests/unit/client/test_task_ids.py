@@ -1,4 +1,4 @@
-"""Ids that were made here: each is new once, whatever other threads send meanwhile."""
+"""A generated id counts as unsent exactly once, regardless of other threads."""
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -9,19 +9,21 @@ from raftq.client.transport import task_ids
 
 
 def test_an_id_is_new_once() -> None:
-    task_ids._mark_unsent((b"a", b"b"))
+    task_ids._record_unsent((b"a", b"b"))
     assert task_ids.take_unsent((b"a",))
     assert not task_ids.take_unsent((b"a", b"b"))
     assert not task_ids.take_unsent((b"b",))
 
 
-def test_what_other_threads_send_makes_no_foreign_id_new(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_sends_never_make_a_foreign_id_count_as_new(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(task_ids, "_GENERATION", 1_000)
     own = [b"%d" % number for number in range(60_000)]
 
     def send_own() -> int:
         for each in own:
-            task_ids._mark_unsent((each,))
+            task_ids._record_unsent((each,))
             task_ids.take_unsent((each,))
         return 0
 

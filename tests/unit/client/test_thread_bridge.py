@@ -1,4 +1,4 @@
-"""Coroutines handed to a loop by threads: an interrupted caller is nobody else's trouble."""
+"""Coroutines that threads submit to a loop. An interrupted caller affects no other."""
 
 import asyncio
 import threading
@@ -38,71 +38,72 @@ def test_calls_after_an_interrupted_one_are_made(monkeypatch: pytest.MonkeyPatch
     loop.close()
 
 
-async def _begun(submitted: int, answered: int) -> int:
-    """Return how many of the calls that callers submit after answers begin in a few turns."""
-    begun: list[None] = []
+async def _started(submitted: int, answered: int) -> int:
+    """Return how many of the calls submitted after a batch of replies start within a few
+    iterations."""
+    started: list[None] = []
 
     async def call() -> None:
-        begun.append(None)
+        started.append(None)
 
     bridge = ThreadBridge(asyncio.get_running_loop())
     for _ in range(answered):
-        bridge.answered()
+        bridge.on_reply()
     for _ in range(submitted):
         bridge.submit(ThreadCall(bridge, call))
     for _ in range(5):
         await asyncio.sleep(0)
-    return len(begun)
+    return len(started)
 
 
 @asynchronous
-async def test_calls_of_callers_that_were_answered_together_begin_together(
+async def test_callers_that_were_answered_together_start_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftq.client.thread_bridge._RETURN_SECONDS", 60.0)
-    assert await _begun(submitted=2, answered=3) == 0
-    assert await _begun(submitted=3, answered=3) == 3
+    assert await _started(submitted=2, answered=3) == 0
+    assert await _started(submitted=3, answered=3) == 3
 
 
 @asynchronous
-async def test_a_lone_caller_waits_for_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_single_caller_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftq.client.thread_bridge._RETURN_SECONDS", 60.0)
-    assert await _begun(submitted=1, answered=1) == 1
+    assert await _started(submitted=1, answered=1) == 1
 
 
 @asynchronous
-async def test_callers_that_do_not_come_back_are_not_waited_for() -> None:
-    begun = asyncio.Event()
+async def test_callers_that_do_not_return_are_not_waited_for() -> None:
+    started = asyncio.Event()
 
     async def call() -> None:
-        begun.set()
+        started.set()
 
     bridge = ThreadBridge(asyncio.get_running_loop())
     for _ in range(3):
-        bridge.answered()
+        bridge.on_reply()
     bridge.submit(ThreadCall(bridge, call))
-    await within(10, begun.wait())
+    await within(10, started.wait())
 
 
-def test_closing_ends_a_call_that_the_loop_was_not_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_rejects_a_call_that_has_not_woken_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     is_submitted = threading.Event()
 
-    def wake_nobody(_: ThreadBridge) -> None:
+    def skip_wake(_: ThreadBridge) -> None:
         is_submitted.set()
 
-    monkeypatch.setattr(ThreadBridge, "_wake", wake_nobody)
+    monkeypatch.setattr(ThreadBridge, "_wake", skip_wake)
     client = Client("127.0.0.1:1")
-    refusals: list[RaftqError] = []
+    rejections: list[RaftqError] = []
 
     def call() -> None:
         try:
             client.cluster()
         except RaftqError as error:
-            refusals.append(error)
+            rejections.append(error)
 
     caller = threading.Thread(target=call, daemon=True)
     caller.start()
     assert is_submitted.wait(10)
     client.close()
     caller.join(10)
-    assert [each.code for each in refusals] == ["invalid_request"]
+    assert [each.code for each in rejections] == ["invalid_request"]

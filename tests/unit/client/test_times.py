@@ -1,4 +1,4 @@
-"""Durations are read as people write them, and nothing else is guessed at."""
+"""Durations are parsed in their common forms, and ambiguous ones are rejected."""
 
 from datetime import timedelta
 
@@ -40,12 +40,12 @@ def test_a_duration_is_read_in_its_unit(written: Duration, expected: float) -> N
         *("", "s", "-1s", "1 year", "1e3", "1s\n2", "\u0663s", "1_000", "9" * 400),
     ],
 )
-def test_what_is_no_duration_is_refused_with_what_would_be(written: Duration) -> None:
-    with pytest.raises(InvalidRequest, match="is no duration"):
+def test_invalid_duration_is_rejected_with_an_example(written: Duration) -> None:
+    with pytest.raises(InvalidRequest, match="invalid duration"):
         seconds(written)
 
 
-def test_milliseconds_are_rounded_up_so_that_no_wait_becomes_none() -> None:
+def test_milliseconds_are_rounded_up_so_that_no_wait_becomes_zero() -> None:
     assert milliseconds(0.0001) == 1
     assert milliseconds("1500ms") == 1_500
     assert milliseconds(0) == 0

@@ -1,4 +1,4 @@
-"""Threads that wait in this library can be ended by an exception that another thread raises."""
+"""A thread that waits in this library can be interrupted by an asynchronous exception."""
 
 import asyncio
 import ctypes
@@ -11,7 +11,7 @@ from raftq.client import AsyncClient, Client
 from raftq.client.thread_bridge import wait_for_lock
 
 SECONDS = 1.2
-"""Less than what is waited for takes, and more than a busy machine needs to notice."""
+"""Shorter than the awaited call, and long enough for a busy host to notice the interrupt."""
 
 
 class Interrupted(BaseException):
@@ -57,10 +57,10 @@ class Sleeping:
     """A call that takes long."""
 
     def __init__(self) -> None:
-        self.has_begun, self.is_cancelled = threading.Event(), threading.Event()
+        self.has_started, self.is_cancelled = threading.Event(), threading.Event()
 
     async def __call__(self, _: AsyncClient) -> None:
-        self.has_begun.set()
+        self.has_started.set()
         try:
             await asyncio.sleep(20)
         except asyncio.CancelledError:
@@ -68,11 +68,11 @@ class Sleeping:
             raise
 
 
-def test_a_thread_that_waits_for_a_call_can_be_interrupted_and_takes_the_call_with_it() -> None:
+def test_interrupting_a_waiting_thread_cancels_its_call() -> None:
     with Client("127.0.0.1:1") as client:
         call = Sleeping()
         caller = Caller(lambda: client.run(call))
-        assert call.has_begun.wait(10)
+        assert call.has_started.wait(10)
         caller.until_it_waits()
         assert caller.interrupt() < SECONDS
         assert isinstance(caller.ended_by, Interrupted)
@@ -82,7 +82,7 @@ def test_a_thread_that_waits_for_a_call_can_be_interrupted_and_takes_the_call_wi
 def test_a_thread_that_closes_a_client_can_be_interrupted_and_the_client_ends() -> None:
     client, call = Client("127.0.0.1:1"), Sleeping()
     Caller(lambda: client.run(call))
-    assert call.has_begun.wait(10)
+    assert call.has_started.wait(10)
     closer = Caller(client.close)
     closer.until_it_waits()
     assert closer.interrupt() < SECONDS, "it waits two seconds for the call"

@@ -1,10 +1,10 @@
-"""The follower's decision on AppendEntries, against Raft's own words."""
+"""The follower's decision on AppendEntries follows the rules of the Raft paper."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftq.consensus.peers.messages import AppendEntries
-from raftq.consensus.raft.append_rule import Acknowledge, AskAgain, Deliver, decide
+from raftq.consensus.raft.append_rule import Acknowledge, Deliver, RejectAppend, decide
 
 TERM = 9
 
@@ -41,7 +41,7 @@ def test_matching_prefix_is_skipped_and_never_truncated() -> None:
     assert decision == Deliver(message(5, 9, [9]))
 
 
-def test_shorter_repetition_keeps_the_tail_that_this_leader_wrote() -> None:
+def test_shorter_resend_keeps_the_tail_that_this_leader_wrote() -> None:
     log = ListLog([1, 2, 9, 9, 9])
     decision = decide(message(2, 2, [9]), log, 1)
     assert decision == Deliver(message(5, 9, []))
@@ -58,24 +58,24 @@ def test_conflicting_tail_is_replaced() -> None:
 
 
 def test_gap_asks_for_the_end_of_our_log() -> None:
-    assert decide(message(7, 9, [9]), ListLog([1, 2]), 1) == AskAgain(3)
+    assert decide(message(7, 9, [9]), ListLog([1, 2]), 1) == RejectAppend(3)
 
 
 def test_conflict_backs_off_to_the_start_of_the_term_but_not_below_commit() -> None:
     log = ListLog([1, 5, 5, 5, 5])
-    assert decide(message(5, 9, [9]), log, 1) == AskAgain(2)
-    assert decide(message(5, 9, [9]), log, 3) == AskAgain(4)
+    assert decide(message(5, 9, [9]), log, 1) == RejectAppend(2)
+    assert decide(message(5, 9, [9]), log, 3) == RejectAppend(4)
 
 
-def test_leader_without_the_previous_entry_is_asked_to_go_on_after_commit() -> None:
+def test_leader_without_the_previous_entry_is_asked_to_resume_after_the_commit_index() -> None:
     unknown = AppendEntries(TERM, 0, None, None, [])
-    assert decide(unknown, ListLog([1, 2, 2]), 2) == AskAgain(3)
+    assert decide(unknown, ListLog([1, 2, 2]), 2) == RejectAppend(3)
 
 
 def test_entries_covered_by_our_snapshot_are_skipped() -> None:
     log = ListLog([2, 9], first=10)
     assert decide(message(7, 1, [1, 1, 2, 9, 9]), log, 10) == Deliver(message(11, 9, [9]))
-    assert decide(message(5, 1, [1, 1]), log, 10) == AskAgain(11)
+    assert decide(message(5, 1, [1, 1]), log, 10) == RejectAppend(11)
 
 
 @st.composite
@@ -118,6 +118,6 @@ def test_following_the_rule_never_loses_a_matching_entry(
             assert after[: max(end, agreed)] == leader[: len(after)][: max(end, agreed)]
         case Acknowledge(last_index=last_index):
             assert log.terms[:last_index] == leader[:last_index] and last_index == end
-        case AskAgain(next_index=next_index):
+        case RejectAppend(next_index=next_index):
             assert previous > len(follower) or follower[previous - 1] != leader[previous - 1]
             assert commit < next_index <= len(follower) + 1

@@ -1,4 +1,4 @@
-"""Who gives up a write leaves it alone: Tornado logs a cancelled one as a bug."""
+"""Cancelling a caller must not cancel its write, which Tornado would log as an error."""
 
 import asyncio
 import socket
@@ -8,18 +8,18 @@ import pytest
 from tornado.iostream import IOStream
 
 from raftq.consensus.peers.network import Stream, write_out
-from raftq.server.tcp_server import send_away
+from raftq.server.tcp_server import close_with_message
 
 MORE_THAN_BUFFERS_TAKE = bytes(16 * 1024 * 1024)
 
 
-@pytest.mark.parametrize("write", [write_out, send_away])
-def test_a_write_that_nobody_waits_for_any_more_is_no_error(
+@pytest.mark.parametrize("write", [write_out, close_with_message])
+def test_abandoned_write_logs_no_error(
     write: Callable[[Stream, bytes], Awaitable[None]],
 ) -> None:
     async def cancel_a_write() -> list[object]:
-        told: list[object] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, facts: told.append(facts))
+        errors: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
         here, there = socket.socketpair()  # Nothing is read there.
         stream = IOStream(here)
         writing = asyncio.ensure_future(write(stream, MORE_THAN_BUFFERS_TAKE))
@@ -30,6 +30,6 @@ def test_a_write_that_nobody_waits_for_any_more_is_no_error(
         stream.close()
         there.close()
         await asyncio.sleep(0.01)  # Callbacks of the write run.
-        return told
+        return errors
 
     assert asyncio.run(cancel_a_write()) == []

@@ -1,6 +1,6 @@
-"""A link whose other side is gone without a word ends; one whose other side is busy stays.
+"""A link to a peer that vanished is closed, and a link to a busy peer stays open.
 
-The real kernel decides, on the loopback of a network namespace where packets must get lost.
+The tests use the real kernel, on loopback in a network namespace in which packets can be dropped.
 """
 
 import asyncio
@@ -10,9 +10,9 @@ import sys
 import pytest
 from tornado.iostream import StreamClosedError
 
-from raftq.cli.local_cluster import free_ports
 from raftq.consensus.peers.dead_links import DEAD_AFTER_SECONDS
 from raftq.consensus.peers.network import TornadoNetwork
+from raftq.local_cluster import free_ports
 
 SNAPSHOT_BYTES = 32 * 2**20
 """More than the buffers of both kernels hold."""
@@ -44,7 +44,7 @@ def test_a_node_that_reads_nothing_for_a_while_keeps_its_link():
     asyncio.run(main())
 
 
-def test_a_dead_link_ends_within_seconds_on_both_sides():
+def test_dead_link_is_closed_within_seconds_on_both_sides():
     up = "ip link set lo up"
     if subprocess.run(f"{' '.join(OWN_NETWORK)} {up}", shell=True, capture_output=True).returncode:
         pytest.skip("needs unshare, ip and a network namespace")

@@ -1,23 +1,23 @@
-"""No ack before the disk."""
+"""No ack is sent or counted before its entries are durable."""
 
 from pathlib import Path
 
 import pytest
 
-from raftq.consensus.peers.messages import NextIndex
+from raftq.consensus.peers.messages import AppendEntriesResponse
 from raftq.consensus.raft.durable_acks import DurableAcks
 from raftq.storage.files import RealFiles
 from raftq.storage.journal import Journal
 
 
 class Bench:
-    """A gate on a real journal, with what it let through."""
+    """`DurableAcks` on a real journal, with the acks that it released."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
-        self.journal = Journal.open(RealFiles(), folder)
-        self.sent: list[NextIndex] = []
-        self.counted: list[NextIndex] = []
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
+        self.journal = Journal.open(RealFiles(), directory)
+        self.sent: list[AppendEntriesResponse] = []
+        self.counted: list[AppendEntriesResponse] = []
         self.gate = DurableAcks(
             self.journal,
             lambda _peer, ack: self.sent.append(ack),
@@ -40,11 +40,11 @@ def bench(tmp_path: Path) -> Bench:
     return Bench(tmp_path / "journal")
 
 
-def ack(next_index: int, term: int = 1) -> NextIndex:
-    return NextIndex(term, next_index, success=True, reset=False)
+def ack(next_index: int, term: int = 1) -> AppendEntriesResponse:
+    return AppendEntriesResponse(term, next_index, success=True, reset=False)
 
 
-def test_a_success_leaves_after_its_entries_are_durable(bench: Bench) -> None:
+def test_success_is_sent_after_its_entries_are_durable(bench: Bench) -> None:
     bench.append(1)
     bench.gate.outgoing("n1", ack(2))
     assert bench.sent == []
@@ -52,11 +52,11 @@ def test_a_success_leaves_after_its_entries_are_durable(bench: Bench) -> None:
     assert bench.sent == [ack(2)]
 
 
-def test_a_refusal_leaves_at_once(bench: Bench) -> None:
+def test_rejection_is_sent_immediately(bench: Bench) -> None:
     bench.append(1)
-    refusal = NextIndex(1, 1, success=False, reset=True)
-    bench.gate.outgoing("n1", refusal)
-    assert bench.sent == [refusal]
+    rejection = AppendEntriesResponse(1, 1, success=False, reset=True)
+    bench.gate.outgoing("n1", rejection)
+    assert bench.sent == [rejection]
 
 
 def test_an_ack_waits_for_everything_written_before_it(bench: Bench) -> None:
@@ -80,7 +80,7 @@ def test_a_held_ack_of_an_older_term_is_never_sent(bench: Bench) -> None:
     assert bench.sent == []
 
 
-def test_a_follower_is_not_counted_above_the_leader_s_own_disk(bench: Bench) -> None:
+def test_follower_is_not_counted_beyond_the_durable_index_of_the_leader(bench: Bench) -> None:
     bench.append(1)
     assert not bench.gate.incoming("n2", ack(2))
     assert bench.counted == []
@@ -95,11 +95,11 @@ def test_a_parked_ack_of_an_older_term_is_not_counted(bench: Bench) -> None:
     assert bench.counted == []
 
 
-def test_acks_of_a_broken_connection_are_forgotten(bench: Bench) -> None:
+def test_acks_of_a_broken_connection_are_dropped(bench: Bench) -> None:
     bench.append(1)
     bench.gate.incoming("n2", ack(2))
     bench.gate.outgoing("n2", ack(2))
-    bench.gate.forget("n2")
+    bench.gate.discard("n2")
     bench.sync()
     assert bench.counted == [] and bench.sent == []
 

@@ -1,4 +1,4 @@
-"""Who may lead, and when a leader may answer a read."""
+"""Pre-vote, leader stickiness, heartbeats and read confirmation."""
 
 from collections.abc import Collection
 from math import inf
@@ -9,21 +9,22 @@ from raftq.consensus.peers.messages import (
     AppendEntries,
     ElectorMessage,
     Heartbeat,
-    HeartbeatReply,
+    HeartbeatResponse,
     PreVote,
-    PreVoteReply,
+    PreVoteResponse,
     RequestVote,
-    TermNote,
+    StaleTermResponse,
     TimeoutNow,
 )
 from raftq.consensus.raft.elector import ROUNDS_TIMED_MAX, ElectionTimes, Elector
+from raftq.consensus.raft.progress import ProgressTracker
 from raftq.consensus.raft.quorum import quorum_of_voters
 
 TIMES = ElectionTimes(timeout=0.5, heartbeat=0.1)
 
 
 class FakeRaft:
-    """Settable facts, recorded orders."""
+    """A fake engine with settable state that records its calls."""
 
     def __init__(self) -> None:
         self.term = 5
@@ -35,14 +36,14 @@ class FakeRaft:
         self.adopted: list[int] = []
         self.touched: list[str] = []
 
-    def start_election(self) -> None:
+    def campaign(self) -> None:
         self.elections += 1
 
-    def adopt_term(self, peer: str, term: int) -> None:
+    def become_follower(self, term: int) -> None:
         self.adopted.append(term)
         self.term = term
 
-    def touch(self, peer: str) -> None:
+    def record_contact(self, peer: str) -> None:
         self.touched.append(peer)
 
 
@@ -50,34 +51,35 @@ WALL_MS = 1_700_000_000_000
 
 
 class FakeLog:
-    """A log that ends somewhere."""
-
     def __init__(self, last_index: int, last_term: int) -> None:
         self.last_index = last_index
         self.last_term = last_term
 
 
 class FakeClocks:
-    """Remembers the clocks that voters told."""
+    """Records the clocks that voters report."""
 
     own_wall_ms = WALL_MS
+    own_held_jump_ms = 0
 
     def __init__(self) -> None:
-        self.told: dict[str, int] = {}
+        self.reported: dict[str, int] = {}
         self.round_trips_ms: list[float] = []
 
-    def heard(self, voter: str, wall_at_ms: int, round_trip_ms: float) -> None:
-        self.told[voter] = wall_at_ms
+    def record_clock(self, voter: str, wall_at_ms: int, round_trip_ms: float) -> None:
+        self.reported[voter] = wall_at_ms
         self.round_trips_ms.append(round_trip_ms)
 
+    def record_held_jump(self, voter: str, held_jump_ms: int) -> None: ...
+
     def keep(self, voters: Collection[str]) -> None:
-        self.told = {voter: told for voter, told in self.told.items() if voter in voters}
+        self.reported = {
+            voter: reported for voter, reported in self.reported.items() if voter in voters
+        }
 
 
 class FakeHealth:
-    """What a test says."""
-
-    may_promise = may_lead = True
+    can_persist = may_lead = True
 
 
 class Node:
@@ -98,6 +100,7 @@ class Node:
             lambda: 0.5,
             lambda peer, message: self.sent.append((peer, message)),
             self.clocks,
+            ProgressTracker(),
             health=self.health,
         )
 
@@ -120,38 +123,38 @@ def append(term: int) -> AppendEntries:
     return AppendEntries(term, 0, 1, 1, [])
 
 
-def test_a_tick_is_due_at_the_end_of_silence_or_with_the_next_heartbeats(node: Node) -> None:
+def test_tick_is_due_at_the_election_timeout_or_the_next_heartbeat(node: Node) -> None:
     assert node.elector.due_at == node.now + TIMES.timeout * 1.5
     node.elector.on_leader_connection_lost()
     assert node.now < node.elector.due_at < node.now + TIMES.heartbeat
     node.become_leader()
     assert node.elector.due_at == node.now + TIMES.heartbeat
-    assert node.elector.rounds_begun == 1
+    assert node.elector.heartbeat_round == 1
     node.elector.confirm_read(lambda _: None)
     assert node.elector.due_at <= node.now
 
 
-def test_silence_leads_to_a_pre_vote_and_no_election_before_a_majority(node: Node) -> None:
+def test_timeout_starts_a_pre_vote_and_no_election_before_a_majority_grants_it(node: Node) -> None:
     node.now += 2 * TIMES.timeout + 0.01
     node.elector.tick()
     assert [peer for peer, message in node.take() if isinstance(message, PreVote)] == ["n2", "n3"]
     assert node.raft.elections == 0
-    node.elector.on_message("n2", PreVoteReply(1, 5, granted=True))
+    node.elector.on_message("n2", PreVoteResponse(1, 5, granted=True))
     assert node.raft.elections == 1
 
 
-def test_old_or_negative_answers_elect_nobody(node: Node) -> None:
+def test_stale_or_negative_responses_start_no_election(node: Node) -> None:
     node.now += 2
     node.elector.tick()
-    node.elector.on_message("n2", PreVoteReply(0, 5, granted=True))
-    node.elector.on_message("n3", PreVoteReply(1, 5, granted=False))
+    node.elector.on_message("n2", PreVoteResponse(0, 5, granted=True))
+    node.elector.on_message("n3", PreVoteResponse(1, 5, granted=False))
     assert node.raft.elections == 0
 
 
 def test_a_newer_term_in_an_answer_is_adopted_without_an_election(node: Node) -> None:
     node.now += 2
     node.elector.tick()
-    node.elector.on_message("n2", PreVoteReply(1, 8, granted=True))
+    node.elector.on_message("n2", PreVoteResponse(1, 8, granted=True))
     assert node.raft.adopted == [8] and node.raft.elections == 0
 
 
@@ -169,17 +172,17 @@ def test_pre_votes_go_to_logs_that_are_as_new_as_ours(
 ) -> None:
     node.now += TIMES.timeout + 0.01
     node.elector.on_message("n2", question)
-    assert node.take() == [("n2", PreVoteReply(1, 5, granted))]
+    assert node.take() == [("n2", PreVoteResponse(1, 5, granted))]
 
 
-def test_nobody_is_disturbed_while_a_leader_is_heard(node: Node) -> None:
+def test_candidates_are_ignored_while_the_leader_is_alive(node: Node) -> None:
     assert node.elector.admits("n3", append(5))
     node.elector.on_message("n2", PreVote(1, 5, 10, 4))
-    assert node.take() == [("n2", PreVoteReply(1, 5, granted=False))]
+    assert node.take() == [("n2", PreVoteResponse(1, 5, granted=False))]
     assert not node.elector.admits("n2", RequestVote(6, 10, 4, is_transfer=False))
 
 
-def test_a_fresh_start_counts_as_having_heard_a_leader(node: Node) -> None:
+def test_fresh_start_counts_as_contact_with_a_leader(node: Node) -> None:
     assert not node.elector.admits("n2", RequestVote(6, 10, 4, is_transfer=False))
 
 
@@ -188,7 +191,7 @@ def test_a_transfer_passes_where_a_candidate_would_not(node: Node) -> None:
     assert node.elector.admits("n2", RequestVote(6, 10, 4, is_transfer=True))
 
 
-def test_own_vote_requests_are_marked_only_in_the_transfer_term(node: Node) -> None:
+def test_own_vote_requests_are_flagged_only_in_the_transfer_term(node: Node) -> None:
     assert node.elector.admits("n3", TimeoutNow(5))
     marked = node.elector.tag(RequestVote(6, 10, 4, is_transfer=False))
     later = node.elector.tag(RequestVote(7, 10, 4, is_transfer=False))
@@ -203,18 +206,18 @@ def test_a_broken_connection_to_the_leader_starts_an_election_at_once(node: Node
     node.elector.tick()
     assert any(isinstance(message, PreVote) for _, message in node.take())
     node.elector.on_message("n2", PreVote(1, 5, 10, 4))
-    assert node.take() == [("n2", PreVoteReply(1, 5, granted=True))]
+    assert node.take() == [("n2", PreVoteResponse(1, 5, granted=True))]
 
 
 @pytest.mark.parametrize("is_silent", [True, False])
-def test_after_a_split_vote_the_next_try_comes_soon(node: Node, is_silent: bool) -> None:
+def test_split_vote_is_retried_soon(node: Node, is_silent: bool) -> None:
     if is_silent:
         node.now += 2 * TIMES.timeout + 0.01
     else:
         node.elector.on_leader_connection_lost()
         node.now += 0.12
     node.elector.tick()
-    node.elector.on_message("n2", PreVoteReply(1, 5, granted=True))
+    node.elector.on_message("n2", PreVoteResponse(1, 5, granted=True))
     node.raft.term = 6
     assert node.elector.admits("n2", RequestVote(6, 10, 4, is_transfer=False))
     node.take()
@@ -223,8 +226,8 @@ def test_after_a_split_vote_the_next_try_comes_soon(node: Node, is_silent: bool)
     assert any(isinstance(message, PreVote) for _, message in node.take())
 
 
-def test_tries_in_vain_follow_each_other_more_and_more_slowly(node: Node) -> None:
-    """Else distant nodes, or slow disks, would cut each other's tries off for ever."""
+def test_failed_attempts_back_off(node: Node) -> None:
+    """Otherwise candidates with slow links or disks would interrupt each other forever."""
     for _ in range(2):
         node.elector.on_leader_connection_lost()
         pauses: list[float] = []
@@ -234,19 +237,19 @@ def test_tries_in_vain_follow_each_other_more_and_more_slowly(node: Node) -> Non
             pauses.append(node.elector.due_at - node.now)
         assert pauses == sorted(pauses)
         assert pauses[0] < TIMES.heartbeat < TIMES.timeout < pauses[-1] < 3 * TIMES.timeout
-        assert node.elector.admits("n2", append(5))  # The next time it begins anew.
+        assert node.elector.admits("n2", append(5))  # This resets the backoff.
 
 
-def test_who_gave_its_vote_leaves_the_candidate_the_time_to_win(node: Node) -> None:
+def test_voter_gives_the_candidate_time_to_win(node: Node) -> None:
     node.elector.on_leader_connection_lost()
     assert node.elector.admits("n2", RequestVote(6, 10, 4, is_transfer=False))
     assert node.elector.due_at > node.now + TIMES.heartbeat
 
 
-def test_a_leader_of_an_old_term_is_told_so(node: Node) -> None:
+def test_leader_of_an_old_term_gets_a_stale_term_response(node: Node) -> None:
     assert not node.elector.admits("n2", append(4))
     node.elector.on_message("n2", Heartbeat(4, 1))
-    assert node.take() == [("n2", TermNote(5)), ("n2", TermNote(5))]
+    assert node.take() == [("n2", StaleTermResponse(5)), ("n2", StaleTermResponse(5))]
 
 
 def test_heartbeats_are_answered_only_for_the_leader_that_is_followed(node: Node) -> None:
@@ -254,21 +257,21 @@ def test_heartbeats_are_answered_only_for_the_leader_that_is_followed(node: Node
     assert node.take() == []
     node.raft.leader = "n2"
     node.elector.on_message("n2", Heartbeat(5, 7))
-    assert node.take() == [("n2", HeartbeatReply(5, 7, WALL_MS))]
+    assert node.take() == [("n2", HeartbeatResponse(5, 7, WALL_MS))]
 
 
-def test_a_read_waits_for_a_round_that_began_after_it(node: Node) -> None:
+def test_read_waits_for_a_round_that_started_after_it(node: Node) -> None:
     node.become_leader()
     answers: list[bool] = []
     node.elector.confirm_read(answers.append)
-    node.elector.on_message("n2", HeartbeatReply(5, 1, WALL_MS))
+    node.elector.on_message("n2", HeartbeatResponse(5, 1, WALL_MS))
     assert answers == []
     node.elector.tick()
     assert (("n2", Heartbeat(5, 2))) in node.take()
-    node.elector.on_message("n3", HeartbeatReply(5, 2, WALL_MS))
+    node.elector.on_message("n3", HeartbeatResponse(5, 2, WALL_MS))
     assert answers == [True]
     assert node.raft.touched == ["n2", "n3"]
-    assert node.clocks.told == {"n2": WALL_MS, "n3": WALL_MS}
+    assert node.clocks.reported == {"n2": WALL_MS, "n3": WALL_MS}
 
 
 def test_a_read_waits_until_everything_committed_before_is_applied(node: Node) -> None:
@@ -277,7 +280,7 @@ def test_a_read_waits_until_everything_committed_before_is_applied(node: Node) -
     node.raft.applied_index = 9
     node.elector.confirm_read(answers.append)
     node.elector.tick()
-    node.elector.on_message("n2", HeartbeatReply(5, 2, WALL_MS))
+    node.elector.on_message("n2", HeartbeatResponse(5, 2, WALL_MS))
     assert answers == []
     node.raft.applied_index = 10
     node.elector.tick()
@@ -302,55 +305,62 @@ def test_answers_of_another_term_confirm_nothing(node: Node) -> None:
     answers: list[bool] = []
     node.elector.confirm_read(answers.append)
     node.elector.tick()
-    node.elector.on_message("n2", HeartbeatReply(4, 2, WALL_MS))
+    node.elector.on_message("n2", HeartbeatResponse(4, 2, WALL_MS))
     assert answers == []
 
 
-def test_a_voters_clock_comes_with_the_time_that_its_answer_took(node: Node) -> None:
+def test_voter_clock_is_recorded_with_its_round_trip(node: Node) -> None:
     node.become_leader()
     node.now += 0.25
-    node.elector.on_message("n2", HeartbeatReply(5, 1, WALL_MS))
+    node.elector.on_message("n2", HeartbeatResponse(5, 1, WALL_MS))
     assert node.clocks.round_trips_ms == [pytest.approx(250)]
 
 
-def test_an_answer_to_a_round_of_long_ago_took_nobody_knows_how_long(node: Node) -> None:
+def test_response_to_a_very_old_round_has_an_infinite_round_trip(node: Node) -> None:
     node.become_leader()
     for _ in range(ROUNDS_TIMED_MAX):
         node.elector.confirm_read(lambda _done: None)
         node.elector.tick()
-    node.elector.on_message("n2", HeartbeatReply(5, 1, WALL_MS))
-    node.elector.on_message("n2", HeartbeatReply(5, 2, WALL_MS))
+    node.elector.on_message("n2", HeartbeatResponse(5, 1, WALL_MS))
+    node.elector.on_message("n2", HeartbeatResponse(5, 2, WALL_MS))
     assert node.clocks.round_trips_ms == [inf, 0]
 
 
-def test_the_clock_of_a_voter_that_was_removed_is_forgotten(node: Node) -> None:
+def test_clock_of_a_removed_voter_is_dropped(node: Node) -> None:
     node.raft.is_leader = True
     node.elector.tick()
     for peer in ("n2", "n3"):
-        node.elector.on_message(peer, HeartbeatReply(5, 1, WALL_MS))
-    assert sorted(node.clocks.told) == ["n2", "n3"]
+        node.elector.on_message(peer, HeartbeatResponse(5, 1, WALL_MS))
+    assert sorted(node.clocks.reported) == ["n2", "n3"]
     node.elector.quorum = quorum_of_voters(["n3", "n4"])
-    assert sorted(node.clocks.told) == ["n3"]
+    assert sorted(node.clocks.reported) == ["n3"]
 
 
-def test_a_node_whose_disk_hangs_makes_no_promise(node: Node) -> None:
-    node.health.may_promise = node.health.may_lead = False
+def test_node_with_a_stalled_disk_neither_votes_nor_adopts_a_term(node: Node) -> None:
+    node.health.can_persist = node.health.may_lead = False
     node.now += 10.0
     node.elector.tick()
     assert node.take() == []  # It does not campaign.
     assert not node.elector.admits("n2", RequestVote(6, 10, 4, True))
     assert not node.elector.admits("n2", AppendEntries(6, 10, 10, 4, []))
     assert node.elector.admits("n2", AppendEntries(5, 10, 10, 4, []))
-    node.elector.on_message("n2", TermNote(6))
-    node.elector.on_message("n2", PreVoteReply(0, 6, False))
+    node.elector.on_message("n2", StaleTermResponse(6))
+    node.elector.on_message("n2", PreVoteResponse(0, 6, False))
     assert node.raft.adopted == []
     node.elector.on_message("n2", PreVote(1, 5, 10, 4))
-    assert node.take() == [("n2", PreVoteReply(1, 5, False))]
+    assert node.take() == [("n2", PreVoteResponse(1, 5, False))]
 
 
-def test_a_leader_that_is_of_no_use_asks_for_its_successor_and_proves_nothing(node: Node) -> None:
+def test_unhealthy_leader_sends_timeout_now_instead_of_heartbeats(node: Node) -> None:
     node.become_leader()
     node.elector.yields_to = "n3"
     node.now += 1.0
     node.elector.tick()
     assert node.take() == [("n3", TimeoutNow(5))]
+
+
+def test_a_leader_knows_that_a_peer_answers_even_if_its_answers_do_not_count(node: Node) -> None:
+    node.become_leader()
+    node.elector.on_message("learner", HeartbeatResponse(5, 1, WALL_MS))
+    assert node.elector.is_responsive("learner") and not node.elector.is_responsive("n2")
+    assert node.clocks.reported == {}

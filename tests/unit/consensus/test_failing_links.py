@@ -1,4 +1,4 @@
-"""Links outlive whatever fails for a moment: memory that is short, a callback with a bug."""
+"""Links survive transient failures, such as a MemoryError or a bug in a callback."""
 
 import asyncio
 from collections.abc import Callable
@@ -8,7 +8,7 @@ import pytest
 from tests.support.asyncs import until
 from tests.support.replicas import free_ports
 
-from raftq.consensus.peers.links import Refusal
+from raftq.consensus.peers.links import Rejection
 from raftq.consensus.peers.messages import PeerHello, PeerMessage, TimeoutNow
 from raftq.consensus.peers.network import Stream, TornadoNetwork
 from raftq.consensus.peers.tcp_links import TcpLinks
@@ -18,24 +18,26 @@ from raftq.protocol.versions import PEER_PROTOCOL_VERSION
 class Receiver:
     def __init__(self, node: str) -> None:
         self._node = node
-        self.heard: list[PeerMessage] = []
+        self.received: list[PeerMessage] = []
 
     def hello_for(self, peer: str) -> PeerHello:
         return PeerHello(PEER_PROTOCOL_VERSION, self._node, peer, "c1", "boot", {})
 
-    def refuse(self, hello: PeerHello) -> Refusal | None:
+    def check_hello(self, hello: PeerHello) -> Rejection | None:
         return None
 
     def on_link_up(self, peer: str, hello: PeerHello) -> None: ...
     def on_link_down(self, peer: str) -> None: ...
     def on_congestion(self, peer: str, is_congested: bool) -> None: ...
 
+    def on_messages(self) -> None: ...
+
     def on_message(self, peer: str, message: PeerMessage) -> None:
-        self.heard.append(message)
+        self.received.append(message)
 
 
 class ForgetfulNetwork(TornadoNetwork):
-    """A network on which the first calls find no memory."""
+    """A network whose first calls raise MemoryError."""
 
     def __init__(self, failures: int) -> None:
         super().__init__()
@@ -71,17 +73,17 @@ async def linked(body: Callable[[TcpLinks, Receiver], None], failures: int = 0) 
         )
         body(links["n2"], receivers["n1"])
 
-        def is_heard() -> bool:
+        def is_received() -> bool:
             links["n2"].send("n1", TimeoutNow(7))
-            return TimeoutNow(7) in receivers["n1"].heard
+            return TimeoutNow(7) in receivers["n1"].received
 
-        await until(is_heard)
+        await until(is_received)
     finally:
         for each in links.values():
             await each.stop()
 
 
-def test_a_link_whose_write_fails_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_link_reconnects_after_a_failed_write(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_once(links: TcpLinks, _: Receiver) -> None:
         link = links._links["n1"]
 
@@ -94,5 +96,5 @@ def test_a_link_whose_write_fails_is_made_again(monkeypatch: pytest.MonkeyPatch)
     asyncio.run(linked(fail_once))
 
 
-def test_who_could_not_dial_dials_again() -> None:
+def test_peer_reconnects_after_failed_dial() -> None:
     asyncio.run(linked(lambda _links, _receiver: None, failures=1))

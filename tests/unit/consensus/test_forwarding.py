@@ -1,4 +1,4 @@
-"""Calls between nodes: each gets exactly one truthful answer."""
+"""Each forwarded call gets exactly one accurate response."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -14,7 +14,6 @@ from raftq.consensus.peers.messages import (
     ForwardedReply,
     ForwardMessage,
 )
-from raftq.protocol import codec
 from raftq.protocol.calls import Call, QueueCall
 from raftq.protocol.errors import (
     CommitTimeout,
@@ -26,8 +25,9 @@ from raftq.protocol.errors import (
     NotLeader,
     RaftqError,
 )
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import QueueStatus, Reply
+from raftq.protocol.wire import codec
 
 CALL = QueueCall("q")
 REPLY = QueueStatus("q", 3, {"ready": 3})
@@ -70,30 +70,32 @@ def run(body: Callable[[Pair], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
-async def _answer(call: Call, deadline: float, _mark: Mark | None = None) -> Reply:
+async def _answer(call: Call, deadline: float, _mark: IdempotencyKey | None = None) -> Reply:
     assert call == CALL
     assert 0 < deadline - asyncio.get_running_loop().time() <= NEVER
     return REPLY
 
 
 class Endless:
-    """A handler that never answers, and tells when it began and when it was cancelled."""
+    """A handler that never responds, and records when it starts and when it is cancelled."""
 
     def __init__(self) -> None:
         self.began = asyncio.Event()
         self.cancelled = asyncio.Event()
 
-    async def __call__(self, call: Call, deadline: float, _mark: Mark | None = None) -> Reply:
+    async def __call__(
+        self, call: Call, deadline: float, _mark: IdempotencyKey | None = None
+    ) -> Reply:
         self.began.set()
         try:
             await asyncio.Event().wait()
-            raise AssertionError("nobody sets it")
+            raise AssertionError("it is never set")
         except asyncio.CancelledError:
             self.cancelled.set()
             raise
 
 
-def test_the_leader_s_reply_reaches_the_caller() -> None:
+def test_reply_of_the_leader_reaches_the_caller() -> None:
     async def body(pair: Pair) -> None:
         pair.leader.serve(_answer)
         assert await pair.call() == REPLY
@@ -111,10 +113,10 @@ def test_the_leader_s_reply_reaches_the_caller() -> None:
         (ZeroDivisionError("bug"), InternalError),
     ],
 )
-def test_the_leader_s_error_reaches_the_caller_typed_and_with_its_facts(
+def test_error_of_the_leader_reaches_the_caller_with_its_type_and_details(
     raised: Exception, expected: type[RaftqError]
 ) -> None:
-    async def fail(call: Call, deadline: float, _mark: Mark | None = None) -> Reply:
+    async def fail(call: Call, deadline: float, _mark: IdempotencyKey | None = None) -> Reply:
         raise raised
 
     async def body(pair: Pair) -> None:
@@ -127,7 +129,7 @@ def test_the_leader_s_error_reaches_the_caller_typed_and_with_its_facts(
     run(body)
 
 
-def test_without_a_link_nothing_happened() -> None:
+def test_call_without_a_link_fails_with_a_definite_error() -> None:
     async def body(pair: Pair) -> None:
         pair.is_linked = False
         with pytest.raises(NoLeader):
@@ -136,7 +138,7 @@ def test_without_a_link_nothing_happened() -> None:
     run(body)
 
 
-def test_a_node_that_is_starting_says_so() -> None:
+def test_starting_node_rejects_forwarded_calls() -> None:
     async def body(pair: Pair) -> None:
         with pytest.raises(NoLeader):
             await pair.call()
@@ -153,7 +155,7 @@ def test_a_call_without_an_answer_is_unknown_at_its_deadline() -> None:
     run(body)
 
 
-def test_a_call_does_not_wait_for_a_node_that_leads_no_more() -> None:
+def test_call_does_not_wait_for_a_former_leader() -> None:
     async def body(pair: Pair) -> None:
         handler = Endless()
         pair.leader.serve(handler)
@@ -170,7 +172,7 @@ def test_a_call_does_not_wait_for_a_node_that_leads_no_more() -> None:
     run(body)
 
 
-def test_a_broken_link_makes_calls_unknown_and_ends_what_is_served_for_it() -> None:
+def test_broken_link_makes_outcomes_unknown_and_cancels_served_calls() -> None:
     async def body(pair: Pair) -> None:
         handler = Endless()
         pair.leader.serve(handler)
@@ -191,8 +193,8 @@ def test_a_broken_link_makes_calls_unknown_and_ends_what_is_served_for_it() -> N
     run(body)
 
 
-def test_what_came_over_a_broken_link_is_not_answered_over_the_next_one() -> None:
-    """A node that was started again counts its calls from 1 again."""
+def test_call_from_a_broken_link_is_not_answered_over_the_next_one() -> None:
+    """A restarted node numbers its calls from 1 again."""
 
     async def body(_: Pair) -> None:
         loop = asyncio.get_running_loop()
@@ -204,7 +206,9 @@ def test_what_came_over_a_broken_link_is_not_answered_over_the_next_one() -> Non
 
         served: list[asyncio.Future[Reply]] = []
 
-        def handler(_call: Call, _deadline: float, _mark: Mark | None) -> Awaitable[Reply]:
+        def handler(
+            _call: Call, _deadline: float, _mark: IdempotencyKey | None
+        ) -> Awaitable[Reply]:
             served.append(loop.create_future())
             return served[-1]
 
@@ -226,7 +230,7 @@ def test_what_came_over_a_broken_link_is_not_answered_over_the_next_one() -> Non
     run(body)
 
 
-def test_a_caller_who_gives_up_ends_the_call_on_the_leader() -> None:
+def test_cancelled_caller_cancels_the_call_on_the_leader() -> None:
     async def body(pair: Pair) -> None:
         handler = Endless()
         pair.leader.serve(handler)
@@ -240,7 +244,7 @@ def test_a_caller_who_gives_up_ends_the_call_on_the_leader() -> None:
     run(body)
 
 
-def test_stopping_ends_every_call_that_is_served() -> None:
+def test_stopping_cancels_every_served_call() -> None:
     async def body(pair: Pair) -> None:
         handler = Endless()
         pair.leader.serve(handler)
@@ -255,7 +259,7 @@ def test_stopping_ends_every_call_that_is_served() -> None:
     run(body)
 
 
-def test_answers_that_nobody_waits_for_are_ignored() -> None:
+def test_replies_to_abandoned_calls_are_ignored() -> None:
     async def body(pair: Pair) -> None:
         raw = msgspec.Raw(codec.encode(REPLY))
         pair.follower.on_message("n2", ForwardedReply(99, raw))
@@ -267,7 +271,7 @@ def test_answers_that_nobody_waits_for_are_ignored() -> None:
     run(body)
 
 
-def test_a_malformed_call_is_refused_and_its_handler_never_asked() -> None:
+def test_malformed_call_is_rejected_before_its_handler() -> None:
     async def body(pair: Pair) -> None:
         answers: list[ForwardMessage] = []
 
@@ -301,17 +305,17 @@ def test_a_malformed_reply_is_an_error_of_its_caller_only() -> None:
     run(body)
 
 
-def test_an_error_may_carry_facts_of_any_name() -> None:
+def test_error_may_carry_details_of_any_name() -> None:
     async def body(pair: Pair) -> None:
         handler = Endless()
         pair.leader.serve(handler)
         calling = asyncio.ensure_future(pair.call())
         async with asyncio.timeout(NEVER):
             await handler.began.wait()
-            facts: dict[str, int | str | None] = {"message": "x", "self": 1}
-            pair.follower.on_message("n2", ForwardedError(1, "conflict", "text", facts))
+            details: dict[str, int | str | None] = {"message": "x", "self": 1}
+            pair.follower.on_message("n2", ForwardedError(1, "conflict", "text", details))
             with pytest.raises(RaftqError) as caught:
                 await calling
-        assert caught.value.facts == facts
+        assert caught.value.facts == details
 
     run(body)

@@ -1,4 +1,4 @@
-"""The group commit: what a sync that ends badly does to the node."""
+"""Group commit: when the loop blocks for an fsync, and how a failed one stops the node."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,25 +10,25 @@ from raftq.protocol.errors import SyncFailed
 from raftq.selftest.memory_files import MemoryFiles
 from raftq.storage.journal import Journal
 
-FOLDER = Path("/journal")
+DIRECTORY = Path("/journal")
 
 
-def _inline(job: Callable[[], None], patience: float = 0.0) -> "asyncio.Future[None]":
-    """Run a job at once, and tell it at once only to a loop that has patience."""
+def _inline(job: Callable[[], None], block_seconds: float = 0.0) -> "asyncio.Future[None]":
+    """Run a job inline, and resolve its future immediately only if the loop blocks for it."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[None] = loop.create_future()
     try:
         job()
     except SyncFailed as failure:
-        tell = partial(future.set_exception, failure)
+        resolve = partial(future.set_exception, failure)
     else:
-        tell = partial(future.set_result, None)
-    _ = tell() if patience else loop.call_soon(tell)
+        resolve = partial(future.set_result, None)
+    _ = resolve() if block_seconds else loop.call_soon(resolve)
     return future
 
 
 async def _told() -> None:
-    """Let the loop hear the end of a job, and act on it."""
+    """Let the loop process the completion of a job."""
     for _ in range(2):
         await asyncio.sleep(0)
 
@@ -36,12 +36,13 @@ async def _told() -> None:
 def test_a_disk_that_is_full_when_a_sync_ends_stops_the_node() -> None:
     async def main() -> None:
         disk = MemoryFiles()
-        journal = Journal.open(disk, FOLDER)
+        journal = Journal.open(disk, DIRECTORY)
         failures: list[BaseException] = []
         commit = GroupCommit(journal, _inline, lambda: 0.0, lambda: None, failures.append)
         journal.append(1, 1, b"entry")
         commit.start()
-        disk.capacity_bytes = disk.used_bytes()  # No room for the mark that ends the sync.
+        # Leave no space for the marker that completes the sync.
+        disk.capacity_bytes = disk.used_bytes()
         await _told()
         assert [type(failure) for failure in failures] == [SyncFailed]
 
@@ -49,7 +50,7 @@ def test_a_disk_that_is_full_when_a_sync_ends_stops_the_node() -> None:
 
 
 class _SlowDisk(MemoryFiles):
-    """A disk whose syncs take as long as a test says."""
+    """A disk whose fsync duration the test sets."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,21 +62,21 @@ class _SlowDisk(MemoryFiles):
         self.now += self.sync_seconds
 
 
-def test_the_loop_waits_only_for_small_syncs_of_a_disk_that_was_long_quick() -> None:
+def test_loop_blocks_only_for_small_syncs_on_a_consistently_fast_disk() -> None:
     async def main() -> None:
         disk = _SlowDisk()
-        journal = Journal.open(disk, FOLDER)
+        journal = Journal.open(disk, DIRECTORY)
         waited = 0
 
-        def offload(job: Callable[[], None], patience: float = 0.0) -> "asyncio.Future[None]":
+        def offload(job: Callable[[], None], block_seconds: float = 0.0) -> "asyncio.Future[None]":
             nonlocal waited
-            waited += patience > 0
-            return _inline(job, patience)
+            waited += block_seconds > 0
+            return _inline(job, block_seconds)
 
         commit = GroupCommit(journal, offload, lambda: disk.now, lambda: None, _fail)
 
         async def sync(*, may_wait: bool = True, size: int = 1) -> bool:
-            """Sync an entry, and tell whether the loop waited for it."""
+            """Sync an entry, and return whether the loop blocked for it."""
             before = waited
             journal.append(journal.last_index + 1, 1, bytes(size))
             commit.start(may_wait=may_wait)
@@ -84,15 +85,15 @@ def test_the_loop_waits_only_for_small_syncs_of_a_disk_that_was_long_quick() -> 
             return waited > before
 
         waits = [await sync() for _ in range(60)]
-        assert waits == [False] * 50 + [True] * 10
+        assert waits == [False] * 10 + [True] * 50
         assert not await sync(may_wait=False)
         assert not await sync(size=100_000)
         assert await sync()
         disk.sync_seconds = 0.5
-        assert await sync()  # Once; nobody can know before.
+        assert await sync()  # The first slow fsync cannot be predicted.
         assert not await sync()
         disk.sync_seconds = 0.0
-        assert [await sync() for _ in range(51)] == [False] * 50 + [True]
+        assert [await sync() for _ in range(11)] == [False] * 10 + [True]
 
     asyncio.run(main())
 
@@ -100,7 +101,7 @@ def test_the_loop_waits_only_for_small_syncs_of_a_disk_that_was_long_quick() -> 
 def test_a_sync_that_fails_while_the_loop_waits_stops_the_node() -> None:
     async def main() -> None:
         disk = _SlowDisk()
-        journal = Journal.open(disk, FOLDER)
+        journal = Journal.open(disk, DIRECTORY)
         failures: list[BaseException] = []
         commit = GroupCommit(journal, _inline, lambda: 0.0, lambda: None, failures.append)
         for index in range(1, 52):
@@ -122,9 +123,9 @@ def _break(_path: Path) -> None:
     raise OSError(5, "broken")
 
 
-def test_a_node_that_cannot_act_on_a_sync_stops_instead_of_waiting_for_ever() -> None:
+def test_error_in_the_durability_callback_stops_the_node() -> None:
     async def main() -> None:
-        journal = Journal.open(MemoryFiles(), FOLDER)
+        journal = Journal.open(MemoryFiles(), DIRECTORY)
         failures: list[BaseException] = []
 
         def fail() -> None:

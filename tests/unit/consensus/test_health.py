@@ -1,4 +1,4 @@
-"""When a node leaves leading to others, and how far behind it knows itself to be."""
+"""When a node yields leadership, and how it measures its lag."""
 
 import pytest
 
@@ -8,7 +8,7 @@ TIMEOUT = 0.5
 
 
 class Node:
-    """A node whose clock and disk a test moves."""
+    """A node with a manual clock and disk."""
 
     def __init__(self) -> None:
         self.now = 1_000.0
@@ -21,32 +21,32 @@ def node() -> Node:
     return Node()
 
 
-def test_a_slow_disk_is_no_trouble_and_a_hanging_one_is(node: Node) -> None:
+def test_slow_disk_is_healthy_and_a_stalled_one_is_not(node: Node) -> None:
     node.waited = TIMEOUT
-    assert node.health.may_promise and node.health.may_lead and not node.health.trouble
+    assert node.health.can_persist and node.health.may_lead and not node.health.problem
     node.waited = 2 * TIMEOUT
-    assert not node.health.may_promise and not node.health.may_lead
-    assert "its disk does not answer" in node.health.trouble
+    assert not node.health.can_persist and not node.health.may_lead
+    assert "its disk does not answer" in node.health.problem
 
 
-def test_the_log_tells_once_that_a_disk_hangs_and_once_that_it_answers(
+def test_disk_stall_and_recovery_are_each_logged_once(
     node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     for waited in (0.0, 2.0, 3.0, 0.0, 0.0):
         node.waited = waited
-        node.health.look()
+        node.health.tick()
     assert [record.message for record in caplog.records] == ["disk_hangs", "disk_answers_again"]
 
 
-def test_an_elected_node_that_comes_no_nearer_to_its_beginning_leaves_it_to_others(
+def test_elected_node_without_progress_yields_leadership(
     node: Node,
 ) -> None:
-    for applied in range(10, 20):  # Far behind, and on its way.
-        assert node.health.could_begin(applied)
+    for applied in range(10, 20):  # It is far behind, but making progress.
+        assert node.health.is_making_progress(applied)
         node.now += 5 * TIMEOUT
     node.now += 5 * TIMEOUT
-    assert not node.health.could_begin(19)
-    assert node.health.may_promise and not node.health.may_lead
+    assert not node.health.is_making_progress(19)
+    assert node.health.can_persist and not node.health.may_lead
     node.now += 100 * TIMEOUT
     assert node.health.may_lead
 
@@ -56,39 +56,39 @@ class Bench:
         self.now = 100.0
         self.lag = ReplicaLag(lambda: self.now)
 
-    def look(self, messages: int, commit_index: int, applied_index: int) -> int | None:
-        self.lag.look(
+    def tick(self, messages: int, commit_index: int, applied_index: int) -> int | None:
+        self.lag.tick(
             leads=False, messages=messages, commit_index=commit_index, applied_index=applied_index
         )
         return self.lag.lag_ms
 
 
-def test_a_node_that_heard_no_leader_knows_nothing() -> None:
+def test_lag_is_unknown_before_any_leader_contact() -> None:
     bench = Bench()
-    assert bench.look(0, 0, 7) is None
+    assert bench.tick(0, 0, 7) is None
 
 
 def test_lag_counts_from_the_message_whose_commit_index_is_applied() -> None:
     bench = Bench()
-    assert bench.look(1, 10, 10) == 0
+    assert bench.tick(1, 10, 10) == 0
     bench.now += 2.0
-    assert bench.look(1, 10, 10) == 2_000, "silence makes it grow"
-    assert bench.look(2, 10, 10) == 0
+    assert bench.tick(1, 10, 10) == 2_000, "silence makes it grow"
+    assert bench.tick(2, 10, 10) == 0
 
 
-def test_lag_grows_while_a_told_commit_index_is_not_applied() -> None:
+def test_lag_grows_while_a_received_commit_index_is_not_applied() -> None:
     bench = Bench()
-    bench.look(1, 10, 10)
+    bench.tick(1, 10, 10)
     bench.now += 1.0
-    assert bench.look(2, 20, 15) == 1_000
+    assert bench.tick(2, 20, 15) == 1_000
     bench.now += 1.0
-    assert bench.look(2, 20, 19) == 2_000
+    assert bench.tick(2, 20, 19) == 2_000
     bench.now += 1.0
-    assert bench.look(2, 20, 20) == 2_000, "it was told two seconds ago"
+    assert bench.tick(2, 20, 20) == 2_000, "it was received two seconds ago"
 
 
 def test_a_leader_was_up_to_date_until_it_lost_leadership() -> None:
     bench = Bench()
-    bench.lag.look(leads=True, messages=0, commit_index=0, applied_index=3)
+    bench.lag.tick(leads=True, messages=0, commit_index=0, applied_index=3)
     bench.now += 0.5
-    assert bench.look(0, 0, 3) == 500
+    assert bench.tick(0, 0, 3) == 500

@@ -9,7 +9,7 @@ from raftq.consensus.leadership_transfer import transfer_leadership
 
 @dataclass
 class ScriptedLeader:
-    """A leader whose followers behave as told; its clock is the loop's."""
+    """A leader with scripted followers, on the event loop's clock."""
 
     matched: Mapping[str, int]
     log_index: int = 10
@@ -42,10 +42,10 @@ class ScriptedLeader:
 
 
 async def transfer(leader: ScriptedLeader, seconds: float) -> float:
-    """Return how long the handover took."""
-    begun = leader.now()
-    await transfer_leadership(leader, begun + seconds)
-    return leader.now() - begun
+    """Return how long the transfer took."""
+    started = leader.now()
+    await transfer_leadership(leader, started + seconds)
+    return leader.now() - started
 
 
 def test_the_follower_that_is_furthest_along_is_asked() -> None:
@@ -54,7 +54,7 @@ def test_the_follower_that_is_furthest_along_is_asked() -> None:
     assert leader.asked == ["n2"]
 
 
-def test_nobody_is_asked_while_proposals_are_in_flight_or_entries_are_missing() -> None:
+def test_no_follower_is_asked_while_proposals_are_in_flight_or_entries_are_missing() -> None:
     busy = ScriptedLeader({"n1": 10}, is_idle=False)
     behind = ScriptedLeader({"n1": 9})
     assert asyncio.run(transfer(busy, 0.05)) >= 0.05
@@ -68,6 +68,6 @@ def test_a_follower_that_does_not_take_over_is_asked_again() -> None:
     assert leader.asked == ["n1", "n1"]
 
 
-def test_a_handover_without_a_majority_is_given_up_long_before_the_deadline() -> None:
+def test_transfer_without_a_quorum_is_abandoned_long_before_the_deadline() -> None:
     leader = ScriptedLeader({}, reaches_majority=False)
     assert asyncio.run(transfer(leader, 60)) < 10

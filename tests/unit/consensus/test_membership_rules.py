@@ -1,8 +1,8 @@
-"""Which list is in force, who counts by it, and when a forgetful node may vote again."""
+"""Which member list applies, who counts under it, and when probation ends."""
 
 import pytest
 
-from raftq.consensus.members.probation import Probation, Trust
+from raftq.consensus.members.probation import PeerProbations, Probation
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.raft.member_list import (
     ENTRY_MEMBERS,
@@ -25,7 +25,7 @@ def entry(members: MemberList) -> bytes:
 
 
 class Disk:
-    """What is written down."""
+    """The stored probation state."""
 
     def __init__(self) -> None:
         self.cluster_id: str | None = None
@@ -39,14 +39,14 @@ class Disk:
         self.is_on_probation, self.votes_after_term = False, term
 
 
-def test_a_list_is_in_force_from_the_moment_it_is_in_the_log() -> None:
+def test_list_takes_effect_when_it_is_appended() -> None:
     history = MemberHistory(THREE)
     history.added(7, entry(FOUR))
     assert history.current == FOUR and history.index == 7
     assert history.at(6) == (0, THREE)
 
 
-def test_a_list_that_is_cut_off_is_in_force_no_more() -> None:
+def test_truncated_list_no_longer_applies() -> None:
     history = MemberHistory(THREE)
     history.added(7, entry(LEARNING))
     history.added(9, entry(FOUR))
@@ -56,7 +56,7 @@ def test_a_list_that_is_cut_off_is_in_force_no_more() -> None:
     assert history.current == THREE
 
 
-def test_a_list_outlives_its_entry_when_the_log_is_cut_behind_a_snapshot() -> None:
+def test_list_survives_log_compaction() -> None:
     history = MemberHistory(THREE)
     history.added(7, entry(FOUR))
     history.dropped_before(20)
@@ -64,13 +64,13 @@ def test_a_list_outlives_its_entry_when_the_log_is_cut_behind_a_snapshot() -> No
 
 
 def test_a_received_snapshot_brings_its_list_once_its_entries_are_there() -> None:
-    history, told = MemberHistory(THREE), list[MemberList]()
-    history.on_change = lambda: told.append(history.current)
+    history, changes = MemberHistory(THREE), list[MemberList]()
+    history.on_change = lambda: changes.append(history.current)
     history.loaded(encode_list(40, FOUR))
     history.cleared()
-    assert not told, "PySyncObj cannot look at an empty log"
+    assert not changes, "the engine cannot handle an empty log"
     history.added(50, b"\x01")
-    assert told == [FOUR] and history.index == 40
+    assert changes == [FOUR] and history.index == 40
 
 
 @pytest.mark.parametrize(
@@ -81,14 +81,14 @@ def test_a_list_that_cannot_be_read_stops_the_node(data: bytes) -> None:
         decode_list(data)
 
 
-def test_a_learner_counts_nowhere_and_is_sent_the_log() -> None:
+def test_learner_receives_the_log_but_does_not_count() -> None:
     quorum = quorum_of("n1", LEARNING, ())
     assert quorum.counted == ("n2", "n3") and quorum.others == ("n2", "n3", "n4")
     assert quorum.majority == 2 and not quorum.decides(["n4"]) and quorum.decides(["n3"])
     assert not quorum_of("n4", LEARNING, ()).is_voter
 
 
-def test_a_voter_on_probation_counts_in_the_majority_s_size_and_not_in_it() -> None:
+def test_voter_on_probation_raises_the_majority_but_does_not_count_towards_it() -> None:
     quorum = quorum_of("n1", THREE, ["n2"])
     assert quorum.majority == 2 and quorum.absent == ("n2",)
     assert not quorum.decides(["n2"]) and quorum.decides(["n3"])
@@ -119,7 +119,7 @@ def test_a_node_that_took_part_in_founding_is_not_on_probation() -> None:
 
 
 def test_only_an_entry_from_after_the_contact_ends_a_probation() -> None:
-    trust = Trust()
+    trust = PeerProbations()
     trust.meet("n2", Memory.LOST, "c1", last_index=10)
     assert trust.untrusted == ("n2",) and trust.waits_for_entry(10)
     assert not trust.proven("n2", 10, 10), "it was there before"
@@ -127,19 +127,19 @@ def test_only_an_entry_from_after_the_contact_ends_a_probation() -> None:
     assert not trust.proven("n2", 12, 10), "it does not hold the entry"
     assert trust.proven("n2", 11, 11)
     trust.on_leadership(20)
-    assert not trust.proven("n2", 11, 11), "a new leader begins anew"
+    assert not trust.proven("n2", 11, 11), "a new leader needs an entry of its own"
     trust.trust("n2")
     assert not trust.untrusted
 
 
 def test_a_probation_ends_under_load_too() -> None:
-    trust = Trust()
+    trust = PeerProbations()
     trust.meet("n2", Memory.LOST, "c1", last_index=10)
     assert trust.proven("n2", 900, 850), "a distant node is always some entries behind"
 
 
 def test_a_fresh_node_is_trusted_only_while_the_cluster_is_being_founded() -> None:
-    trust = Trust()
+    trust = PeerProbations()
     trust.meet("n2", Memory.FRESH, None, 1)
     assert not trust.untrusted
     trust.meet("n2", Memory.FRESH, "c1", 1)

@@ -1,4 +1,4 @@
-"""A node starts on a data folder that is whole, and on no other."""
+"""A node starts only on a complete data directory."""
 
 import shutil
 from collections.abc import Callable
@@ -18,16 +18,16 @@ from raftq.storage.vote import VoteFile
 
 FILES = RealFiles()
 Lose: TypeAlias = Callable[[Path], str]
-"""Removes something; returns what the refusal must name."""
+"""Removes some files, and returns what the error must name."""
 
 
 def _start(path: Path) -> RaftLog:
-    """Open everything, as a node does before it hears of anybody."""
+    """Open all files, as a node does before it contacts any peer."""
     data_dir = DataDir.open(path, node_id="n1", members=["n1", "n2", "n3"])
     try:
-        journal = Journal.open(FILES, data_dir.journal_folder, segment_bytes=1)
+        journal = Journal.open(FILES, data_dir.journal_directory, segment_bytes=1)
         vote = VoteFile.open(FILES, data_dir.vote_path)
-        snapshot = SnapshotStore(FILES, data_dir.snapshot_folder).read_meta()
+        snapshot = SnapshotStore(FILES, data_dir.snapshot_directory).read_meta()
         return RaftLog(journal, vote, snapshot, sync_each=False)
     finally:
         data_dir.close()
@@ -44,14 +44,14 @@ def _append(log: RaftLog, *indexes: int) -> None:
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """The folder of a node that has a snapshot of entry 4, and whose log begins at entry 3."""
+    """The directory of a node with a snapshot at entry 4 and a log that starts at entry 3."""
     path = tmp_path / "n1"
     log = _start(path)
-    log.setCurrentTerm(2, "n2")
+    log.store_vote(2, "n2")
     _append(log, 1, 2, 3, 4, 5, 6, 7)
     meta = SnapshotMeta(4, 2, 3, 2, b"x", b"x", "hash", ["n1"], "c")
     SnapshotStore(FILES, path / "snapshots").write(meta, [b"chunk"])
-    log.deleteEntriesTo(2)
+    log.compact_before(log.first_index + 2)
     _append(log, 8, 9)
     data_dir = DataDir.open(path, node_id="n1", members=["n1", "n2", "n3"])
     data_dir.record_cluster_id("c")
@@ -86,7 +86,7 @@ def _oldest(path: Path) -> str:
     return "a segment of the journal is missing"
 
 
-def _folder(name: str) -> Lose:
+def _directory(name: str) -> Lose:
     def lose(path: Path) -> str:
         shutil.rmtree(path / name)
         return name
@@ -110,10 +110,10 @@ PROVABLE: dict[str, Lose] = {
     "a segment in the middle": _some(3, 4),
     "the oldest segments": _oldest,
     "all of the journal": _emptied("journal"),
-    "the journal's folder": _folder("journal"),
-    "the snapshots' folder": _folder("snapshots"),
+    "the journal's directory": _directory("journal"),
+    "the snapshots' directory": _directory("snapshots"),
 }
-"""What is noticed in a folder of any version."""
+"""The losses that are detected in a directory of any version."""
 
 LOSSES: dict[str, Lose] = PROVABLE | {
     "extent": _one("journal/extent"),
@@ -124,7 +124,7 @@ LOSSES: dict[str, Lose] = PROVABLE | {
 
 
 def _forget_what_there_must_be(path: Path) -> None:
-    """Leave the folder as a version did that wrote down no such thing."""
+    """Make the directory look like one from a version that recorded no required files."""
     identity = read_identity(path / "identity", (path / "identity").read_bytes())
     store_identity(FILES, path, msgspec.structs.replace(identity, must_have=[]))
     (path / "journal" / "extent").unlink()
@@ -132,47 +132,49 @@ def _forget_what_there_must_be(path: Path) -> None:
 
 def _check_refusal(path: Path, lose: Lose) -> None:
     name = lose(path)
-    with pytest.raises(StorageError) as refused:
+    with pytest.raises(StorageError) as rejected:
         _start(path)
-    text = refused.value.message
+    text = rejected.value.message
     assert name in text
     assert f"`mv {path} {path}.old`" in text
     assert "docs/operating/members.md" in text
 
 
 @pytest.mark.parametrize("what", LOSSES)
-def test_a_folder_that_lost_a_part_is_refused_with_what_is_missing(path: Path, what: str) -> None:
+def test_incomplete_directory_is_rejected_naming_what_is_missing(path: Path, what: str) -> None:
     _check_refusal(path, LOSSES[what])
 
 
 @pytest.mark.parametrize("what", PROVABLE)
-def test_a_folder_of_the_version_before_that_lost_a_part_is_refused(path: Path, what: str) -> None:
+def test_incomplete_directory_of_the_previous_version_is_rejected(path: Path, what: str) -> None:
     _forget_what_there_must_be(path)
     _check_refusal(path, PROVABLE[what])
 
 
-def test_a_folder_of_the_version_before_opens_whole_and_is_guarded_from_then_on(path: Path) -> None:
+def test_complete_directory_of_the_previous_version_opens_and_is_protected_from_then_on(
+    path: Path,
+) -> None:
     _forget_what_there_must_be(path)
     log = _start(path)
     assert (log.first_index, log.last_index, log.stored_term) == (3, 9, 2)
     _check_refusal(path, LOSSES["the newest segments"])
 
 
-def test_a_folder_that_the_version_before_went_on_with_opens_again(path: Path) -> None:
-    """It cut the log and wrote segments, and did not follow up what must be there."""
+def test_directory_opens_again_after_the_previous_version_used_it(path: Path) -> None:
+    """That version compacted the log and wrote segments without updating the required files."""
     extent = (path / "journal" / "extent").read_bytes()
     log = _start(path)
     _append(log, 10, 11, 12)
     meta = SnapshotMeta(9, 2, 8, 2, b"x", b"x", "hash", ["n1"], "c")
     SnapshotStore(FILES, path / "snapshots").write(meta, [b"chunk"])
-    log.deleteEntriesTo(5)
+    log.compact_before(log.first_index + 5)
     _append(log, 13)
     (path / "journal" / "extent").write_bytes(extent)
     log = _start(path)
     assert (log.first_index, log.last_index) == (8, 13)
 
 
-def test_a_restored_folder_without_its_snapshot_is_refused(path: Path) -> None:
+def test_restored_directory_without_its_snapshot_is_rejected(path: Path) -> None:
     _forget_what_there_must_be(path)
     _emptied("journal")(path)
     (path / "vote").unlink()

@@ -1,4 +1,4 @@
-"""What a stopped node's files lead to, by the rules by which a node starts."""
+"""Offline replay uses the same rules as a starting node."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from raftq.consensus.state_machine.offline import indexes_after
 from raftq.protocol.errors import CorruptRecord
 from raftq.storage.entry_locations import EntryLocations, SegmentEntries
 
-FOLDER = Path("folder")
+DIRECTORY = Path("directory")
 
 
 def log(*entries: tuple[int, int]) -> EntryLocations:
@@ -21,7 +21,7 @@ def log(*entries: tuple[int, int]) -> EntryLocations:
 
 def after(snapshot: tuple[int, int], *entries: tuple[int, int]) -> list[int]:
     """Return what continues a snapshot that ends with (index, term); (0, 0) if there is none."""
-    return list(indexes_after(*snapshot, log(*entries), FOLDER))
+    return list(indexes_after(*snapshot, log(*entries), DIRECTORY))
 
 
 def test_without_a_snapshot_the_whole_log_counts() -> None:
@@ -40,7 +40,7 @@ def test_a_log_that_a_received_snapshot_replaces_does_not_count() -> None:
     assert after((9, 5), (1, 1), (2, 1), (3, 1)) == []
 
 
-def test_a_hole_between_snapshot_and_log_is_no_state() -> None:
+def test_gap_between_snapshot_and_log_is_an_error() -> None:
     with pytest.raises(CorruptRecord, match="begins at index 4, not at 3"):
         after((2, 1), (4, 1))
     with pytest.raises(CorruptRecord, match="begins at index 2, not at 1"):

@@ -1,4 +1,4 @@
-"""What is kept in memory of payloads and of the log, and what goes first."""
+"""What the payload and command caches keep, and what they evict first."""
 
 import pytest
 from tests.support.machines import task_id
@@ -24,7 +24,7 @@ def add_payloads(recent: RecentPayloads, *sequences: int) -> None:
         recent.add(sequence, [NewTask(task_id(sequence), PAYLOAD)])
 
 
-def test_the_oldest_payloads_go_first_whatever_was_finished_before(
+def test_oldest_payloads_are_evicted_first_regardless_of_finished_tasks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "PAYLOAD_CACHE_BYTES", 10_000)
@@ -48,7 +48,7 @@ def test_payloads_are_kept_again_after_all_were_finished(monkeypatch: pytest.Mon
     assert recent.get(2_000_000_001) == recent.get(2_000_000_002) == PAYLOAD
 
 
-def test_the_oldest_commands_go_once_they_are_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_commands_are_evicted_once_they_are_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LOG_CACHE_BYTES", 2_500)
     newest = NewestCommands()
     for index in (1, 2, 3):

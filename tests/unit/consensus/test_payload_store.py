@@ -1,4 +1,4 @@
-"""Where a payload is read from, and what is refused."""
+"""Where a payload is read from, and how damage is detected."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from raftq.storage.chunk_index import ChunkIndex
 from raftq.storage.record_chain import KeyedChunk
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 
-FOLDER = Path("/snapshots")
+DIRECTORY = Path("/snapshots")
 META = SnapshotMeta(9, 1, 8, 1, b"", b"", "", ["n1"], None)
 
 
@@ -62,7 +62,7 @@ def without_cache(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def snapshot(files: MemoryFiles, rows: dict[int, bytes]) -> ChunkIndex:
     """Return a snapshot that holds payloads, taken into use."""
-    store = SnapshotStore(files, FOLDER)
+    store = SnapshotStore(files, DIRECTORY)
     store.write(META, [KeyedChunk(*each) for each in payload_chunks(rows.items())])
     _, index = store.open_current()
     for _ in index.read_heads():
@@ -107,15 +107,15 @@ def test_entries_that_make_no_task_are_not_noted(log: Log) -> None:
 @pytest.mark.usefixtures("without_cache")
 def test_of_two_commands_with_one_id_in_an_entry_the_accepted_one_counts(log: Log) -> None:
     log.enqueue(1, 7)
-    refused = Enqueue("q", [NewTask(task_id(8), b"refused"), NewTask(task_id(7), b"other")])
+    rejected = Enqueue("q", [NewTask(task_id(8), b"rejected"), NewTask(task_id(7), b"other")])
     accepted = Enqueue("q", [NewTask(task_id(8), b"accepted")])
     late = Enqueue("q", [NewTask(task_id(8), b"too late")])
-    log.apply(2, refused, accepted, late)
+    log.apply(2, rejected, accepted, late)
     assert log.payload(2, 8, b"accepted") == b"accepted"
 
 
 @pytest.mark.usefixtures("without_cache")
-def test_a_payload_with_another_checksum_is_refused(log: Log) -> None:
+def test_payload_with_a_wrong_checksum_is_rejected(log: Log) -> None:
     log.enqueue(1, 1)
     log.entries[1] = bytes([ENTRY_COMMAND]) + entry(
         Enqueue("q", [NewTask(task_id(1), b"something else")])
@@ -125,7 +125,7 @@ def test_a_payload_with_another_checksum_is_refused(log: Log) -> None:
 
 
 @pytest.mark.usefixtures("without_cache")
-def test_a_payload_that_is_nowhere_is_damage(log: Log) -> None:
+def test_missing_payload_is_reported_as_corruption(log: Log) -> None:
     with pytest.raises(CorruptRecord, match="is not there"):
         log.payload(1, 1)
     log.enqueue(1, 1, 2)
@@ -171,7 +171,7 @@ def test_a_machine_is_dumped_and_loaded_without_holding_payloads(
     log.enqueue(1, *range(1, 8))
     log.apply(2, Enqueue("q", [NewTask(task_id(50), b"")]))
     files = MemoryFiles()
-    store = SnapshotStore(files, FOLDER)
+    store = SnapshotStore(files, DIRECTORY)
     store.write(META, dump_chunks(log.machine))
     opened = store.load()
     assert opened is not None

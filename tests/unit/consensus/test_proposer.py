@@ -1,4 +1,4 @@
-"""From commands to entries, and what each caller hears."""
+"""How commands are batched into entries, and what each caller receives."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -11,9 +11,8 @@ from raftq.consensus.leader_clock import LeaderClock
 from raftq.consensus.proposer import Proposer
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.state.effects import Applied, AppliedReply
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, Enqueue, FoundCluster
-from raftq.protocol.entries import Entry, decode_entry
 from raftq.protocol.errors import (
     CommitTimeout,
     InternalError,
@@ -26,6 +25,8 @@ from raftq.protocol.errors import (
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import CommandReply, Founded, Rejected, Reply
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.entries import Entry, decode_entry
 
 LATER = 1_000.0
 Done = Callable[[object, bool], None]
@@ -33,7 +34,9 @@ Answer = asyncio.Future[Reply]
 
 
 class Bench:
-    """A proposer whose entries go nowhere until a test says so."""
+    """A proposer whose entries are committed only by the test."""
+
+    expected_step_ms = 0
 
     def __init__(self) -> None:
         self.entries: list[tuple[Entry, Done]] = []
@@ -88,7 +91,7 @@ def errors_of(replies: list[Answer]) -> list[type[BaseException | None]]:
     return [type(reply.exception()) for reply in replies]
 
 
-def test_commands_of_one_turn_share_an_entry_in_their_order() -> None:
+def test_commands_of_one_iteration_share_an_entry_in_order() -> None:
     async def body(bench: Bench) -> None:
         replies = bench.submit("a", "b", "c")
         assert bench.entries == [] and bench.woken == 3
@@ -143,7 +146,7 @@ def test_a_bounded_number_of_entries_is_in_flight(monkeypatch: pytest.MonkeyPatc
     run(body)
 
 
-def test_too_many_waiting_commands_are_refused_and_did_not_happen(
+def test_too_many_waiting_commands_are_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "PROPOSALS_WAITING_MAX", 2)
@@ -159,7 +162,21 @@ def test_too_many_waiting_commands_are_refused_and_did_not_happen(
     run(body)
 
 
-def test_too_many_waiting_bytes_refuse_enqueues_until_they_have_left(
+def test_a_backlog_of_other_commands_leaves_capacity_for_acks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "PROPOSALS_WAITING_MAX", 1)
+
+    async def body(bench: Bench) -> None:
+        bench.submit("a")
+        bench.proposer.submit(Ack([AckItem(1)]), LATER)
+        with pytest.raises(RateLimited):
+            bench.proposer.submit(Ack([AckItem(2)]), LATER)
+
+    run(body)
+
+
+def test_too_many_waiting_bytes_reject_enqueues_until_they_are_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "PROPOSAL_BYTES_WAITING_MAX", 100)
@@ -180,7 +197,7 @@ def test_too_many_waiting_bytes_refuse_enqueues_until_they_have_left(
     run(body)
 
 
-def test_a_cancelled_caller_s_command_is_not_sent() -> None:
+def test_command_of_a_cancelled_caller_is_not_sent() -> None:
     async def body(bench: Bench) -> None:
         replies = bench.submit("a", "b")
         replies[0].cancel()
@@ -199,7 +216,7 @@ def test_no_entry_is_sent_for_cancelled_callers_only() -> None:
     run(body)
 
 
-def test_a_caller_cancelled_in_flight_takes_no_other_s_reply() -> None:
+def test_caller_cancelled_in_flight_does_not_shift_other_replies() -> None:
     async def body(bench: Bench) -> None:
         replies = bench.submit("a", "b")
         bench.proposer.flush()
@@ -236,14 +253,14 @@ def test_losing_leadership_resolves_everything_truthfully() -> None:
         bench.proposer.lose_leadership()
         assert errors_of(sent) == [LeadershipLost] and errors_of(waiting) == [NotLeader]
         assert bench.proposer.is_idle
-        bench.commit(0)  # The entry was committed after all: too late to tell.
+        bench.commit(0)  # The entry commits after its callers have failed.
         bench.proposer.flush()
         assert len(bench.entries) == 1
 
     run(body)
 
 
-def test_callers_of_an_unreadable_payload_hear_that_the_leader_stops() -> None:
+def test_callers_of_an_unreadable_payload_get_an_error_when_the_leader_stops() -> None:
     async def body(bench: Bench) -> None:
         replies = bench.submit("a", "b")
         bench.proposer.flush()
@@ -256,19 +273,19 @@ def test_callers_of_an_unreadable_payload_hear_that_the_leader_stops() -> None:
     run(body)
 
 
-def test_no_payload_is_read_for_a_caller_who_has_gone() -> None:
+def test_no_payload_is_read_for_a_cancelled_caller() -> None:
     async def body(bench: Bench) -> None:
         (reply,) = bench.submit("a")
         bench.proposer.flush()
         reply.cancel()
-        bench.answer_error = StorageError("somebody asked")
+        bench.answer_error = StorageError("the payload was read")
         bench.commit(0)
         assert bench.proposer.is_idle
 
     run(body)
 
 
-def test_an_entry_whose_place_was_taken_did_not_happen() -> None:
+def test_overwritten_entry_fails_with_a_definite_error() -> None:
     async def body(bench: Bench) -> None:
         replies = bench.submit("a")
         bench.proposer.flush()
@@ -284,9 +301,9 @@ def test_an_entry_whose_place_was_taken_did_not_happen() -> None:
         (Applied(rejected=Rejected("invalid_request", "")), InternalError),
         (None, LeadershipLost),
     ],
-    ids=["refused by all replicas", "not applied by this one"],
+    ids=["rejected by all replicas", "not applied by this one"],
 )
-def test_a_committed_entry_without_replies_is_told_truthfully(
+def test_committed_entry_without_replies_fails_with_the_right_error(
     result: object, error: type[RaftqError]
 ) -> None:
     async def body(bench: Bench) -> None:
@@ -298,7 +315,7 @@ def test_a_committed_entry_without_replies_is_told_truthfully(
     run(body)
 
 
-def test_time_alone_is_sent_only_when_nothing_else_carries_it() -> None:
+def test_empty_entry_is_sent_only_when_no_other_entry_carries_the_time() -> None:
     async def body(bench: Bench) -> None:
         bench.proposer.send_time()
         bench.proposer.send_time()

@@ -4,7 +4,8 @@ import pytest
 from pysyncobj import SyncObj
 from tests.support.raft_pieces import JOURNAL, open_log, sync
 
-from raftq.consensus.raft.pysyncobj_adapter import Raft
+from raftq.consensus.syncobj.adapter import DrivenSyncObj
+from raftq.consensus.syncobj.journal import JournalAdapter
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
 from raftq.selftest.memory_files import MemoryFiles
@@ -16,7 +17,7 @@ def disk(first: int, *terms: int) -> MemoryFiles:
     """Return a disk with a durable log of the given terms from an index on."""
     files = MemoryFiles()
     log = open_log(files)
-    log.setCurrentTerm(9, None)
+    JournalAdapter(log).setCurrentTerm(9, None)
     for index, term in enumerate(terms, start=first):
         log.add(b"old%d" % index, index, term)
     sync(log)
@@ -40,14 +41,17 @@ def snapshot(index: int, term: int) -> SnapshotMeta:
 
 def shape(files: MemoryFiles, meta: SnapshotMeta | None) -> list[tuple[int, int]]:
     log = open_log(files, meta)
-    return [(log[position].index, log[position].term) for position in range(len(log))]
+    return [
+        (JournalAdapter(log)[position].index, JournalAdapter(log)[position].term)
+        for position in range(len(log))
+    ]
 
 
 @pytest.mark.parametrize("meta", [None, snapshot(3, 2), snapshot(5, 3)])
 def test_the_log_is_read_as_pysyncobj_would_read_a_list(meta) -> None:
     log = open_log(disk(1, 1, 1, 2, 2, 3), meta)
-    ours, theirs = Raft.__new__(Raft), SyncObj.__new__(SyncObj)
-    ours._SyncObj__raftLog = log
+    ours, theirs = DrivenSyncObj.__new__(DrivenSyncObj), SyncObj.__new__(SyncObj)
+    ours._SyncObj__raftLog = JournalAdapter(log)
     theirs._SyncObj__raftLog = list(log.entries_from(log.first_index))
 
     def reads(raft):
@@ -101,32 +105,34 @@ def test_a_log_newer_than_the_vote_file_stops_the_node() -> None:
         open_log(disk(1, 1, 10))
 
 
-def test_committed_entries_are_never_cut_off() -> None:
+def test_committed_entries_are_never_truncated() -> None:
     log = open_log(disk(1, 1, 1, 1))
-    log.setRaftCommitIndex(2)
-    log.setRaftCommitIndex(1)
+    JournalAdapter(log).setRaftCommitIndex(2)
+    JournalAdapter(log).setRaftCommitIndex(1)
     with pytest.raises(AssertionError, match="committed"):
-        log.deleteEntriesFrom(1)
-    log.deleteEntriesFrom(2)
+        JournalAdapter(log).deleteEntriesFrom(1)
+    JournalAdapter(log).deleteEntriesFrom(2)
     assert log.last_index == 2
 
 
 def test_bytes_are_counted_through_every_change() -> None:
     log = open_log(disk(1, 1, 1, 1, 1))
     log.add(b"xx", 5, 2)
-    log.deleteEntriesFrom(3)
-    log.deleteEntriesTo(1)
-    assert log.payload_bytes == sum(len(log[position].command) for position in range(len(log)))
+    JournalAdapter(log).deleteEntriesFrom(3)
+    JournalAdapter(log).deleteEntriesTo(1)
+    assert log.payload_bytes == sum(
+        len(JournalAdapter(log)[position].command) for position in range(len(log))
+    )
     log.clear()
     assert (len(log), log.payload_bytes) == (0, 0)
 
 
-def test_an_open_slice_is_one_message_s_worth(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_slice_returns_one_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     log = open_log(disk(1, *[1] * 6))
     monkeypatch.setattr(limits, "ENTRIES_PER_MESSAGE_MAX", 4)
-    assert [each.index for each in log[1:]] == [2, 3, 4, 5]
+    assert [each.index for each in JournalAdapter(log)[1:]] == [2, 3, 4, 5]
     monkeypatch.setattr(limits, "MESSAGE_BYTES_TARGET", 9)
-    assert [each.index for each in log[1:]] == [2, 3, 4]
+    assert [each.index for each in JournalAdapter(log)[1:]] == [2, 3, 4]
 
 
 def test_an_open_slice_shows_that_something_follows_however_large(
@@ -134,23 +140,30 @@ def test_an_open_slice_shows_that_something_follows_however_large(
 ) -> None:
     log = open_log(disk(1, 1, 1, 1))
     monkeypatch.setattr(limits, "MESSAGE_BYTES_TARGET", 1)
-    assert [each.index for each in log[0:]] == [1, 2]
+    assert [each.index for each in JournalAdapter(log)[0:]] == [1, 2]
 
 
 def test_closed_slices_and_positions_are_those_of_a_list() -> None:
     log = open_log(disk(1, 1, 1, 2))
-    assert [each.index for each in log[0:2]] == [1, 2]
-    assert (log[-1].index, log[0].index, log.term_at(3)) == (3, 1, 2)
+    assert [each.index for each in JournalAdapter(log)[0:2]] == [1, 2]
+    assert (JournalAdapter(log)[-1].index, JournalAdapter(log)[0].index, log.term_at(3)) == (
+        3,
+        1,
+        2,
+    )
 
 
 def test_terms_and_votes_are_durable_before_the_call_returns() -> None:
     files = disk(1, 1)
-    open_log(files).setCurrentTerm(12, "n3")
+    JournalAdapter(open_log(files)).setCurrentTerm(12, "n3")
     log = open_log(files)
-    assert (log.getCurrentTerm(), log.getVotedForNodeId()) == (12, "n3")
+    assert (JournalAdapter(log).getCurrentTerm(), JournalAdapter(log).getVotedForNodeId()) == (
+        12,
+        "n3",
+    )
 
 
-def test_a_node_alone_has_each_entry_durable_before_it_counts() -> None:
+def test_single_voter_syncs_each_entry_before_it_counts() -> None:
     files = disk(1, 1)
     log = open_log(files, sync_each=True)
     log.add(b"x", 2, 9)
@@ -159,8 +172,8 @@ def test_a_node_alone_has_each_entry_durable_before_it_counts() -> None:
 
 def test_nothing_but_the_first_entry_is_known_to_be_committed_at_start() -> None:
     files = disk(1, 1, 1, 1)
-    open_log(files).setRaftCommitIndex(3)
-    assert open_log(files).getRaftCommitIndex() == 1
+    JournalAdapter(open_log(files)).setRaftCommitIndex(3)
+    assert JournalAdapter(open_log(files)).getRaftCommitIndex() == 1
 
 
 def test_old_commands_are_on_the_disk_only_and_read_back(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,21 +181,26 @@ def test_old_commands_are_on_the_disk_only_and_read_back(monkeypatch: pytest.Mon
     files = disk(1, 1, 1, 2)
     log = open_log(files)
     log.add(b"new", 4, 2)
-    assert [each.command for each in log[0:2]] == [b"old1", b"old2"]
+    assert [each.command for each in JournalAdapter(log)[0:2]] == [b"old1", b"old2"]
     assert log.command_at(4) == b"new", "what is not written yet is in memory"
     sync(log)
     log.add(b"newer", 5, 2)
     assert [log.command_at(index) for index in (3, 4, 5)] == [b"old3", b"new", b"newer"]
-    assert [each.command for each in log[1:]] == [b"old2", b"old3", b"new", b"newer"]
+    assert [each.command for each in JournalAdapter(log)[1:]] == [
+        b"old2",
+        b"old3",
+        b"new",
+        b"newer",
+    ]
 
 
-def test_a_command_that_rotted_is_not_returned(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damaged_command_is_not_returned(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LOG_CACHE_BYTES", 0)
     files = disk(1, 1, 1)
     log = open_log(files)
     segment = JOURNAL / files.names(JOURNAL)[0]
     files.flip_bit(segment, 8 * files.read(segment).index(b"old1"))
-    entry = log[0:2][0]
+    entry = JournalAdapter(log)[0:2][0]
     assert (entry[1], entry[2]) == (1, 1), "index and term are in memory"
     with pytest.raises(CorruptRecord, match="entry 1 is unreadable"):
         entry[0]
@@ -190,14 +208,22 @@ def test_a_command_that_rotted_is_not_returned(monkeypatch: pytest.MonkeyPatch) 
 
 def test_an_entry_on_the_disk_equals_the_same_entry_in_memory() -> None:
     log = open_log(disk(1, 1, 1, 2), snapshot(1, 1))
-    assert log[0] == JournalEntry(b"previous", 0, 1) and log[0] != JournalEntry(b"other", 0, 1)
-    assert log[2] == JournalEntry(b"old2", 2, 1) and log[2] != JournalEntry(b"old2", 3, 1)
-    assert log[2] == log[2] and log[2] != b"old2"
+    assert JournalAdapter(log)[0] == JournalEntry(b"previous", 0, 1) and JournalAdapter(log)[
+        0
+    ] != JournalEntry(b"other", 0, 1)
+    assert JournalAdapter(log)[2] == JournalEntry(b"old2", 2, 1) and JournalAdapter(log)[
+        2
+    ] != JournalEntry(b"old2", 3, 1)
+    assert JournalAdapter(log)[2] == JournalAdapter(log)[2] and JournalAdapter(log)[2] != b"old2"
 
 
-def test_a_cut_log_has_its_new_end() -> None:
+def test_truncated_log_reports_its_new_last_entry() -> None:
     log = open_log(disk(1, 1, 1, 2))
-    log.deleteEntriesFrom(2)
-    assert (log[-1].index, log[-1].command, log.last_term) == (2, b"old2", 1)
+    JournalAdapter(log).deleteEntriesFrom(2)
+    assert (JournalAdapter(log)[-1].index, JournalAdapter(log)[-1].command, log.last_term) == (
+        2,
+        b"old2",
+        1,
+    )
     log.add(b"other", 3, 5)
-    assert (log.command_at(3), log.term_at(3), log[-1].term) == (b"other", 5, 5)
+    assert (log.command_at(3), log.term_at(3), JournalAdapter(log)[-1].term) == (b"other", 5, 5)

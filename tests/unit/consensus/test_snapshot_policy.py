@@ -5,6 +5,14 @@ from unittest.mock import MagicMock
 import pytest
 
 from raftq.consensus.snapshot_policy import snapshot_is_due
+from raftq.protocol.limits import MIB
+
+
+def decide(node):
+    config = MagicMock(snapshot_entries=100, snapshot_bytes=64)
+    return snapshot_is_due(
+        config, node.log, node.state, node.snapshotter, applied_index=10, is_sending=False
+    )
 
 
 @pytest.mark.parametrize(
@@ -20,9 +28,23 @@ from raftq.consensus.snapshot_policy import snapshot_is_due
     ],
 )
 def test_bytes_that_are_still_needed_are_not_copied_early(log, snapshot, live, is_due):
-    parts = MagicMock()
-    parts.router.is_sending_snapshot = False
-    parts.log.first_index, parts.engine.applied_index = 1, 10
-    parts.log.payload_bytes, parts.state.payloads.snapshot_bytes = log, snapshot
-    parts.state.machine.live_payload_bytes = live
-    assert snapshot_is_due(parts, MagicMock(snapshot_entries=100, snapshot_bytes=64)) is is_due
+    node = MagicMock()
+    node.log.first_index = 1
+    node.log.payload_bytes, node.state.payloads.snapshot_bytes = log, snapshot
+    node.state.machine.live_payload_bytes = node.state.machine.snapshot_bytes = live
+    node.snapshotter.state_bytes = snapshot
+    assert decide(node) is is_due
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "free", "is_due"),
+    [(100, 0, 200, True), (100, 0, 1_000, False), (100, 95, 200, False), (200, 100, 150, False)],
+)
+def test_a_nearly_full_disk_is_compacted_when_that_frees_space(before, now, free, is_due):
+    node = MagicMock()
+    node.log.first_index = 1
+    node.log.payload_bytes = node.state.payloads.snapshot_bytes = 0
+    node.state.machine.live_payload_bytes = 0
+    node.snapshotter.state_bytes, node.state.machine.snapshot_bytes = before * MIB, now * MIB
+    node.snapshotter.free_bytes.return_value = free * MIB
+    assert decide(node) is is_due

@@ -43,7 +43,7 @@ def test_a_repeated_part_ends_the_stream() -> None:
 def test_a_stream_that_began_on_an_earlier_connection_fits_nowhere() -> None:
     sender = SnapshotSender("boot")
     first = sender.part("n2", 3, CHUNKS[0], (7, 2))
-    sender.forget("n2")
+    sender.discard("n2")
     rest = [sender.part("n2", 3, chunk, (7, 2)) for chunk in CHUNKS[1:]]
     assert receive(SnapshotReceiver(), [first, *rest]) == [True, False, False]
     assert not any(part.is_last for part in rest)

@@ -20,22 +20,22 @@ from raftq.consensus.state_machine.snapshotter import Snapshotter
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, Command, Enqueue, Lease
-from raftq.protocol.entries import encode_entry
 from raftq.protocol.errors import CorruptRecord, SyncFailed
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import CommandReply, Leased
 from raftq.protocol.versions import STATE_FORMATS
+from raftq.protocol.wire.entries import encode_entry
 from raftq.selftest.memory_files import MemoryFiles
 from raftq.storage.journal import JournalEntry
 from raftq.storage.record import read_record
 from raftq.storage.snapshots import SnapshotStore
 
-FOLDER = Path("/snapshots")
+DIRECTORY = Path("/snapshots")
 PREVIOUS, LAST = JournalEntry(b"previous", 6, 2), JournalEntry(b"last", 7, 3)
 
 
 class NoIdentity:
-    """A data folder of no cluster."""
+    """A data directory without a cluster id."""
 
     cluster_id: str | None = None
 
@@ -44,17 +44,17 @@ class NoIdentity:
 
 
 class Job:
-    """A background whose job runs, or is lost, when a test says so."""
+    """A background runner whose job runs or fails on the test's command."""
 
     def __init__(self) -> None:
         self.job: Callable[[], None] | None = None
         self.outcome: bool | None = None
         self.damage: CorruptRecord | None = None
-        self.refusal: OSError | None = None
+        self.rejection: OSError | None = None
 
     def start(self, job: Callable[[], None], keep: Collection[int]) -> None:
-        if self.refusal is not None:
-            raise self.refusal
+        if self.rejection is not None:
+            raise self.rejection
         self.job, self.outcome = job, None
 
     def poll(self) -> bool | None:
@@ -81,7 +81,7 @@ class Bench:
         self.state = ReplicatedState(NoIdentity(), self.entries.__getitem__, list)
         self.apply(5, Enqueue("q", [NewTask(task_id(number), b"payload") for number in (1, 2)]))
         self.snapshotter = Snapshotter(
-            SnapshotStore(self.files, FOLDER),
+            SnapshotStore(self.files, DIRECTORY),
             MemberHistory(MemberList.of_voters({"n1": "127.0.0.1:7621"})),
             self.state,
             self.job,
@@ -125,7 +125,7 @@ def test_a_snapshot_counts_once_and_only_after_its_writer_succeeded(bench: Bench
     assert snapshotter.identity() == (7, 3) and snapshotter.written_total == 1
 
 
-def test_a_failed_writer_is_told_once_and_the_next_may_begin(bench: Bench) -> None:
+def test_failed_writer_is_reported_once_and_retried_later(bench: Bench) -> None:
     assert bench.snapshotter.may_begin
     bench.snapshotter.begin(LAST, PREVIOUS)
     assert not bench.snapshotter.may_begin
@@ -139,8 +139,8 @@ def test_a_failed_writer_is_told_once_and_the_next_may_begin(bench: Bench) -> No
     bench.write()
 
 
-def test_a_snapshot_that_no_process_can_be_had_for_has_failed(bench: Bench) -> None:
-    bench.job.refusal = OSError(errno.EAGAIN, "no process")
+def test_failed_fork_fails_the_snapshot(bench: Bench) -> None:
+    bench.job.rejection = OSError(errno.EAGAIN, "no process")
     bench.job.outcome = False
     with pytest.raises(OSError, match="no process"):
         bench.snapshotter.begin(LAST, PREVIOUS)
@@ -167,9 +167,7 @@ def test_no_follower_keeps_the_log_for_long(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-def test_a_snapshot_that_a_received_one_replaces_is_given_up(
-    bench: Bench, is_durable: bool
-) -> None:
+def test_received_snapshot_cancels_the_one_being_written(bench: Bench, is_durable: bool) -> None:
     bench.passed = False
     bench.snapshotter.begin(LAST, PREVIOUS)
     if is_durable:
@@ -182,7 +180,7 @@ def test_a_snapshot_that_a_received_one_replaces_is_given_up(
     assert bench.snapshotter.may_begin, "nothing is wrong with the disk"
 
 
-def test_giving_up_nothing_is_no_failure(bench: Bench) -> None:
+def test_cancelling_without_a_snapshot_is_not_a_failure(bench: Bench) -> None:
     bench.snapshotter.cancel()
     assert bench.snapshotter.poll() == SNAPSHOT_IDLE and bench.snapshotter.failed_total == 0
 
@@ -196,7 +194,7 @@ def test_what_was_written_is_loaded_with_both_entries(bench: Bench) -> None:
     assert bench.snapshotter.identity() == (7, 3)
 
 
-def test_the_file_says_which_entries_led_to_its_state(bench: Bench) -> None:
+def test_file_records_the_entry_version_of_its_state(bench: Bench) -> None:
     """A member that knows no newer ones may be sent it."""
     for version, format_version in STATE_FORMATS.items():
         bench.state.install(Machine(), bench.state.new_payloads(), 0)
@@ -206,7 +204,7 @@ def test_the_file_says_which_entries_led_to_its_state(bench: Bench) -> None:
         assert header is not None and header.term == format_version
 
 
-def test_a_loaded_machine_tells_at_which_entry_it_began(bench: Bench) -> None:
+def test_loaded_state_machine_reports_its_base_index(bench: Bench) -> None:
     assert bench.state.base_index == 0, "an empty machine has seen everything"
     bench.write()
     assert bench.state.base_index == 0, "writing one changes nothing"
@@ -228,7 +226,7 @@ def test_a_damaged_received_file_leaves_the_current_one(bench: Bench) -> None:
     content = bytearray(bench.files.read(bench.snapshotter.path))
     content[len(content) // 2] ^= 1
     assert not _receive(bench.snapshotter, bytes(content))
-    assert bench.files.names(FOLDER) == [bench.snapshotter.path.name]
+    assert bench.files.names(DIRECTORY) == [bench.snapshotter.path.name]
     assert bench.snapshotter.load() == (LAST, PREVIOUS)
 
 
@@ -240,13 +238,13 @@ def _receive(snapshotter: Snapshotter, content: bytes) -> bool:
     return snapshotter.receive(b"", is_first=False, is_last=True)
 
 
-def test_a_received_file_that_finds_no_room_takes_none_and_may_come_again(bench: Bench) -> None:
+def test_received_file_that_does_not_fit_is_discarded_and_can_be_sent_again(bench: Bench) -> None:
     bench.write()
     content = bench.files.read(bench.snapshotter.path)
     bench.files.capacity_bytes = bench.files.used_bytes() + limits.JOURNAL_RESERVE_BYTES
     bench.files.capacity_bytes += len(content) - 1
     assert not _receive(bench.snapshotter, content)
-    assert bench.files.names(FOLDER) == [bench.snapshotter.path.name]
+    assert bench.files.names(DIRECTORY) == [bench.snapshotter.path.name]
     assert not bench.snapshotter.may_receive(), "it would be sent the same again and again"
     bench.now += limits.SNAPSHOT_AGAIN_AFTER_MS / 1_000
     assert bench.snapshotter.may_receive(), "the next one may be smaller"
@@ -256,11 +254,11 @@ def test_a_received_file_that_finds_no_room_takes_none_and_may_come_again(bench:
     assert _receive(bench.snapshotter, content)
 
 
-def test_what_came_of_a_file_goes_when_its_rest_will_not_come(bench: Bench) -> None:
-    bench.snapshotter.receive(b"begun", is_first=True, is_last=False)
-    assert len(bench.files.names(FOLDER)) == 1
-    bench.snapshotter.forget_received()
-    assert bench.files.names(FOLDER) == []
+def test_partly_received_file_is_deleted_when_its_stream_ends(bench: Bench) -> None:
+    bench.snapshotter.receive(b"start", is_first=True, is_last=False)
+    assert len(bench.files.names(DIRECTORY)) == 1
+    bench.snapshotter.discard_received()
+    assert bench.files.names(DIRECTORY) == []
     assert not bench.snapshotter.receive(b"", is_first=False, is_last=True)
 
 
@@ -328,7 +326,7 @@ def test_a_newer_snapshot_in_the_place_of_the_written_one_is_not_used(bench: Ben
     """Its payloads are those of another state, which may lack one that this machine has."""
     bench.snapshotter.begin(LAST, PREVIOUS)
     meta = bench.snapshotter.describe(JournalEntry(b"x", 99, 3), LAST)
-    SnapshotStore(bench.files, FOLDER).write(meta, Machine().dump())
+    SnapshotStore(bench.files, DIRECTORY).write(meta, Machine().dump())
     bench.job.finish()
     assert bench.snapshotter.poll() == SNAPSHOT_FAILED
     assert bench.lease(8, 2) == [b"payload", b"payload"]
@@ -346,7 +344,7 @@ def test_a_long_snapshot_is_taken_into_use_in_steps(
 
 
 @pytest.mark.usefixtures("without_cache")
-def test_a_payload_that_rotted_reaches_nobody(bench: Bench) -> None:
+def test_damaged_payload_is_never_returned(bench: Bench) -> None:
     bench.write()
     content = bench.files.read(bench.snapshotter.path)
     bench.files.flip_bit(bench.snapshotter.path, 8 * content.rindex(b"payload"))

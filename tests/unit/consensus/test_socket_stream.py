@@ -20,7 +20,7 @@ def pair():
 
 
 @asynchronous
-async def test_what_does_not_fit_follows_whole_and_in_order():
+async def test_large_write_arrives_whole_and_in_order():
     large = os.urandom(2_000_000)
     with pair() as (one, other):
         writes = [one.write(each) for each in (b"ab", large)]
@@ -46,7 +46,7 @@ async def test_a_reader_that_stops_fails_or_is_cancelled_leaves_the_rest_unread(
 
 @pytest.mark.parametrize("closer", [0, 1])
 @asynchronous
-async def test_the_end_of_either_side_ends_all_that_waits(closer):
+async def test_closing_either_side_fails_all_pending_operations(closer):
     with pair() as streams:
         one = streams[0]
         waiting = [one.write(bytes(2_000_000)), asyncio.create_task(one.read_bytes(1))]

@@ -1,4 +1,4 @@
-"""A running node tells a jump of its clock from time that passed."""
+"""A running node distinguishes a clock jump from elapsed time."""
 
 from raftq.consensus.steady_clock import HOLD_MS, JUMP_MS, SteadyClock
 
@@ -21,14 +21,14 @@ class Host:
         return self.clock.read() - START_MS - self.passed_ms
 
 
-def test_a_jump_ahead_is_refused_and_told_once(caplog):
+def test_forward_jump_is_held_back_and_logged_once(caplog):
     host = Host()
-    assert [host.error_ms(DAY_MS), host.error_ms(DAY_MS), host.clock.refused_ms] == [0, 0, DAY_MS]
-    assert [host.error_ms(0), host.clock.refused_ms] == [0, 0]
+    assert [host.error_ms(DAY_MS), host.error_ms(DAY_MS), host.clock.held_jump_ms] == [0, 0, DAY_MS]
+    assert [host.error_ms(0), host.clock.held_jump_ms] == [0, 0]
     assert caplog.messages == ["clock_jump_refused", "clock_believed_again"]
 
 
-def test_a_clock_that_keeps_its_new_time_is_believed():
+def test_clock_that_keeps_its_new_time_is_trusted():
     host = Host()
     assert host.error_ms(DAY_MS) == host.error_ms(DAY_MS, HOLD_MS - 1_000) == 0
     assert host.error_ms(DAY_MS) == DAY_MS
@@ -41,7 +41,7 @@ def test_a_long_pause_a_small_step_and_the_return_of_a_clock_are_no_jumps():
         assert host.error_ms(wrong_ms) == wrong_ms
 
 
-def test_a_clock_that_is_set_to_the_time_of_the_cluster_is_believed_at_once():
+def test_clock_that_is_set_to_the_cluster_time_is_trusted_immediately():
     host = Host()
     host.cluster_ms = START_MS + DAY_MS
     assert host.error_ms(DAY_MS) == DAY_MS

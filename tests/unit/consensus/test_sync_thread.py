@@ -1,4 +1,4 @@
-"""The sync thread: jobs in order, their errors to the caller, and an end that loses none."""
+"""The sync thread runs jobs in order, reports their errors, and loses none when it closes."""
 
 import asyncio
 import threading
@@ -9,7 +9,7 @@ from raftq.consensus.group_commit import SyncThread
 from raftq.protocol.errors import SyncFailed
 
 
-def test_jobs_run_one_after_the_other_beside_the_loop() -> None:
+def test_jobs_run_in_order_outside_the_loop() -> None:
     async def main() -> list[tuple[int, bool]]:
         sync_thread = SyncThread()
         loop_thread = threading.get_ident()
@@ -42,16 +42,16 @@ def test_the_error_of_a_job_reaches_its_caller_and_the_next_job_runs() -> None:
 def test_close_waits_for_the_running_job() -> None:
     async def main() -> bool:
         sync_thread = SyncThread()
-        begun, may_end = threading.Event(), threading.Event()
+        started, may_end = threading.Event(), threading.Event()
         ended: list[bool] = []
 
         def job() -> None:
-            begun.set()
+            started.set()
             may_end.wait(5)
             ended.append(True)
 
         running = sync_thread(job)
-        begun.wait(5)
+        started.wait(5)
         threading.Timer(0.05, may_end.set).start()
         sync_thread.close()
         await running
@@ -85,22 +85,22 @@ def test_a_job_that_outlives_its_loop_or_its_caller_does_not_end_the_thread() ->
     sync_thread.close()
 
 
-def test_a_loop_that_has_patience_sees_a_quick_job_end() -> None:
+def test_blocking_loop_sees_a_fast_job_finish() -> None:
     async def main() -> None:
         sync_thread = SyncThread()
-        assert sync_thread(lambda: None, patience=5.0).done()
+        assert sync_thread(lambda: None, block_seconds=5.0).done()
 
         def fail() -> None:
             raise SyncFailed("the disk is gone")
 
-        failed = sync_thread(fail, patience=5.0)
+        failed = sync_thread(fail, block_seconds=5.0)
         assert failed.done() and isinstance(failed.exception(), SyncFailed)
         sync_thread.close()
 
     asyncio.run(main())
 
 
-def test_a_loop_has_no_more_patience_than_it_said() -> None:
+def test_loop_blocks_no_longer_than_its_timeout() -> None:
     async def main() -> None:
         sync_thread = SyncThread()
         may_end = threading.Event()
@@ -108,7 +108,7 @@ def test_a_loop_has_no_more_patience_than_it_said() -> None:
         def wait() -> None:
             may_end.wait(5)
 
-        running = sync_thread(wait, patience=0.001)
+        running = sync_thread(wait, block_seconds=0.001)
         assert not running.done()
         may_end.set()
         await running
@@ -117,11 +117,11 @@ def test_a_loop_has_no_more_patience_than_it_said() -> None:
     asyncio.run(main())
 
 
-def test_every_job_is_told_once_however_its_end_and_the_loops_patience_meet() -> None:
+def test_every_job_resolves_once_when_completion_races_with_the_timeout() -> None:
     async def main() -> None:
         sync_thread = SyncThread()
         for _ in range(2_000):
-            await sync_thread(lambda: None, patience=0.000_01)
+            await sync_thread(lambda: None, block_seconds=0.000_01)
         sync_thread.close()
 
     asyncio.run(main())

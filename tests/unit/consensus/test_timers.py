@@ -1,4 +1,4 @@
-"""When a replica looks at what time brings, and what is due then."""
+"""When a replica's timer fires, and what is due then."""
 
 from math import inf
 
@@ -6,35 +6,35 @@ import pytest
 from tests.support.machines import Driver
 
 from raftq.consensus.leader_clock import GRACE_MS, LeaderClock
-from raftq.consensus.timers import BUSY_SECONDS, RESTING_SECONDS, Timer, due_seconds, time_is_due
-from raftq.selftest.simulation.environment.event_loop import Clock, new_process
+from raftq.consensus.timers import BUSY_SECONDS, IDLE_SECONDS, Timer, due_seconds, time_is_due
+from raftq.selftest.simulation.environment.event_loop import SimClock, new_process
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
 from raftq.selftest.simulation.environment.world import World
 
 
 class Replica:
-    """Looks, remembers when, and plans as it is told."""
+    """Records when the timer fires, and schedules it as the test specifies."""
 
     def __init__(self) -> None:
         self.world = World("timer")
         network = SimNetwork(self.world)
         self.loop = new_process(
-            self.world, "n1", Clock(self.world, "n1", 0.0), HostNetwork(network, "n1")
+            self.world, "n1", SimClock(self.world, "n1", 0.0), HostNetwork(network, "n1")
         )
         network.hosts_up.add("n1")
         self.timer = Timer(self.loop, self._look)
-        self.looks: list[float] = []
+        self.wakeups: list[float] = []
         self.due_seconds: float | None = None
 
     def _look(self) -> None:
-        self.looks.append(self.world.now)
+        self.wakeups.append(self.world.now)
         self.timer.plan(self.due_seconds)
 
     def looked_after(self) -> float:
-        """Return how long it takes to the next look."""
-        began, seen = self.world.now, len(self.looks)
+        """Return the time until the timer fires."""
+        began, seen = self.world.now, len(self.wakeups)
         self.world.run(began + 1.0)
-        return self.looks[seen] - began
+        return self.wakeups[seen] - began
 
 
 @pytest.fixture
@@ -42,10 +42,10 @@ def replica() -> Replica:
     return Replica()
 
 
-def test_while_something_is_under_way_looks_are_frequent(replica: Replica) -> None:
+def test_busy_timer_fires_frequently(replica: Replica) -> None:
     replica.timer.plan(None)
     replica.world.run(1.01 * 10 * BUSY_SECONDS)
-    assert len(replica.looks) == 10
+    assert len(replica.wakeups) == 10
 
 
 @pytest.mark.parametrize(
@@ -53,20 +53,20 @@ def test_while_something_is_under_way_looks_are_frequent(replica: Replica) -> No
     [
         (0.05, 0.05),
         (0.003, 0.003),
-        (7.0, RESTING_SECONDS),
-        (float("inf"), RESTING_SECONDS),
+        (7.0, IDLE_SECONDS),
+        (float("inf"), IDLE_SECONDS),
         (0.0, BUSY_SECONDS),
         (-3.0, BUSY_SECONDS),
     ],
 )
-def test_at_rest_the_next_look_is_when_something_falls_due(
+def test_idle_timer_fires_at_the_next_deadline(
     replica: Replica, due_seconds: float, expected: float
 ) -> None:
     replica.timer.plan(due_seconds)
     assert replica.looked_after() == pytest.approx(expected, abs=1e-3)
 
 
-def test_what_begins_during_a_rest_brings_the_look_forward(replica: Replica) -> None:
+def test_new_work_moves_an_idle_wakeup_earlier(replica: Replica) -> None:
     replica.timer.plan(7.0)
     assert replica.timer.is_open
     replica.timer.plan(None)
@@ -74,19 +74,19 @@ def test_what_begins_during_a_rest_brings_the_look_forward(replica: Replica) -> 
     assert replica.looked_after() == pytest.approx(BUSY_SECONDS, abs=1e-3)
 
 
-def test_a_planned_look_is_never_put_off(replica: Replica) -> None:
+def test_planned_wakeup_is_never_postponed(replica: Replica) -> None:
     replica.timer.plan(0.05)
     replica.timer.plan(0.09)
     replica.due_seconds = 0.06
     assert replica.looked_after() == pytest.approx(0.05, abs=1e-3)
-    assert replica.looks[1] - replica.looks[0] == pytest.approx(0.06, abs=1e-3)
+    assert replica.wakeups[1] - replica.wakeups[0] == pytest.approx(0.06, abs=1e-3)
 
 
-def test_a_cancelled_timer_looks_no_more(replica: Replica) -> None:
+def test_cancelled_timer_does_not_fire(replica: Replica) -> None:
     replica.timer.plan(0.05)
     replica.timer.cancel()
     replica.world.run(1.0)
-    assert replica.looks == []
+    assert replica.wakeups == []
 
 
 class Time:
@@ -102,7 +102,7 @@ class Time:
         for _ in range(milliseconds // 10):
             self.seconds += 0.01
             self.wall_ms += 10
-            self.clock.look()
+            self.clock.tick()
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ def time(driver: Driver) -> Time:
     return Time(driver)
 
 
-def test_where_nothing_waits_for_time_nothing_falls_due(driver: Driver, time: Time) -> None:
+def test_nothing_is_due_without_deadlines(driver: Driver, time: Time) -> None:
     driver.enqueue(1)
     assert due_seconds(driver.machine, time.clock) == inf
 
@@ -132,7 +132,7 @@ def test_a_lease_falls_due_at_its_deadline(driver: Driver, time: Time) -> None:
     assert time_is_due(driver.machine, time.clock)
 
 
-def test_a_delayed_task_falls_due_at_its_start(driver: Driver, time: Time) -> None:
+def test_scheduled_task_is_due_at_its_start_time(driver: Driver, time: Time) -> None:
     driver.enqueue(1)
     driver.lease(lease_ms=60_000)
     driver.enqueue(2, delay_ms=700)

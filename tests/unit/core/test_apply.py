@@ -1,10 +1,10 @@
-"""Applying is total: any bytes give a deterministic answer, and a refused entry changes nothing."""
+"""Any bytes produce a deterministic result, and a rejected entry changes nothing."""
 
 import random
 
 import msgspec
 import pytest
-from tests.support.machines import Driver, entry, task_id
+from tests.support.machines import Driver, effects_of, entry, task_id
 
 from raftq.core.commands import enqueue
 from raftq.core.machine import Machine
@@ -82,7 +82,9 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("bytes_", MALFORMED.values(), ids=MALFORMED.keys())
-def test_a_malformed_entry_is_rejected_alike_everywhere_and_changes_nothing(bytes_: bytes) -> None:
+def test_malformed_entry_is_rejected_identically_everywhere_and_changes_nothing(
+    bytes_: bytes,
+) -> None:
     drivers = [used(), used()]
     before = drivers[0].hashes()
     results = [driver.machine.apply(bytes_, driver.index) for driver in drivers]
@@ -103,7 +105,7 @@ def test_a_malformed_entry_is_rejected_alike_everywhere_and_changes_nothing(byte
         raw(ENTRY_VERSION + 1, 0, 0, [[200, "a command that this version does not have"]]),
     ],
 )
-def test_an_entry_of_another_version_is_told_from_damage_whatever_its_shape(bytes_: bytes) -> None:
+def test_unsupported_entry_version_is_distinguished_from_corruption(bytes_: bytes) -> None:
     driver = used()
     before = driver.hashes()
     rejected = driver.machine.apply(bytes_, driver.index).rejected
@@ -121,7 +123,7 @@ def test_every_truncation_of_an_entry_is_rejected() -> None:
     assert driver.machine.apply(whole, driver.index).rejected is None
 
 
-def test_random_and_mutated_bytes_are_applied_alike_by_two_machines() -> None:
+def test_two_replicas_apply_random_and_mutated_bytes_identically() -> None:
     source = random.Random(20_260_101)
     whole = raw(ENTRY_VERSION, 5, 10, [ENQUEUE, LEASE, [3, [[1, None]]], [4, [[1, "x"]]]])
     one, two = used().machine, used().machine
@@ -135,7 +137,7 @@ def test_random_and_mutated_bytes_are_applied_alike_by_two_machines() -> None:
             bytes_ = bytes(mutable)
         before = one.state_hash
         results = one.apply(bytes_, index), two.apply(bytes_, index)
-        assert results[0] == results[1] and results[0].errors == 0
+        assert effects_of(results[0]) == effects_of(results[1]) and results[0].errors == 0
         if results[0].rejected is not None:
             assert one.state_hash == before
     one.check_invariants()
@@ -151,7 +153,7 @@ def test_replies_come_in_the_order_of_the_commands() -> None:
     assert first == third == Founded("c") and isinstance(second, Enqueued)
 
 
-def test_the_first_identity_counts() -> None:
+def test_only_the_first_cluster_id_is_accepted() -> None:
     driver = Driver()
     driver.one(FoundCluster("first"))
     before = driver.hashes()
@@ -161,7 +163,7 @@ def test_the_first_identity_counts() -> None:
 
 @pytest.fixture
 def broken(monkeypatch: pytest.MonkeyPatch) -> Machine:
-    """Return a machine with a bug, and with no memory left, for two queue names."""
+    """Return a driver in which one queue name triggers a bug and another a `MemoryError`."""
     enqueue_one = enqueue.enqueue
 
     def enqueue_or_fail(table: Table, command: Enqueue) -> AppliedReply:
@@ -180,12 +182,12 @@ def test_a_bug_in_one_command_is_counted_and_stops_no_other(broken: Machine) -> 
     tasks = [NewTask(task_id(1), b"")]
     applied = machine.apply(entry(Enqueue("bug", tasks), Enqueue("q", tasks)), 1)
     assert applied.errors == 1
-    refused, created = applied.replies
-    assert refused == Rejected("internal", "ZeroDivisionError: bug")
+    rejection, created = applied.replies
+    assert rejection == Rejected("internal", "ZeroDivisionError: bug")
     assert isinstance(machine.answer(created), Enqueued)
 
 
-def test_a_bug_in_enqueues_that_are_done_together_is_counted_for_each(
+def test_bug_in_batched_enqueues_is_counted_for_each_command(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def broken(*_: object) -> bool:
@@ -199,12 +201,12 @@ def test_a_bug_in_enqueues_that_are_done_together_is_counted_for_each(
     assert applied.replies == [*[Rejected("internal", "ZeroDivisionError: bug")] * 3, Founded("c")]
 
 
-def test_lack_of_memory_is_no_rejection_because_other_replicas_have_some(broken: Machine) -> None:
+def test_memory_error_propagates_instead_of_becoming_a_rejection(broken: Machine) -> None:
     with pytest.raises(MemoryError):
         broken.apply(entry(Enqueue("memory", [NewTask(task_id(1), b"")])), 1)
 
 
-def test_lack_of_memory_passes_from_enqueues_that_are_done_together_too(
+def test_memory_error_propagates_from_batched_enqueues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def out_of_memory(*_: object) -> bool:
@@ -216,7 +218,7 @@ def test_lack_of_memory_passes_from_enqueues_that_are_done_together_too(
         machine.apply(entry(*[Enqueue("q", [NewTask(task_id(n), b"")]) for n in (1, 2)]), 1)
 
 
-def test_an_illegal_move_is_refused_by_the_state() -> None:
+def test_illegal_state_transition_fails_an_assertion() -> None:
     table = Table(PayloadsInMemory(), lambda: None)
     queue = table.add_queue("q")
     with pytest.raises(AssertionError, match="illegal move"):

@@ -1,4 +1,4 @@
-"""Token buckets, against fractions."""
+"""Token buckets, compared with a model in exact fractions."""
 
 from fractions import Fraction
 
@@ -20,7 +20,7 @@ PER_S = Rate(count=10, per_ms=1_000, burst=3)
 
 
 class FractionBucket:
-    """The same with fractions of tokens."""
+    """A reference bucket that counts fractions of tokens."""
 
     def __init__(self, rate: Rate, now_ms: int) -> None:
         self.rate = rate
@@ -35,7 +35,9 @@ class FractionBucket:
 
 
 @given(RATES, STEPS_MS, st.lists(st.integers(0, 3), min_size=80, max_size=80))
-def test_it_is_exact_however_time_is_cut(rate: Rate, steps: list[int], greed: list[int]) -> None:
+def test_level_is_exact_however_time_is_subdivided(
+    rate: Rate, steps: list[int], greed: list[int]
+) -> None:
     bucket, model, now_ms = Bucket.full(rate, 5), FractionBucket(rate, 5), 5
     for step_ms, wanted in zip(steps, greed, strict=False):
         now_ms += step_ms
@@ -59,12 +61,12 @@ def test_no_window_has_more_starts_than_burst_and_rate(rate: Rate, steps: list[i
         total = 0
         for at_ms, count in taken[begin:]:
             total += count
-            duration_ms = at_ms - begin_ms + 1  # Both are in it.
+            duration_ms = at_ms - begin_ms + 1  # Both ends are inclusive.
             assert total <= rate.burst + rate.count * duration_ms // rate.per_ms
 
 
 @given(RATES, st.integers(1, 12), st.integers(0, 30), st.integers(1, 12))
-def test_the_next_instant_is_the_first_at_which_they_are_there(
+def test_next_ms_is_the_earliest_time_with_enough_tokens(
     rate: Rate, taken: int, later_ms: int, wanted: int
 ) -> None:
     bucket = Bucket.full(rate, 100)
@@ -77,7 +79,7 @@ def test_the_next_instant_is_the_first_at_which_they_are_there(
 
 @pytest.mark.parametrize("burst", [1, 5])
 @pytest.mark.parametrize("count", [1, 7, 999, 1_001, 50_000, 1_000_000])
-def test_who_takes_each_token_as_it_comes_reaches_the_rate(count: int, burst: int) -> None:
+def test_taking_each_token_when_it_arrives_reaches_the_rate(count: int, burst: int) -> None:
     rate = Rate(count=count, per_ms=1_000, burst=burst)
     bucket, now_ms, taken = Bucket.full(rate, 0), 0, 0
     while now_ms <= 5_000:
@@ -88,7 +90,7 @@ def test_who_takes_each_token_as_it_comes_reaches_the_rate(count: int, burst: in
     assert taken == burst + 5 * count
 
 
-def test_more_than_the_burst_passes_a_full_bucket_and_is_paid_off_before_the_next() -> None:
+def test_full_bucket_admits_more_than_the_burst_and_repays_the_debt() -> None:
     bucket = Bucket.full(PER_S, 0)
     bucket.take(PER_S, 0, 20)
     assert bucket.tokens(PER_S, 1_700) == 0 and not bucket.admits(PER_S, 1_799)
@@ -96,7 +98,7 @@ def test_more_than_the_burst_passes_a_full_bucket_and_is_paid_off_before_the_nex
     assert bucket.next_ms(PER_S, 0, 20) == 2_000
 
 
-def test_taking_what_is_not_there_is_a_bug() -> None:
+def test_taking_unavailable_tokens_fails_an_assertion() -> None:
     bucket = Bucket.full(PER_S, 0)
     bucket.take(PER_S, 0, 2)
     with pytest.raises(AssertionError, match="more tokens"):
@@ -104,7 +106,7 @@ def test_taking_what_is_not_there_is_a_bug() -> None:
 
 
 @given(RATES, RATES, st.integers(0, 9), st.integers(0, 100))
-def test_a_new_rate_goes_on_with_what_is_there_but_no_more_than_its_burst(
+def test_rate_change_keeps_the_level_up_to_the_new_burst(
     old: Rate, new: Rate, taken: int, later_ms: int
 ) -> None:
     bucket = Bucket.full(old, 0)
@@ -117,14 +119,14 @@ def test_a_new_rate_goes_on_with_what_is_there_but_no_more_than_its_burst(
     assert changed.tokens(new, later_ms) == min(before, most)
 
 
-def test_a_rate_that_is_set_begins_full_and_one_that_is_removed_leaves_nothing() -> None:
-    begun = bucket_of(None, None, PER_S, 77)
-    assert begun is not None and begun.tokens(PER_S, 77) == PER_S.burst
-    assert bucket_of(begun, PER_S, PER_S, 78) is begun
-    assert bucket_of(begun, PER_S, None, 78) is None
+def test_new_rate_starts_full_and_removed_rate_has_no_bucket() -> None:
+    bucket = bucket_of(None, None, PER_S, 77)
+    assert bucket is not None and bucket.tokens(PER_S, 77) == PER_S.burst
+    assert bucket_of(bucket, PER_S, PER_S, 78) is bucket
+    assert bucket_of(bucket, PER_S, None, 78) is None
 
 
-def test_a_bucket_restored_from_its_two_numbers_goes_on_as_it_was() -> None:
+def test_bucket_restored_from_level_and_time_behaves_the_same() -> None:
     bucket = Bucket.full(PER_S, 0)
     bucket.take(PER_S, 33, 3)
     again = Bucket(bucket.level, bucket.at_ms)

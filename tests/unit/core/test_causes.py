@@ -1,4 +1,4 @@
-"""Why a task was cancelled that waited for others: the end with which it began, in any distance."""
+"""A cancelled descendant reports the ancestor whose failure caused the cancellation."""
 
 from uuid import UUID
 
@@ -12,8 +12,8 @@ from raftq.protocol.replies import Cause, TaskStatus
 
 
 def behind(number: int, *parents: int, **options: object) -> NewTask:
-    told = TaskOptions(depends_on=[task_id(each) for each in parents], **options)  # type: ignore[arg-type] - by name
-    return NewTask(task_id(number), b"", options=told)
+    task_options = TaskOptions(depends_on=[task_id(each) for each in parents], **options)  # type: ignore[arg-type] - by name
+    return NewTask(task_id(number), b"", options=task_options)
 
 
 def status(play: Play, number: int) -> TaskStatus:
@@ -27,7 +27,7 @@ def fail(play: Play, error: str) -> None:
     play.apply(Fail([FailItem(lease.token, error, is_final=True)]))
 
 
-def test_a_task_that_was_cancelled_with_others_knows_the_error_that_began_it() -> None:
+def test_cancelled_descendant_reports_the_original_error() -> None:
     play = Play()
     steps = [behind(number, number - 1) for number in range(2, 1_500)]
     play.apply(Enqueue("a", [NewTask(task_id(1), b""), *steps]))
@@ -40,12 +40,13 @@ def test_a_task_that_was_cancelled_with_others_knows_the_error_that_began_it() -
     assert why is not None
     began = str(UUID(bytes=task_id(1)))
     assert why.reasons[0].text == (
-        f"it is cancelled, because task {began} of queue a is dead: ValueError: no paper"
+        "it is cancelled until its dead ancestor is retried, "
+        f"because task {began} of queue a is dead: ValueError: no paper"
     )
     assert why.reasons[0].facts["cause"] == began
 
 
-def test_of_several_parents_the_one_that_failed_first_is_the_cause() -> None:
+def test_cause_is_the_parent_that_failed_first() -> None:
     play = Play()
     run = OnParentFailure.RUN
     tasks = [NewTask(task_id(each), b"") for each in (1, 2, 3)]
@@ -59,7 +60,7 @@ def test_of_several_parents_the_one_that_failed_first_is_the_cause() -> None:
     assert cause is not None and (cause.id, cause.error) == (task_id(2), "first")
 
 
-def test_a_task_that_somebody_cancelled_has_no_other_cause() -> None:
+def test_directly_cancelled_task_has_no_cause() -> None:
     play = Play()
     play.apply(Enqueue("a", [NewTask(task_id(1), b""), behind(2, 1), behind(3, 2)]))
     play.apply(Cancel([task_id(2)]))
@@ -70,10 +71,10 @@ def test_a_task_that_somebody_cancelled_has_no_other_cause() -> None:
     assert status(play, 1).cause is None
 
 
-def test_a_task_that_is_next_tells_how_many_run_in_its_place() -> None:
+def test_why_reports_the_running_tasks_of_the_queue_for_the_next_task() -> None:
     play = Play()
     play.apply(Enqueue("a", [NewTask(task_id(1), b""), NewTask(task_id(2), b"")]))
     play.lease()
     why = play.machine.why(task_id(2))
-    assert why is not None and "1 tasks of its queue run" in why.reasons[0].text
+    assert why is not None and "1 tasks of its queue are running" in why.reasons[0].text
     assert why.reasons[0].facts == {"leased": 1}

@@ -1,4 +1,4 @@
-"""Corners that the slow model found; each is a rule of docs/concepts in a rare place."""
+"""Corner cases of the rules in the manual that the reference model found."""
 
 from collections.abc import Callable
 from uuid import UUID
@@ -57,31 +57,33 @@ def test_confirming_a_task_that_expired_is_a_conflict() -> None:
     assert settled(play, Confirm([task_id(1)])) == expected
 
 
-def test_a_task_that_has_the_key_of_an_earlier_one_is_told_that_ones_state() -> None:
+def test_duplicate_unique_key_returns_the_state_of_the_holder() -> None:
     play = Play()
     tasks = [
         NewTask(task_id(1), b"", delay_ms=5, options=TaskOptions(unique_key="k")),
         NewTask(task_id(2), b"", options=TaskOptions(unique_key="k", on_conflict=EXISTING)),
     ]
-    told = play.one(Enqueue("a", tasks))
-    assert isinstance(told, Enqueued)
-    assert told.tasks == [
+    reply = play.one(Enqueue("a", tasks))
+    assert isinstance(reply, Enqueued)
+    assert reply.tasks == [
         EnqueuedTask(task_id(1), TaskState.SCHEDULED, True),
         EnqueuedTask(task_id(1), TaskState.SCHEDULED, False),
     ]
 
 
-def test_two_tasks_that_have_the_key_of_a_leased_one_are_both_told_that_it_is_leased() -> None:
+def test_two_duplicates_of_a_leased_key_holder_both_return_leased() -> None:
     play = Play()
     play.apply(Enqueue("a", [NewTask(task_id(1), b"", options=TaskOptions(unique_key="k"))]))
     play.lease("a")
     options = TaskOptions(unique_key="k", on_conflict=EXISTING)
-    told = play.one(Enqueue("a", [NewTask(task_id(each), b"", options=options) for each in (2, 3)]))
-    assert isinstance(told, Enqueued)
-    assert told.tasks == [EnqueuedTask(task_id(1), TaskState.LEASED, False)] * 2
+    reply = play.one(
+        Enqueue("a", [NewTask(task_id(each), b"", options=options) for each in (2, 3)])
+    )
+    assert isinstance(reply, Enqueued)
+    assert reply.tasks == [EnqueuedTask(task_id(1), TaskState.LEASED, False)] * 2
 
 
-def test_a_task_that_died_in_its_check_still_waits_for_its_parents_when_it_is_confirmed() -> None:
+def test_task_that_died_in_its_check_queue_still_waits_for_parents_after_confirmation() -> None:
     play = Play()
     options = TaskOptions(
         depends_on=[task_id(1)],
@@ -122,7 +124,7 @@ def test_an_edit_that_changes_nothing_keeps_a_tasks_place(priority: int | None) 
     assert [each.task_id for each in play.lease("a", count=2)] == [task_id(2), task_id(1)]
 
 
-def test_a_run_that_was_cancelled_counts_as_an_attempt_for_ever() -> None:
+def test_cancelled_attempt_stays_counted() -> None:
     play = Play()
     play.apply(Enqueue("a", [NewTask(task_id(1), b"")]))
     (lease,) = play.lease("a")
@@ -136,7 +138,7 @@ def test_a_run_that_was_cancelled_counts_as_an_attempt_for_ever() -> None:
     assert attempts == [1, 1]
 
 
-def test_every_beginning_of_an_entry_is_refused() -> None:
+def test_every_prefix_of_an_entry_is_rejected() -> None:
     machine = Machine()
     whole = entry(Cancel([task_id(1)]))
     for length in range(len(whole)):
@@ -144,7 +146,7 @@ def test_every_beginning_of_an_entry_is_refused() -> None:
         assert applied.rejected is not None and not applied.replies
 
 
-def test_a_worker_is_told_again_that_its_task_was_cancelled_after_a_snapshot_too() -> None:
+def test_worker_is_still_notified_of_a_cancellation_after_a_snapshot() -> None:
     play = Play()
     play.apply(Enqueue("a", [NewTask(task_id(1), b"")]))
     (lease,) = play.lease("a")
@@ -155,7 +157,7 @@ def test_a_worker_is_told_again_that_its_task_was_cancelled_after_a_snapshot_too
     assert play.ack(lease) == cancelled
 
 
-def test_a_parent_whose_children_are_gone_comes_through_a_snapshot() -> None:
+def test_parent_of_evicted_children_survives_a_snapshot() -> None:
     play = Play()
     child = NewTask(task_id(2), b"", options=TaskOptions(depends_on=[task_id(1)]))
     play.apply(Enqueue("a", [NewTask(task_id(1), b""), child, NewTask(task_id(3), b"")]))
@@ -177,7 +179,7 @@ def being_checked() -> Play:
 
 
 @pytest.mark.parametrize("is_delay", [True, False], ids=["delay", "instant"])
-def test_a_start_that_is_edited_while_a_task_is_checked_holds_from_its_confirm_on(
+def test_start_edited_in_the_check_queue_applies_after_confirmation(
     is_delay: bool,
 ) -> None:
     play = being_checked()
@@ -195,7 +197,7 @@ def test_a_start_that_is_edited_while_a_task_is_checked_holds_from_its_confirm_o
     assert [each.task_id for each in play.lease("a")] == [task_id(1)]
 
 
-def test_a_priority_that_is_edited_while_a_task_is_checked_leaves_its_start_alone() -> None:
+def test_priority_edited_in_the_check_queue_keeps_the_start_time() -> None:
     play = being_checked()
     assert settled(play, Edit(task_id(2), priority=0)) == SettledTask(TaskState.READY)
     assert [each.task_id for each in play.lease("check")] == [task_id(2)]
@@ -205,7 +207,7 @@ def test_a_priority_that_is_edited_while_a_task_is_checked_leaves_its_start_alon
 # ---------------------------------------------------------------- crashes
 
 
-def test_a_task_pauses_after_each_crash_that_is_reported_as_after_a_failure() -> None:
+def test_reported_crash_is_followed_by_a_backoff() -> None:
     play = Play()
     backoff = Backoff(base_ms=1_000, kind=BackoffKind.EXPONENTIAL, jitter_percent=0)
     play.apply(SetQueue("a", QueueChanges(backoff=backoff)))
@@ -225,7 +227,7 @@ def test_a_task_pauses_after_each_crash_that_is_reported_as_after_a_failure() ->
 
 
 def replacing(options: TaskOptions) -> tuple[Play, FireSchedule]:
-    """Return a play in which a run of a schedule waits, and the tick that would replace it."""
+    """Return a play in which a schedule's task is waiting, and the tick that would replace it."""
     play = Play()
     schedule = Schedule("a", b"", every_ms=1_000, overlap=Overlap.REPLACE, options=options)
     play.apply(SetSchedule("s", schedule, play.wall_at_ms))
@@ -240,7 +242,7 @@ def replacing(options: TaskOptions) -> tuple[Play, FireSchedule]:
     return play, second
 
 
-def test_a_schedule_keeps_its_earlier_run_if_the_next_one_is_refused() -> None:
+def test_schedule_keeps_its_previous_task_if_the_next_is_rejected() -> None:
     play, tick = replacing(TaskOptions(unique_key="k", unique_ms=60_000))
     assert isinstance(play.one(tick), Done)
     assert play.state(task_id(0)) is TaskState.READY and play.machine.task(task_id(1)) is None
@@ -249,7 +251,7 @@ def test_a_schedule_keeps_its_earlier_run_if_the_next_one_is_refused() -> None:
 
 
 @pytest.mark.parametrize("is_leased", [False, True])
-def test_a_schedule_replaces_its_earlier_run_that_has_the_key_of_the_next_one(
+def test_schedule_replaces_its_previous_task_that_has_the_same_unique_key(
     is_leased: bool,
 ) -> None:
     play, tick = replacing(TaskOptions(unique_key="k"))
@@ -265,7 +267,7 @@ def test_a_schedule_replaces_its_earlier_run_that_has_the_key_of_the_next_one(
 # ---------------------------------------------------------------- ids in texts
 
 
-def test_texts_name_tasks_as_people_see_them_everywhere() -> None:
+def test_messages_format_task_ids_as_uuids() -> None:
     play = Play()
     shown = str(UUID(bytes=task_id(1)))
     ordered, child = TaskOptions(order_key="k"), TaskOptions(depends_on=[task_id(1)])
@@ -281,11 +283,11 @@ def test_texts_name_tasks_as_people_see_them_everywhere() -> None:
         why = play.machine.why(task_id(number))
         assert why is not None and shown in why.reasons[0].text
         assert why.reasons[0].facts == expected
-    refused = play.one(Enqueue("b", [NewTask(task_id(1), b"")]))
-    assert isinstance(refused, Rejected) and shown in refused.message
+    rejection = play.one(Enqueue("b", [NewTask(task_id(1), b"")]))
+    assert isinstance(rejection, Rejected) and shown in rejection.message
 
 
-def test_a_forgotten_task_that_has_a_key_is_not_taken_for_a_new_one_of_its_id() -> None:
+def test_evicted_key_holder_is_not_confused_with_a_new_task_of_the_same_id() -> None:
     driver = Driver()
     options = TaskOptions(
         unique_key="key",
@@ -306,7 +308,7 @@ def test_a_forgotten_task_that_has_a_key_is_not_taken_for_a_new_one_of_its_id() 
 
 
 @pytest.mark.parametrize("encode", [msgspec.msgpack.encode, msgspec.json.encode])
-def test_why_tells_what_a_worker_said_that_gave_a_task_back(encode: Callable[[str], bytes]) -> None:
+def test_why_reports_the_requeue_reason_of_a_worker(encode: Callable[[str], bytes]) -> None:
     play = Play()
     play.apply(Enqueue("a", [NewTask(task_id(1), b"")]))
     (lease,) = play.lease("a")
@@ -319,6 +321,6 @@ def test_why_tells_what_a_worker_said_that_gave_a_task_back(encode: Callable[[st
     assert "no task is named 'pay'" in why.reasons[1].text
 
 
-def test_the_progress_of_a_run_is_no_reason() -> None:
+def test_why_does_not_report_ordinary_progress_as_a_reason() -> None:
     assert from_progress(msgspec.msgpack.encode("half of it")) == from_progress(None) == ""
     assert from_progress(msgspec.msgpack.encode(["given back: x"])) == ""

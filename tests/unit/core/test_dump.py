@@ -1,4 +1,4 @@
-"""Whole states as bytes and back."""
+"""Dumping and loading the whole state."""
 
 from collections.abc import Callable
 from typing import cast
@@ -10,7 +10,6 @@ from tests.support.machines import LEASE_MS, Driver
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import FoundCluster
-from raftq.protocol.entries import encode_entry
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.versions import (
     BACKUP_FORMAT_VERSION,
@@ -20,10 +19,11 @@ from raftq.protocol.versions import (
     SNAPSHOT_FORMATS_READABLE,
     STATE_FORMATS,
 )
+from raftq.protocol.wire.entries import encode_entry
 
 
 def varied() -> Driver:
-    """Return a driver whose machine holds a task in every state and place."""
+    """Return a driver whose state has a task in every state and place."""
     driver = Driver()
     driver.one(FoundCluster("c1"))
     driver.run(1, 2, result=b"result")
@@ -40,8 +40,8 @@ def varied() -> Driver:
     return driver
 
 
-def go_on(driver: Driver) -> list[object]:
-    """Use everything that a machine remembers; returns what it answered."""
+def exercise(driver: Driver) -> list[object]:
+    """Exercise every part of the state, and return the replies."""
     answers: list[object] = [driver.request("known", 4, worker="w1")]
     answers += [driver.ack(token) for token in range(1, 9)]
     answers += [driver.fail(token) for token in range(1, 9)]
@@ -62,13 +62,13 @@ def test_a_loaded_state_has_the_same_content() -> None:
     assert list(loaded.dump()) == list(driver.machine.dump())
 
 
-def test_a_loaded_state_answers_as_the_other_does_ever_after() -> None:
+def test_loaded_state_gives_the_same_replies_as_the_original() -> None:
     driver = varied()
     loaded = Driver(Machine.load(driver.machine.dump()))
-    assert go_on(loaded) == go_on(driver)
+    assert exercise(loaded) == exercise(driver)
 
 
-def test_a_loaded_state_reads_alike() -> None:
+def test_loaded_state_gives_the_same_query_results() -> None:
     driver = varied()
     one, two = driver.machine, Machine.load(driver.machine.dump())
     assert one.queues() == two.queues() and one.cluster_id == two.cluster_id == "c1"
@@ -80,7 +80,7 @@ def test_a_loaded_state_reads_alike() -> None:
     assert (one.live_tasks, one.live_payload_bytes) == (two.live_tasks, two.live_payload_bytes)
 
 
-def test_tasks_that_came_back_keep_their_place_through_a_snapshot() -> None:
+def test_returned_tasks_keep_their_position_through_a_snapshot() -> None:
     driver = Driver()
     driver.enqueue(1, 2, 3, 4)
     leases = driver.lease(3)
@@ -105,7 +105,7 @@ def test_only_entries_of_a_new_version_lead_to_a_dump_of_a_new_format() -> None:
         assert loaded.entry_version == version, "it went back"
 
 
-def test_there_is_a_format_for_the_state_after_every_entry() -> None:
+def test_every_entry_version_has_a_snapshot_format() -> None:
     assert tuple(STATE_FORMATS) == ENTRY_VERSIONS_READABLE and max(STATE_FORMATS) == ENTRY_VERSION
     assert set(STATE_FORMATS.values()) <= set(SNAPSHOT_FORMATS_READABLE)
     assert SNAPSHOT_FORMAT_VERSION == BACKUP_FORMAT_VERSION == STATE_FORMATS[ENTRY_VERSION]
@@ -145,8 +145,8 @@ def _load(chunks: list[Chunk]) -> Machine:
     return Machine.load([msgspec.msgpack.encode(chunk) for chunk in chunks])
 
 
-def test_every_missing_chunk_but_those_that_answer_repeated_calls_is_noticed() -> None:
-    """Payloads may be elsewhere: who asks for one that is nowhere hears it."""
+def test_every_missing_chunk_is_detected_except_those_for_retries() -> None:
+    """Payloads may be stored elsewhere, so a missing one is detected only when it is read."""
     chunks = _chunks()
     for position, chunk in enumerate(chunks):
         if chunk[0] in (5, 6, 22):
@@ -155,7 +155,7 @@ def test_every_missing_chunk_but_those_that_answer_repeated_calls_is_noticed() -
             _load(chunks[:position] + chunks[position + 1 :])
 
 
-def test_every_doubled_chunk_of_tasks_or_lines_is_noticed() -> None:
+def test_duplicate_chunk_of_tasks_or_lines_is_detected() -> None:
     chunks = _chunks()
     for position, chunk in enumerate(chunks):
         if chunk[0] in (2, 4, 7, 8, 17, 20, 21, 22):
@@ -163,7 +163,7 @@ def test_every_doubled_chunk_of_tasks_or_lines_is_noticed() -> None:
                 _load([*chunks[: position + 1], *chunks[position:]])
 
 
-def test_no_chunks_are_no_state() -> None:
+def test_empty_dump_is_rejected() -> None:
     with pytest.raises(CorruptRecord):
         Machine.load([])
 
@@ -198,8 +198,8 @@ def _line_with(state: str) -> Callable[[list[Chunk]], None]:
         pytest.param(_set("leased", 15, None), id="a leased task without a lease"),
         pytest.param(_set("ready", 5, 10), id="a priority that does not exist"),
         pytest.param(_set("ready", 5, -1), id="a negative priority"),
-        pytest.param(_set("ready", 9, "leased"), id="a ready task that says it is leased"),
-        pytest.param(_set("ready", 9, "done"), id="a ready task that says it is done"),
+        pytest.param(_set("ready", 9, "leased"), id="a ready task whose row is leased"),
+        pytest.param(_set("ready", 9, "done"), id="a ready task whose row is done"),
         pytest.param(_set("ready", 9, "sleeping"), id="an unknown state"),
         pytest.param(_set("ready", 2, b"short"), id="an id that is too short"),
         pytest.param(_set("ready", 1, "nowhere"), id="a task in an unknown queue"),

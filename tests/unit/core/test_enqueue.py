@@ -1,4 +1,4 @@
-"""Adding tasks: by id, all or none."""
+"""Enqueues are atomic and idempotent by task id."""
 
 import pytest
 from tests.support.machines import Driver, task_id
@@ -15,12 +15,12 @@ def driver() -> Driver:
     return Driver()
 
 
-def test_a_new_task_is_ready_and_said_to_be_created(driver: Driver) -> None:
+def test_new_task_is_ready_and_reported_as_created(driver: Driver) -> None:
     reply = driver.enqueue(1)
     assert reply.tasks == [EnqueuedTask(task_id(1), TaskState.READY, created=True)]
 
 
-def test_a_repeated_enqueue_changes_nothing_and_returns_the_task_that_is_there(
+def test_retried_enqueue_changes_nothing_and_returns_the_existing_task(
     driver: Driver,
 ) -> None:
     driver.enqueue(1)
@@ -31,7 +31,7 @@ def test_a_repeated_enqueue_changes_nothing_and_returns_the_task_that_is_there(
     assert driver.hashes() == before
 
 
-def test_a_repeated_enqueue_of_a_done_task_says_done_and_runs_nothing(driver: Driver) -> None:
+def test_retried_enqueue_of_a_done_task_returns_done_and_runs_nothing(driver: Driver) -> None:
     driver.run(1)
     before = driver.hashes()
     assert driver.enqueue(1).tasks[0].state is TaskState.DONE
@@ -39,7 +39,7 @@ def test_a_repeated_enqueue_of_a_done_task_says_done_and_runs_nothing(driver: Dr
 
 
 @pytest.mark.parametrize(("queue", "payload"), [("other", b"payload"), ("q", b"other")])
-def test_the_same_id_for_something_else_is_a_conflict(
+def test_reusing_an_id_for_a_different_task_is_a_conflict(
     driver: Driver, queue: str, payload: bytes
 ) -> None:
     driver.enqueue(1)
@@ -49,13 +49,13 @@ def test_the_same_id_for_something_else_is_a_conflict(
     assert driver.hashes() == before
 
 
-def test_a_conflict_is_found_after_the_payload_was_forgotten(driver: Driver) -> None:
+def test_conflict_is_detected_after_the_payload_was_dropped(driver: Driver) -> None:
     driver.run(1)
     reply = driver.one(Enqueue("q", [NewTask(task_id(1), b"other")]))
     assert isinstance(reply, Rejected) and reply.code == "conflict"
 
 
-def test_one_conflict_refuses_the_whole_batch(driver: Driver) -> None:
+def test_one_conflict_rejects_the_whole_batch(driver: Driver) -> None:
     driver.enqueue(2)
     before = driver.hashes()
     batch = [NewTask(task_id(1), b"payload"), NewTask(task_id(2), b"other")]
@@ -64,7 +64,7 @@ def test_one_conflict_refuses_the_whole_batch(driver: Driver) -> None:
     assert driver.state(1) is None and driver.hashes() == before
 
 
-def test_an_id_twice_in_one_batch_is_refused(driver: Driver) -> None:
+def test_duplicate_id_in_a_batch_is_rejected(driver: Driver) -> None:
     before = driver.hashes()
     batch = [NewTask(task_id(1), b""), NewTask(task_id(2), b""), NewTask(task_id(1), b"")]
     reply = driver.one(Enqueue("q", batch))
@@ -72,7 +72,7 @@ def test_an_id_twice_in_one_batch_is_refused(driver: Driver) -> None:
     assert driver.hashes() == before
 
 
-def test_an_id_twice_in_one_batch_is_refused_even_if_it_exists(driver: Driver) -> None:
+def test_duplicate_id_in_a_batch_is_rejected_even_if_the_task_exists(driver: Driver) -> None:
     driver.enqueue(1)
     reply = driver.one(Enqueue("q", [NewTask(task_id(1), b"payload")] * 2))
     assert isinstance(reply, Rejected) and reply.code == "invalid_request"
@@ -112,7 +112,7 @@ def test_a_dead_task_still_counts_as_live(driver: Driver) -> None:
     assert (driver.machine.live_tasks, driver.machine.live_payload_bytes) == (1, 5)
 
 
-def test_a_forgotten_id_is_new_again(driver: Driver) -> None:
+def test_id_of_an_evicted_task_can_be_reused(driver: Driver) -> None:
     driver.run(1)
     driver.forget()
     assert driver.machine.task(task_id(1)) is None
@@ -157,7 +157,7 @@ def _tasks(*numbers: int, payload: bytes = b"payload") -> list[NewTask]:
         ),
     ],
 )
-def test_enqueues_of_one_entry_do_what_those_of_several_do(
+def test_enqueues_have_the_same_effect_in_one_entry_as_in_several(
     commands: list[Command], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "QUEUES_MAX", 2)

@@ -7,12 +7,14 @@ from random import Random
 import pytest
 
 from raftq.core.queues.fair_line import FairLine
-from raftq.core.queues.line import Line
+from raftq.core.queues.line import ReadyLine
 
 
 class SlowFairLine:
-    """Virtual times of all keys ever seen, and lists. The lead of an absent key never expires
-    here: that it is forgotten when the present has caught up must make no difference."""
+    """A reference model that keeps the virtual time of every key forever.
+
+    The real line drops an absent key once the present reaches it, which must make no difference.
+    """
 
     def __init__(self, weights: dict[str, int]) -> None:
         self.weights = weights
@@ -27,10 +29,10 @@ class SlowFairLine:
     def in_line(self) -> list[str]:
         return sorted(key for key in self.virtual if self.of(key))
 
-    def add(self, key: str, sequences: list[int], *, came_back: bool) -> None:
+    def add(self, key: str, sequences: list[int], *, is_returned: bool) -> None:
         if not self.of(key):
             self.virtual[key] = max(self.present, self.virtual.get(key, 0))
-        (self.returned if came_back else self.waiting).setdefault(key, []).extend(sequences)
+        (self.returned if is_returned else self.waiting).setdefault(key, []).extend(sequences)
 
     def remove(self, key: str, sequence: int) -> None:
         returned = self.returned.get(key, [])
@@ -49,7 +51,7 @@ class SlowFairLine:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_it_gives_out_as_the_slow_one_does(seed: int) -> None:
+def test_order_matches_the_reference_model(seed: int) -> None:
     random = Random(seed)
     weights: dict[str, int] = {}
     line, model = FairLine(lambda: weights), SlowFairLine(weights)
@@ -61,12 +63,12 @@ def test_it_gives_out_as_the_slow_one_does(seed: int) -> None:
             case 0 | 1:
                 key, count = random.choice(keys), random.choice((1, 1, 5))
                 line.append(sequence, count, key)
-                model.add(key, list(range(sequence, sequence + count)), came_back=False)
+                model.add(key, list(range(sequence, sequence + count)), is_returned=False)
                 sequence += count
             case 2 if gone:
                 back, key = gone.popitem()
                 line.put_back(back, key)
-                model.add(key, [back], came_back=True)
+                model.add(key, [back], is_returned=True)
             case 3 if model.in_line():
                 key = random.choice(model.in_line())
                 some = random.choice(model.of(key))
@@ -97,7 +99,7 @@ def test_it_gives_out_as_the_slow_one_does(seed: int) -> None:
 
 
 def _restored(line: FairLine, weights: dict[str, int]) -> FairLine:
-    """Return another one, as a dump would make it."""
+    """Return a copy that is made as a dump and load would make it."""
     other = FairLine(lambda: weights)
     for key, virtual in line.virtual_times():
         other.restore_time(line.present, key, virtual)
@@ -111,7 +113,7 @@ def _restored(line: FairLine, weights: dict[str, int]) -> FairLine:
 
 
 def _filled(weights: dict[str, int], tasks: dict[str, int]) -> FairLine:
-    """Return a line in which each key has so many tasks: 1000s of the first, 2000s…"""
+    """Return a line with the given number of tasks per key, numbered from 1000, 2000 and so on."""
     line = FairLine(lambda: weights)
     for number, (key, count) in enumerate(tasks.items(), 1):
         line.append(number * 100_000, count, key)
@@ -135,7 +137,7 @@ def test_each_key_gets_its_share_by_weight_at_any_time() -> None:
         assert abs(counts[1] - 1) <= 1 and abs(counts[2] - 2) <= 1 and abs(counts[3] - 5) <= 1
 
 
-def test_a_weight_that_is_changed_counts_from_the_next_task_on() -> None:
+def test_changed_weight_applies_from_the_next_task() -> None:
     weights: dict[str, int] = {}
     line = _filled(weights, {"a": 9_000, "b": 9_000})
     assert Counter(_taken(line, 1_000))[2] == 500
@@ -143,7 +145,7 @@ def test_a_weight_that_is_changed_counts_from_the_next_task_on() -> None:
     assert abs(Counter(_taken(line, 1_000))[2] - 750) <= 1
 
 
-def test_a_key_that_joins_late_makes_up_for_nothing() -> None:
+def test_key_that_joins_late_gets_no_credit_for_idle_time() -> None:
     line = _filled({}, {"a": 9_000, "b": 9_000})
     _taken(line, 4_000)
     line.append(300_000, 9_000, "c")
@@ -151,7 +153,7 @@ def test_a_key_that_joins_late_makes_up_for_nothing() -> None:
     assert abs(counts[3] - 100) <= 1
 
 
-def test_leaving_and_coming_back_at_once_gains_nothing() -> None:
+def test_leaving_and_rejoining_at_once_gains_nothing() -> None:
     line = _filled({}, {"a": 9_000})
     taken = list[int]()
     for sequence in range(200_000, 200_300):
@@ -164,22 +166,22 @@ def test_leaving_and_coming_back_at_once_gains_nothing() -> None:
     assert longest <= 2 and len(taken) >= 2 * 300 - 2
 
 
-def test_a_light_key_that_leaves_and_comes_back_still_waits_its_turn() -> None:
+def test_light_key_that_rejoins_still_waits_for_its_share() -> None:
     line = _filled({"a": 1_000}, {"a": 9_000, "b": 1})
     assert Counter(_taken(line, 3)) == {1: 2, 2: 1}
     line.append(200_001, 1, "b")
     assert Counter(_taken(line, 990)) == {1: 990}
 
 
-def test_taking_a_task_out_is_not_counted_against_its_key() -> None:
+def test_removing_a_task_does_not_charge_its_key() -> None:
     line = _filled({}, {"a": 10, "b": 10})
     for sequence in range(100_000, 100_005):
         line.remove(sequence, "a")
     assert _taken(line, 4) == [1, 2, 1, 2]
 
 
-def test_tasks_that_were_there_before_the_first_key_have_the_empty_one() -> None:
-    plain = Line()
+def test_tasks_from_before_the_first_fair_key_have_the_empty_key() -> None:
+    plain = ReadyLine()
     plain.append(5, 2)
     plain.put_back(9)
     line = FairLine(lambda: {}, plain)
@@ -197,7 +199,7 @@ def test_an_empty_line_is_like_a_new_one() -> None:
     assert list(line) == [8, 7]
 
 
-def test_what_a_line_holds_follows_the_keys_that_have_tasks() -> None:
+def test_memory_is_proportional_to_the_keys_with_tasks() -> None:
     line = FairLine(lambda: {})
     line.append(10**6, 1, "slow")
     for sequence in range(1, 20_001):
@@ -214,9 +216,9 @@ def test_what_a_line_holds_follows_the_keys_that_have_tasks() -> None:
     assert line.pop() == 10**6
 
 
-def test_a_key_that_leaves_and_comes_back_often_leaves_nothing_behind() -> None:
+def test_key_that_rejoins_often_leaks_no_memory() -> None:
     line = _filled({}, {"a": 9_000, "b": 1, "c": 1})
-    _taken(line, 3)  # Both are away and ahead of the present; b comes and goes.
+    _taken(line, 3)  # Both are absent and ahead of the present; b keeps joining and leaving.
     for sequence in range(500_000, 510_000):
         line.append(sequence, 1, "b")
         line.remove(sequence, "b")

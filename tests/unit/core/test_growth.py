@@ -1,4 +1,4 @@
-"""Memory follows live tasks: sizes after many cycles, never times."""
+"""Memory is proportional to the live tasks. These tests measure sizes, never durations."""
 
 import pytest
 from tests.support.machines import LEASE_MS, Driver, task_id
@@ -12,7 +12,7 @@ from raftq.protocol.commands import Ack, AckItem, Enqueue, Extend, ExtendItem, L
 from raftq.protocol.options import NewTask
 
 GARBAGE_MAX = 1_003
-"""Obsolete runs of leases that a nearly empty machine may hold."""
+"""The number of obsolete lease runs that a nearly empty state may hold."""
 
 
 def _table(driver: Driver) -> Table:
@@ -73,7 +73,7 @@ def test_extending_for_a_day_leaves_one_timer_for_each_lease(driver: Driver) -> 
     assert driver.machine.queue("q").counts["leased"] == 3
 
 
-def test_moving_a_deadline_to_and_fro_leaves_one_timer(driver: Driver) -> None:
+def test_moving_a_deadline_back_and_forth_leaves_one_timer(driver: Driver) -> None:
     driver.enqueue(1)
     (lease,) = driver.lease()
     items = [ExtendItem(lease.token, LEASE_MS + 1_000 * (turn % 2)) for turn in range(10_000)]
@@ -86,7 +86,7 @@ def test_moving_a_deadline_to_and_fro_leaves_one_timer(driver: Driver) -> None:
     assert status is not None and status.crashes == 1
 
 
-def test_giving_back_for_ever_leaves_one_token_for_each_task(driver: Driver) -> None:
+def test_repeated_requeues_leave_one_token_for_each_task(driver: Driver) -> None:
     driver.enqueue(1, 2)
     for turn in range(5_000):
         driver.requeue(driver.lease()[0].token, delay_ms=turn % 2)
@@ -97,7 +97,7 @@ def test_giving_back_for_ever_leaves_one_token_for_each_task(driver: Driver) -> 
     assert table.lease_requests.requests_kept == limits.LEASE_REQUESTS_KEPT_PER_WORKER
 
 
-def test_ever_new_workers_leave_a_bounded_memory(
+def test_memory_is_bounded_with_ever_changing_worker_names(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "LEASE_REQUESTS_KEPT_MAX", 500)

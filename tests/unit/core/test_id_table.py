@@ -10,7 +10,7 @@ RECORDS_PER_BUCKET = 4
 
 
 class Ids:
-    """A table beside a dict that knows better."""
+    """An id table together with a reference dict."""
 
     def __init__(self) -> None:
         self.known: dict[bytes, int] = {}
@@ -81,17 +81,17 @@ def test_it_finds_what_a_dict_finds_while_it_grows_and_shrinks(seed: int) -> Non
     assert sizes >= set(range(4, 40)), "it grows and shrinks by one bucket at a time"
 
 
-def test_numbers_above_the_sequences_go_in_order_and_leave_nothing() -> None:
+def test_tombstone_numbers_expire_in_order_without_leaking() -> None:
     ids, random, first = Ids(), Random(5), SEQUENCE_MAX + 1
     renumbered: list[bytes] = []
-    for turn in range(300):
+    for round_number in range(300):
         new = new_ids(random, 20)
         assert ids.add(*new)
         ids.renumber(new[:15], first + len(renumbered))
         renumbered += new[:15]
         ids.remove(*new[15:])
-        if turn >= 10:  # As many go as come: 150 stay.
-            begin = 15 * (turn - 10)
+        if round_number >= 10:  # As many expire as are added, so 150 stay.
+            begin = 15 * (round_number - 10)
             ids.expire(renumbered[begin : begin + 15], first + begin + 15)
             assert ids.add(renumbered[begin]), "its id is free at once"
             ids.remove(renumbered[begin])
@@ -119,7 +119,7 @@ def test_a_batch_with_a_known_id_changes_nothing() -> None:
     ids.check()
 
 
-def test_ids_of_one_hash_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ids_with_the_same_hash_are_distinguished(monkeypatch: pytest.MonkeyPatch) -> None:
     def same(_: bytes) -> int:
         return 0xABCDEF
 
@@ -136,7 +136,7 @@ def test_ids_of_one_hash_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> None
     assert ids.table.find(task_ids[0]) == 0
 
 
-def test_removing_what_is_not_there_is_noticed() -> None:
+def test_removing_an_unknown_id_fails_an_assertion() -> None:
     ids = Ids()
     ids.add(bytes(16))
     for task_id, sequence in ((bytes(16), 2), (bytes([1]) * 16, 1)):
@@ -145,10 +145,10 @@ def test_removing_what_is_not_there_is_noticed() -> None:
     ids.check()
 
 
-def test_more_buckets_than_the_kept_bits_can_choose_are_chosen_by_the_tag_too(
+def test_tag_bits_select_the_bucket_when_the_record_bits_are_not_enough(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With 16 bits, that is from 65,536 buckets on; here there are 8."""
+    """With 16 bits this starts at 65,536 buckets; in this test it starts at 8."""
     for name, value in (("_REST_BITS", 8), ("_REST_MASK", 2**8 - 1), ("_HASH_MASK", 2**16 - 1)):
         monkeypatch.setattr(f"raftq.core.tasks.id_table.{name}", value)
     random = Random(4)

@@ -1,4 +1,4 @@
-"""The full check finds what is made wrong by hand."""
+"""The invariant check detects deliberate corruption."""
 
 from collections.abc import Callable
 
@@ -7,7 +7,7 @@ from tests.support.machines import Driver, task_id
 
 from raftq.core.state.invariants import check_invariants
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import Lease, Task
+from raftq.core.tasks.task import LeaseRecord, TaskRecord
 from raftq.protocol.fields import TaskState
 
 READY, LEASED, SCHEDULED, DONE, DEAD = 1, 2, 3, 4, 5
@@ -26,15 +26,15 @@ def healthy() -> Table:
     return driver.machine._table  # pyright: ignore[reportPrivateUsage]
 
 
-def task(table: Table, number: int) -> Task:
-    """Return the task of a number, as an object that can be made wrong."""
+def task(table: Table, number: int) -> TaskRecord:
+    """Return the task with a number, as an object that a test can corrupt."""
     found = table.tasks.get(table.tasks.find(task_id(number)))
     table.tasks.own(found)
     return found
 
 
 def lose(number: int) -> Callable[[Table], object]:
-    return lambda table: table.tasks.forget([task(table, number)])
+    return lambda table: table.tasks.evict([task(table, number)])
 
 
 def set_state(number: int, value: TaskState) -> Callable[[Table], None]:
@@ -75,7 +75,7 @@ def _starts_twice(table: Table) -> None:
     table.start_timers.add(5, table.tasks.find(task_id(SCHEDULED)))
 
 
-def _stands_twice(table: Table) -> None:
+def _is_in_line_twice(table: Table) -> None:
     table.queues["q"].push_back(task(table, READY).sequence, 5)
 
 
@@ -97,18 +97,18 @@ def _loses_one_in_the_counts(table: Table) -> None:
 
 
 def _has_a_lease_too_many(table: Table) -> None:
-    task(table, READY).lease = Lease("w", 5)
+    task(table, READY).lease = LeaseRecord("w", 5)
 
 
 def _lost_its_lease(table: Table) -> None:
     task(table, LEASED).lease = None
 
 
-def _forgets_a_lease_timer(table: Table) -> None:
-    table.lease_timers.forget()
+def _loses_a_lease_timer(table: Table) -> None:
+    table.lease_timers.note_cancelled()
 
 
-def _forgets_a_start_timer(table: Table) -> None:
+def _loses_a_start_timer(table: Table) -> None:
     table.start_timers.pop_due(2**60)
 
 
@@ -138,9 +138,21 @@ def _outcome_is_kept_for_ever(table: Table) -> None:
     table.outcomes = type(table.outcomes)()
 
 
-def _token_of_a_forgotten_task(table: Table) -> None:
-    gone = Task(99, "q", task_id(99), 0)
+def _token_of_an_evicted_task(table: Table) -> None:
+    gone = TaskRecord(99, "q", task_id(99), 0)
     table.by_token[gone.token] = gone
+
+
+def _miscounts_retrying_tasks(table: Table) -> None:
+    task(table, READY).failures = 1
+
+
+def _result_without_a_value(table: Table) -> None:
+    table.values.results["key"] = None
+
+
+def _miscounts_result_bytes(table: Table) -> None:
+    table.values.result_bytes += 1
 
 
 @pytest.mark.parametrize(
@@ -162,22 +174,25 @@ def _token_of_a_forgotten_task(table: Table) -> None:
         set_state(READY, TaskState.DEAD),
         set_state(LEASED, TaskState.DONE),
         set_state(DONE, TaskState.READY),
-        _stands_twice,
+        _is_in_line_twice,
         _leaves_the_line,
         _miscounts_the_line,
         _counts_one_more,
         _loses_one_in_the_counts,
         _has_a_lease_too_many,
         _lost_its_lease,
-        _forgets_a_lease_timer,
-        _forgets_a_start_timer,
+        _loses_a_lease_timer,
+        _loses_a_start_timer,
         _token_of_another,
         _token_from_the_future,
         _cannot_be_settled,
         _miscounts_live_tasks,
         _miscounts_live_bytes,
         _outcome_is_kept_for_ever,
-        _token_of_a_forgotten_task,
+        _token_of_an_evicted_task,
+        _miscounts_retrying_tasks,
+        _result_without_a_value,
+        _miscounts_result_bytes,
     ],
 )
 def test_corruption_is_found(corrupt: Callable[[Table], object]) -> None:

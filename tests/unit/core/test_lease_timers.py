@@ -1,18 +1,18 @@
-"""Deadlines of leases: the same order as one timer for each, whatever was entered as one run."""
+"""Lease timers that are stored as runs expire in the same order as individual timers."""
 
 from random import Random
 
 import pytest
 
 from raftq.core.queues.timers import LeaseTimers
-from raftq.core.tasks.task import Lease, Task
+from raftq.core.tasks.task import LeaseRecord, TaskRecord
 
 
 class Leases:
-    """Deadlines beside a dict of the same leases."""
+    """Lease timers together with a reference dict."""
 
     def __init__(self) -> None:
-        self.by_token: dict[int, Task] = {}
+        self.by_token: dict[int, TaskRecord] = {}
         self.deadlines = LeaseTimers(self.by_token)
         self.last_token = 0
 
@@ -20,17 +20,17 @@ class Leases:
         first = self.last_token + 1
         self.last_token += count
         for token in range(first, self.last_token + 1):
-            self.by_token[token] = Task(token, "q", b"", 0, token=token)
-            self.by_token[token].lease = Lease("w", deadline_ms)
+            self.by_token[token] = TaskRecord(token, "q", b"", 0, token=token)
+            self.by_token[token].lease = LeaseRecord("w", deadline_ms)
         self.deadlines.add(deadline_ms, first, count)
 
     def move(self, token: int, deadline_ms: int) -> None:
-        self.by_token[token].lease = Lease("w", deadline_ms)
+        self.by_token[token].lease = LeaseRecord("w", deadline_ms)
         self.deadlines.move(deadline_ms, token)
 
     def end(self, token: int) -> None:
         self.by_token[token].lease = None
-        self.deadlines.forget()
+        self.deadlines.note_cancelled()
 
     def held(self) -> list[tuple[int, int]]:
         leases = [(task.lease, token) for token, task in self.by_token.items()]
@@ -45,7 +45,7 @@ class Leases:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_leases_run_out_by_deadline_and_then_by_token(seed: int) -> None:
+def test_leases_expire_by_deadline_and_then_by_token(seed: int) -> None:
     random, leases, now_ms = Random(seed), Leases(), 0
     for _ in range(2_000):
         held = leases.held()

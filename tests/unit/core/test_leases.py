@@ -1,11 +1,12 @@
-"""Granting leases: tokens, repeated requests, bounds."""
+"""Granting leases: tokens, retried requests and limits."""
 
 import pytest
 from tests.support.machines import LEASE_MS, Driver, task_id
 
 from raftq.core.machine import Machine
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.fields import TaskState
+from raftq.protocol.wire import codec
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ def test_tokens_grow_strictly_over_all_leases(driver: Driver) -> None:
     assert len(tokens) == 6 and tokens == sorted(set(tokens))
 
 
-def test_tokens_go_on_growing_after_a_snapshot_of_a_machine_without_leases(driver: Driver) -> None:
+def test_tokens_keep_growing_after_a_snapshot_without_leases(driver: Driver) -> None:
     driver.enqueue(1)
     token = driver.lease()[0].token
     driver.ack(token)
@@ -41,7 +42,7 @@ def test_tokens_go_on_growing_after_a_snapshot_of_a_machine_without_leases(drive
     assert later.request("later").leases[0].token > token
 
 
-def test_attempts_count_failures_and_crashes_but_not_what_was_given_back(driver: Driver) -> None:
+def test_attempts_count_failures_and_crashes_but_not_requeues(driver: Driver) -> None:
     driver.enqueue(1)
     driver.fail(driver.lease()[0].token)
     driver.lease()
@@ -102,7 +103,7 @@ def test_the_largest_reply_fits_a_client_s_frame() -> None:
 # ---------------------------------------------------------------- repeated requests
 
 
-def test_a_repeated_request_returns_the_same_leases_and_changes_nothing(driver: Driver) -> None:
+def test_retried_request_returns_the_same_leases_and_changes_nothing(driver: Driver) -> None:
     driver.enqueue(1, 2, 3)
     first = driver.request("r", 2)
     before = driver.hashes()
@@ -111,21 +112,21 @@ def test_a_repeated_request_returns_the_same_leases_and_changes_nothing(driver: 
     assert driver.hashes() == before
 
 
-def test_a_repeated_request_tells_the_time_that_is_left(driver: Driver) -> None:
+def test_retried_request_returns_the_remaining_lease_time(driver: Driver) -> None:
     driver.enqueue(1)
     driver.request("r")
     driver.pass_lease_ms(4_000)
     assert driver.request("r").leases[0].lease_ms == LEASE_MS - 4_000
 
 
-def test_a_request_that_found_nothing_is_asked_anew(driver: Driver) -> None:
+def test_request_that_granted_nothing_is_executed_again(driver: Driver) -> None:
     assert driver.request("r").leases == []
     driver.enqueue(1)
     reply = driver.request("r")
     assert len(reply.leases) == 1 and not reply.is_repeat
 
 
-def test_a_repeated_request_leaves_out_what_was_settled(driver: Driver) -> None:
+def test_retried_request_omits_settled_leases(driver: Driver) -> None:
     driver.enqueue(1, 2, 3, 4)
     first = driver.request("r", 4).leases
     driver.ack(first[0].token)
@@ -134,7 +135,7 @@ def test_a_repeated_request_leaves_out_what_was_settled(driver: Driver) -> None:
     assert driver.request("r", 4).leases == [first[3]]
 
 
-def test_a_repeated_request_leaves_out_leases_that_ran_out(driver: Driver) -> None:
+def test_retried_request_omits_expired_leases(driver: Driver) -> None:
     driver.enqueue(1, 2)
     first = driver.request("r", 2).leases
     driver.extend(first[1].token, 3 * LEASE_MS)
@@ -143,7 +144,7 @@ def test_a_repeated_request_leaves_out_leases_that_ran_out(driver: Driver) -> No
     assert left.token == first[1].token
 
 
-def test_a_repeated_request_never_returns_another_worker_s_lease(driver: Driver) -> None:
+def test_retried_request_never_returns_the_lease_of_another_worker(driver: Driver) -> None:
     driver.enqueue(1)
     driver.request("r", worker="slow")
     driver.pass_lease_ms(LEASE_MS)
@@ -153,7 +154,7 @@ def test_a_repeated_request_never_returns_another_worker_s_lease(driver: Driver)
     assert driver.ack(taken.token).state is TaskState.DONE
 
 
-def test_a_repeated_request_whose_task_was_forgotten_returns_nothing(driver: Driver) -> None:
+def test_retried_request_for_an_evicted_task_returns_nothing(driver: Driver) -> None:
     driver.enqueue(1)
     driver.ack(driver.request("r").leases[0].token)
     driver.pass_wall_ms(limits.RESULT_RETENTION_MS)
@@ -178,7 +179,7 @@ def test_the_newest_requests_of_a_worker_are_remembered(driver: Driver) -> None:
     assert not driver.request("r0").is_repeat
 
 
-def test_a_silent_worker_s_requests_are_forgotten_after_their_time(driver: Driver) -> None:
+def test_requests_of_an_idle_worker_expire(driver: Driver) -> None:
     driver.enqueue(1)
     driver.request("r", lease_ms=limits.LEASE_MS_MAX)
     driver.pass_lease_ms(limits.WORKER_FORGOTTEN_AFTER_MS - 1)
@@ -188,7 +189,7 @@ def test_a_silent_worker_s_requests_are_forgotten_after_their_time(driver: Drive
 
 
 @pytest.mark.parametrize("limit", ["LEASE_REQUESTS_KEPT_MAX", "LEASE_TOKENS_KEPT_MAX"])
-def test_requests_of_ever_new_workers_are_bounded_and_the_silent_forgotten_first(
+def test_stored_requests_are_bounded_and_idle_workers_are_evicted_first(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(limits, limit, 3)

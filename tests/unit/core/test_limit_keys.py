@@ -1,4 +1,4 @@
-"""Limit keys with an owner that does with them what the machine does."""
+"""Limit keys, driven by a stand-in that uses them as the state machine does."""
 
 from collections import deque
 from random import Random
@@ -42,7 +42,7 @@ class Owner:
             self.ready[queue].append(self.sequence)
 
     def lease(self, queue: str) -> bool:
-        """Try the first ready task of a queue; tell whether it was leased."""
+        """Try the first ready task of a queue, and return whether it was leased."""
         if not self.ready[queue]:
             return False
         sequence = self.ready[queue].pop(0)
@@ -58,7 +58,7 @@ class Owner:
         return True
 
     def lease_all(self) -> int:
-        """Let workers of all queues try as long as they get something to try."""
+        """Lease from all queues until no ready task is left to try."""
         count = 0
         while any(self.ready.values()):
             count += sum(self.lease(queue) for queue in QUEUES)
@@ -88,7 +88,7 @@ class Owner:
         self._make_ready(self.keys.unpark_free(self.key, self.now_ms))
 
     def restart(self) -> None:
-        """Go on with what a dump keeps."""
+        """Continue from a dump and load."""
         restored = LimitKeys()
         for sequence, (queue, priority) in reversed(self.parked.items()):
             restored.park(self.key, queue, priority, sequence, self.now_ms)
@@ -152,7 +152,7 @@ def _do_something(owner: Owner, random: Random, *, sets_limits: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_no_parked_task_is_ever_forgotten(seed: int) -> None:
+def test_no_parked_task_is_stranded(seed: int) -> None:
     random = Random(seed)
     owner = Owner(_some_limit(random))
     for _ in range(1_500):
@@ -171,7 +171,7 @@ def test_no_parked_task_is_ever_forgotten(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_never_are_more_leased_than_the_cap_nor_faster_than_the_rate(seed: int) -> None:
+def test_leases_never_exceed_the_concurrency_or_the_rate(seed: int) -> None:
     random, rate = Random(seed), Rate(count=3, per_ms=100, burst=2)
     owner = Owner(KeyLimit(concurrency=3))
     most = 0
@@ -200,7 +200,7 @@ def test_a_key_without_a_limit_is_free_but_its_leases_are_counted() -> None:
     assert owner.lease_all() == 1
 
 
-def test_when_a_lease_ends_the_first_of_each_queue_is_ready() -> None:
+def test_end_of_a_lease_unparks_the_first_task_of_each_queue() -> None:
     owner = Owner(KeyLimit(concurrency=1))
     owner.enqueue("z", 3)
     owner.enqueue("x", 3)  # Sequences 4, 5, 6, of the priorities 1, 2, 0.
@@ -210,7 +210,7 @@ def test_when_a_lease_ends_the_first_of_each_queue_is_ready() -> None:
     assert owner.ready == {"x": [6], "y": [], "z": [3]}
 
 
-def test_a_cap_that_is_raised_lets_as_many_of_each_queue_on_as_became_free() -> None:
+def test_raised_limit_unparks_as_many_tasks_per_queue_as_slots_became_free() -> None:
     owner = Owner(KeyLimit(concurrency=2))
     owner.enqueue("x", 10)
     owner.enqueue("y", 10)
@@ -222,7 +222,7 @@ def test_a_cap_that_is_raised_lets_as_many_of_each_queue_on_as_became_free() -> 
     assert not any(owner.ready.values())
 
 
-def test_a_limit_that_is_removed_lets_a_bounded_number_on_at_once_and_all_in_the_end() -> None:
+def test_removed_limit_unparks_a_bounded_number_at_once_and_eventually_all() -> None:
     owner = Owner(KeyLimit(concurrency=1))
     count = limits.PARKED_PER_COMMAND_MAX + 500
     owner.enqueue("x", count)
@@ -232,7 +232,7 @@ def test_a_limit_that_is_removed_lets_a_bounded_number_on_at_once_and_all_in_the
     assert owner.lease_all() == count - 1
 
 
-def test_a_ready_task_that_is_cancelled_gives_its_turn_to_the_next() -> None:
+def test_cancelling_a_ready_task_unparks_the_next() -> None:
     owner = Owner(KeyLimit(concurrency=1))
     owner.enqueue("x", 3)
     owner.lease_all()
@@ -255,7 +255,7 @@ def test_tokens_of_a_key_wake_parked_tasks_when_they_come() -> None:
     assert owner.lease_all() == 1 and owner.keys.next_ms() is None
 
 
-def test_keys_wake_in_the_order_of_their_instants_and_then_of_their_texts() -> None:
+def test_keys_wake_by_due_time_and_then_alphabetically() -> None:
     keys, woken = LimitKeys(), deque[str]()
     for key, per_ms in (("c", 10), ("b", 10), ("a", 30)):
         keys.set(key, KeyLimit(rate=Rate(count=1, per_ms=per_ms, burst=1)), 0)
@@ -268,7 +268,7 @@ def test_keys_wake_in_the_order_of_their_instants_and_then_of_their_texts() -> N
     assert list(woken) == ["b", "c", "a"] and keys.next_ms() is None
 
 
-def test_setting_what_is_set_changes_nothing() -> None:
+def test_setting_the_same_limit_changes_nothing() -> None:
     keys, limit = LimitKeys(), KeyLimit(concurrency=1)
     assert not keys.set("k", NO_LIMIT, 0)
     assert keys.set("k", limit, 0) and not keys.set("k", limit, 0)
@@ -276,7 +276,7 @@ def test_setting_what_is_set_changes_nothing() -> None:
     assert keys.statuses() == [] and list(keys.rows()) == []
 
 
-def test_so_many_keys_can_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_key_limits_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LIMITS_MAX", 2)
     keys, limit = LimitKeys(), KeyLimit(concurrency=1)
     keys.set("a", limit, 0)
@@ -291,7 +291,7 @@ def test_so_many_keys_can_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not keys.is_full
 
 
-def test_keys_that_come_and_go_leave_nothing_behind() -> None:
+def test_short_lived_keys_leak_no_memory() -> None:
     keys = LimitKeys()
     early = KeyLimit(rate=Rate(count=1, per_ms=1_000, burst=1))
     late = KeyLimit(rate=Rate(count=1, per_ms=86_400_000, burst=1))
@@ -312,7 +312,7 @@ def test_keys_that_come_and_go_leave_nothing_behind() -> None:
     assert keys.due(2**60) is None and not keys.wakes
 
 
-def test_ending_more_leases_than_began_is_a_bug() -> None:
+def test_releasing_more_leases_than_were_taken_fails_an_assertion() -> None:
     keys = LimitKeys()
     keys.set("k", KeyLimit(concurrency=1), 0)
     with pytest.raises(AssertionError, match="more leases of k end"):

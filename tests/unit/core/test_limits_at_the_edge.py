@@ -1,4 +1,4 @@
-"""Bounds that the machine judges itself: the last that passes, the first that does not."""
+"""The limits that the state machine enforces: the last accepted and the first rejected value."""
 
 import pytest
 from tests.support.machines import task_id
@@ -31,11 +31,11 @@ def new(number: int, **options: object) -> NewTask:
     return NewTask(task_id(number), b"", options=TaskOptions(**options))  # type: ignore[arg-type]  # Any of its fields.
 
 
-def assert_refused(reply: CommandReply, code: str = "invalid_request") -> None:
+def assert_rejected(reply: CommandReply, code: str = "invalid_request") -> None:
     assert isinstance(reply, Rejected) and reply.code == code, reply
 
 
-def test_an_ack_enqueues_as_many_follow_ups_as_the_limit_says() -> None:
+def test_number_of_follow_ups_is_bounded() -> None:
     play = Play()
     play.apply(Enqueue("a", [new(0)]))
     (lease,) = play.lease("a")
@@ -50,7 +50,7 @@ def test_an_ack_enqueues_as_many_follow_ups_as_the_limit_says() -> None:
     assert play.machine.queue("a").enqueued == 1 + limits.FOLLOW_UPS_MAX
 
 
-def test_a_task_has_as_many_unfinished_children_as_the_limit_says(
+def test_number_of_unfinished_children_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "CHILDREN_MAX", 5)
@@ -58,16 +58,16 @@ def test_a_task_has_as_many_unfinished_children_as_the_limit_says(
     play.apply(Enqueue("a", [new(0)]))
     most = limits.CHILDREN_MAX
     children = [new(each, depends_on=[task_id(0)]) for each in range(1, most + 2)]
-    assert_refused(play.one(EnqueueParts([EnqueuePart("a", children)])))
+    assert_rejected(play.one(EnqueueParts([EnqueuePart("a", children)])))
     assert isinstance(play.one(Enqueue("a", children[:-1])), Enqueued)
-    assert_refused(play.one(Enqueue("a", children[-1:])))
+    assert_rejected(play.one(Enqueue("a", children[-1:])))
     (lease,) = play.lease("a")
     play.ack(lease)
     play.ack(play.lease("a")[0])
     assert isinstance(play.one(Enqueue("a", children[-1:])), Enqueued)
 
 
-def test_a_task_that_another_stands_for_is_no_child(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deduplicated_task_does_not_count_as_a_child(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CHILDREN_MAX", 1)
     play = Play()
     play.apply(Enqueue("a", [new(0), new(1, unique_key="u")]))
@@ -78,7 +78,7 @@ def test_a_task_that_another_stands_for_is_no_child(monkeypatch: pytest.MonkeyPa
     assert [each.created for each in reply.tasks] == [False, True]
 
 
-def test_a_task_waits_for_as_many_parents_as_the_limit_says() -> None:
+def test_number_of_parents_is_bounded() -> None:
     play = Play()
     parents = [new(each) for each in range(limits.PARENTS_MAX)]
     child = new(5_000, depends_on=[each.id for each in parents])
@@ -92,11 +92,11 @@ def test_a_task_waits_for_as_many_parents_as_the_limit_says() -> None:
 
 
 @pytest.mark.parametrize("parents", [[1, 1], [2]])
-def test_a_task_that_names_a_parent_twice_or_itself_is_refused(parents: list[int]) -> None:
+def test_duplicate_parent_or_self_dependency_is_rejected(parents: list[int]) -> None:
     play = Play()
     play.apply(Enqueue("a", [new(1)]))
     child = new(2, depends_on=[task_id(each) for each in parents])
-    assert_refused(play.one(Enqueue("a", [child])))
+    assert_rejected(play.one(Enqueue("a", [child])))
 
 
 def test_the_history_holds_the_newest_attempts_only() -> None:
@@ -111,31 +111,31 @@ def test_the_history_holds_the_newest_attempts_only() -> None:
     assert status.errors == [f"error {each.number - 1}" for each in status.history]
 
 
-def test_so_many_limit_keys_can_be_set_and_one_that_is_removed_makes_room(
+def test_number_of_key_limits_is_bounded_and_removing_one_frees_capacity(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "LIMITS_MAX", 2)
     play, cap = Play(), KeyLimit(concurrency=1)
     assert [play.one(SetLimit(key, cap)) for key in "ab"] == [Done(True, 1), Done(True, 2)]
-    assert_refused(play.one(SetLimit("c", cap)))
+    assert_rejected(play.one(SetLimit("c", cap)))
     assert play.one(SetLimit("a", KeyLimit(concurrency=2))) == Done(True, 4)
     assert play.one(SetLimit("a", KeyLimit())) == Done(True, 5)
     assert play.one(SetLimit("c", cap)) == Done(True, 6)
 
 
-def test_so_many_schedules_can_be_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_schedules_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCHEDULES_MAX", 1)
     play = Play()
     first = Schedule("a", b"", every_ms=1_000)
     assert play.one(SetSchedule("s1", first, 1)) == Done(True, 1)
-    assert_refused(play.one(SetSchedule("s2", first, 1)))
+    assert_rejected(play.one(SetSchedule("s2", first, 1)))
     assert play.one(SetSchedule("s1", Schedule("b", b"", every_ms=1_000), 1)) == Done(True, 3)
 
 
 def test_the_payload_of_a_schedule_is_bounded() -> None:
     most = limits.SCHEDULE_PAYLOAD_BYTES_MAX
     play = Play()
-    assert_refused(play.one(SetSchedule("s", Schedule("a", bytes(most + 1), every_ms=1_000), 1)))
+    assert_rejected(play.one(SetSchedule("s", Schedule("a", bytes(most + 1), every_ms=1_000), 1)))
     reply = play.one(SetSchedule("s", Schedule("a", bytes(most), every_ms=1_000), 1))
     assert reply == Done(True, 2)
 
@@ -148,16 +148,16 @@ def test_the_payload_of_a_schedule_is_bounded() -> None:
         Schedule("a", b"", every_ms=1_000, options=TaskOptions(depends_on=[task_id(1)])),
     ],
 )
-def test_a_schedule_that_makes_no_sense_is_refused(schedule: Schedule) -> None:
-    assert_refused(Play().one(SetSchedule("s", schedule, 1)))
+def test_invalid_schedule_is_rejected(schedule: Schedule) -> None:
+    assert_rejected(Play().one(SetSchedule("s", schedule, 1)))
 
 
 @pytest.mark.parametrize(
     "options", [TaskOptions(check_queue="b"), TaskOptions(unique_ms=5)], ids=["check", "unique"]
 )
-def test_options_that_make_no_sense_are_refused(options: TaskOptions) -> None:
+def test_inconsistent_options_are_rejected(options: TaskOptions) -> None:
     play = Play()
-    assert_refused(play.one(Enqueue("a", [NewTask(task_id(1), b"", options=options)])))
+    assert_rejected(play.one(Enqueue("a", [NewTask(task_id(1), b"", options=options)])))
 
 
 def test_a_start_may_be_as_far_away_as_the_longest_delay() -> None:
@@ -167,22 +167,21 @@ def test_a_start_may_be_as_far_away_as_the_longest_delay() -> None:
     for number, options in ((1, None), (3, TaskOptions(order_key="k"))):
         fine = NewTask(task_id(number), b"", not_before_at_ms=last_at_ms, options=options)
         far = NewTask(task_id(number + 1), b"", not_before_at_ms=last_at_ms + 1, options=options)
-        assert_refused(play.one(Enqueue("a", [far])))
+        assert_rejected(play.one(Enqueue("a", [far])))
         assert isinstance(play.one(Enqueue("a", [fine])), Enqueued)
         assert play.state(fine.id) is TaskState.SCHEDULED
 
 
-def test_an_edit_with_two_instants_is_refused() -> None:
+def test_edit_with_both_a_delay_and_a_timestamp_is_rejected() -> None:
     play = Play()
     play.apply(Enqueue("a", [new(1)]))
     before = play.machine.state_hash
-    assert_refused(play.one(Edit(task_id(1), delay_ms=1, not_before_at_ms=1)))
+    assert_rejected(play.one(Edit(task_id(1), delay_ms=1, not_before_at_ms=1)))
     assert play.machine.state_hash == before
 
 
-def test_queues_that_are_only_named_count_like_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A check queue comes into being later, a target of a move or a setting now: none is a way
-    around the bound."""
+def test_indirectly_created_queues_count_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither a check queue, nor the target of a move, nor a setting can bypass the limit."""
     monkeypatch.setattr(limits, "QUEUES_MAX", 2)
     play = Play()
     play.apply(Enqueue("a", [new(1)]))
@@ -191,16 +190,18 @@ def test_queues_that_are_only_named_count_like_others(monkeypatch: pytest.Monkey
         play.one(Enqueue("a", [NewTask(task_id(2), b"", options=prepared)])), Enqueued
     )
     other = TaskOptions(confirm_within_ms=1, check_queue="other")
-    assert_refused(play.one(Enqueue("a", [NewTask(task_id(3), b"", options=other)])))
-    assert_refused(play.one(SetQueue("b", QueueChanges(paused=True))))
-    assert_refused(play.one(Sweep(SweepAction.MOVE, ALL, to_queue="b")))
-    assert_refused(play.one(EnqueueParts([EnqueuePart("a", [new(4)]), EnqueuePart("b", [new(5)])])))
+    assert_rejected(play.one(Enqueue("a", [NewTask(task_id(3), b"", options=other)])))
+    assert_rejected(play.one(SetQueue("b", QueueChanges(paused=True))))
+    assert_rejected(play.one(Sweep(SweepAction.MOVE, ALL, to_queue="b")))
+    assert_rejected(
+        play.one(EnqueueParts([EnqueuePart("a", [new(4)]), EnqueuePart("b", [new(5)])]))
+    )
     assert play.machine.task(task_id(4)) is None
     play.apply(wall_ms=1)
     assert play.machine.queues() == ["a", "check"]
 
 
-def test_a_sweep_looks_at_and_changes_so_many_and_says_where_to_go_on(
+def test_bulk_action_is_bounded_and_returns_a_cursor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "TASKS_LOOKED_AT_MAX", 4)
@@ -219,18 +220,18 @@ def test_a_sweep_looks_at_and_changes_so_many_and_says_where_to_go_on(
     assert play.machine.queue("a").counts["cancelled"] == 5
 
 
-def test_a_sweep_leaves_those_alone_that_came_after_it_began() -> None:
+def test_bulk_action_ignores_tasks_enqueued_after_it_started() -> None:
     play = Play()
     play.apply(Enqueue("a", [new(each) for each in range(3)]))
-    begun = play.one(Sweep(SweepAction.CANCEL, ALL, tasks_max=1))
-    assert isinstance(begun, Swept) and begun.next_after is not None
+    first_page = play.one(Sweep(SweepAction.CANCEL, ALL, tasks_max=1))
+    assert isinstance(first_page, Swept) and first_page.next_after is not None
     play.apply(Enqueue("a", [new(9)]))
-    play.apply(Sweep(SweepAction.CANCEL, ALL, begun.next_after, begun.until))
+    play.apply(Sweep(SweepAction.CANCEL, ALL, first_page.next_after, first_page.until))
     assert play.state(task_id(9)) is TaskState.READY
     assert play.machine.queue("a").counts["cancelled"] == 3
 
 
-def test_a_page_of_tasks_says_where_the_next_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_of_tasks_returns_a_cursor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TASKS_LOOKED_AT_MAX", 4)
     play = Play()
     play.apply(Enqueue("a", [new(each) for each in range(10)]))

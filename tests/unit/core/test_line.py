@@ -1,10 +1,10 @@
-"""Lines and instants in compact form, against lists."""
+"""Ready lines and start timers, compared with lists."""
 
 from random import Random
 
 import pytest
 
-from raftq.core.queues.line import Line
+from raftq.core.queues.line import ReadyLine
 from raftq.core.queues.timers import StartTimers
 from raftq.core.tasks.id_table import SEQUENCE_MAX
 
@@ -23,7 +23,7 @@ class ListedLine:
         (self.returned if sequence in self.returned else self.waiting).remove(sequence)
 
 
-def _assert_equal(line: Line, model: ListedLine) -> None:
+def _assert_equal(line: ReadyLine, model: ListedLine) -> None:
     assert line.returned() == sorted(model.returned)
     assert list(line.waiting()) == model.waiting
     assert list(line) == model.all()
@@ -32,8 +32,8 @@ def _assert_equal(line: Line, model: ListedLine) -> None:
 
 @pytest.mark.parametrize("removing", [0, 1, 4, 12])
 @pytest.mark.parametrize("seed", range(6))
-def test_a_line_gives_out_what_is_in_it_and_what_came_back_first(seed: int, removing: int) -> None:
-    random, line, model = Random(seed), Line(), ListedLine()
+def test_line_yields_all_its_tasks_with_returned_ones_first(seed: int, removing: int) -> None:
+    random, line, model = Random(seed), ReadyLine(), ListedLine()
     gone: list[int] = []
     sequence = 1
     for step in range(4_000):
@@ -48,7 +48,7 @@ def test_a_line_gives_out_what_is_in_it_and_what_came_back_first(seed: int, remo
                 back = gone.pop(random.randrange(len(gone)))
                 line.put_back(back)
                 model.returned.append(back)
-            case 3 if gone:  # Also one that was taken out of the middle before.
+            case 3 if gone:  # This may be a task that was removed from the middle.
                 again = gone.pop(random.randrange(len(gone)))
                 line.append(again, 1)
                 model.waiting.append(again)
@@ -70,10 +70,10 @@ def test_a_line_gives_out_what_is_in_it_and_what_came_back_first(seed: int, remo
 
 
 @pytest.mark.parametrize("ways", [("append",), ("put_back",), ("append", "put_back")])
-def test_a_task_that_goes_and_comes_again_and_again_has_its_newest_place(
+def test_task_that_is_removed_and_appended_repeatedly_has_its_newest_position(
     ways: tuple[str, ...],
 ) -> None:
-    random, line, model = Random(3), Line(), ListedLine()
+    random, line, model = Random(3), ReadyLine(), ListedLine()
     for _ in range(3_000):
         sequence = random.randrange(1, 12)
         if sequence in model.all():
@@ -90,25 +90,25 @@ def test_a_task_that_goes_and_comes_again_and_again_has_its_newest_place(
 
 
 @pytest.mark.parametrize("count", [65_535, 65_536, 200_000])
-def test_a_run_longer_than_one_number_tells_loses_nothing(count: int) -> None:
-    line = Line()
+def test_run_too_long_for_one_packed_number_loses_no_task(count: int) -> None:
+    line = ReadyLine()
     line.append(1, 1)
     line.append(5, count)
     line.append(5 + count, 3)
     assert list(line.waiting()) == [1, *range(5, 5 + count + 3)]
 
 
-def _numbers_held(line: Line) -> int:
+def _numbers_held(line: ReadyLine) -> int:
     """Return how many numbers it holds in all."""
-    marks = line._marks or {}  # pyright: ignore[reportPrivateUsage]
+    marks = line._removed or {}  # pyright: ignore[reportPrivateUsage]
     returned = line._returned  # pyright: ignore[reportPrivateUsage]
     blocks = line._blocks  # pyright: ignore[reportPrivateUsage]
-    came_back = 0 if returned is None else len(returned.heap) + len(returned.members)
-    return sum(map(len, blocks)) + len(marks) + came_back
+    is_returned = 0 if returned is None else len(returned.heap) + len(returned.members)
+    return sum(map(len, blocks)) + len(marks) + is_returned
 
 
 def test_a_line_of_a_million_consecutive_sequences_holds_a_few_numbers() -> None:
-    line = Line()
+    line = ReadyLine()
     line.append(2_000_000, 1)
     for first in range(1, 1_000_000, 100):
         line.append(first, 100)
@@ -116,8 +116,8 @@ def test_a_line_of_a_million_consecutive_sequences_holds_a_few_numbers() -> None
     assert list(line.waiting()) == [2_000_000, *range(1, 1_000_001)]
 
 
-def test_a_line_that_is_used_up_holds_nothing() -> None:
-    line = Line()
+def test_drained_line_holds_no_memory() -> None:
+    line = ReadyLine()
     for sequence in range(1, 20_000, 2):
         line.append(sequence, 1)
     for sequence in range(1, 20_000, 2):
@@ -127,15 +127,15 @@ def test_a_line_that_is_used_up_holds_nothing() -> None:
 
 @pytest.mark.parametrize("add", ["append", "put_back"])
 @pytest.mark.parametrize("goes", ["removed", "taken", "both"])
-def test_what_a_line_holds_follows_what_is_in_it(add: str, goes: str) -> None:
-    random, line = Random(1), Line()
+def test_memory_is_proportional_to_the_contents(add: str, goes: str) -> None:
+    random, line = Random(1), ReadyLine()
     for sequence in range(1, 20_000):
         if add == "append":
             line.append(sequence, 1)
         else:
             line.put_back(sequence)
     live = list(range(1, 20_000))
-    if goes == "both":  # The marks are behind all that is taken.
+    if goes == "both":  # The removed tasks come after all that are popped.
         for sequence in live[10_000:]:
             line.remove(sequence)
         del live[10_000:]
@@ -150,14 +150,14 @@ def test_what_a_line_holds_follows_what_is_in_it(add: str, goes: str) -> None:
     assert _numbers_held(line) == 0
 
 
-def test_removing_what_is_not_in_line_is_a_bug() -> None:
-    line = Line()
+def test_removing_an_absent_task_fails_an_assertion() -> None:
+    line = ReadyLine()
     with pytest.raises(AssertionError, match="task 7 is not in line"):
         line.remove(7)
 
 
-def test_the_last_sequence_fits_into_a_line_and_into_the_starts() -> None:
-    line, starts = Line(), StartTimers()
+def test_highest_sequence_number_fits_into_a_line_and_the_start_timers() -> None:
+    line, starts = ReadyLine(), StartTimers()
     line.append(1, 1)
     line.append(SEQUENCE_MAX, 1)
     starts.add(2**53, SEQUENCE_MAX)
@@ -165,7 +165,7 @@ def test_the_last_sequence_fits_into_a_line_and_into_the_starts() -> None:
     assert line.pop() == starts.pop_due(2**53) == SEQUENCE_MAX
 
 
-def test_tasks_start_by_instant_and_then_by_sequence() -> None:
+def test_tasks_start_by_time_and_then_by_sequence_number() -> None:
     random, starts = Random(5), StartTimers()
     entries = [(random.randrange(50), sequence) for sequence in range(1, 500)]
     for at_ms, sequence in random.sample(entries, len(entries)):
@@ -179,7 +179,7 @@ def test_tasks_start_by_instant_and_then_by_sequence() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_task_taken_out_of_the_starts_does_not_start(seed: int) -> None:
+def test_task_removed_from_the_start_timers_does_not_start(seed: int) -> None:
     random, starts = Random(seed), StartTimers()
     entries: set[tuple[int, int]] = set()
     for _ in range(6_000):
@@ -199,7 +199,7 @@ def test_a_task_taken_out_of_the_starts_does_not_start(seed: int) -> None:
     assert sorted(starts) == sorted(sequence for _, sequence in entries)
 
 
-def test_a_cancelled_start_is_not_held_until_its_instant() -> None:
+def test_cancelled_start_timer_is_freed_before_it_is_due() -> None:
     starts = StartTimers()
     for sequence in range(1, 20_001):
         starts.add(1_000 + sequence, sequence)

@@ -14,10 +14,10 @@ from raftq.core.machine import Machine
 from raftq.core.tasks.names import Names
 from raftq.protocol import limits
 from raftq.protocol.commands import Cancel, Enqueue, SetQueue, Sweep
-from raftq.protocol.entries import EntryMark, encode_entry
 from raftq.protocol.fields import SweepAction, TaskState
 from raftq.protocol.options import NewTask, QueueChanges, TaskFilter, TaskOptions
 from raftq.protocol.replies import NameStatus
+from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
 
 
 def call(name, **extras):
@@ -55,11 +55,11 @@ def test_a_task_keeps_its_name_to_the_end_and_through_snapshots(payload, given_n
 
 
 @given(st.binary(max_size=12))
-def test_no_payload_that_begins_like_a_call_is_refused(rest):
+def test_no_payload_that_starts_like_a_call_is_rejected(rest):
     assert Driver().enqueue(1, payload=b"\x95\x01" + rest).tasks[0].created
 
 
-def test_runs_failures_and_times_are_counted_by_name():
+def test_attempts_failures_and_times_are_counted_by_name():
     driver = Driver()
     driver.enqueue(1, 2, payload=call("invoice"), attempts_max=1)
     driver.pass_wall_ms(100)
@@ -75,7 +75,7 @@ def test_runs_failures_and_times_are_counted_by_name():
     assert driver.machine.names()[0].dead == 0
 
 
-def test_events_tell_the_name_of_each_task():
+def test_events_include_the_name_of_each_task():
     tasks = [NewTask(task_id(n), call(f"f{n}"), delay_ms=int(n == 2)) for n in (1, 2, 3, 4)]
     events = Driver().apply(Enqueue("q", tasks)).events
     assert [[each.name for each in event.labels] for event in events] == [
@@ -85,7 +85,7 @@ def test_events_tell_the_name_of_each_task():
     ]
 
 
-def test_names_without_unfinished_tasks_make_room_alike_after_a_snapshot(monkeypatch):
+def test_idle_names_are_evicted_identically_after_a_snapshot(monkeypatch):
     monkeypatch.setattr(limits, "TASK_NAMES_MAX", 2)
     hashes = []
     for restarts in (False, True):
@@ -96,20 +96,20 @@ def test_names_without_unfinished_tasks_make_room_alike_after_a_snapshot(monkeyp
             driver.enqueue(number, payload=call(name))
             if restarts:
                 driver.machine = Machine.load(driver.machine.dump())
-        assert names_of(driver.machine) == ["a", "b", None, "d"]
+        assert names_of(driver.machine) == ["a", "b", "c", "d"]
         assert [each.name for each in driver.machine.names()] == ["b", "d"]
         hashes.append(driver.hashes())
     assert hashes[0] == hashes[1]
 
 
-def test_names_begin_with_the_entries_that_all_nodes_know_and_first_answers_stay():
+def test_names_start_with_their_entry_version_and_stored_responses_survive_the_upgrade():
     machine, answers = Machine(), []
     for index, version in enumerate((3, 4), 1):
         commands = [
             SetQueue("q", QueueChanges(paused=True)),
             Enqueue("q", [NewTask(task_id(index), call("f"))]),
         ]
-        raw = encode_entry(version, 0, 0, commands, [EntryMark(0, task_id(9), index - 1)])
+        raw = encode_entry(version, 0, 0, commands, [EntryIdempotencyKey(0, task_id(9), index - 1)])
         answers.append(machine.apply(raw, index).replies[0])
     assert names_of(machine) == [None, "f"]
     assert answers[0] == answers[1]
@@ -144,7 +144,7 @@ def test_pages_of_the_newest_are_the_list_backwards(monkeypatch, states):
     assert listed == [n for n in range(2_100, 0, -1) if not states or driver.state(n) in states]
 
 
-def test_a_run_of_calls_is_counted_as_each_of_them_is_alone() -> None:
+def test_batch_of_calls_is_counted_like_individual_calls() -> None:
     calls = [
         b"\x94\x01\xa1f\x90\x80",
         b"\x94\x01\xa1f\x01",
@@ -158,5 +158,35 @@ def test_a_run_of_calls_is_counted_as_each_of_them_is_alone() -> None:
     tasks.append(NewTask(bytes(16), calls[0], options=TaskOptions(name="other")))
     for run in product(tasks, repeat=3):
         together, alone = Names(), Names()
-        assert together.count_new(run) == [alone.count_new([each])[0] for each in run]
+        assert together.count_new(run, {}) == [alone.count_new([each], {})[0] for each in run]
         assert together.rows() == alone.rows()
+
+
+@pytest.mark.parametrize("options", [None, TaskOptions(name="f"), TaskOptions(fair_key="k")])
+def test_a_task_keeps_its_name_while_all_numbers_are_in_use(monkeypatch, options):
+    monkeypatch.setattr(limits, "TASK_NAMES_MAX", 1)
+    hashes = []
+    for restarts in (False, True):
+        driver = Driver()
+        driver.enqueue(1, payload=call("busy"), queue="other")
+        tasks = [NewTask(task_id(number), call("f"), options=options) for number in (2, 3)]
+        driver.one(Enqueue("q", tasks))
+        driver.one(Cancel([task_id(1)]))
+        driver.enqueue(4, payload=call("f"), delay_ms=1_000)
+        if restarts:
+            driver.machine = Machine.load(driver.machine.dump())
+        assert names_of(driver.machine) == ["busy", "f", "f", "f"]
+        driver.pass_wall_ms(1_000)
+        for lease in driver.lease(3):
+            driver.ack(lease.token)
+        driver.enqueue(5, payload=call("f"))
+        assert [(each.name, each.enqueued) for each in driver.machine.names()] == [("f", 1)]
+        hashes.append(driver.hashes())
+    assert hashes[0] == hashes[1]
+
+
+def test_entries_of_version_5_drop_a_name_that_gets_no_number(monkeypatch):
+    monkeypatch.setattr(limits, "TASK_NAMES_MAX", 1)
+    machine, tasks = Machine(), [NewTask(task_id(n), call(f"f{n}")) for n in (1, 2)]
+    machine.apply(encode_entry(5, 0, 0, [Enqueue("q", tasks)]), 1)
+    assert names_of(machine) == ["f1", None]

@@ -1,4 +1,4 @@
-"""A state that becomes the beginning of another cluster: nothing that was granted before counts."""
+"""Starting a new cluster from a restored state voids all old leases."""
 
 import pytest
 from tests.support.machines import Driver, task_id
@@ -15,7 +15,7 @@ NEW = "00000000000000000000000000000007"
 
 
 def renewed(driver: Driver, cluster_id: str = NEW) -> Driver:
-    """Return a driver whose machine begins another cluster with the state of the first."""
+    """Return a driver for a new cluster that starts from the given state."""
     machine = Machine.load(driver.machine.dump())
     machine.begin_new_cluster(cluster_id)
     machine.check_invariants()
@@ -24,7 +24,7 @@ def renewed(driver: Driver, cluster_id: str = NEW) -> Driver:
     return Driver(loaded)
 
 
-def test_the_state_hash_stays_and_the_cluster_is_another() -> None:
+def test_state_hash_stays_and_cluster_id_changes() -> None:
     old = varied()
     new = Machine.load(old.machine.dump())
     new.begin_new_cluster(NEW)
@@ -46,12 +46,12 @@ def test_a_worker_of_the_old_cluster_changes_nothing(is_loaded: bool) -> None:
     for token in range(1, 20):
         for settle in (new.ack, new.fail, new.requeue, new.extend):
             settled = settle(token)
-            is_told_again = settled.state not in (None, TaskState.LEASED)
-            assert is_told_again or settled.error_code == "lease_lost", (settle, token)
+            is_replayed = settled.state not in (None, TaskState.LEASED)
+            assert is_replayed or settled.error_code == "lease_lost", (settle, token)
     assert new.hashes() == before
 
 
-def test_held_tasks_are_ready_again_first_and_burn_no_attempt() -> None:
+def test_leased_tasks_return_to_the_front_without_using_an_attempt() -> None:
     driver = Driver()
     driver.enqueue(1, 2, 3, 4)
     driver.lease(3)
@@ -65,7 +65,7 @@ def test_held_tasks_are_ready_again_first_and_burn_no_attempt() -> None:
     assert new.machine.queue("q").counts["ready"] == 4, "the new leases run out as any"
 
 
-def test_tokens_go_on_far_beyond_those_of_the_old_cluster() -> None:
+def test_tokens_continue_far_above_those_of_the_old_cluster() -> None:
     driver = Driver()
     driver.enqueue(1, 2)
     (held,) = driver.lease()
@@ -83,7 +83,7 @@ def test_two_clusters_of_one_backup_grant_different_tokens() -> None:
     assert len(one) == len(two) == 29 and not one & two
 
 
-def test_who_waits_for_a_held_task_is_told_when_its_queue_has_a_token() -> None:
+def test_queue_with_voided_leases_is_woken_when_its_rate_has_a_token() -> None:
     driver = Driver()
     driver.one(SetQueue("q", QueueChanges(rate=Rate(1, 60_000))))
     driver.enqueue(1)
@@ -113,7 +113,7 @@ def test_the_new_cluster_is_not_founded_again() -> None:
 
 
 @pytest.mark.parametrize("number", [10, 20, 24, 30, 40])
-def test_what_is_known_of_a_task_stays(number: int) -> None:
+def test_task_details_are_preserved(number: int) -> None:
     old, new = varied(), renewed(varied())
     before, after = old.machine.task(task_id(number)), new.machine.task(task_id(number))
     assert before is not None and after is not None

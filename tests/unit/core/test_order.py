@@ -1,4 +1,4 @@
-"""In which order tasks are given out."""
+"""The order in which tasks are leased."""
 
 import pytest
 from tests.support.machines import LEASE_MS, Driver, task_id
@@ -37,7 +37,7 @@ def test_a_failed_task_goes_to_the_back(driver: Driver) -> None:
     assert driver.lease_numbers(3) == [2, 3, 1]
 
 
-def test_a_task_given_back_goes_to_the_front(driver: Driver) -> None:
+def test_requeued_task_goes_to_the_front(driver: Driver) -> None:
     driver.enqueue(1, 2, 3)
     driver.requeue(driver.lease()[0].token)
     assert driver.lease_numbers(3) == [1, 2, 3]
@@ -57,7 +57,7 @@ def test_the_tasks_of_a_dead_worker_come_back_in_their_order(driver: Driver) -> 
     assert driver.lease_numbers(4) == [1, 2, 3, 4]
 
 
-def test_tasks_whose_leases_run_out_one_after_the_other_keep_their_order(driver: Driver) -> None:
+def test_tasks_whose_leases_expire_one_after_another_keep_their_order(driver: Driver) -> None:
     driver.enqueue(1, 2, 3)
     driver.lease(1, lease_ms=1_000)
     driver.lease(1, lease_ms=2_000)
@@ -66,14 +66,14 @@ def test_tasks_whose_leases_run_out_one_after_the_other_keep_their_order(driver:
     assert driver.lease_numbers(3) == [1, 2, 3]
 
 
-def test_a_batch_given_back_keeps_its_order(driver: Driver) -> None:
+def test_requeued_batch_keeps_its_order(driver: Driver) -> None:
     driver.enqueue(1, 2, 3, 4)
     tokens = [lease.token for lease in driver.lease(3)]
     driver.one(Requeue([RequeueItem(token) for token in tokens]))
     assert driver.lease_numbers(4) == [1, 2, 3, 4]
 
 
-def test_a_task_that_came_back_stays_behind_higher_priorities(driver: Driver) -> None:
+def test_returned_task_stays_behind_higher_priorities(driver: Driver) -> None:
     driver.enqueue(1, priority=5)
     driver.requeue(driver.lease()[0].token)
     driver.enqueue(2, priority=4)
@@ -87,7 +87,7 @@ def test_a_batch_of_failures_goes_to_the_back_in_the_order_of_the_reports(driver
     assert driver.lease_numbers(3) == [3, 2, 1]
 
 
-def test_scheduled_tasks_start_in_the_order_of_their_instants(driver: Driver) -> None:
+def test_scheduled_tasks_start_in_order_of_their_start_times(driver: Driver) -> None:
     driver.enqueue(1, delay_ms=300)
     driver.enqueue(2, delay_ms=100)
     driver.enqueue(3, delay_ms=100)
@@ -95,7 +95,7 @@ def test_scheduled_tasks_start_in_the_order_of_their_instants(driver: Driver) ->
     assert driver.lease_numbers(3) == [2, 3, 1]
 
 
-def test_a_task_that_becomes_ready_later_stands_behind_those_that_wait(driver: Driver) -> None:
+def test_task_that_becomes_ready_later_goes_behind_waiting_tasks(driver: Driver) -> None:
     driver.enqueue(1, delay_ms=100)
     driver.enqueue(2)
     driver.pass_wall_ms(100)

@@ -1,4 +1,4 @@
-"""How long finished tasks are remembered."""
+"""The retention of finished tasks."""
 
 import pytest
 from tests.support.machines import Driver, task_id
@@ -19,7 +19,7 @@ def known(driver: Driver, *numbers: int) -> list[int]:
     return [number for number in numbers if driver.state(number) is not None]
 
 
-def test_an_outcome_is_forgotten_at_its_age_and_not_before(driver: Driver) -> None:
+def test_outcome_is_evicted_exactly_when_its_retention_ends(driver: Driver) -> None:
     driver.run(1)
     driver.pass_wall_ms(limits.RESULT_RETENTION_MS - 1)
     assert driver.state(1) is TaskState.DONE
@@ -27,7 +27,7 @@ def test_an_outcome_is_forgotten_at_its_age_and_not_before(driver: Driver) -> No
     assert driver.state(1) is None
 
 
-def test_over_the_number_the_oldest_outcomes_are_forgotten(
+def test_count_limit_evicts_the_oldest_outcomes(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "RESULTS_KEPT_MAX", 2)
@@ -36,7 +36,7 @@ def test_over_the_number_the_oldest_outcomes_are_forgotten(
     assert known(driver, 1, 2, 3, 4) == [3, 4]
 
 
-def test_while_their_calls_may_be_repeated_no_number_of_others_makes_outcomes_forgotten(
+def test_count_limit_does_not_evict_outcomes_within_the_retry_window(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "RESULTS_KEPT_MAX", 2)
@@ -46,7 +46,7 @@ def test_while_their_calls_may_be_repeated_no_number_of_others_makes_outcomes_fo
     assert [task.created for task in driver.enqueue(1).tasks] == [False]
 
 
-def test_over_the_bytes_the_oldest_results_are_forgotten(
+def test_size_limit_evicts_the_oldest_results(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "RESULT_BYTES_KEPT_MAX", 10)
@@ -67,14 +67,14 @@ def test_recorded_errors_of_done_tasks_count_as_bytes_kept(
     assert known(driver, 1, 2, 3) == [2, 3]
 
 
-def test_forgetting_gives_the_bytes_free(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eviction_frees_the_counted_bytes(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RESULT_BYTES_KEPT_MAX", 10)
     driver.run(*range(1, 20), result=b"12345")
     driver.apply()
     assert known(driver, *range(1, 20)) == [18, 19]
 
 
-def test_an_ack_repeated_after_forgetting_is_lost_and_revives_nothing(driver: Driver) -> None:
+def test_ack_retried_after_eviction_is_rejected_and_revives_nothing(driver: Driver) -> None:
     driver.enqueue(1)
     token = driver.lease()[0].token
     driver.ack(token)
@@ -83,7 +83,7 @@ def test_an_ack_repeated_after_forgetting_is_lost_and_revives_nothing(driver: Dr
     assert driver.state(1) is None
 
 
-def test_forgotten_tasks_stay_counted(driver: Driver) -> None:
+def test_evicted_tasks_stay_counted(driver: Driver) -> None:
     driver.run(1, 2)
     driver.pass_wall_ms(limits.RESULT_RETENTION_MS)
     status = driver.machine.queue("q")
@@ -113,7 +113,7 @@ def test_a_finished_task_keeps_its_history(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("is_of_queue", [False, True], ids=["task", "queue"])
-def test_an_outcome_is_kept_as_long_as_calls_are_repeated_however_short_its_time_is(
+def test_outcome_outlives_the_retry_window_however_short_its_ttl(
     driver: Driver, is_of_queue: bool
 ) -> None:
     new = NewTask(task_id(1), b"payload", options=TaskOptions(result_ttl_ms=1))

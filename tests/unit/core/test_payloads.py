@@ -1,4 +1,4 @@
-"""Payloads are elsewhere: kept, found by those who answer, and dropped."""
+"""The payload store: payloads are stored, read for responses, and dropped."""
 
 import pytest
 from tests.support.machines import LEASE_MS, Driver, task_id
@@ -13,7 +13,7 @@ from raftq.protocol.replies import Leased
 
 
 class Watched(PayloadsInMemory):
-    """Counts what is asked, and returns something else if a test says so."""
+    """A payload store that records reads, and returns wrong bytes on demand."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -59,7 +59,7 @@ def test_a_done_task_drops_its_payload_and_a_dead_one_keeps_it(
     assert len(payloads) == 1 and payloads.payload(2, task_id(2), 0) == b"payload"
 
 
-def test_what_one_entry_leases_and_finishes_can_still_be_answered(
+def test_payload_is_readable_for_a_task_leased_and_finished_in_one_entry(
     driver: Driver, payloads: Watched
 ) -> None:
     driver.enqueue(1)
@@ -79,7 +79,7 @@ def test_tasks_that_existed_already_are_kept_once(driver: Driver, payloads: Watc
 
 
 @pytest.mark.parametrize("other", [b"paYload", b"", b"payload "])
-def test_a_payload_that_is_not_what_was_enqueued_reaches_nobody(
+def test_corrupt_payload_is_never_delivered(
     driver: Driver, payloads: Watched, other: bytes
 ) -> None:
     driver.enqueue(1)
@@ -88,7 +88,7 @@ def test_a_payload_that_is_not_what_was_enqueued_reaches_nobody(
         driver.lease()
 
 
-def test_a_loaded_machine_has_its_payloads_where_it_was_told(driver: Driver) -> None:
+def test_load_restores_payloads_into_the_given_store(driver: Driver) -> None:
     driver.one(Enqueue("q", [NewTask(task_id(1), b"one"), NewTask(task_id(2), b"two")]))
     (lease,) = driver.lease()
     driver.ack(lease.token)

@@ -11,7 +11,7 @@ from raftq.protocol.options import QueueSettings
 
 
 class World:
-    """A queue and the instants at which its tasks became ready."""
+    """A queue and the times at which its tasks became ready."""
 
     def __init__(self, ageing_ms: int, weights: dict[str, int] | None = None) -> None:
         self.ready_at: dict[int, int] = {}
@@ -37,7 +37,7 @@ class World:
 
 
 def _restored(world: World) -> ReadyQueue:
-    """Return another queue, as a dump would make it."""
+    """Return a copy that is made as a dump and load would make it."""
     other = world.new_queue()
     for part in world.queue.parts():
         raw = msgspec.msgpack.encode(part)
@@ -78,7 +78,7 @@ class SlowQueue:
 @pytest.mark.parametrize("priorities", [1, 3, 10])
 @pytest.mark.parametrize("ageing_ms", [0, 1, 50, 10**9])
 @pytest.mark.parametrize("seed", range(2))
-def test_it_gives_out_as_the_slow_one_does(seed: int, ageing_ms: int, priorities: int) -> None:
+def test_order_matches_the_reference_model(seed: int, ageing_ms: int, priorities: int) -> None:
     random, world = Random(seed), World(ageing_ms)
     model, gone = SlowQueue(world), dict[int, int]()
     for sequence in range(1, 2_500):
@@ -158,7 +158,7 @@ def test_a_dump_keeps_the_order_of_fair_keys(seed: int, ageing_ms: int) -> None:
             order = list(queue)
             other = _restored(world)
             assert order == [other.pop() for _ in range(other.ready)]
-            # What comes next is treated alike, too.
+            # Later tasks are treated identically too.
             late = sequence + 10**6
             for each in (queue, other := _restored(world)):
                 world.ready_at[late] = sequence
@@ -193,7 +193,7 @@ def test_a_stream_of_high_priority_starves_nothing_beyond_the_bound() -> None:
     assert high == 9_001
 
 
-def test_only_tasks_of_several_priorities_cost_a_look_at_their_instants() -> None:
+def test_ready_times_are_read_only_with_several_priorities() -> None:
     world = World(1_000)
     for sequence in range(1, 101):
         world.add(sequence, 5, sequence)
@@ -212,7 +212,7 @@ def test_only_tasks_of_several_priorities_cost_a_look_at_their_instants() -> Non
     assert world.asked == asked
 
 
-def test_another_ageing_counts_at_once() -> None:
+def test_changed_ageing_applies_at_once() -> None:
     world = World(0)
     world.add(1, 9, 0)
     world.add(2, 0, 500)
@@ -263,7 +263,7 @@ def test_a_long_line_is_dumped_in_parts_of_bounded_length() -> None:
     assert list(_restored(world)) == list(range(1, 50_001))
 
 
-def test_a_dump_of_what_cannot_be_is_refused() -> None:
+def test_invalid_dump_is_rejected() -> None:
     for part in (LinePart(10, False, [1]), LinePart(5, False, [0]), LinePart(5, False, [2**60])):
         raw = msgspec.msgpack.encode(part)
         with pytest.raises(msgspec.ValidationError):
@@ -276,7 +276,7 @@ def test_taking_from_an_empty_queue_is_a_bug() -> None:
 
 
 @pytest.mark.parametrize("ageing_ms", [0, 1, 1_000])
-def test_ranks_of_what_is_given_out_never_go_back_while_nothing_comes(ageing_ms: int) -> None:
+def test_ranks_of_leased_tasks_never_decrease_without_new_tasks(ageing_ms: int) -> None:
     random, world = Random(2), World(ageing_ms)
     priority_of = dict[int, int]()
     for sequence in range(1, 500):

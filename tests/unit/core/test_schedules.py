@@ -1,4 +1,4 @@
-"""The store of schedules: what is set, what is due, and that each tick is judged once."""
+"""The schedule store: definitions, due ticks, and processing each tick once."""
 
 import tracemalloc
 
@@ -8,11 +8,12 @@ from msgspec import structs
 
 from raftq.core.machine import Machine
 from raftq.core.state.schedules import Schedules
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.commands import Command, FireSchedule, SetSchedule
-from raftq.protocol.entries import Entry
 from raftq.protocol.options import Schedule
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.entries import Entry
 
 MINUTELY = Schedule("q", b"m", every_ms=60_000)
 HOURLY = Schedule("q", b"h", cron="0 * * * *")
@@ -40,7 +41,7 @@ def test_schedule_waits_for_its_first_tick() -> None:
     assert (status.last_tick_at_ms, status.last_task) == (None, None)
 
 
-def test_setting_what_is_set_changes_nothing() -> None:
+def test_setting_the_same_schedule_changes_nothing() -> None:
     schedules = Schedules()
     schedules.set("a", MINUTELY, 1_000, 7)
     assert not schedules.set("a", MINUTELY, 5_000, 8)
@@ -57,7 +58,7 @@ def test_another_payload_gets_another_revision_and_keeps_the_tick() -> None:
     assert schedules.next_at_ms() == 1_000
 
 
-def test_other_times_begin_with_their_own_first_tick() -> None:
+def test_changed_timing_starts_with_its_own_first_tick() -> None:
     for other in (
         HOURLY,
         structs.replace(MINUTELY, every_ms=2_000),
@@ -69,7 +70,7 @@ def test_other_times_begin_with_their_own_first_tick() -> None:
         assert schedules.next_at_ms() == 5_000
 
 
-def test_replacing_keeps_what_was_counted() -> None:
+def test_replacing_a_schedule_keeps_its_counts() -> None:
     schedules = Schedules()
     schedules.set("a", MINUTELY, 1_000, 7)
     fire(schedules, tick("a", 7, 1_000, 2_000))
@@ -78,7 +79,7 @@ def test_replacing_keeps_what_was_counted() -> None:
     assert (status.runs, status.last_task, status.last_tick_at_ms) == (1, b"t" * 16, 1_000)
 
 
-def test_deleted_schedule_is_gone_and_begins_anew() -> None:
+def test_deleted_schedule_is_recreated_without_its_history() -> None:
     schedules = Schedules()
     schedules.set("a", MINUTELY, 1_000, 7)
     fire(schedules, tick("a", 7, 1_000, 2_000))
@@ -89,7 +90,7 @@ def test_deleted_schedule_is_gone_and_begins_anew() -> None:
     assert schedules.statuses("a")[0].runs == 0
 
 
-def test_paused_schedule_has_no_tick_and_goes_on_with_the_next_after_now() -> None:
+def test_paused_schedule_has_no_tick_and_resumes_with_the_next_after_now() -> None:
     schedules = Schedules()
     schedules.set("a", MINUTELY, 1_000, 7)
     schedules.set("a", structs.replace(MINUTELY, paused=True), 2_000, 8)
@@ -99,7 +100,7 @@ def test_paused_schedule_has_no_tick_and_goes_on_with_the_next_after_now() -> No
     assert schedules.next_at_ms() == 9_000
 
 
-def test_schedules_are_told_by_name() -> None:
+def test_schedules_are_listed_by_name() -> None:
     schedules = Schedules()
     for name in ("b", "c", "a"):
         schedules.set(name, MINUTELY, 1_000, 7)
@@ -110,7 +111,7 @@ def test_schedules_are_told_by_name() -> None:
 # ---------------------------------------------------------------- ticks
 
 
-def test_tick_is_judged_once_whoever_proposes_it_how_often() -> None:
+def test_tick_is_processed_once_however_often_it_is_proposed() -> None:
     schedules = Schedules()
     schedules.set("a", MINUTELY, 1_000, 7)
     assert fire(schedules, tick("a", 7, 1_000, 61_000))
@@ -120,7 +121,7 @@ def test_tick_is_judged_once_whoever_proposes_it_how_often() -> None:
     assert (status.runs, status.skipped, status.next_at_ms) == (1, 0, 61_000)
 
 
-def test_tick_of_an_older_definition_is_refused() -> None:
+def test_tick_of_an_older_revision_is_rejected() -> None:
     schedules = Schedules()
     schedules.set("a", MINUTELY, 1_000, 7)
     schedules.set("a", structs.replace(MINUTELY, payload=b"new"), 1_000, 8)
@@ -128,7 +129,7 @@ def test_tick_of_an_older_definition_is_refused() -> None:
     assert fire(schedules, tick("a", 8, 1_000, 61_000))
 
 
-def test_tick_that_is_not_waited_for_is_refused() -> None:
+def test_unexpected_tick_is_rejected() -> None:
     schedules = Schedules()
     assert not fire(schedules, tick("a", 7, 1_000, 2_000))
     schedules.set("a", MINUTELY, 1_000, 7)
@@ -136,7 +137,7 @@ def test_tick_that_is_not_waited_for_is_refused() -> None:
         assert not fire(schedules, tick("a", 7, at_ms, 2_000))
 
 
-def test_tick_that_leads_back_is_refused() -> None:
+def test_tick_whose_successor_is_not_later_is_rejected() -> None:
     schedules = Schedules()
     schedules.set("a", MINUTELY, 1_000, 7)
     assert not fire(schedules, tick("a", 7, 1_000, 1_000))
@@ -151,7 +152,7 @@ def test_schedule_without_a_further_tick_waits_for_nothing() -> None:
     assert not fire(schedules, tick("a", 7, 0, 0))
 
 
-def test_ticks_left_out_are_counted_with_those_between() -> None:
+def test_skipped_count_includes_missed_ticks() -> None:
     schedules = Schedules()
     schedules.set("a", MINUTELY, 1_000, 7)
     fire(schedules, tick("a", 7, 1_000, 61_000))
@@ -161,7 +162,7 @@ def test_ticks_left_out_are_counted_with_those_between() -> None:
     assert (status.last_tick_at_ms, status.last_task) == (61_000, b"t" * 16)
 
 
-def test_due_schedules_are_told_in_the_order_of_their_ticks_and_stay() -> None:
+def test_due_schedules_are_returned_in_tick_order_and_not_removed() -> None:
     schedules = Schedules()
     for name, at_ms in (("late", 3_000), ("b", 2_000), ("a", 1_000), ("c", 2_000)):
         schedules.set(name, MINUTELY, at_ms, 7)
@@ -200,14 +201,14 @@ _STEPS = st.lists(
 
 
 @given(_STEPS)
-def test_earliest_tick_is_the_least_of_all_whatever_was_done(
+def test_next_tick_is_the_earliest_after_any_changes(
     steps: list[tuple[str, str, int, bool]],
 ) -> None:
     schedules = Schedules()
     waiting: dict[str, int] = {}
     for index, (what, name, number, flag) in enumerate(steps, 1):
         if what == "set":
-            # Each definition is another one, so that the given tick counts.
+            # Every definition differs from the previous one, so the given tick applies.
             schedule = Schedule("q", b"", every_ms=1_000 + index, paused=flag)
             assert schedules.set(name, schedule, number, index)
             waiting[name] = 0 if flag else number
@@ -223,12 +224,13 @@ def test_earliest_tick_is_the_least_of_all_whatever_was_done(
         assert [each.next_at_ms for each in schedules.due(10**6)] == expected
 
 
-def test_schedules_that_tick_and_change_for_long_leave_nothing_behind() -> None:
+def test_long_running_schedules_leak_no_timers() -> None:
     schedules = Schedules()
     tracemalloc.start()
     try:
         for index in range(1, 10_000):
-            # Each is sooner than the one before, which therefore stays behind it in the heap.
+            # Each tick is earlier than the previous one, whose obsolete entry therefore stays in
+            # the heap.
             far = structs.replace(MINUTELY, every_ms=1_000 + index)
             schedules.set("far", far, 10**9 - index, index)
             schedules.set("near", structs.replace(HOURLY, payload=b"%d" % index), 5, index)

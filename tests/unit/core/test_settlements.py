@@ -1,4 +1,4 @@
-"""Ending and prolonging leases: every kind of report with every kind of token."""
+"""Settling and extending leases: every kind of request with every kind of token."""
 
 from collections.abc import Callable
 
@@ -47,7 +47,7 @@ def test_a_current_token_is_accepted(driver: Driver, report: str) -> None:
 
 @every_report
 @pytest.mark.parametrize("settled_by", ["ack", "fail", "requeue"])
-def test_a_repeated_report_is_answered_alike_and_another_kind_is_lost(
+def test_retried_settlement_gets_the_same_response_and_another_kind_gets_lease_lost(
     driver: Driver, report: str, settled_by: str
 ) -> None:
     token = leased(driver)
@@ -68,14 +68,14 @@ def test_a_superseded_token_changes_nothing(driver: Driver, report: str, ended_b
         REPORTS[ended_by](driver, token)
     assert driver.lease()[0].token > token
     before = driver.hashes()
-    is_repeated = report == ended_by  # The same report again: it hears what it heard.
+    is_repeated = report == ended_by  # A retry gets the original response.
     expected = SettledTask(TaskState.READY) if is_repeated else LOST
     assert REPORTS[report](driver, token) == expected
     assert driver.hashes() == before
 
 
 @every_report
-def test_a_token_that_ran_out_changes_nothing_even_while_nobody_has_the_task(
+def test_expired_token_changes_nothing_even_while_the_task_is_not_leased(
     driver: Driver, report: str
 ) -> None:
     token = leased(driver)
@@ -97,7 +97,7 @@ def test_a_token_that_was_never_granted_changes_nothing(
 
 
 @every_report
-def test_a_token_of_a_forgotten_task_changes_nothing(driver: Driver, report: str) -> None:
+def test_token_of_an_evicted_task_changes_nothing(driver: Driver, report: str) -> None:
     token = leased(driver)
     driver.ack(token)
     driver.forget()
@@ -117,7 +117,7 @@ def test_an_old_token_does_not_touch_a_new_task_of_the_same_id(driver: Driver, r
     assert driver.hashes() == before
 
 
-def test_a_repeated_ack_says_done_and_keeps_the_first_result(driver: Driver) -> None:
+def test_retried_ack_returns_done_and_keeps_the_first_result(driver: Driver) -> None:
     token = leased(driver)
     driver.ack(token, b"first")
     assert driver.ack(token, b"second") == SettledTask(TaskState.DONE)
@@ -125,7 +125,7 @@ def test_a_repeated_ack_says_done_and_keeps_the_first_result(driver: Driver) -> 
     assert status is not None and status.result == b"first"
 
 
-def test_an_empty_result_is_not_no_result(driver: Driver) -> None:
+def test_empty_result_differs_from_no_result(driver: Driver) -> None:
     driver.run(1, result=b"")
     driver.run(2)
     with_result, without = (driver.machine.task(task_id(number)) for number in (1, 2))
@@ -148,7 +148,7 @@ def test_a_task_that_fails_too_often_is_dead_with_its_reasons(driver: Driver) ->
     assert driver.fail(tokens[0]) == SettledTask(TaskState.READY)
 
 
-def test_a_repeated_fail_is_counted_once(driver: Driver) -> None:
+def test_retried_fail_is_counted_once(driver: Driver) -> None:
     token = leased(driver)
     driver.fail(token)
     driver.fail(token)
@@ -156,7 +156,7 @@ def test_a_repeated_fail_is_counted_once(driver: Driver) -> None:
     assert status is not None and status.failures == 1 and status.errors == ["broken"]
 
 
-def test_a_fail_repeated_after_the_next_lease_does_not_touch_that_lease(driver: Driver) -> None:
+def test_a_fail_retried_after_the_next_lease_does_not_touch_that_lease(driver: Driver) -> None:
     first = leased(driver)
     driver.fail(first)
     (second,) = driver.lease()
@@ -164,7 +164,7 @@ def test_a_fail_repeated_after_the_next_lease_does_not_touch_that_lease(driver: 
     assert driver.ack(second.token) == SettledTask(TaskState.DONE)
 
 
-def test_giving_back_burns_no_attempt(driver: Driver) -> None:
+def test_requeue_does_not_use_an_attempt(driver: Driver) -> None:
     driver.enqueue(1, attempts_max=1)
     for _ in range(30):
         driver.requeue(driver.lease()[0].token)
@@ -173,7 +173,7 @@ def test_giving_back_burns_no_attempt(driver: Driver) -> None:
     assert (status.state, status.failures, status.attempts) == (TaskState.READY, 0, 0)
 
 
-def test_a_task_given_back_with_a_delay_waits_for_its_time(driver: Driver) -> None:
+def test_task_requeued_with_a_delay_waits_for_it(driver: Driver) -> None:
     token = leased(driver)
     assert driver.requeue(token, delay_ms=500) == SettledTask(TaskState.SCHEDULED)
     assert driver.requeue(token, delay_ms=9_000) == SettledTask(TaskState.SCHEDULED)
@@ -192,7 +192,7 @@ def test_the_newest_reasons_are_kept(driver: Driver) -> None:
     assert status.errors == [str(n) for n in range(3, limits.ERRORS_KEPT_PER_TASK + 3)]
 
 
-def test_each_item_of_a_batch_is_judged_on_its_own(driver: Driver) -> None:
+def test_each_item_of_a_batch_is_validated_separately(driver: Driver) -> None:
     driver.enqueue(1, 2)
     tokens = [lease.token for lease in driver.lease(2)]
     reply = driver.one(Ack([AckItem(tokens[0]), AckItem(99), AckItem(tokens[1])]))
@@ -225,7 +225,7 @@ def test_extending_to_the_same_deadline_changes_nothing(driver: Driver) -> None:
     assert driver.hashes() == before
 
 
-def test_a_lease_moved_away_and_back_runs_out_once(driver: Driver) -> None:
+def test_lease_whose_deadline_moved_away_and_back_expires_once(driver: Driver) -> None:
     token = leased(driver)
     lengths_ms = [2 * LEASE_MS, LEASE_MS] * 5
     driver.one(Extend([ExtendItem(token, length_ms) for length_ms in lengths_ms]))

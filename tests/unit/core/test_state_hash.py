@@ -86,7 +86,7 @@ def test_leases_that_differ_in_one_field_give_different_hashes(other: Lease) -> 
     assert drivers[0].machine.state_hash != drivers[1].machine.state_hash
 
 
-def test_delays_of_tasks_given_back_give_different_hashes() -> None:
+def test_different_requeue_delays_give_different_hashes() -> None:
     drivers = [Driver(), Driver()]
     for driver, delay_ms in zip(drivers, (10, 11), strict=True):
         driver.enqueue(1)
@@ -94,7 +94,7 @@ def test_delays_of_tasks_given_back_give_different_hashes() -> None:
     assert drivers[0].machine.state_hash != drivers[1].machine.state_hash
 
 
-def test_who_reads_in_the_middle_of_an_entry_gets_the_hash_before_it(
+def test_read_during_an_entry_gets_the_previous_hash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "WORK_PER_TURN", 1)

@@ -1,4 +1,4 @@
-"""What the two clocks do: leases run out, delays end, nothing goes back."""
+"""The two clocks: leases expire, delays end, and neither clock goes back."""
 
 import pytest
 from tests.support.machines import LEASE_MS, START_AT_MS, Driver, entry, task_id
@@ -32,14 +32,14 @@ def test_a_lease_holds_until_its_last_millisecond(driver: Driver) -> None:
     assert driver.state(1) is TaskState.READY
 
 
-def test_wall_time_takes_no_lease_away(driver: Driver) -> None:
+def test_wall_time_does_not_expire_leases(driver: Driver) -> None:
     driver.enqueue(1)
     driver.lease()
     driver.pass_wall_ms(100 * limits.DAY_MS)
     assert driver.state(1) is TaskState.LEASED
 
 
-def test_lease_time_ends_no_delay(driver: Driver) -> None:
+def test_lease_time_does_not_end_delays(driver: Driver) -> None:
     driver.enqueue(1, delay_ms=1_000)
     driver.pass_lease_ms(10 * limits.MINUTE_MS)
     assert driver.state(1) is TaskState.SCHEDULED
@@ -72,7 +72,7 @@ def test_too_many_crashes_make_a_task_dead_whatever_attempts_are_left(driver: Dr
     assert driver.lease() == []
 
 
-def test_crashes_burn_no_failures(driver: Driver) -> None:
+def test_crashes_do_not_count_as_failures(driver: Driver) -> None:
     driver.enqueue(1, attempts_max=2)
     for _ in range(limits.CRASHES_MAX - 1):
         driver.lease()
@@ -104,7 +104,7 @@ def test_the_next_lease_deadline_is_the_earliest_one(driver: Driver) -> None:
     assert driver.machine.next_lease_deadline_ms() is None
 
 
-def test_a_delayed_task_is_never_early(driver: Driver) -> None:
+def test_scheduled_task_never_starts_early(driver: Driver) -> None:
     driver.enqueue(1, delay_ms=1_000)
     driver.pass_wall_ms(999)
     assert driver.state(1) is TaskState.SCHEDULED and driver.lease() == []
@@ -123,7 +123,7 @@ def test_a_clock_that_is_set_back_makes_no_task_early(driver: Driver) -> None:
     assert driver.state(1) is TaskState.READY
 
 
-def test_the_next_wall_instant_is_a_start_or_a_forgetting(driver: Driver) -> None:
+def test_next_wall_timer_is_a_start_or_an_eviction(driver: Driver) -> None:
     assert driver.machine.next_wall_due_at_ms() is None
     driver.run(1)
     assert driver.machine.next_wall_due_at_ms() == START_AT_MS + limits.RESULT_RETENTION_MS
@@ -131,14 +131,14 @@ def test_the_next_wall_instant_is_a_start_or_a_forgetting(driver: Driver) -> Non
     assert driver.machine.next_wall_due_at_ms() == START_AT_MS + 7
 
 
-def test_an_entry_tells_which_queues_gained_ready_tasks(driver: Driver) -> None:
+def test_entry_reports_the_queues_that_gained_ready_tasks(driver: Driver) -> None:
     driver.enqueue(1, queue="b", delay_ms=10)
     driver.enqueue(2, queue="a", delay_ms=20)
     assert driver.pass_wall_ms(20).ready == ["b", "a"]
     assert driver.pass_wall_ms(20).ready == []
 
 
-def test_an_entry_tells_which_tasks_are_over(driver: Driver) -> None:
+def test_entry_reports_the_tasks_that_finished(driver: Driver) -> None:
     driver.enqueue(1, 2, 3, attempts_max=1)
     tokens = [lease.token for lease in driver.lease(3)]
     applied = driver.apply(

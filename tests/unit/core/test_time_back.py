@@ -19,8 +19,9 @@ from raftq.protocol.commands import (
     SetTimeBack,
 )
 from raftq.protocol.fields import MissedRuns, Overlap
-from raftq.protocol.limits import HOUR_MS, MINUTE_MS
+from raftq.protocol.limits import DELAY_MS_MAX, HOUR_MS, MINUTE_MS
 from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Rate, Schedule, TaskOptions
+from raftq.protocol.values import DeleteValues, SetValue
 from raftq.server.schedules import first_tick
 from raftq.server.schedules.firing import fire_commands
 from raftq.server.schedules.time_back import time_back_command
@@ -52,7 +53,7 @@ def changes_after(driver, wait_ms, number, state):
     assert driver.state(number) == state
 
 
-def test_an_older_task_keeps_its_instant_and_a_newer_one_its_wait():
+def test_older_task_keeps_its_timestamp_and_newer_task_its_delay():
     driver = Driver()
     driver.enqueue(1, delay_ms=2 * DAY_MS)
     driver.pass_wall_ms(DAY_MS)
@@ -62,13 +63,13 @@ def test_an_older_task_keeps_its_instant_and_a_newer_one_its_wait():
     changes_after(driver, 2 * DAY_MS - HOUR_MS, 1, "ready")
 
 
-def test_pauses_of_older_tasks_do_not_grow_and_leases_hold():
+def test_backoffs_of_older_tasks_do_not_grow_and_leases_stay_valid():
     driver = Driver()
     driver.enqueue(1, 2, 3, delay_ms=HOUR_MS)
     driver.pass_wall_ms(DAY_MS)
-    failed, given_back, held = driver.lease(3)
+    failed, requeued, held = driver.lease(3)
     driver.one(Fail([FailItem(failed.token, "no", 1_000)]))
-    driver.requeue(given_back.token, 2_000)
+    driver.requeue(requeued.token, 2_000)
     set_back(driver)
     assert driver.requeue(held.token).state == "ready"
     changes_after(driver, 1_000, 1, "ready")
@@ -109,7 +110,7 @@ RATE = Rate(1, 1_000, 1)
 @pytest.mark.parametrize(
     "limit", [SetQueue("q", QueueChanges(rate=RATE)), SetLimit("k", KeyLimit(rate=RATE))]
 )
-def test_rates_go_on(limit):
+def test_rate_limits_continue(limit):
     driver = ahead()
     driver.one(limit)
     for number in (1, 2):
@@ -130,7 +131,7 @@ def test_rates_go_on(limit):
         ({"every_ms": MINUTE_MS}, 0),
     ],
 )
-def test_a_schedule_goes_on_with_its_next_tick_unless_that_ran_early(ticks, put_off_ms):
+def test_schedule_continues_with_its_next_tick_unless_that_fired_early(ticks, put_off_ms):
     driver = Driver()
     schedule = Schedule("q", b"", overlap=Overlap.ALLOW, **ticks)
     first_ms = first_tick(schedule, START_AT_MS)
@@ -153,6 +154,7 @@ def test_no_task_changes_or_starts_sooner_and_replicas_agree(before, since, jump
     for command in since:
         play.lease("a", "b")
         play.apply_drawn([command], wall_ms=100)
+    play.wall_at_ms = play.machine.wall_now_ms  # A drawn command may have stepped it forward.
     play.apply()
     loaded = Play(Machine.load(play.machine.dump()), wall_at_ms=play.wall_at_ms, index=play.index)
     tasks = play.tasks()
@@ -168,3 +170,19 @@ def test_no_task_changes_or_starts_sooner_and_replicas_agree(before, since, jump
     for each in (play, loaded):
         each.apply(wall_ms=2_000)
     assert list(play.machine.dump()) == list(loaded.machine.dump())
+
+
+def test_time_is_set_back_while_an_emptied_second_of_values_is_still_listed():
+    play = Play()
+    play.apply(SetValue("kept", 1_000, b"1"), SetValue("deleted", 5_000, b"2"), wall_ms=DAY_MS)
+    play.apply(DeleteValues(["deleted"]))
+    play.apply(SetTimeBack(START_AT_MS))
+    assert play.machine.values.next_ms() == START_AT_MS + 1_000
+
+
+def test_a_start_at_the_longest_delay_survives_a_reset_and_a_snapshot():
+    play = Play()
+    start_ms = START_AT_MS + DAY_MS + DELAY_MS_MAX
+    play.apply(Enqueue("q", [NewTask(task_id(1), b"", not_before_at_ms=start_ms)]), wall_ms=DAY_MS)
+    play.apply(SetTimeBack(START_AT_MS))
+    assert Machine.load(play.machine.dump()).task(task_id(1)).not_before_at_ms == start_ms

@@ -1,4 +1,4 @@
-"""What is remembered of forgotten tasks, so that a repeated call does nothing twice."""
+"""Tombstones of evicted tasks keep retried requests idempotent."""
 
 from collections.abc import Callable
 from sys import getsizeof
@@ -7,7 +7,7 @@ import pytest
 from tests.support.machines import START_AT_MS, Driver, task_id
 
 from raftq.core.machine import Machine
-from raftq.core.tasks.task import DONE, Settling, Task
+from raftq.core.tasks.task import DONE, SettledBy, TaskRecord
 from raftq.core.tasks.tombstones import TokenEnds, Tombstones
 from raftq.protocol import limits
 from raftq.protocol.commands import (
@@ -22,10 +22,10 @@ from raftq.protocol.commands import (
     SetQueue,
     Sweep,
 )
-from raftq.protocol.entries import encode_entry
 from raftq.protocol.fields import SweepAction, TaskState
 from raftq.protocol.options import NewTask, QueueChanges, TaskFilter, TaskOptions
 from raftq.protocol.replies import EnqueuedTask, Rejected, Settled, SettledTask
+from raftq.protocol.wire.entries import encode_entry
 
 KNOWN = [EnqueuedTask(task_id(1), TaskState.DONE, False)]
 DONE_AGAIN = SettledTask(TaskState.DONE)
@@ -75,7 +75,7 @@ WAYS: dict[str, Callable[[Driver, pytest.MonkeyPatch], None]] = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_call_that_is_repeated_finds_out_that_it_was_done_however_its_task_was_forgotten(
+def test_retry_is_recognized_however_its_task_was_evicted(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
     if way == "ttl":
@@ -89,7 +89,7 @@ def test_a_call_that_is_repeated_finds_out_that_it_was_done_however_its_task_was
     assert driver.lease() == []
 
 
-def test_a_reader_is_told_that_the_outcome_was_given_up_and_not_that_there_was_none(
+def test_evicted_task_is_distinguished_from_an_unknown_one(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done(driver, b"result")
@@ -99,7 +99,7 @@ def test_a_reader_is_told_that_the_outcome_was_given_up_and_not_that_there_was_n
     assert driver.machine.was_forgotten(task_id(1)) and driver.machine.why(task_id(1)) is None
 
 
-def test_an_id_is_new_again_when_no_call_can_be_repeated_any_more(driver: Driver) -> None:
+def test_id_can_be_reused_after_the_retry_window(driver: Driver) -> None:
     token = done(driver)
     driver.wall_at_ms += limits.RESULT_RETENTION_MS
     driver.pass_lease_ms(limits.TOMBSTONE_MS - 1)
@@ -110,7 +110,7 @@ def test_an_id_is_new_again_when_no_call_can_be_repeated_any_more(driver: Driver
     assert driver.enqueue(1).tasks[0].created
 
 
-def test_too_many_tombstones_go_oldest_first_but_none_that_is_young(
+def test_excess_tombstones_are_dropped_oldest_first_but_never_young_ones(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "TOMBSTONES_KEPT_MAX", 1)
@@ -142,7 +142,7 @@ def test_a_task_that_was_moved_is_known_in_both_queues(driver: Driver) -> None:
     assert driver.enqueue(1).tasks == driver.enqueue(1, queue="x").tasks == known
 
 
-def test_control_calls_are_answered_as_if_the_task_were_there(driver: Driver) -> None:
+def test_control_commands_get_the_same_response_after_eviction(driver: Driver) -> None:
     prepared = TaskOptions(confirm_within_ms=1_000)
     driver.one(Enqueue("q", [NewTask(task_id(1), b"", options=prepared)]))
     calls: list[Command] = [Confirm([task_id(1)]), Cancel([task_id(1)]), Edit(task_id(1), 5)]
@@ -163,22 +163,22 @@ def test_control_calls_are_answered_as_if_the_task_were_there(driver: Driver) ->
     assert before[0] == [DONE_AGAIN] and before[-1] == [SettledTask(TaskState.CANCELLED)]
 
 
-def test_reports_that_came_before_a_cancel_are_answered_as_they_were(driver: Driver) -> None:
+def test_settlements_from_before_a_cancel_keep_their_responses(driver: Driver) -> None:
     driver.enqueue(1, 2, attempts_max=1)
-    given_back, failed = (lease.token for lease in driver.lease(2))
-    driver.requeue(given_back)
+    requeued, failed = (lease.token for lease in driver.lease(2))
+    driver.requeue(requeued)
     driver.fail(failed)
     driver.one(Cancel([task_id(1), task_id(2)]))
     driver.pass_wall_ms(limits.RESULT_RETENTION_MS)
-    assert driver.requeue(given_back) == SettledTask(TaskState.READY)
+    assert driver.requeue(requeued) == SettledTask(TaskState.READY)
     assert driver.fail(failed) == SettledTask(TaskState.DEAD)
-    assert driver.ack(given_back).error_code == driver.ack(failed).error_code == "lease_lost"
+    assert driver.ack(requeued).error_code == driver.ack(failed).error_code == "lease_lost"
 
 
 # ---------------------------------------------------------------- snapshots, backups, upgrades
 
 
-def test_a_loaded_machine_remembers_what_the_dumped_one_does(driver: Driver) -> None:
+def test_tombstones_survive_a_snapshot(driver: Driver) -> None:
     tokens = [done(driver)]
     driver.run(*range(2, 40))
     driver.pass_wall_ms(limits.RESULT_RETENTION_MS)
@@ -191,7 +191,7 @@ def test_a_loaded_machine_remembers_what_the_dumped_one_does(driver: Driver) -> 
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True])
-def test_a_restored_cluster_answers_what_was_reported_before_the_backup(
+def test_restored_cluster_recognizes_settlements_from_before_the_backup(
     driver: Driver, is_forgotten: bool
 ) -> None:
     token = done(driver)
@@ -206,7 +206,7 @@ def test_a_restored_cluster_answers_what_was_reported_before_the_backup(
     assert restored.ack(running.token).error_code == "lease_lost"
 
 
-def test_what_ended_before_an_upgrade_is_remembered_from_when_it_is_forgotten() -> None:
+def test_task_finished_before_an_upgrade_gets_a_tombstone_from_its_eviction() -> None:
     machine = Machine()
 
     def apply(version: int, wall_ms: int, *commands: Command) -> None:
@@ -229,11 +229,11 @@ def test_what_ended_before_an_upgrade_is_remembered_from_when_it_is_forgotten() 
 # ---------------------------------------------------------------- memory
 
 
-def test_a_tombstone_weighs_sixty_bytes() -> None:
+def test_tombstone_costs_sixty_bytes() -> None:
     tombstones, count = Tombstones(["q"]), 100_000
     ids = [task_id(number) for number in range(count)]
     for number, each in enumerate(ids, 1):
-        task = Task(number, "q", each, 0, state=DONE, token=number, released_by=Settling.ACK)
+        task = TaskRecord(number, "q", each, 0, state=DONE, token=number, released_by=SettledBy.ACK)
         tombstones.add([task], lambda _: 0, 0)
     held = getsizeof(tombstones._ends._parts)  # pyright: ignore[reportPrivateUsage]
     held += sum(map(getsizeof, tombstones._ends._parts.values()))  # pyright: ignore[reportPrivateUsage]
@@ -242,7 +242,7 @@ def test_a_tombstone_weighs_sixty_bytes() -> None:
     assert held / count + in_id_table < 64
 
 
-def test_tokens_that_are_forgotten_leave_nothing() -> None:
+def test_removed_tokens_leak_no_memory() -> None:
     ends = TokenEnds()
     tokens = [1, 2, 255, 256, 10**9, limits.TOKEN_MAX]
     ends.add([(token, 7) for token in tokens])

@@ -1,4 +1,4 @@
-"""Of topics and values, what the comparison with the model does not reach."""
+"""The cases of topics and values that the comparison with the model does not reach."""
 
 import pytest
 from hypothesis import given
@@ -9,16 +9,16 @@ from tests.support.model.topics import fits
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import Cancel, DeleteQueue, SetQueue, SetTimeBack, Sweep
-from raftq.protocol.entries import encode_entry
 from raftq.protocol.errors import NotReady
 from raftq.protocol.options import NewTask, QueueChanges, TaskFilter, TaskOptions
 from raftq.protocol.topics import Bind, Publish, Unbind, matches
 from raftq.protocol.values import AddToValue, DeleteValues, SetValue
+from raftq.protocol.wire.entries import encode_entry
 from raftq.server.admission import admit
 
 
 @given(st.text("ab*#", min_size=1, max_size=6), st.text("ab", min_size=1, max_size=6))
-def test_a_pattern_matches_what_trying_every_way_finds(pattern, topic):
+def test_pattern_matching_agrees_with_exhaustive_search(pattern, topic):
     assert matches(".".join(pattern), ".".join(topic)) == fits(list(pattern), list(topic))
 
 
@@ -45,7 +45,7 @@ def test_the_longest_key_is_one_for_each_listener_and_survives_a_snapshot():
     assert again.one(Publish("t", NewTask(task_id(2), b"", options=options))).code == "key_taken"
 
 
-def test_a_publish_that_would_hold_up_the_nodes_is_refused(monkeypatch):
+def test_publish_that_would_stall_the_nodes_is_rejected(monkeypatch):
     monkeypatch.setattr(limits, "PUBLISHED_BYTES_MAX", 3)
     monkeypatch.setattr(limits, "PARENTS_PER_CALL_MAX", 1)
     driver, child = Driver(), TaskOptions(depends_on=[task_id(1)])
@@ -70,7 +70,7 @@ def test_queues_that_come_and_go_never_use_up_the_numbers(monkeypatch):
             driver.apply(Cancel([task_id(number)]), DeleteQueue(f"q{number}"))
             driver.pass_wall_ms(limits.RESULT_RETENTION_MS)
             driver.pass_lease_ms(limits.TOMBSTONE_MS // 4)
-            for earlier in range(max(number - 2, 1), number + 1):  # By their tombstones.
+            for earlier in range(max(number - 2, 1), number + 1):  # Their tombstones refer to them.
                 assert driver.machine.queue_of_task(task_id(earlier)) == f"q{earlier}"
         assert running.hashes() == restarted.hashes()
     running.one(Cancel([task_id(1_000)]))
@@ -88,16 +88,16 @@ def test_a_value_keeps_its_time_when_the_clock_is_set_back():
     assert ends == {"before": 2 * limits.DAY_MS, "during": 5_000}
 
 
-def test_a_restored_value_is_older_than_all_of_the_new_log():
+def test_a_restored_value_keeps_its_index_for_clients_that_still_wait_for_it():
     driver = Driver()
     driver.index = 900
     driver.one(SetValue("k", 0, b""))
     driver.machine.begin_new_cluster("a" * 32)
-    assert driver.machine.values.by_key["k"].index == 1
+    assert driver.machine.values.by_key["k"].index == 900
 
 
 @pytest.mark.parametrize("version", [2, 3, 4])
-def test_nothing_of_it_is_proposed_while_a_node_would_not_know_it(version):
+def test_new_commands_are_not_proposed_until_every_node_supports_them(version):
     machine = Machine()
     machine.apply(encode_entry(version, 0, 0, []), 1)
     for command in (

@@ -1,4 +1,4 @@
-"""Settings: where each comes from, and what a wrong one is told."""
+"""The sources of node settings, and the errors for invalid ones."""
 
 import codecs
 import os
@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from raftq.common.addresses import address_text, parse_address
 from raftq.node.config import ConfigError, read_config
 from raftq.node.settings import SETTINGS, NodeConfig
-from raftq.protocol.addresses import address_text, parse_address
 
 CLUSTER = "n1=127.0.0.1:7621,n2=127.0.0.1:7622,n3=127.0.0.1:7623"
 NEEDED = {"node_id": "n1", "data_dir": "/data", "cluster": CLUSTER}
@@ -95,13 +95,15 @@ WRONG = [
     ("cluster", "n1", "n1=127.0.0.1:7621"),
     ("cluster", "n1=h", "n1=127.0.0.1:7621"),
     ("cluster", "n1=h:1,n1=h:2", "n1=127.0.0.1:7621"),
-    ("cluster", "n1=h:1,n2=h:1", "differ"),
+    ("cluster", "n1=h:1,n2=h:1", "distinct"),
     ("cluster", "n 1=h:1", "n1=127.0.0.1:7621"),
     ("cluster", ",".join(f"n{i}=h:{i}" for i in range(1, 9)), "1 to 7"),
     ("election_timeout_ms", "99", "100 to 60000"),
     ("election_timeout_ms", "1.5", "whole number"),
     ("snapshot_entries", "-1", "10 to 10000000"),
     ("snapshot_entries", "9" * 5_000, "10 to 10000000"),
+    ("history_days", "-1", "0 to 3660"),
+    ("history_mib", "0", "1 to 10000000"),
     ("drain_timeout_ms", "soon", "0 to 600000"),
     ("log_level", "loud", "debug or info or warning or error"),
     ("log_format", "xml", "auto or json or text"),
@@ -110,6 +112,7 @@ WRONG = [
        "tokens_file")),
     ("tokens_file", "/tmp", "a file that exists"),
     ("metrics_open", "yes", "true or false"),
+    ("http_allowed_hosts", "a.example/path", "hosts separated by commas"),
     ("join", "yes", "true or false"),
     ("expect_data", "1", "true or false"),
     ("insecure", "1", "true or false"),
@@ -122,8 +125,8 @@ def test_a_wrong_setting_names_key_found_source_and_allowed(
     key: str, found: str, allowed: str
 ) -> None:
     text = wrong(**{key: found})
-    assert text.startswith(f"{key} is {found!r} (from --{key.replace('_', '-')}); allowed is: ")
-    assert allowed in text.partition("allowed is:")[2]
+    assert text.startswith(f"{key} is {found!r} (from --{key.replace('_', '-')}); expected ")
+    assert allowed in text.partition("; expected")[2]
     given = {name: value for name, value in NEEDED.items() if name != key}
     with pytest.raises(ConfigError) as error:
         read_config(flags(**given), {f"RAFTQ_{key.upper()}": found})
@@ -136,7 +139,7 @@ def test_every_setting_has_a_case_above() -> None:
     }
 
 
-def test_a_node_outside_its_cluster_is_refused() -> None:
+def test_node_outside_its_cluster_is_rejected() -> None:
     text = wrong(node_id="n4")
     assert "node_id is 'n4'" in text and "n1, n2, n3" in text
 
@@ -151,7 +154,7 @@ def test_an_unreadable_file_is_named(tmp_path: Path) -> None:
     assert str(tmp_path) in wrong(config=str(tmp_path))
 
 
-def test_a_file_as_windows_saves_it_sets_the_same(tmp_path: Path) -> None:
+def test_file_with_bom_and_crlf_is_accepted(tmp_path: Path) -> None:
     file = tmp_path / "raftq.toml"
     file.write_bytes(codecs.BOM_UTF8 + b'log_level = "error"\r\nhttp = "127.0.0.1:1"\r\n')
     config = read(config=str(file))
@@ -170,22 +173,22 @@ def test_a_file_is_utf_8_whatever_the_locale(tmp_path: Path) -> None:
     )
     arguments = flags(config=str(file), node_id="n1", cluster=CLUSTER)
     other_locale = {**os.environ, "LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
-    told = subprocess.run(
+    finished = subprocess.run(
         [sys.executable, "-c", program, *arguments],
         env=other_locale, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert (told.stdout, told.stderr) == (ascii("/größe") + "\n", "")
+    assert (finished.stdout, finished.stderr) == (ascii("/größe") + "\n", "")
 
 
-def test_an_unknown_setting_in_a_file_is_refused_with_advice(tmp_path: Path) -> None:
+def test_unknown_setting_in_a_file_is_rejected_with_advice(tmp_path: Path) -> None:
     file = tmp_path / "raftq.toml"
     file.write_text('nod_id = "n1"\n')
     assert "did you mean node_id?" in wrong(config=str(file))
     file.write_text('zzzzzz = "n1"\n')
-    assert "known are: node_id, data_dir" in wrong(config=str(file))
+    assert "expected one of: node_id, data_dir" in wrong(config=str(file))
 
 
-def test_a_wrong_type_in_a_file_is_refused(tmp_path: Path) -> None:
+def test_wrong_type_in_a_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "raftq.toml"
     for line in ("http = 7611", "log_level = true", 'http = ["h:1"]'):
         file.write_text(line + "\n")
@@ -207,7 +210,7 @@ def test_addresses_read_back_as_they_are_written() -> None:
         assert address_text(parse_address(text)) == text
 
 
-def test_a_switch_alone_means_true_and_can_be_said_everywhere(tmp_path: Path) -> None:
+def test_switch_without_a_value_means_true_and_can_be_set_in_any_source(tmp_path: Path) -> None:
     assert read().insecure is False
     assert read_config([*flags(**NEEDED), "--insecure"], {}).insecure is True
     assert read(insecure="false").insecure is False
@@ -217,16 +220,16 @@ def test_a_switch_alone_means_true_and_can_be_said_everywhere(tmp_path: Path) ->
     assert read(config=str(file)).insecure is True
 
 
-def test_a_node_that_listens_everywhere_is_reached_where_its_peers_reach_it() -> None:
+def test_wildcard_listener_advertises_its_peer_host() -> None:
     everywhere = {"native": "0.0.0.0:7601", "http": "[::]:7611", "insecure": "true"}
     cluster = "n1=n1.example:7621,n2=n2.example:7621"
     config = read({}, cluster=cluster, **everywhere)
-    assert config.facts == {"native": "n1.example:7601", "http": "n1.example:7611"}
+    assert config.advertised_addresses == {"native": "n1.example:7601", "http": "n1.example:7611"}
     advertised = read({}, cluster=cluster, advertise_native="q.example:1", **everywhere)
-    assert advertised.facts["native"] == "q.example:1"
+    assert advertised.advertised_addresses["native"] == "q.example:1"
 
 
-def test_clients_are_told_the_advertised_addresses() -> None:
-    assert read().facts == {"native": "127.0.0.1:7601", "http": "127.0.0.1:7611"}
+def test_clients_get_the_advertised_addresses() -> None:
+    assert read().advertised_addresses == {"native": "127.0.0.1:7601", "http": "127.0.0.1:7611"}
     config = read(advertise_native="q.example:1", advertise_http="[::1]:2")
-    assert config.facts == {"native": "q.example:1", "http": "[::1]:2"}
+    assert config.advertised_addresses == {"native": "q.example:1", "http": "[::1]:2"}

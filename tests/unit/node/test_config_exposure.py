@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from raftq.common.addresses import parse_address
 from raftq.node.config import (
     ConfigError,
     exposures,
@@ -12,14 +13,13 @@ from raftq.node.config import (
     sends_tokens_in_the_clear,
 )
 from raftq.node.settings import NodeConfig
-from raftq.protocol.addresses import parse_address
 
 NEEDED = ["--node-id", "n1", "--data-dir", "/data", "--cluster", "n1=n1.example:7621"]
 
 
 @pytest.fixture
 def some(tmp_path: Path) -> str:
-    """A file; what is in it is not looked at here."""
+    """An empty file."""
     (tmp_path / "file").write_text("")
     return str(tmp_path / "file")
 
@@ -30,7 +30,7 @@ def read(**settings: str) -> NodeConfig:
     return read_config([*NEEDED, *given], {})
 
 
-def refused(**settings: str) -> str:
+def config_error(**settings: str) -> str:
     with pytest.raises(ConfigError) as error:
         read(**settings)
     return str(error.value)
@@ -67,7 +67,7 @@ OUTSIDE = ["0.0.0.0:1", "[::]:1", "10.0.0.1:1", "n1.example:1"]
 
 @pytest.mark.parametrize("address", OUTSIDE)
 def test_a_peer_port_beyond_loopback_needs_peer_tls(address: str, some: str) -> None:
-    text = refused(peer=address, tokens_file=some)
+    text = config_error(peer=address, tokens_file=some)
     assert text.startswith(f"peer is {address}, which is not loopback")
     for word in ("peer_tls_ca", "raftq certs new", "--insecure", "docs/operating/security.md"):
         assert word in text
@@ -77,14 +77,14 @@ def test_a_peer_port_beyond_loopback_needs_peer_tls(address: str, some: str) -> 
 @pytest.mark.parametrize("address", OUTSIDE)
 @pytest.mark.parametrize("key", ["native", "http"])
 def test_a_client_port_beyond_loopback_needs_tokens(key: str, address: str, some: str) -> None:
-    text = refused(**{key: address}, **peer_tls(some))
+    text = config_error(**{key: address}, **peer_tls(some))
     assert text.startswith(f"{key} is {address}, which is not loopback")
     for word in ("tokens_file", "raftq token new", "--insecure"):
         assert word in text
     assert read(**{key: address, "tokens_file": some}).tokens_file == Path(some)
 
 
-def test_insecure_lets_everything_through_and_names_it(some: str) -> None:
+def test_insecure_allows_every_address_and_lists_the_exposures(some: str) -> None:
     outside = {"native": "0.0.0.0:1", "http": "0.0.0.0:2", "peer": "0.0.0.0:3"}
     config = read(**outside, insecure="true")
     assert [what for what, _ in exposures(config)] == [
@@ -111,8 +111,8 @@ def test_loopback_needs_nothing() -> None:
     ],
 )
 def test_settings_that_belong_together_are_given_together(given: list[str], some: str) -> None:
-    text = refused(**dict.fromkeys(given, some))
-    assert "is missing" in text and "together or not at all" in text
+    text = config_error(**dict.fromkeys(given, some))
+    assert "is missing" in text and "must be set together" in text
     assert not any(text.startswith(key) for key in given)
 
 

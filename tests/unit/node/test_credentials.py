@@ -10,9 +10,9 @@ from tests.support.asyncs import asynchronous, turns, within
 from tests.support.certified import Authority, expired
 
 from raftq.node.config import ConfigError
-from raftq.node.credentials import Certificates, Credentials, load_certificates
+from raftq.node.credentials import Certificates, NodeCredentials, load_certificates
 from raftq.node.settings import NodeConfig
-from raftq.protocol.credentials import new_token, token_line
+from raftq.protocol.auth.credentials import new_token, token_line
 from raftq.protocol.errors import Forbidden
 
 
@@ -51,7 +51,7 @@ def config(
     )
 
 
-def refused(config: NodeConfig) -> str:
+def config_error(config: NodeConfig) -> str:
     with pytest.raises(ConfigError) as error:
         load_certificates(config)
     return str(error.value)
@@ -69,39 +69,39 @@ def test_good_certificates_are_loaded_with_their_expiry(authority: Authority) ->
         assert 29 * 86_400 < found.expire_at[which] - time.time() < 31 * 86_400
 
 
-def test_a_certificate_of_another_node_is_refused_at_start(authority: Authority) -> None:
-    text = refused(config(authority, authority.issue("n2")))
+def test_certificate_of_another_node_is_rejected_at_start(authority: Authority) -> None:
+    text = config_error(config(authority, authority.issue("n2")))
     assert "peer_tls_cert" in text and "raftq://node/n2" in text and "raftq://node/n1" in text
 
 
-def test_an_expired_certificate_is_refused_at_start(tmp_path: Path) -> None:
+def test_expired_certificate_is_rejected_at_start(tmp_path: Path) -> None:
     old = expired(tmp_path / "old")
-    text = refused(config(old, old.issue("n1", days=30)))
+    text = config_error(config(old, old.issue("n1", days=30)))
     assert "peer_tls_cert" in text and "expired on" in text and "raftq certs new" in text
 
 
-def test_a_key_of_another_certificate_is_refused(authority: Authority) -> None:
+def test_key_of_another_certificate_is_rejected(authority: Authority) -> None:
     certificate, _ = authority.issue("n1")
     _, key = authority.issue("n2")
-    text = refused(config(authority, (certificate, key)))
+    text = config_error(config(authority, (certificate, key)))
     assert "peer_tls_ca, peer_tls_cert and peer_tls_key cannot be used together" in text
 
 
 @pytest.mark.parametrize("content", [b"", b"garbage", b"-----BEGIN CERTIFICATE-----\nAA\n"])
-def test_a_file_that_is_no_certificate_is_named(authority: Authority, content: bytes) -> None:
+def test_invalid_certificate_file_is_named(authority: Authority, content: bytes) -> None:
     certificate, key = authority.issue("n1")
     certificate.write_bytes(content)
-    text = refused(config(authority, (certificate, key)))
+    text = config_error(config(authority, (certificate, key)))
     assert f"peer_tls_cert is {str(certificate)!r}, which cannot be read" in text
 
 
-def test_a_ca_that_is_none_is_refused(authority: Authority) -> None:
+def test_empty_ca_is_rejected(authority: Authority) -> None:
     files = authority.issue("n1")
     authority.ca.write_bytes(b"")
-    assert "peer_tls_ca" in refused(config(authority, files))
+    assert "peer_tls_ca" in config_error(config(authority, files))
 
 
-def test_a_key_that_everybody_can_read_is_spoken_of(
+def test_world_readable_key_logs_a_warning(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     certificate, key = authority.issue("n1")
@@ -114,10 +114,10 @@ def test_a_key_that_everybody_can_read_is_spoken_of(
 
 
 @asynchronous
-async def test_a_new_certificate_is_taken_over_on_demand_and_a_bad_one_is_not() -> None:
-    with TemporaryDirectory() as folder:
-        authority = Authority(Path(folder))
-        credentials = Credentials(config(authority, authority.issue("n1", days=20)))
+async def test_reload_accepts_a_new_certificate_and_ignores_a_bad_one() -> None:
+    with TemporaryDirectory() as directory:
+        authority = Authority(Path(directory))
+        credentials = NodeCredentials(config(authority, authority.issue("n1", days=20)))
         first = credentials.certificates
         renewed: list[Certificates] = []
         credentials.start(renewed.append)
@@ -132,10 +132,10 @@ async def test_a_new_certificate_is_taken_over_on_demand_and_a_bad_one_is_not() 
 
 
 @pytest.mark.parametrize(("days", "is_soon"), [(13, True), (15, False)])
-def test_a_certificate_is_spoken_of_two_weeks_before_it_expires(
+def test_warning_is_logged_two_weeks_before_a_certificate_expires(
     authority: Authority, days: int, is_soon: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    credentials = Credentials(config(authority, authority.issue("n1", days=days)))
+    credentials = NodeCredentials(config(authority, authority.issue("n1", days=days)))
 
     async def run() -> None:
         credentials.start(lambda _: None)
@@ -147,13 +147,13 @@ def test_a_certificate_is_spoken_of_two_weeks_before_it_expires(
 
 
 @asynchronous
-async def test_a_changed_tokens_file_counts_by_itself() -> None:
-    with TemporaryDirectory() as folder:
-        authority, tokens = Authority(Path(folder)), Path(folder, "tokens")
+async def test_changed_tokens_file_is_reloaded_automatically() -> None:
+    with TemporaryDirectory() as directory:
+        authority, tokens = Authority(Path(directory)), Path(directory, "tokens")
         first, second = new_token(), new_token()
         tokens.write_text(token_line("a", first))
-        credentials = Credentials(
-            config(authority, authority.issue("n1"), tokens_file=tokens), look_seconds=0.01
+        credentials = NodeCredentials(
+            config(authority, authority.issue("n1"), tokens_file=tokens), poll_seconds=0.01
         )
         assert credentials.tokens is not None and credentials.tokens.check(first)
         changed = asyncio.Event()
@@ -167,10 +167,8 @@ async def test_a_changed_tokens_file_counts_by_itself() -> None:
         await credentials.stop()
 
 
-def test_a_malformed_tokens_file_ends_the_start_with_its_name(
-    authority: Authority, tmp_path: Path
-) -> None:
+def test_malformed_tokens_file_fails_the_start(authority: Authority, tmp_path: Path) -> None:
     tokens = tmp_path / "tokens"
     tokens.write_text(new_token())
     with pytest.raises(ConfigError, match=r"tokens_file: .*line 1 is not name:hash"):
-        Credentials(config(authority, authority.issue("n1"), tokens_file=tokens))
+        NodeCredentials(config(authority, authority.issue("n1"), tokens_file=tokens))

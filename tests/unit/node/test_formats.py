@@ -1,4 +1,4 @@
-"""What every released version wrote is read: see `tests/support/format_fixtures`."""
+"""The files of every released format are readable; see `tests/support/format_fixtures`."""
 
 import asyncio
 import json
@@ -12,9 +12,10 @@ import pytest
 from google_crc32c import value as crc32c
 from tests.support.format_fixtures.writing import NODE, Fixture, payload, task_id
 from tests.support.machines import entry
+from tests.support.recorded_time import set_clock
 from tests.support.replicas import Group
 
-from raftq.consensus.state_machine.offline import replay_folder
+from raftq.consensus.state_machine.offline import replay_directory
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
 from raftq.node import recover, restore, verify
@@ -37,14 +38,16 @@ HOUR_MS: Final = 3_600_000
 
 
 class Old:
-    """The fixture of a format, in a folder that may be changed."""
+    """A writable copy of the fixture of one format."""
 
-    def __init__(self, number: int, room: Path) -> None:
-        folder = FIXTURES / f"format_{number}"
+    def __init__(self, number: int, parent: Path) -> None:
+        directory = FIXTURES / f"format_{number}"
         self.number = number
-        self.folder = Path(shutil.copytree(folder / NODE, room / NODE))
-        self.backup = folder / "state.backup"
-        self.knew = msgspec.json.decode((folder / "expected.json").read_bytes(), type=Fixture)
+        self.directory = Path(shutil.copytree(directory / NODE, parent / NODE))
+        self.backup = directory / "state.backup"
+        self.recorded = msgspec.json.decode(
+            (directory / "expected.json").read_bytes(), type=Fixture
+        )
 
 
 @pytest.fixture(params=FORMATS)
@@ -53,18 +56,18 @@ def old(request: pytest.FixtureRequest, tmp_path: Path) -> Old:
 
 
 def format_of(path: Path) -> int:
-    """Return the format that the header of a snapshot or a backup says."""
+    """Return the format version in the header of a snapshot or a backup."""
     header = read_record(path.read_bytes(), 0, 0)
     assert header is not None
     return header.term
 
 
-def check(machine: Machine, knew: Fixture) -> None:
-    """Fail unless the machine knows all that the one knew that was written."""
+def check(machine: Machine, recorded: Fixture) -> None:
+    """Assert that the state machine has the state that the fixture recorded."""
     machine.check_invariants()
-    assert machine.state_hash == knew.state_hash
-    assert {name: machine.queue(name).counts for name in machine.queues()} == knew.queues
-    for before in knew.tasks:
+    assert machine.state_hash == recorded.state_hash
+    assert {name: machine.queue(name).counts for name in machine.queues()} == recorded.queues
+    for before in recorded.tasks:
         status = machine.task(b64decode(cast("str", before["id"])))
         assert status is not None, before
         found = msgspec.to_builtins(msgspec.structs.asdict(status))
@@ -80,54 +83,59 @@ def test_every_format_that_is_readable_has_a_fixture() -> None:
     assert list(SNAPSHOT_FORMATS_READABLE) == FORMATS, "python -m tests.support.format_fixtures"
 
 
-def test_a_stopped_node_s_folder_is_read(old: Old) -> None:
-    state = replay_folder(FILES, old.folder)
-    assert (state.index, state.snapshot_index) == (old.knew.index, old.knew.snapshot_index)
+def test_a_stopped_node_s_directory_is_read(old: Old) -> None:
+    state = replay_directory(FILES, old.directory)
+    assert (state.index, state.snapshot_index) == (old.recorded.index, old.recorded.snapshot_index)
     assert 0 < state.snapshot_index < state.index
-    check(state.machine, old.knew)
+    check(state.machine, old.recorded)
 
 
 def test_a_backup_is_read(old: Old) -> None:
     meta, machine = load_backup(FILES, old.backup)
-    assert (meta.index, meta.state_hash) == (old.knew.index, old.knew.state_hash)
-    check(machine, old.knew)
+    assert (meta.index, meta.state_hash) == (old.recorded.index, old.recorded.state_hash)
+    check(machine, old.recorded)
 
 
 def test_a_backup_is_verified_and_restored(
     old: Old, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    said: list[str] = []
-    assert verify.main([str(old.backup), "--json"], said.append) == 0
-    assert json.loads(said[0])["state_hash"] == old.knew.state_hash
+    lines: list[str] = []
+    assert verify.main([str(old.backup), "--json"], lines.append) == 0
+    assert json.loads(lines[0])["state_hash"] == old.recorded.state_hash
     node = f"{NODE}={tmp_path / 'restored'}"
     arguments = [str(old.backup), "--cluster", f"{NODE}=127.0.0.1:7621", "--node", node]
-    assert restore.main(arguments, said.append) == 0, capsys.readouterr().err
+    assert restore.main(arguments, lines.append) == 0, capsys.readouterr().err
     assert format_of(tmp_path / "restored" / "snapshots" / "current.snapshot") == old.number
-    machine = replay_folder(FILES, tmp_path / "restored").machine
-    assert machine.state_hash == old.knew.state_hash
+    machine = replay_directory(FILES, tmp_path / "restored").machine
+    assert machine.state_hash == old.recorded.state_hash
     assert {name: machine.queue(name).enqueued for name in machine.queues()} == {
-        name: sum(counts.values()) for name, counts in old.knew.queues.items()
+        name: sum(counts.values()) for name, counts in old.recorded.queues.items()
     }
     machine.check_invariants()
 
 
 def test_what_is_recovered_has_the_format_of_its_entries(old: Old, tmp_path: Path) -> None:
     recovered = tmp_path / "recovered.backup"
-    assert recover.main([str(old.folder), str(recovered), "--yes-lose-data"], lambda _: None) == 0
+    assert (
+        recover.main([str(old.directory), str(recovered), "--yes-lose-data"], lambda _: None) == 0
+    )
     assert format_of(recovered) == old.number
 
 
-def test_people_are_shown_the_files(old: Old) -> None:
-    reports = inspect_path(old.folder)
+def test_inspect_reads_the_files(old: Old) -> None:
+    reports = inspect_path(old.directory)
     assert not [report for report in reports if report.error]
     kinds = {"snapshot", "segment", "vote", "identity"} | ({"extent"} if old.number > 3 else set())
     assert {report.kind for report in reports} == kinds
 
 
-def test_a_node_goes_on_with_the_leases_and_payloads_of_before(old: Old, tmp_path: Path) -> None:
-    leased = [each for each in old.knew.tasks if each["state"] == TaskState.LEASED]
+def test_node_continues_with_the_old_leases_and_payloads(
+    old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_clock(monkeypatch, load_backup(FILES, old.backup)[1].wall_now_ms)
+    leased = [each for each in old.recorded.tasks if each["state"] == TaskState.LEASED]
     items = [ExtendItem(cast("int", each["token"]), HOUR_MS) for each in leased]
-    ready = [name for name, counts in old.knew.queues.items() if counts[TaskState.READY]]
+    ready = [name for name, counts in old.recorded.queues.items() if counts[TaskState.READY]]
 
     async def body() -> None:
         group = Group(tmp_path, 1)
@@ -165,18 +173,18 @@ def test_the_newest_fixture_has_a_task_in_every_state_and_place() -> None:
 
 
 def test_a_backup_is_written_again_bit_for_bit(old: Old) -> None:
-    """A node of the version before may be sent it; whatever changes what is written makes a new
-    format, which no entry of an older version may lead to."""
+    """A node of the previous version may receive it. Any change to the bytes needs a new format,
+    which entries of older versions must not trigger."""
     meta, machine = load_backup(FILES, old.backup)
     assert machine.format_version == old.number
     written = encode_backup(meta, dump_chunks(machine), machine.format_version)
     assert b"".join(written) == old.backup.read_bytes()
 
 
-def test_what_is_checked_would_be_seen(tmp_path: Path) -> None:
+def test_check_detects_a_changed_state(tmp_path: Path) -> None:
     old = Old(max(FORMATS), tmp_path)
-    state = replay_folder(FILES, old.folder)
+    state = replay_directory(FILES, old.directory)
     changed: list[Command] = [Lease(["fair"], 1, HOUR_MS, "w", "r")]
     assert state.machine.apply(entry(*changed), state.index + 1).rejected is None
     with pytest.raises(AssertionError):
-        check(state.machine, old.knew)
+        check(state.machine, old.recorded)

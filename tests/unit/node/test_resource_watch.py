@@ -1,5 +1,7 @@
 """A full disk and memory that is nearly used up are noticed in time."""
 
+from unittest.mock import MagicMock
+
 from tests.support.asyncs import asynchronous
 
 from raftq.node.resource_watch import DiskWatch, MemoryWatch
@@ -12,14 +14,14 @@ class Node:
     def __init__(self, *, is_leader: bool = True) -> None:
         self.now = 100.0
         self.free = 0
-        self.looks = 0
+        self.checks = 0
         self.fails = False
         self.is_leader = is_leader
         self.handovers: list[float] = []
         self.watch = DiskWatch(self.free_bytes, self, lambda: self.now)
 
     def free_bytes(self) -> int:
-        self.looks += 1
+        self.checks += 1
         return self.free
 
     async def transfer_leadership(self, deadline: float) -> bool:
@@ -30,7 +32,7 @@ class Node:
         return True
 
     async def is_full(self) -> bool:
-        """Ask, and let the handover happen if one was begun."""
+        """Check the disk and wait for any leadership transfer."""
         is_full = self.watch.is_full()
         await self.watch.stop()
         return is_full
@@ -44,7 +46,7 @@ async def test_below_the_reserve_the_disk_is_full_and_the_leader_hands_over() ->
 
 
 @asynchronous
-async def test_with_the_reserve_there_is_room_and_nobody_hands_over() -> None:
+async def test_disk_with_the_reserve_is_not_full() -> None:
     node = Node()
     node.free = limits.DISK_RESERVE_BYTES
     assert not await node.is_full() and not node.handovers
@@ -57,18 +59,18 @@ async def test_a_follower_has_nothing_to_hand_over() -> None:
 
 
 @asynchronous
-async def test_the_disk_is_looked_at_now_and_then() -> None:
+async def test_disk_checks_are_rate_limited() -> None:
     node = Node()
     for _ in range(3):
         await node.is_full()
-    assert node.looks == 1
+    assert node.checks == 1
     node.now += 2.0
     node.free = limits.DISK_RESERVE_BYTES
     assert not await node.is_full()
 
 
 @asynchronous
-async def test_a_leader_that_gets_the_lead_back_keeps_it_for_a_minute() -> None:
+async def test_reelected_leader_does_not_transfer_again_for_a_minute() -> None:
     node = Node()
     await node.is_full()
     for _ in range(29):
@@ -81,18 +83,18 @@ async def test_a_leader_that_gets_the_lead_back_keeps_it_for_a_minute() -> None:
 
 
 @asynchronous
-async def test_a_handover_that_fails_ends_nothing_else() -> None:
+async def test_failed_transfer_is_not_propagated() -> None:
     node = Node()
     node.fails = True
     assert await node.is_full() and len(node.handovers) == 1
 
 
-def test_enqueues_are_refused_above_85_percent_of_any_limit_and_taken_again_below() -> None:
+def test_enqueues_are_rejected_above_85_percent_of_any_memory_limit() -> None:
     now, used = [0.0], [86]
     watch = MemoryWatch(lambda: now[0], lambda: iter([(1, 1_000), (used[0], 100)]))
     assert watch.is_short()
     used[0] = 84
-    assert watch.is_short(), "it is looked at now and then"
+    assert watch.is_short(), "checks are rate limited"
     now[0] = 1.0
     assert not watch.is_short()
 
@@ -103,3 +105,24 @@ def test_a_process_without_a_limit_is_never_short() -> None:
 
 def test_this_process_is_measured() -> None:
     assert not MemoryWatch(lambda: 0.0).is_short()
+
+
+@asynchronous
+async def test_the_disk_keeps_free_space_for_a_snapshot_of_the_state() -> None:
+    node, gib = Node(), 1_024 * limits.MIB
+    state = MagicMock(snapshot_bytes=2 * gib, retained_bytes=gib)
+    watch = DiskWatch(node.free_bytes, node, lambda: node.now, every=0, state=lambda: state)
+    node.free = 3 * gib
+    assert not watch.is_full()
+    node.free = 2 * gib
+    assert watch.spare_bytes() > 0 and not node.handovers
+    assert watch.is_full()
+    node.free = gib
+    assert watch.spare_bytes() < 0
+    await watch.stop()
+
+
+def test_workers_have_memory_left_when_new_tasks_are_rejected() -> None:
+    short, used_up = (MemoryWatch(float, lambda n=n: iter([(n, 100)])) for n in (86, 93))
+    assert short.is_short() and short.spare_bytes() > 0
+    assert used_up.spare_bytes() < 0

@@ -1,4 +1,4 @@
-"""Memory, open files, garbage and turns of the event loop in a node's process."""
+"""Memory, open files, garbage collection and event-loop monitoring in a node's process."""
 
 import asyncio
 import gc
@@ -17,8 +17,8 @@ from tests.support.asyncs import asynchronous
 
 from raftq.node import runtime
 from raftq.node.runtime import (
+    LoopMonitor,
     MemoryTrimmer,
-    TurnWatch,
     allow_many_files,
     collect_garbage_rarely,
     warn_of_slow_checksums,
@@ -41,7 +41,7 @@ async def until_calls(calls: list[int], count: int) -> None:
 
 
 @asynchronous
-async def test_pages_between_live_objects_are_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pages_between_live_objects_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime, "TRIM_SECONDS", 0.01)
     objects = [bytes(5_000) for _ in range(20_000)]
     kept = objects[::500]  # So that the heap's end does not move.
@@ -51,14 +51,14 @@ async def test_pages_between_live_objects_are_given_back(monkeypatch: pytest.Mon
     trimmer.start()
     deadline = time.monotonic() + WAIT_SECONDS
     while resident_bytes() > before - 50_000_000:
-        assert time.monotonic() < deadline, "nothing was given back"
+        assert time.monotonic() < deadline, "nothing was released"
         await asyncio.sleep(0.005)
     trimmer.stop()
     assert len(kept) == 40
 
 
 @asynchronous
-async def test_it_goes_on_until_it_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_trimming_continues_until_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
     monkeypatch.setattr(runtime, "TRIM_SECONDS", 0.001)
     monkeypatch.setattr(runtime, "_find_trim", lambda: calls.append)
@@ -79,7 +79,7 @@ async def test_another_c_library_is_left_alone(monkeypatch: pytest.MonkeyPatch) 
     trimmer.stop()
 
 
-def test_the_limit_is_raised_as_far_as_it_goes() -> None:
+def test_open_file_limit_is_raised_to_the_hard_limit() -> None:
     before = soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft - 1, hard))
     try:
@@ -104,7 +104,7 @@ def restored() -> Iterator[None]:
     gc.unfreeze()
 
 
-def test_a_growing_number_of_kept_objects_brings_no_full_look() -> None:
+def test_growing_heap_triggers_no_full_collection() -> None:
     collect_garbage_rarely()
     before = gc.get_stats()[2]["collections"]
     kept = [[number] for number in range(1_500_000)]
@@ -123,8 +123,8 @@ def test_garbage_in_cycles_is_found_while_it_is_young() -> None:
     assert len(kept) == 200_000
 
 
-def test_the_longest_turn_is_told_once() -> None:
-    watch = TurnWatch()
+def test_longest_iteration_is_reported_once() -> None:
+    watch = LoopMonitor()
 
     async def main() -> None:
         await asyncio.sleep(0)
@@ -137,18 +137,18 @@ def test_the_longest_turn_is_told_once() -> None:
     assert watch.longest_seconds() == 0
 
 
-def test_a_node_says_once_that_its_checksums_are_slow(
+def test_slow_checksums_log_one_warning(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     warn_of_slow_checksums()
     assert not caplog.records
     monkeypatch.setattr(google_crc32c, "implementation", "python")  # As on musl.
     warn_of_slow_checksums()
-    (said,) = caplog.records
-    assert (said.levelno, said.getMessage()) == (logging.WARNING, "checksums_are_slow")
+    (record,) = caplog.records
+    assert (record.levelno, record.getMessage()) == (logging.WARNING, "checksums_are_slow")
 
 
-def test_callbacks_that_never_end_keep_no_socket_from_being_read() -> None:
+def test_endless_callbacks_do_not_starve_sockets() -> None:
     async def read_while_busy() -> bytes:
         ours, theirs = socket.socketpair()
         with ours, theirs:
@@ -160,5 +160,5 @@ def test_callbacks_that_never_end_keep_no_socket_from_being_read() -> None:
                 await asyncio.sleep(0)
             return reading.result()
 
-    with asyncio.Runner(loop_factory=TurnWatch().new_loop) as runner:
+    with asyncio.Runner(loop_factory=LoopMonitor().new_loop) as runner:
         assert runner.run(read_while_busy()) == b"x"

@@ -1,4 +1,4 @@
-"""A host is reached if any of its addresses can be, however slow its name is."""
+"""A host is reached through any working address, even if DNS is slow."""
 
 import asyncio
 import gc
@@ -9,7 +9,7 @@ from tests.support.asyncs import now, turns
 from tests.support.fake_node import run
 from tests.support.networks import BLACK_HOLE, NameServer, delay_connects, disable_ipv6
 
-from raftq.protocol.connecting import ANSWER_KEPT_SECONDS, connect, resolve
+from raftq.common.connecting import CACHE_SECONDS, connect, resolve
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def winner(addresses, port):
     return address
 
 
-def test_addresses_that_refuse_or_lead_nowhere_are_passed_over(monkeypatch, port):
+def test_closed_and_unresponsive_addresses_are_skipped(monkeypatch, port):
     tried = delay_connects(monkeypatch)
     addresses = [BLACK_HOLE, "127.0.0.2", BLACK_HOLE, "127.0.0.1"]
     assert winner(addresses, port) == "127.0.0.1"
@@ -39,13 +39,13 @@ def test_a_machine_without_ipv6_waits_for_ipv4(monkeypatch, port, addresses):
     assert winner(addresses, port) == "127.0.0.1"
 
 
-def test_a_machine_without_ipv6_says_why_ipv4_failed(monkeypatch, port):
+def test_a_machine_without_ipv6_reports_why_ipv4_failed(monkeypatch, port):
     disable_ipv6(monkeypatch)
     with pytest.raises(ConnectionRefusedError, match="Connection refused"):
         winner(["::1", "127.0.0.2"], port)
 
 
-def test_the_families_take_turns(monkeypatch):
+def test_address_families_alternate(monkeypatch):
     """RFC 8305, section 4."""
     NameServer(monkeypatch, "::1", "::2", "::3", "127.0.0.1", "::1")
     assert run(lambda: resolve("node.test")) == ["::1", "127.0.0.1", "::2", "::3"]
@@ -59,9 +59,9 @@ def test_a_name_that_no_longer_exists_is_an_error(monkeypatch):
         run(lambda: resolve("node.test"))
 
 
-def test_the_last_answer_serves_for_a_while_if_the_name_server_is_slow(monkeypatch):
+def test_the_cached_result_is_used_while_dns_is_slow(monkeypatch):
     names = NameServer(monkeypatch, "127.0.0.1", seconds=5)
-    monkeypatch.setattr("raftq.protocol.connecting.ANSWER_KEPT_SECONDS", ANSWER_KEPT_SECONDS / 3)
+    monkeypatch.setattr("raftq.common.connecting.CACHE_SECONDS", CACHE_SECONDS / 3)
 
     async def main():
         assert await resolve("node.test") == ["127.0.0.1"]
@@ -70,7 +70,7 @@ def test_the_last_answer_serves_for_a_while_if_the_name_server_is_slow(monkeypat
         assert now() - began < 4
         await asyncio.sleep(5)
         assert await resolve("node.test") == ["127.0.0.2"]
-        await asyncio.sleep(6 + ANSWER_KEPT_SECONDS / 3)
+        await asyncio.sleep(6 + CACHE_SECONDS / 3)
         names.addresses = ["127.0.0.3"]
         assert await resolve("node.test") == ["127.0.0.3"]
 

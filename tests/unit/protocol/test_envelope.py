@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.msgpack import Ext, encode
 
-from raftq.protocol.envelope import call_payload, call_text, json_value
+from raftq.app.serialization.serializer import MsgpackSerializer
+from raftq.app.serialization.stored_results import pack_progress
 from raftq.protocol.errors import InvalidRequest
-from raftq.worker.serialising.serializer import MsgpackSerializer
-from raftq.worker.serialising.stored_results import pack_progress
+from raftq.protocol.wire.envelope import call_payload, call_text, json_value
 
 
 @dataclass
@@ -40,13 +40,13 @@ def test_a_call_is_shown_as_it_was_written(payload, text):
     assert call_text(payload) == text
 
 
-def test_a_long_call_is_cut():
+def test_a_long_call_is_truncated():
     text = call_text(call_payload("f", ["x" * 1_000] * 500, {}))
     assert len(text) < 2_100 and text.endswith("…)")
 
 
 @pytest.mark.parametrize(("args", "secret"), [([1], [1]), ([1], ["token"]), ([2**70], [])])
-def test_a_call_that_cannot_be_kept_as_asked_is_refused(args, secret):
+def test_a_call_that_cannot_be_encoded_is_rejected(args, secret):
     with pytest.raises(InvalidRequest):
         call_payload("f", args, {}, secret)
 
@@ -65,7 +65,7 @@ def test_a_result_is_shown_as_json(value, shown):
 
 
 @given(st.binary(max_size=20), st.integers(-1, 12))
-def test_no_bytes_make_showing_fail(stored, code):
+def test_formatting_never_raises_for_any_bytes(stored, code):
     for each in (stored, encode(Ext(code, stored)), b"\x91" * 2_000 + stored):
         json.dumps(json_value(each), allow_nan=False)
         assert (call_text(b"\x94\x01\xa1f\x91" + each + b"\x80") or "").isprintable()

@@ -2,7 +2,6 @@
 
 import pytest
 
-from raftq.protocol import codec
 from raftq.protocol.errors import (
     ERRORS_BY_CODE,
     InternalError,
@@ -15,6 +14,7 @@ from raftq.protocol.errors import (
     UnavailableError,
     error_from_code,
 )
+from raftq.protocol.wire import codec
 
 GOLDEN = {
     "internal": None,
@@ -49,7 +49,7 @@ GOLDEN = {
     "sync_failed": StorageError,
     "removed_from_cluster": StorageError,
 }
-"""Every code ever used, with the group that tells a caller what to do. Only ever add to it."""
+"""Every code ever used, with its error group. Only ever add to this list."""
 
 
 @pytest.mark.parametrize(("code", "group"), GOLDEN.items())
@@ -86,7 +86,7 @@ def test_a_code_of_a_newer_server_becomes_an_internal_error_that_names_it() -> N
 
 
 @pytest.mark.parametrize("name", ["message", "self", "code", "args"])
-def test_a_fact_may_have_any_name(name: str) -> None:
+def test_a_detail_may_have_any_name(name: str) -> None:
     error = codec.error_from_wire(["lease_lost", "text", {name: "value"}])
     assert isinstance(error, LeaseLost)
     assert error.message == "text" and error.facts == {name: "value"}
@@ -111,5 +111,5 @@ def test_a_malformed_error_is_an_internal_error(raw: object) -> None:
     assert type(codec.error_from_wire(raw)) is InternalError
 
 
-def test_facts_are_attributes_and_not_only_text() -> None:
+def test_details_are_available_as_attributes() -> None:
     assert NotLeader("n2 leads", leader="n2").facts["leader"] == "n2"

@@ -1,4 +1,4 @@
-"""Options and schedules in JSON are those of the protocol, and come back as they were put."""
+"""Options and schedules survive a round trip through JSON."""
 
 from uuid import UUID
 
@@ -9,9 +9,9 @@ from msgspec import structs
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.fields import BackoffKind, OnConflict, OnParentFailure, Overlap
-from raftq.protocol.json_form import form_of, to_json
 from raftq.protocol.options import Backoff, NewTask, Schedule, TaskOptions
 from raftq.protocol.replies import LeasedTask, TaskPayload
+from raftq.protocol.wire.json_form import form_of, to_json
 
 PARENT = UUID(int=7)
 FULL = TaskOptions(
@@ -31,6 +31,8 @@ FULL = TaskOptions(
     confirm_within_ms=9,
     name="invoice",
     check_queue="c",
+    debounce_key="d",
+    debounce_max_ms=10,
 )
 
 
@@ -43,7 +45,7 @@ def read(kind: type[msgspec.Struct], text: bytes | str) -> object:
     return form.read(msgspec.json.decode(text, type=form.kind), new_id)
 
 
-def test_every_option_comes_through_json_and_back() -> None:
+def test_every_option_survives_a_json_round_trip() -> None:
     plain = TaskOptions()
     changed = [
         name for name in plain.__struct_fields__ if getattr(FULL, name) != getattr(plain, name)
@@ -55,7 +57,7 @@ def test_every_option_comes_through_json_and_back() -> None:
 
 
 @pytest.mark.parametrize("options", ["null", "{}"])
-def test_options_without_a_choice_make_a_plain_task(options: str) -> None:
+def test_default_options_make_a_plain_task(options: str) -> None:
     assert read(NewTask, f'{{"options":{options}}}') == NewTask(new_id(), b"")
 
 
@@ -67,16 +69,16 @@ def test_a_schedule_that_was_read_can_be_put_again(payload: bytes) -> None:
     assert read(Schedule, msgspec.json.encode(to_json(schedule))) == schedule
 
 
-def test_a_payload_that_is_given_twice_or_is_too_large_is_refused() -> None:
+def test_a_payload_that_is_given_twice_or_is_too_large_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="not both"):
         read(Schedule, '{"queue":"q","payload":"a","payload_base64":"YQ=="}')
-    with pytest.raises(InvalidRequest, match="no base64"):
+    with pytest.raises(InvalidRequest, match="not valid base64"):
         read(Schedule, '{"queue":"q","payload_base64":"!"}')
     edge = "x" * limits.SCHEDULE_PAYLOAD_BYTES_MAX
     assert read(Schedule, f'{{"queue":"q","payload":"{edge}"}}') == Schedule("q", edge.encode())
-    with pytest.raises(PayloadTooLarge) as refused:
+    with pytest.raises(PayloadTooLarge) as rejected:
         read(Schedule, f'{{"queue":"q","payload":"{edge}x"}}')
-    assert refused.value.facts["bytes_max"] == limits.SCHEDULE_PAYLOAD_BYTES_MAX
+    assert rejected.value.facts["bytes_max"] == limits.SCHEDULE_PAYLOAD_BYTES_MAX
 
 
 @pytest.mark.parametrize(
@@ -87,7 +89,7 @@ def test_a_payload_that_is_given_twice_or_is_too_large_is_refused() -> None:
         (None, None, None),
     ],
 )
-def test_bytes_are_text_if_they_can_be_and_base64(
+def test_bytes_are_shown_as_text_and_base64(
     payload: bytes | None, text: str | None, encoded: str | None
 ) -> None:
     shown = msgspec.to_builtins(to_json(TaskPayload(PARENT.bytes, payload)))
@@ -97,5 +99,5 @@ def test_bytes_are_text_if_they_can_be_and_base64(
 def test_json_keeps_the_order_of_fields() -> None:
     lease = LeasedTask(PARENT.bytes, "q", 7, 1, b"a", 5_000)
     shown = msgspec.to_builtins(to_json(lease))
-    expected = [each.name for each in structs.fields(LeasedTask) if each.name != "must_begin"]
+    expected = [each.name for each in structs.fields(LeasedTask) if each.required]
     assert list(shown) == ["payload_base64" if name == "payload" else name for name in expected]

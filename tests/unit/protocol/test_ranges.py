@@ -1,10 +1,10 @@
-"""The ranges of options, settings and control: the last value that is taken, and the next one."""
+"""Each field accepts its boundary values and rejects the next ones."""
 
 from collections.abc import Callable
 
 import pytest
 
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.calls import Call, ResultCall, TasksCall
 from raftq.protocol.commands import (
     Ack,
@@ -35,6 +35,7 @@ from raftq.protocol.options import (
     TaskFilter,
     TaskOptions,
 )
+from raftq.protocol.wire import codec
 
 TASK_ID = bytes(16)
 
@@ -151,7 +152,7 @@ def decoded(call: Call) -> Call:
 
 
 @pytest.mark.parametrize("name", RANGES)
-def test_the_greatest_value_is_taken_and_the_next_is_refused(name: str) -> None:
+def test_the_maximum_is_accepted_and_the_next_value_is_rejected(name: str) -> None:
     most, make = RANGES[name]
     assert decoded(make(most)) == make(most)
     with pytest.raises(InvalidRequest):
@@ -159,20 +160,20 @@ def test_the_greatest_value_is_taken_and_the_next_is_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", LEAST)
-def test_the_least_value_is_taken_and_the_one_below_is_refused(name: str) -> None:
+def test_the_minimum_is_accepted_and_the_value_below_is_rejected(name: str) -> None:
     least, make = LEAST[name]
     assert decoded(make(least)) == make(least)
     with pytest.raises(InvalidRequest):
         decoded(make(least - 1))
 
 
-def test_a_schedule_whose_payload_is_over_that_of_a_task_is_refused() -> None:
+def test_a_schedule_with_an_oversized_payload_is_rejected() -> None:
     schedule = Schedule("q", bytes(limits.PAYLOAD_BYTES_MAX + 1), every_ms=1_000)
     with pytest.raises(PayloadTooLarge):
         decoded(SetSchedule("s", schedule))
 
 
-def test_an_option_that_nobody_knows_is_refused() -> None:
+def test_an_unknown_option_is_rejected() -> None:
     raw = codec.encode([1, "q", [[TASK_ID, b"", 5, 0, 0, 0, {"uniqe_key": "k"}]]])
     with pytest.raises(InvalidRequest, match="uniqe_key"):
         codec.decode_call(raw)

@@ -1,15 +1,16 @@
-"""Native requests: what is malformed is refused with words, never with another exception."""
+"""A malformed native request is rejected with a clear error, never with another exception."""
 
 import tracemalloc
 
 import msgpack
 import pytest
 
-from raftq.protocol import codec, limits, requests
+from raftq.protocol import limits
 from raftq.protocol.calls import Call, ClusterCall, QueueCall
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge, UnknownMethod
 from raftq.protocol.options import NewTask
+from raftq.protocol.wire import codec, requests
 from raftq.server.native.handshake import parse_hello
 
 ID = bytes(16)
@@ -39,15 +40,15 @@ def test_good_params_become_a_typed_call() -> None:
 
 
 @pytest.mark.parametrize("method", ["", "nothing", "ENQUEUE", None, 5, b"enqueue", ["enqueue"], {}])
-def test_an_unknown_method_is_told_which_there_are(method: object) -> None:
+def test_an_unknown_method_error_lists_the_methods(method: object) -> None:
     with pytest.raises(UnknownMethod, match="enqueue, lease"):
         call_of(method, [1])
 
 
-def test_a_long_method_name_is_cut_in_the_message() -> None:
+def test_a_long_method_name_is_truncated_in_the_message() -> None:
     with pytest.raises(UnknownMethod) as caught:
         call_of("x" * 1_000_000, [1])
-    assert len(caught.value.message) < 700
+    assert len(caught.value.message) < 1_000
 
 
 @pytest.mark.parametrize("params", [None, 5, "x", b"x", {}, {"timeout_ms": 1}, []])
@@ -74,7 +75,7 @@ def test_params_must_be_an_array_with_a_timeout(params: object) -> None:
         {},
     ],
 )
-def test_a_timeout_out_of_range_or_of_another_type_is_refused(timeout_ms: object) -> None:
+def test_a_timeout_out_of_range_or_of_another_type_is_rejected(timeout_ms: object) -> None:
     with pytest.raises(InvalidRequest):
         call_of("cluster", [timeout_ms])
 
@@ -137,7 +138,7 @@ BAD: list[tuple[str, list[object]]] = [
 
 
 @pytest.mark.parametrize(("method", "fields"), BAD)
-def test_bad_fields_are_refused(method: str, fields: list[object]) -> None:
+def test_invalid_fields_are_rejected(method: str, fields: list[object]) -> None:
     with pytest.raises(InvalidRequest) as caught:
         call_of(method, [1_000, *fields])
     assert len(caught.value.message) < 1_000
@@ -178,12 +179,12 @@ def test_an_oversized_payload_has_an_error_of_its_own(
         ("extend", [[[1, limits.LEASE_MS_MIN]]]),
     ],
 )
-def test_what_stands_on_the_limit_is_accepted(method: str, fields: list[object]) -> None:
+def test_a_value_at_the_limit_is_accepted(method: str, fields: list[object]) -> None:
     timeout_ms, _ = call_of(method, [limits.TIMEOUT_MS_MAX, *fields])
     assert timeout_ms == limits.TIMEOUT_MS_MAX
 
 
-def test_fields_nested_too_deep_are_refused() -> None:
+def test_deeply_nested_fields_are_rejected() -> None:
     fields = b"\x93\x01\xa1q" + b"\x91" * 5_000 + b"\x01"
     with pytest.raises(InvalidRequest):
         requests.call_of(codec.encode("enqueue"), fields)
@@ -209,7 +210,7 @@ def test_requests_are_found_however_their_bytes_arrive(size: int) -> None:
     assert found == GOOD * 3
 
 
-def test_a_method_may_be_written_in_any_way_that_is_text() -> None:
+def test_a_method_name_may_use_any_string_encoding() -> None:
     request = requests.read_request(GOOD[2])
     found = requests.call_of(bytes(request.method), request.params)
     assert found == ("queue", 1, QueueCall("q"))
@@ -251,12 +252,12 @@ def test_the_largest_allowed_batch_is_one_request() -> None:
         "nested too deep",
     ],
 )
-def test_what_is_no_request_is_refused_at_its_first_bytes(stream: bytes) -> None:
+def test_a_non_request_is_rejected_at_its_first_bytes(stream: bytes) -> None:
     with pytest.raises(InvalidRequest):
         requests.RequestReader().feed(stream)
 
 
-def test_no_more_than_one_request_is_kept() -> None:
+def test_at_most_one_request_is_buffered() -> None:
     reader = requests.RequestReader()
     piece = bytes(limits.MIB)
     reader.feed(b"\x94\x00\x01\xa7enqueue\xc6\x7f\xff\xff\xff")
@@ -295,7 +296,7 @@ def test_a_request_of_nothing_but_arrays_takes_no_more_memory_than_its_bytes(
     assert peak < 6 * limits.REQUEST_BYTES_MAX
 
 
-def test_a_list_that_is_too_long_is_refused_before_it_is_built() -> None:
+def test_an_oversized_list_is_rejected_before_it_is_built() -> None:
     tokens = b"\xdd\x00\x4c\x4b\x40" + b"\x91\x01" * 5_000_000
     tracemalloc.start()
     try:

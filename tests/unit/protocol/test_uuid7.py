@@ -1,4 +1,4 @@
-"""Ids: unique, growing, and RFC 9562 in form."""
+"""Ids are unique, increasing, and conform to RFC 9562."""
 
 from collections.abc import Callable
 from random import Random
@@ -6,7 +6,7 @@ from uuid import RFC_4122, UUID
 
 import pytest
 
-from raftq.protocol.uuid7 import Uuid7
+from raftq.common.uuid7 import Uuid7
 
 
 def maker(times: list[int], random_bits: Callable[[int], int] | None = None) -> Uuid7:
@@ -50,7 +50,7 @@ def test_a_clock_before_1970_still_makes_growing_ids() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 100])
-def test_many_at_once_are_what_one_by_one_would_be(count: int) -> None:
+def test_a_batch_of_ids_equals_single_ids(count: int) -> None:
     one_by_one, at_once = maker([5] * 101), maker([5] * 2)
     assert at_once.many(count) == [one_by_one() for _ in range(count)]
     assert at_once() == one_by_one()
@@ -70,7 +70,7 @@ def test_two_makers_in_the_same_millisecond_differ() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 5])
-def test_ids_that_are_made_in_the_middle_of_making_others_grow_as_well(count: int) -> None:
+def test_ids_increase_when_generation_is_reentered(count: int) -> None:
     chance, before, within = Random(7), list[bytes](), iter(range(3))
 
     def interrupted(bits: int) -> int:

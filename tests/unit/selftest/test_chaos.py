@@ -1,4 +1,4 @@
-"""The parts of a chaos run that can be tried alone: records, figures, the switch, the shim."""
+"""The parts of a chaos run that can be tested alone: records, statistics, switch and shim."""
 
 import os
 import socket
@@ -19,7 +19,7 @@ from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Enqueued, EnqueuedTask, Leased, LeasedTask, Settled, SettledTask
 from raftq.selftest.chaos.faults import FAULTS, SHORT, Need
 from raftq.selftest.chaos.harness.shim import Shim, Sync, compile_shim, compiler
-from raftq.selftest.chaos.harness.switch import Switch, Way, mac_of
+from raftq.selftest.chaos.harness.switch import LinkRule, Switch, mac_of
 from raftq.selftest.chaos.harness.written_history import WrittenHistory, read_histories
 from raftq.selftest.chaos.planted_violations import PLANTED_VIOLATIONS
 from raftq.selftest.chaos.requirements import missing_equipment, why_left_out
@@ -30,7 +30,7 @@ from raftq.selftest.history import History, Outcome
 # ---------------------------------------------------------------- records
 
 
-def test_a_call_of_a_killed_client_is_one_that_never_ended(tmp_path: Path) -> None:
+def test_call_of_a_killed_client_stays_pending(tmp_path: Path) -> None:
     written = WrittenHistory(tmp_path / "one")
     done = written.invoke("c", Ack([AckItem(1)]))
     written.ok(done, Settled([SettledTask(TaskState.DONE)]))
@@ -42,7 +42,7 @@ def test_a_call_of_a_killed_client_is_one_that_never_ended(tmp_path: Path) -> No
     assert (second.outcome, second.ended_at_ms) == (Outcome.NEVER_ENDED, None)
 
 
-def test_histories_of_several_clients_become_one_in_the_order_of_invocation(
+def test_histories_are_merged_in_order_of_invocation(
     tmp_path: Path,
 ) -> None:
     names = ("a", "b", "a", "b")
@@ -77,7 +77,7 @@ def test_unavailability_is_the_longest_time_between_two_successful_enqueues() ->
 
 def test_figures_count_redeliveries_losses_and_double_records() -> None:
     history = History()
-    for token in (7, 8, 8):  # The third is the answer to a repeated call, no delivery.
+    for token in (7, 8, 8):  # The third is the response to a retry, not a new delivery.
         lease = LeasedTask(bytes(16), "q", token, 1, b"", 1_000)
         history.ok(history.invoke("w", LeaseCall(["q"], 1, 1_000, "w", "r")), Leased([lease]))
     violations = [Violation(rule, "") for rule in ("lost", "lost", "double-ack", "early")]
@@ -124,16 +124,16 @@ def test_a_frame_goes_to_its_port_and_a_broadcast_to_all_others(
     assert [received(ends[name]) for name in ("n1", "n2", "n3")] == [[], [b"two", b"all"], [b"all"]]
 
 
-def test_a_cut_way_passes_nothing_and_the_way_back_all(
+def test_cut_link_blocks_only_one_direction(
     wires: tuple[Switch, dict[str, socket.socket]],
 ) -> None:
     switch, ends = wires
-    switch.set_rules({"n1>n2": Way(loss=1.0)})
+    switch.set_rules({"n1>n2": LinkRule(loss=1.0)})
     ends["n1"].send(frame(2, b"lost"))
-    ends["n2"].send(frame(1, b"heard"))
+    ends["n2"].send(frame(1, b"delivered"))
     switch.read("n1")
     switch.read("n2")
-    assert (received(ends["n2"]), received(ends["n1"])) == ([], [b"heard"])
+    assert (received(ends["n2"]), received(ends["n1"])) == ([], [b"delivered"])
     switch.set_rules({})
     ends["n1"].send(frame(2, b"healed"))
     switch.read("n1")
@@ -144,7 +144,7 @@ def test_jitter_reorders_and_loses_nothing(
     wires: tuple[Switch, dict[str, socket.socket]],
 ) -> None:
     switch, ends = wires
-    switch.set_rules({"n1>n2": Way(delay_ms=1, jitter_ms=30)})
+    switch.set_rules({"n1>n2": LinkRule(delay_ms=1, jitter_ms=30)})
     sent = [b"%d" % number for number in range(20)]
     for text in sent:
         ends["n1"].send(frame(2, text))
@@ -159,7 +159,7 @@ def test_jitter_reorders_and_loses_nothing(
 
 def test_a_doubled_frame_arrives_twice(wires: tuple[Switch, dict[str, socket.socket]]) -> None:
     switch, ends = wires
-    switch.set_rules({"n1>n2": Way(doubled=1.0)})
+    switch.set_rules({"n1>n2": LinkRule(doubled=1.0)})
     ends["n1"].send(frame(2, b"again"))
     switch.read("n1")
     assert received(ends["n2"]) == [b"again", b"again"]
@@ -233,7 +233,7 @@ def test_a_lying_sync_does_not_reach_the_kernel(shim: Shim) -> None:
 # ---------------------------------------------------------------- names and needs
 
 
-def test_a_fault_is_left_out_only_for_a_reason_that_is_told() -> None:
+def test_fault_is_skipped_only_with_a_reason() -> None:
     missing = missing_equipment("namespaces and mounts need root")
     for fault in FAULTS.values():
         reason = why_left_out(fault, missing)
@@ -249,7 +249,7 @@ def test_names_are_unique_and_known() -> None:
     assert all(name == fault.name for name, fault in FAULTS.items())
 
 
-def test_the_sabotaged_history_shows_a_stale_ack() -> None:
+def test_tampered_history_shows_a_stale_ack() -> None:
     history, now = History(), iter(range(0, 10_000, 100))
     history.now_ms = lambda: float(next(now))
     task = NewTask(bytes(16), b"x")
@@ -259,8 +259,8 @@ def test_the_sabotaged_history_shows_a_stale_ack() -> None:
         lease = LeasedTask(task.id, "q", token, token, b"x", 100)
         call = LeaseCall(["q"], 1, 100, worker, "r")
         history.ok(history.invoke(worker, call), Leased([lease]))
-    refused = Settled([SettledTask(None, "lease_lost")])
-    history.ok(history.invoke("w1", Ack([AckItem(1)])), refused)
+    rejected = Settled([SettledTask(None, "lease_lost")])
+    history.ok(history.invoke("w1", Ack([AckItem(1)])), rejected)
     sabotage = PLANTED_VIOLATIONS["stale-ack"]
     assert not sabotage.rules & {each.rule for each in check_all(history)}
     sabotage.tamper(history)

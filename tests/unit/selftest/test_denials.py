@@ -1,4 +1,4 @@
-""" "Nothing happened" is a lie, whoever hears it, once the command is applied."""
+"""A node must never report that an applied command had no effect."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
@@ -11,16 +11,16 @@ from raftq.consensus.forwarding import Forwarder
 from raftq.consensus.leader_clock import LeaderClock
 from raftq.consensus.peers.messages import ForwardedCall, ForwardedError, ForwardMessage
 from raftq.consensus.proposer import Proposer
-from raftq.consensus.raft.engine import Engine
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
+from raftq.consensus.syncobj.engine import Engine
 from raftq.core.state.effects import AppliedReply
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Ack, AckItem
 from raftq.protocol.errors import CommitTimeout, NoLeader, QueueFull, RaftqError
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import CommandReply, Reply, Settled
 from raftq.protocol.versions import ENTRY_VERSION
-from raftq.selftest.facts import AppliedEntry
+from raftq.selftest.observations import AppliedEntry
 from raftq.selftest.patching import patched
 from raftq.selftest.simulation.harness.denials import RULE, DenialTracker
 
@@ -39,12 +39,11 @@ class Log:
 
 
 class Leader:
-    """A leader of term 3 whose log has one entry, and what it was asked for."""
+    """A leader in term 3 with one log entry, which records its proposals."""
 
     def __init__(self) -> None:
         self.log = Log()
         self.is_leader = True
-        self._raft = SimpleNamespace(_applyCommand=self._append, _checkCommandsToApply=lambda: None)
         self.proposer = Proposer(
             self._propose, _clock(), lambda: None, _state(), lambda: ENTRY_VERSION
         )
@@ -63,7 +62,9 @@ class Leader:
         self.proposer.flush()
         return future
 
-    async def lead(self, _call: Call, _deadline: float, _mark: Mark | None = None) -> Reply:
+    async def lead(
+        self, _call: Call, _deadline: float, _mark: IdempotencyKey | None = None
+    ) -> Reply:
         return await self.propose()
 
 
@@ -76,7 +77,8 @@ def _as_it_is(reply: AppliedReply) -> CommandReply:
 
 
 def _state() -> ReplicatedState:
-    return cast(ReplicatedState, SimpleNamespace(machine=SimpleNamespace(answer=_as_it_is)))
+    machine = SimpleNamespace(answer=_as_it_is, expected_step_ms=0)
+    return cast(ReplicatedState, SimpleNamespace(machine=machine))
 
 
 @pytest.fixture
@@ -103,31 +105,33 @@ def run(test: Callable[[DenialTracker], Awaitable[None]]) -> Callable[[DenialTra
 
 
 @run
-async def test_a_leader_may_not_deny_what_is_applied_later(words: DenialTracker) -> None:
+async def test_leader_must_not_deny_a_command_that_is_applied_later(words: DenialTracker) -> None:
     Leader().propose().set_exception(NoLeader("leadership was lost"))
     assert not rules(words), "another entry may have taken its place"
     assert rules(words, SECOND_OF_TERM_3) == [RULE]
 
 
-@pytest.mark.parametrize("word", [CommitTimeout("not in time"), QueueFull("the queue is full")])
-def test_doubts_and_answers_of_the_machine_are_no_denials(
-    words: DenialTracker, word: RaftqError
+@pytest.mark.parametrize("error", [CommitTimeout("not in time"), QueueFull("the queue is full")])
+def test_timeouts_and_state_machine_errors_are_not_denials(
+    words: DenialTracker, error: RaftqError
 ) -> None:
     async def say() -> None:
-        Leader().propose().set_exception(word)
+        Leader().propose().set_exception(error)
         assert not rules(words, SECOND_OF_TERM_3)
 
     asyncio.run(say())
 
 
 @run
-async def test_an_entry_of_another_term_is_another_entry(words: DenialTracker) -> None:
+async def test_same_index_in_another_term_is_a_different_entry(words: DenialTracker) -> None:
     Leader().propose().set_exception(NoLeader("leadership was lost"))
     assert not rules(words, AppliedEntry(0.0, "n2", 2, 4, 0, ""))
 
 
 @run
-async def test_who_forwarded_a_call_may_not_deny_what_its_leader_did(words: DenialTracker) -> None:
+async def test_forwarder_must_not_deny_a_command_that_the_leader_applied(
+    words: DenialTracker,
+) -> None:
     leader, sent = Leader(), list[ForwardMessage]()
 
     def send(_peer: str, message: ForwardMessage) -> bool:

@@ -1,4 +1,4 @@
-"""Histories and facts: recording, and the way through a file."""
+"""Recording and serializing histories and node observations."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -10,7 +10,8 @@ from raftq.client.arguments.times import Duration
 from raftq.protocol.calls import Call, ClusterCall, QueueCall
 from raftq.protocol.errors import CommitTimeout, Conflict, NoLeader, RaftqError
 from raftq.protocol.replies import QueueStatus, Reply
-from raftq.selftest.facts import (
+from raftq.selftest.history import History, Outcome, dump_history, load_history
+from raftq.selftest.observations import (
     AppliedEntry,
     LeaderSeen,
     LeaseExpired,
@@ -18,10 +19,9 @@ from raftq.selftest.facts import (
     NodeSeen,
     NodeStarted,
     SnapshotInstalled,
-    dump_facts,
-    load_facts,
+    dump_observations,
+    load_observations,
 )
-from raftq.selftest.history import History, Outcome, dump_history, load_history
 from raftq.selftest.recording_client import RecordingClient
 
 
@@ -36,7 +36,7 @@ from raftq.selftest.recording_client import RecordingClient
         (OSError("x"), Outcome.UNKNOWN, "OSError"),
     ],
 )
-def test_what_is_not_known_to_have_done_nothing_is_unknown(
+def test_outcome_is_unknown_unless_the_error_rules_out_any_effect(
     error: BaseException, outcome: Outcome, code: str
 ) -> None:
     times = iter((5.0, 7.5))
@@ -49,7 +49,7 @@ def test_what_is_not_known_to_have_done_nothing_is_unknown(
     assert operation.may_have_happened == (outcome is Outcome.UNKNOWN)
 
 
-def test_a_history_goes_through_json_lines_unchanged() -> None:
+def test_history_survives_a_json_round_trip() -> None:
     execution = Execution(7).run()
     execution.history.invoke("c", ClusterCall())
     lines = list(dump_history(execution.history))
@@ -58,10 +58,10 @@ def test_a_history_goes_through_json_lines_unchanged() -> None:
     assert load_history(lines).operations == execution.history.operations
 
 
-def test_facts_go_through_json_lines_unchanged() -> None:
-    facts = Execution(7).run().facts
-    facts.is_drained = True
-    facts.events += [
+def test_node_observations_survive_a_json_round_trip() -> None:
+    observations = Execution(7).run().observations
+    observations.is_drained = True
+    observations.events += [
         NodeStarted(1.5, "n1", is_wiped=True),
         NodeSeen(2.0, "n1", 3, 4, 5),
         LeaderSeen(2.0, "n1", 3),
@@ -70,7 +70,7 @@ def test_facts_go_through_json_lines_unchanged() -> None:
         LogSeen(2.0, "n1", 1, [1, 2], [3, 4], 2),
         LeaseExpired(2.0, "n1", b"\x00" * 16, 7),
     ]
-    assert load_facts(dump_facts(facts)) == facts
+    assert load_observations(dump_observations(observations)) == observations
 
 
 def test_an_operation_reads_as_one_line() -> None:
@@ -90,7 +90,7 @@ def _answering(
 def test_the_recording_client_records_replies_and_errors(monkeypatch: pytest.MonkeyPatch) -> None:
     reply = QueueStatus("q", 0, {})
 
-    def refuse() -> Reply:
+    def reject() -> Reply:
         raise Conflict("x")
 
     async def main() -> History:
@@ -98,7 +98,7 @@ def test_the_recording_client_records_replies_and_errors(monkeypatch: pytest.Mon
         async with RecordingClient(history, "127.0.0.1:1", name="p1") as client:
             monkeypatch.setattr(RecordingClient.__mro__[1], "_call", _answering(lambda: reply))
             assert await client.queue("q") == reply
-            monkeypatch.setattr(RecordingClient.__mro__[1], "_call", _answering(refuse))
+            monkeypatch.setattr(RecordingClient.__mro__[1], "_call", _answering(reject))
             with pytest.raises(Conflict):
                 await client.queue("q")
         return history

@@ -1,11 +1,11 @@
-"""Each rule about leases and tokens: what breaks it, and the nearest history that does not."""
+"""Each lease and token rule, with a history that violates it and a similar one that does not."""
 
 import pytest
 from tests.support.histories import A, B, Script, granted, rules
 
 from raftq.protocol import limits
 from raftq.selftest.checks import Bounds
-from raftq.selftest.facts import ClusterFacts, LeaseExpired
+from raftq.selftest.observations import ClusterObservations, LeaseExpired
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def script() -> Script:
 
 
 @pytest.mark.parametrize(("at", "expected"), [(500, {"overlap"}), (1_100, set[str]())])
-def test_no_lease_is_granted_while_another_certainly_runs(
+def test_no_lease_is_granted_while_another_is_certainly_valid(
     script: Script, at: float, expected: set[str]
 ) -> None:
     script.lease(100, granted(A, 1))
@@ -27,7 +27,7 @@ def test_no_lease_is_granted_while_another_certainly_runs(
     assert rules(script) == expected
 
 
-def test_a_lease_that_may_have_been_given_back_does_not_exclude(script: Script) -> None:
+def test_possibly_requeued_lease_does_not_exclude_another(script: Script) -> None:
     script.lease(100, granted(A, 1))
     script.requeue(200, 1, lost=True)
     script.lease(500, granted(A, 2, 1))
@@ -35,7 +35,7 @@ def test_a_lease_that_may_have_been_given_back_does_not_exclude(script: Script) 
 
 
 @pytest.mark.parametrize(("at", "expected"), [(1_500, {"overlap"}), (2_000, set[str]())])
-def test_an_extended_lease_excludes_until_its_new_end(
+def test_extended_lease_excludes_others_until_its_new_deadline(
     script: Script, at: float, expected: set[str]
 ) -> None:
     script.lease(100, granted(A, 1))
@@ -52,14 +52,14 @@ def test_an_extension_that_may_have_shortened_the_lease_counts(script: Script) -
     assert rules(script) == set()
 
 
-def test_an_extension_of_unknown_outcome_prolongs_nothing_for_certain(script: Script) -> None:
+def test_extension_with_unknown_outcome_guarantees_no_extra_time(script: Script) -> None:
     script.lease(100, granted(A, 1))
     script.extend(900, 1, 1_000, lost=True)
     script.lease(1_500, granted(A, 2, 2))
     assert rules(script) == set()
 
 
-def test_a_lease_asked_for_again_counts_from_what_is_left(script: Script) -> None:
+def test_retried_lease_request_reports_the_remaining_time(script: Script) -> None:
     script.lease(100, lost=True, request="r", lease_ms=1_000)
     script.lease(900, granted(A, 1, lease_ms=400), request="r", is_repeat=True)
     script.lease(1_250, granted(A, 2, 2))
@@ -68,14 +68,14 @@ def test_a_lease_asked_for_again_counts_from_what_is_left(script: Script) -> Non
     assert rules(script) == set()
 
 
-def test_a_fast_monotonic_clock_shortens_what_is_certain(script: Script) -> None:
+def test_clock_drift_shortens_the_guaranteed_lease(script: Script) -> None:
     script.lease(100, granted(A, 1))
     script.lease(1_050, granted(A, 2, 2))
     assert rules(script) == {"overlap"}
     assert rules(script, bounds=Bounds(lease_drift=0.1)) == set()
 
 
-def test_a_lease_is_as_long_as_was_asked(script: Script) -> None:
+def test_lease_has_the_requested_duration(script: Script) -> None:
     script.lease(100, granted(A, 1, lease_ms=900), lease_ms=1_000)
     assert rules(script) == {"wrong-length"}
     repeated = Script()
@@ -84,11 +84,11 @@ def test_a_lease_is_as_long_as_was_asked(script: Script) -> None:
     assert rules(repeated) == set()
 
 
-# ---------------------------------------------------------------- no live worker robbed
+# ---------------------------------------------------------------- valid leases are kept
 
 
 @pytest.mark.parametrize(("at", "expected"), [(1_050, {"unjust-reject"}), (1_200, set[str]())])
-def test_a_worker_that_extended_in_time_is_not_told_that_it_lost(
+def test_worker_that_extends_in_time_keeps_its_lease(
     script: Script, at: float, expected: set[str]
 ) -> None:
     script.lease(100, granted(A, 1))
@@ -97,7 +97,7 @@ def test_a_worker_that_extended_in_time_is_not_told_that_it_lost(
     assert rules(script) == expected
 
 
-def test_an_ack_in_time_is_not_refused(script: Script) -> None:
+def test_ack_in_time_is_not_rejected(script: Script) -> None:
     script.lease(100, granted(A, 1))
     script.ack(500, 1, accepted=False)
     assert rules(script) == {"unjust-reject"}
@@ -106,7 +106,7 @@ def test_an_ack_in_time_is_not_refused(script: Script) -> None:
     assert rules(script) == set(), "an earlier try may have counted, and be forgotten"
 
 
-def test_a_fail_is_refused_in_time_only_if_an_earlier_try_of_it_may_have_counted(
+def test_fail_in_time_is_rejected_only_if_an_earlier_attempt_may_have_applied(
     script: Script,
 ) -> None:
     script.enqueue(10, B)
@@ -123,7 +123,7 @@ def test_a_fail_is_refused_in_time_only_if_an_earlier_try_of_it_may_have_counted
     assert rules(unseen) == set()
 
 
-def test_what_was_given_back_is_refused_rightly(script: Script) -> None:
+def test_requeued_lease_may_be_rejected(script: Script) -> None:
     script.lease(100, granted(A, 1))
     script.fail(200, 1)
     script.extend(300, 1, accepted=False)
@@ -131,20 +131,18 @@ def test_what_was_given_back_is_refused_rightly(script: Script) -> None:
 
 
 @pytest.mark.parametrize(("at", "expected"), [(1_000, {"robbed"}), (1_101, set[str]())])
-def test_no_lease_runs_out_before_its_time(script: Script, at: float, expected: set[str]) -> None:
+def test_no_lease_expires_early(script: Script, at: float, expected: set[str]) -> None:
     script.lease(100, granted(A, 1))
-    facts = ClusterFacts([LeaseExpired(at, "n1", A, 1)])
-    assert rules(script, facts) == expected
+    observations = ClusterObservations([LeaseExpired(at, "n1", A, 1)])
+    assert rules(script, observations) == expected
 
 
 @pytest.mark.parametrize(("at", "expected"), [(1_300, {"stale-accepted"}), (1_150, set[str]())])
-def test_a_lease_that_ran_out_cannot_be_acked(
-    script: Script, at: float, expected: set[str]
-) -> None:
+def test_expired_lease_cannot_be_acked(script: Script, at: float, expected: set[str]) -> None:
     script.lease(100, granted(A, 1))
     script.ack(at, 1)
-    facts = ClusterFacts([LeaseExpired(1_200, "n1", A, 1)])
-    assert rules(script, facts) == expected
+    observations = ClusterObservations([LeaseExpired(1_200, "n1", A, 1)])
+    assert rules(script, observations) == expected
 
 
 # ---------------------------------------------------------------- tokens
@@ -159,7 +157,7 @@ def test_a_later_lease_has_a_greater_token(script: Script) -> None:
     assert rules(script) == set()
 
 
-def test_a_lease_granted_by_an_earlier_try_of_its_request_may_have_a_smaller_token(
+def test_lease_from_an_earlier_attempt_of_a_request_may_have_a_smaller_token(
     script: Script,
 ) -> None:
     script.enqueue(10, B)
@@ -195,7 +193,7 @@ def test_a_superseded_lease_changes_nothing(script: Script, at: float, expected:
     assert rules(script) == expected
 
 
-def test_an_accepted_ack_is_of_the_newest_lease(script: Script) -> None:
+def test_only_the_newest_lease_can_be_acked(script: Script) -> None:
     script.lease(100, granted(A, 1))
     script.ack(1_100, 1)
     script.lease(1_100.5, granted(A, 2, 2))
@@ -204,7 +202,7 @@ def test_an_accepted_ack_is_of_the_newest_lease(script: Script) -> None:
     assert rules(script) == set()
 
 
-def test_a_lease_ends_in_one_way(script: Script) -> None:
+def test_lease_is_settled_in_only_one_way(script: Script) -> None:
     script.lease(100, granted(A, 1))
     script.fail(200, 1)
     script.requeue(300, 1)
@@ -218,7 +216,7 @@ def test_a_lease_ends_in_one_way(script: Script) -> None:
 
 
 @pytest.mark.parametrize(("at", "expected"), [(300, {"released-accepted"}), (200, set[str]())])
-def test_an_ended_lease_is_not_extended(script: Script, at: float, expected: set[str]) -> None:
+def test_settled_lease_cannot_be_extended(script: Script, at: float, expected: set[str]) -> None:
     script.lease(100, granted(A, 1))
     script.fail(200, 1)
     script.extend(at, 1)
@@ -226,9 +224,7 @@ def test_an_ended_lease_is_not_extended(script: Script, at: float, expected: set
 
 
 @pytest.mark.parametrize(("at", "expected"), [(50, {"forged-accepted"}), (99.5, set[str]())])
-def test_a_token_is_worth_nothing_before_its_grant(
-    script: Script, at: float, expected: set[str]
-) -> None:
+def test_token_is_invalid_before_its_grant(script: Script, at: float, expected: set[str]) -> None:
     script.extend(at, 1)
     script.lease(100, granted(A, 1))
     assert rules(script) == expected

@@ -1,19 +1,19 @@
-"""Each rule about nodes: the history that breaks it, and the nearest one that does not."""
+"""Each node rule, with a history that violates it and a similar one that does not."""
 
 from dataclasses import dataclass
 
 import pytest
 
 from raftq.core.machine import Machine
-from raftq.protocol import codec
 from raftq.protocol.commands import Enqueue
-from raftq.protocol.entries import Entry
 from raftq.protocol.options import NewTask
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.entries import Entry
 from raftq.selftest.checks import check_nodes
-from raftq.selftest.facts import (
+from raftq.selftest.observations import (
     AppliedEntry,
-    ClusterFacts,
+    ClusterObservations,
     LeaderSeen,
     LogSeen,
     NodeEvent,
@@ -65,7 +65,7 @@ CASES = {
     "a later leader has the committed entry, not another": Case(
         "leader-completeness",
         [_applied("n1", 1, node_term=2), LogSeen(2, "n2", 1, [2], [7], 3)],
-        # It led an earlier term than that of the commit: it need not have it.
+        # It led a term before the commit, so it need not have the entry.
         [_applied("n1", 1, node_term=2), LogSeen(2, "n2", 1, [2], [7], 2)],
     ),
     "equal entries at equal indexes": Case(
@@ -133,8 +133,8 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_rule_catches_its_violation_and_passes_the_nearest_correct_run(name: str) -> None:
     case = CASES[name]
-    assert {each.rule for each in check_nodes(ClusterFacts(case.broken))} == {case.rule}
-    assert check_nodes(ClusterFacts(case.correct)) == []
+    assert {each.rule for each in check_nodes(ClusterObservations(case.broken))} == {case.rule}
+    assert check_nodes(ClusterObservations(case.correct)) == []
 
 
 def _machine(payload: bytes) -> Machine:
@@ -145,11 +145,11 @@ def _machine(payload: bytes) -> Machine:
 
 
 def test_final_states_at_equal_indexes_are_equal() -> None:
-    facts = ClusterFacts()
-    facts.keep_machine("n1", 3, _machine(b"x"))
-    facts.keep_machine("n2", 3, _machine(b"x"))
-    assert check_nodes(facts) == []
-    facts.keep_machine("n2", 3, _machine(b"y"))
-    assert [each.rule for each in check_nodes(facts)] == ["state-divergence"]
-    facts.keep_machine("n2", 4, _machine(b"y"))
-    assert check_nodes(facts) == []
+    observations = ClusterObservations()
+    observations.keep_machine("n1", 3, _machine(b"x"))
+    observations.keep_machine("n2", 3, _machine(b"x"))
+    assert check_nodes(observations) == []
+    observations.keep_machine("n2", 3, _machine(b"y"))
+    assert [each.rule for each in check_nodes(observations)] == ["state-divergence"]
+    observations.keep_machine("n2", 4, _machine(b"y"))
+    assert check_nodes(observations) == []

@@ -1,12 +1,12 @@
-"""The observer's own rules catch what no record of calls shows."""
+"""The observer's rules catch violations that no client history shows."""
 
 from types import SimpleNamespace
 from typing import cast
 
 from raftq.consensus.leader_clock import GRACE_MS
 from raftq.consensus.peers.messages import Memory
-from raftq.consensus.raft.engine import Engine
 from raftq.consensus.raft.member_list import Member, MemberHistory, MemberList
+from raftq.consensus.syncobj.engine import Engine
 from raftq.selftest.simulation.environment.world import WALL_AT_MS, World
 from raftq.selftest.simulation.harness.node import ObservedReplica
 from raftq.selftest.simulation.harness.observer import RIGHT_CLOCKS_MS, NodeWatch, Observer
@@ -16,13 +16,7 @@ THREE = MemberList.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
 
 
 class FakeLog:
-    """A log with an entry of term 1 at each index from 1 on.
-
-    Args:
-        terms: Of the entries.
-        durable: The last index that the disk has.
-        members: The newest list.
-    """
+    """A log with entries of the given terms from index 1, synced up to `durable`."""
 
     def __init__(self, terms: list[int], durable: int, members: MemberList) -> None:
         self.terms = terms
@@ -54,7 +48,7 @@ class Bench:
         commit: int = 0,
         is_alive: bool = True,
     ) -> ObservedReplica:
-        """Add a node with a log, which is all on its disk if nothing else is said."""
+        """Add a node whose log is fully synced by default."""
         log = FakeLog(terms, len(terms) if durable is None else durable, self._members)
         engine = SimpleNamespace(is_leader=name == "n1", term=2, read_index=None)
         engine.commit_index = commit
@@ -62,10 +56,10 @@ class Bench:
         parts = SimpleNamespace(
             log=log, engine=engine, membership=membership, clock=SimpleNamespace()
         )
-        replica = SimpleNamespace(config=SimpleNamespace(node=name), parts=parts)
+        replica = SimpleNamespace(config=SimpleNamespace(node=name), **vars(parts))
         watch = SimpleNamespace(replica=replica, is_alive=is_alive)
 
-        def is_of(voter: str, _folder: str) -> bool:
+        def is_of(voter: str, _directory: str) -> bool:
             return voter == name
 
         watch.is_of = is_of
@@ -94,7 +88,7 @@ def test_an_entry_that_a_majority_lacks_is_not_committed() -> None:
     assert bench.rules() == ["commit-quorum"]
 
 
-def test_an_entry_that_a_disk_lacks_counts_for_nothing() -> None:
+def test_unsynced_entry_does_not_count_towards_a_majority() -> None:
     bench = Bench()
     leader = bench.node("n1", [1, 1, 1, 2])
     bench.node("n2", [1, 1, 1, 2], durable=3)
@@ -103,7 +97,7 @@ def test_an_entry_that_a_disk_lacks_counts_for_nothing() -> None:
     assert bench.rules() == ["commit-quorum"]
 
 
-def test_who_came_back_with_an_empty_disk_may_have_had_it() -> None:
+def test_wiped_node_may_have_had_the_entry() -> None:
     bench = Bench()
     leader = bench.node("n1", [1, 1, 2])
     bench.node("n2", [], memory=Memory.LOST)
@@ -112,7 +106,7 @@ def test_who_came_back_with_an_empty_disk_may_have_had_it() -> None:
     assert not bench.rules()
 
 
-def test_learners_are_no_majority() -> None:
+def test_learners_do_not_count_towards_a_majority() -> None:
     learners = {"n4": Member("d:1", False), "n5": Member("e:1", False)}
     bench = Bench(MemberList({**THREE.members, **learners}))
     leader = bench.node("n1", [1, 1, 2])
@@ -122,9 +116,9 @@ def test_learners_are_no_majority() -> None:
     assert bench.rules() == ["commit-quorum"]
 
 
-def test_a_list_waits_for_an_entry_of_the_leaders_term() -> None:
+def test_membership_change_waits_for_an_entry_of_the_leaders_term() -> None:
     bench = Bench()
-    engine = bench.node("n1", [1]).parts.engine
+    engine = bench.node("n1", [1]).engine
     bench.observer.on_list_proposed(engine)
     assert bench.rules() == ["hasty-list"]
     settled = Bench()
@@ -133,17 +127,17 @@ def test_a_list_waits_for_an_entry_of_the_leaders_term() -> None:
     assert not settled.rules()
 
 
-def test_what_the_leader_has_is_not_cut_off() -> None:
+def test_entries_that_the_leader_has_are_not_truncated() -> None:
     bench = Bench()
     bench.node("n1", [1, 1, 2])
     follower = bench.node("n2", [1, 1, 1])
-    bench.observer.on_cut(follower.parts.log, 2)
+    bench.observer.on_cut(follower.log, 2)
     assert not bench.rules(), "its third entry is another"
-    bench.observer.on_cut(follower.parts.log, 1)
+    bench.observer.on_cut(follower.log, 1)
     assert bench.rules() == ["matching-cut"]
 
 
-def test_wall_time_is_hardly_ahead_of_the_true_time() -> None:
+def test_wall_time_is_not_far_ahead_of_real_time() -> None:
     bench = Bench()
     bench.observer.on_time("n1", WALL_AT_MS + 50)
     assert not bench.rules()
@@ -151,9 +145,9 @@ def test_wall_time_is_hardly_ahead_of_the_true_time() -> None:
     assert bench.rules() == ["time-ahead"]
 
 
-def test_entries_are_hardly_stamped_with_a_time_that_was() -> None:
+def test_entries_are_not_stamped_far_in_the_past() -> None:
     bench = Bench()
-    clock = bench.node("n1", [1, 2]).parts.clock
+    clock = bench.node("n1", [1, 2]).clock
     bench.node("n2", [1, 2])
     bench.observer.on_stamp(clock, WALL_AT_MS - 50)
     assert not bench.rules()
@@ -161,16 +155,16 @@ def test_entries_are_hardly_stamped_with_a_time_that_was() -> None:
     assert bench.rules() == ["time-behind"]
 
 
-def test_who_does_not_know_yet_that_another_leads_may_stamp_what_it_likes() -> None:
+def test_deposed_leader_may_stamp_any_time_until_it_notices() -> None:
     bench = Bench()
-    clock = bench.node("n1", [1, 2]).parts.clock
-    another = cast(SimpleNamespace, bench.node("n2", [1, 2]).parts.engine)
+    clock = bench.node("n1", [1, 2]).clock
+    another = cast(SimpleNamespace, bench.node("n2", [1, 2]).engine)
     another.is_leader, another.term = True, 3
     bench.observer.on_stamp(clock, WALL_AT_MS - 51)
     assert not bench.rules()
 
 
-def test_nobody_leads_who_knows_fewer_clocks_than_a_majoritys() -> None:
+def test_leader_needs_the_clocks_of_a_majority() -> None:
     bench = Bench()
     bench.observer.on_clocks("n1", 2, 2)
     assert not bench.rules()
@@ -178,7 +172,7 @@ def test_nobody_leads_who_knows_fewer_clocks_than_a_majoritys() -> None:
     assert bench.rules() == ["unheard"]
 
 
-def test_who_is_down_had_only_what_its_log_had() -> None:
+def test_stopped_node_counts_only_for_entries_in_its_log() -> None:
     bench = Bench()
     leader = bench.node("n1", [1, 1, 2])
     bench.node("n2", [1, 1], is_alive=False)
@@ -191,17 +185,17 @@ def test_who_is_down_had_only_what_its_log_had() -> None:
 
 def test_wall_time_may_be_behind_where_a_clock_was_set_wrong() -> None:
     bench = Bench(wall_error_ms=2_500)
-    bench.observer.on_stamp(bench.node("n1", [1]).parts.clock, WALL_AT_MS - 60_000)
+    bench.observer.on_stamp(bench.node("n1", [1]).clock, WALL_AT_MS - 60_000)
     assert not bench.rules()
 
 
-def test_a_machines_times_do_not_go_back() -> None:
+def test_state_machine_times_never_decrease() -> None:
     bench = Bench()
     bench.observer.on_time_back("n1", (5, 7), (5, 6))
     assert bench.rules() == ["time-back"]
 
 
-def test_nobody_answers_as_a_leader_before_an_entry_of_its_term_is_committed() -> None:
+def test_leader_serves_only_after_committing_an_entry_of_its_term() -> None:
     bench = Bench()
     leader = bench.node("n1", [1, 1, 2], commit=2)
     bench.observer.on_leading(leader)
@@ -211,7 +205,7 @@ def test_nobody_answers_as_a_leader_before_an_entry_of_its_term_is_committed() -
     assert not settled.rules()
 
 
-def test_leases_do_not_age_in_the_first_moments_of_a_lead() -> None:
+def test_leases_do_not_age_right_after_an_election() -> None:
     bench = Bench()
     bench.observer.on_grace("n1", GRACE_MS, 40)
     bench.observer.on_grace("n1", GRACE_MS / 2, 0)
@@ -220,7 +214,7 @@ def test_leases_do_not_age_in_the_first_moments_of_a_lead() -> None:
     assert bench.rules() == ["no-grace"]
 
 
-def test_no_snapshot_takes_the_place_of_a_newer_one() -> None:
+def test_snapshot_never_replaces_a_newer_one() -> None:
     bench = Bench()
     older, newer = (SnapshotMeta(i, 1, i - 1, 1, b"", b"", "", [], None) for i in (5, 6))
     bench.observer.on_snapshot_named(older, newer)

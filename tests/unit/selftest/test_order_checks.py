@@ -1,4 +1,4 @@
-"""The rules about order and empty answers: what breaks them, and the nearest that does not."""
+"""The rules about order and empty responses, with violating and valid histories."""
 
 import pytest
 from tests.support.histories import A, B, C, Script, granted, rules
@@ -61,7 +61,7 @@ def test_higher_priority_goes_first(script: Script) -> None:
     assert rules(correct) == NOTHING
 
 
-def test_the_other_may_have_been_leased_where_a_token_is_missing(script: Script) -> None:
+def test_gap_in_tokens_may_hide_a_lease_of_the_earlier_task(script: Script) -> None:
     script.enqueue(0, A)
     script.enqueue(10, B)
     script.lease(15, lost=True)
@@ -79,7 +79,7 @@ def test_a_token_missing_from_before_the_enqueue_hides_nothing(script: Script) -
 
 
 @pytest.mark.parametrize("settings", [{"delay_ms": 1}, {"queue": "other"}])
-def test_delayed_tasks_and_other_queues_have_no_order(
+def test_scheduled_tasks_and_other_queues_are_unordered(
     script: Script, settings: dict[str, int | str]
 ) -> None:
     delay_ms, queue = int(settings.get("delay_ms", 0)), str(settings.get("queue", "q"))
@@ -96,31 +96,31 @@ def test_a_task_on_its_second_attempt_goes_before_others(script: Script) -> None
     assert rules(script) == NOTHING
 
 
-# ---------------------------------------------------------------- empty answers
+# ---------------------------------------------------------------- empty responses
 
 
-def test_nothing_is_not_the_answer_while_a_task_waits(script: Script) -> None:
+def test_empty_response_while_a_task_waits_is_a_violation(script: Script) -> None:
     script.enqueue(0, A)
     script.lease(10)
     script.lease(20, granted(A, 1))
     assert rules(script) == {"false-empty"}
 
 
-def test_nothing_is_the_answer_before_a_task_is_certainly_there(script: Script) -> None:
+def test_empty_response_is_valid_before_the_enqueue_is_confirmed(script: Script) -> None:
     script.enqueue(10, A)
     script.lease(10.5)
     script.lease(20, granted(A, 1))
     assert rules(script) == NOTHING
 
 
-def test_nothing_is_the_answer_while_another_call_takes_the_task(script: Script) -> None:
+def test_empty_response_is_valid_while_another_call_takes_the_task(script: Script) -> None:
     script.enqueue(0, A)
     script.lease(9.5, granted(A, 1))
     script.lease(10)
     assert rules(script) == NOTHING
 
 
-def test_nothing_may_be_the_answer_while_a_lost_call_has_the_task_promised(
+def test_empty_response_is_valid_while_a_lost_call_may_hold_the_task(
     script: Script,
 ) -> None:
     script.enqueue(0, A)
@@ -131,7 +131,7 @@ def test_nothing_may_be_the_answer_while_a_lost_call_has_the_task_promised(
     assert rules(script, bounds=Bounds(call_life_ms=4)) == {"false-empty"}
 
 
-def test_a_slow_empty_answer_may_have_had_a_first_try(script: Script) -> None:
+def test_slow_empty_response_may_have_been_retried(script: Script) -> None:
     script.enqueue(0, A)
     script.took_ms = 6
     script.lease(10)
@@ -141,7 +141,7 @@ def test_a_slow_empty_answer_may_have_had_a_first_try(script: Script) -> None:
     assert rules(script, bounds=Bounds(quick_ms=7)) == {"false-empty"}
 
 
-def test_a_call_that_waited_is_not_judged(script: Script) -> None:
+def test_blocking_call_is_not_checked(script: Script) -> None:
     script.enqueue(0, A)
     script.lease(10, wait_ms=1)
     script.lease(20, granted(A, 1))
@@ -151,7 +151,7 @@ def test_a_call_that_waited_is_not_judged(script: Script) -> None:
 # ---------------------------------------------------------------- tokens
 
 
-def test_a_token_line_knows_what_was_granted_when() -> None:
+def test_token_line_bounds_tokens_by_time() -> None:
     line = TokenLine([(1, 0, 10), (2, 5, 40), (4, 20, 30)])
     assert [line.floor(at) for at in (10, 11, 30, 31, 50)] == [0, 1, 1, 4, 4]
     assert [line.ceiling(at) for at in (-1, 0, 4, 5, 19)] == [1, 2, 2, 4, 4]

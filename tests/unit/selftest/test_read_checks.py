@@ -1,4 +1,4 @@
-"""The rules about reads: what breaks them, and the nearest history that does not."""
+"""The rules about reads, with violating and valid histories."""
 
 import pytest
 from tests.support.histories import (
@@ -34,7 +34,7 @@ def test_an_acknowledged_task_is_found(script: Script, at: float, expected: set[
     assert rules(script) == expected
 
 
-def test_a_read_says_forgotten_only_of_what_may_be_over_and_pushed_out(
+def test_read_reports_eviction_only_for_a_task_that_may_be_finished_and_evicted(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script.lease(10, granted(A, 1))
@@ -94,7 +94,7 @@ def test_a_read_shows_the_ack_before_it(script: Script) -> None:
 
 
 @pytest.mark.parametrize(("at", "expected"), [(500, {"stale-read"}), (1_010, NOTHING)])
-def test_a_read_shows_a_lease_that_certainly_runs(
+def test_read_shows_a_lease_that_is_certainly_valid(
     script: Script, at: float, expected: set[str]
 ) -> None:
     script.lease(10, granted(A, 1))
@@ -102,7 +102,7 @@ def test_a_read_shows_a_lease_that_certainly_runs(
     assert rules(script) == expected
 
 
-def test_a_task_is_scheduled_after_a_lease_only_if_it_was_given_back(script: Script) -> None:
+def test_task_is_scheduled_after_a_lease_only_if_it_was_requeued(script: Script) -> None:
     script.lease(10, granted(A, 1))
     script.fail(20, 1, lost=True)
     script.read(30, status(A, SCHEDULED, 1))
@@ -132,7 +132,7 @@ def test_a_read_shows_no_more_failures_than_were_reported(
 
 
 @pytest.mark.parametrize(("at", "expected"), [(5_010, {"stale-read"}), (5_000.5, NOTHING)])
-def test_a_later_read_shows_no_less(script: Script, at: float, expected: set[str]) -> None:
+def test_reads_are_monotonic(script: Script, at: float, expected: set[str]) -> None:
     script.read(5_000, status(A, READY, 4, crashes=3))
     script.read(at, status(A, READY, 3, crashes=2))
     assert rules(script) == expected

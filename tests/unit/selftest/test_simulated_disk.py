@@ -1,4 +1,4 @@
-"""The simulator's disk and snapshot child keep their fault models."""
+"""The simulated disk and snapshot child follow their fault models."""
 
 from functools import partial
 from pathlib import Path
@@ -9,9 +9,9 @@ from tests.support.snapshots import load_all
 from raftq.selftest.memory_files import Keep
 from raftq.selftest.simulation.environment.disk import ProcessFiles, SimDisk, SimOffload
 from raftq.selftest.simulation.environment.event_loop import (
-    Clock,
-    Process,
     ProcessKilled,
+    SimClock,
+    SimProcess,
     new_process,
 )
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
@@ -30,8 +30,8 @@ class Machine:
         self.world = World(seed)
         network = HostNetwork(SimNetwork(self.world), "n1")
         self.disk = SimDisk(self.world, "n1")
-        self.process: Process = new_process(
-            self.world, "n1.1", Clock(self.world, "n1", 0.0), network
+        self.process: SimProcess = new_process(
+            self.world, "n1.1", SimClock(self.world, "n1", 0.0), network
         )
         self.files = ProcessFiles(self.disk, self.process)
 
@@ -60,7 +60,7 @@ def test_a_process_can_be_cut_off_between_two_bytes() -> None:
     assert machine.disk.files.read(PATH) == b"abc"
 
 
-def test_a_loss_of_power_forgets_what_was_not_synced() -> None:
+def test_power_loss_discards_unsynced_data() -> None:
     machine = Machine()
     machine.write(b"written")
     machine.disk.lose_power(Keep.NOTHING)
@@ -76,7 +76,7 @@ def test_a_failing_disk_fails_the_next_sync_only() -> None:
     file.sync()
 
 
-def test_a_sync_beside_the_loop_takes_the_disks_time() -> None:
+def test_background_sync_takes_the_disks_latency() -> None:
     machine = Machine()
     machine.disk.slowness = 100.0
     file = machine.files.open_append(PATH)
@@ -102,7 +102,7 @@ def test_a_snapshot_has_the_state_of_the_fork_and_takes_time() -> None:
     assert load_all(store) == (META, [b"at the fork"])
 
 
-def test_a_child_that_is_stopped_leaves_any_part_of_its_work() -> None:
+def test_stopped_child_leaves_a_partial_write() -> None:
     found: set[bool] = set()
     for seed in range(40):
         machine = Machine(f"child {seed}")

@@ -1,19 +1,18 @@
-"""The simulator's fakes keep their fault models: time, processes and connections."""
+"""Simulated time, processes and connections follow their fault models."""
 
 import asyncio
 
 import pytest
 from tornado.iostream import StreamClosedError
 
-from raftq.selftest.simulation.environment.event_loop import Clock, Process, new_process
-from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
-from raftq.selftest.simulation.environment.streams import SimStream
+from raftq.selftest.simulation.environment.event_loop import SimClock, SimProcess, new_process
+from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork, SimStream
 from raftq.selftest.simulation.environment.world import World
 
 
-def _process(world: World, network: SimNetwork, name: str) -> Process:
+def _process(world: World, network: SimNetwork, name: str) -> SimProcess:
     network.hosts_up.add(name)
-    return new_process(world, name, Clock(world, name, 0.0), HostNetwork(network, name))
+    return new_process(world, name, SimClock(world, name, 0.0), HostNetwork(network, name))
 
 
 class Pair:
@@ -32,7 +31,7 @@ class Pair:
         self.world.run(0.01)
         self.right = accepted[0]
 
-    def heard(self) -> bytes:
+    def received(self) -> bytes:
         """Return what has arrived on the right so far."""
         reading = self.right.read_bytes(1_000_000, partial=True)
         self.world.run(self.world.now + 0.001)
@@ -42,7 +41,7 @@ class Pair:
         return b"" if reading.exception() else reading.result()
 
 
-def test_timers_fire_in_the_order_of_their_times_and_equal_ones_in_the_order_of_the_calls() -> None:
+def test_timers_fire_by_due_time_then_in_scheduling_order() -> None:
     world = World("timers")
     process = _process(world, SimNetwork(world), "a")
     order: list[str] = []
@@ -69,16 +68,16 @@ def test_a_cancelled_callback_is_not_called() -> None:
     assert soon.cancelled() and later.cancelled()
 
 
-def test_what_a_callback_raises_is_told_and_the_next_one_is_called() -> None:
+def test_callback_error_is_reported_and_the_next_callback_runs() -> None:
     world = World("error")
     process = _process(world, SimNetwork(world), "a")
-    told: list[str] = []
-    process.on_error = told.append
+    reported: list[str] = []
+    process.on_error = reported.append
     called: list[str] = []
     process.call_soon(called.remove, "nothing")
     process.call_soon(called.append, "next")
     world.run(1.0)
-    assert told == ["in list.remove: ValueError: list.remove(x): x not in list"]
+    assert reported == ["in list.remove: ValueError: list.remove(x): x not in list"]
     assert called == ["next"]
 
 
@@ -114,14 +113,14 @@ def test_a_killed_process_never_runs_again() -> None:
     world.run(2.0)
     assert ran == []
     world.end()
-    assert ran == ["ended"]  # Its coroutine is closed with its world, not at any moment.
+    assert ran == ["ended"]  # The coroutine is closed when the world ends.
 
 
 def test_clocks_run_at_their_own_rate() -> None:
     world = World("drift")
     network = SimNetwork(world)
     processes = [
-        new_process(world, name, Clock(world, name, 0.02), HostNetwork(network, name))
+        new_process(world, name, SimClock(world, name, 0.02), HostNetwork(network, name))
         for name in "abcdef"
     ]
     before = [process.time() for process in processes]
@@ -131,14 +130,14 @@ def test_clocks_run_at_their_own_rate() -> None:
     assert len(set(passed)) == len(processes)
 
 
-def test_what_is_written_after_a_standstill_does_not_arrive_before_its_end() -> None:
+def test_write_after_a_stall_does_not_arrive_before_the_stall_ends() -> None:
     pair = Pair()
     pair.left_process.call_soon(pair.left_process.spend, 1.0)
     pair.left_process.call_soon(pair.left.write, b"late")
     pair.world.run(0.9)
-    assert pair.heard() == b""
+    assert pair.received() == b""
     pair.world.run(1.2)
-    assert pair.heard() == b"late"
+    assert pair.received() == b"late"
 
 
 def test_bytes_arrive_late_and_in_order() -> None:
@@ -147,10 +146,10 @@ def test_bytes_arrive_late_and_in_order() -> None:
         pair.left.write(bytes([number]) * 3_000)
     assert not pair.right.closed()
     pair.world.run(2.0)
-    heard = b""
-    while (more := pair.heard()) and len(heard) < 150_000:
-        heard += more
-    assert heard == b"".join(bytes([number]) * 3_000 for number in range(50))
+    received = b""
+    while (more := pair.received()) and len(received) < 150_000:
+        received += more
+    assert received == b"".join(bytes([number]) * 3_000 for number in range(50))
 
 
 def test_a_partition_holds_bytes_until_it_heals() -> None:
@@ -158,9 +157,9 @@ def test_a_partition_holds_bytes_until_it_heals() -> None:
     pair.network.block("left", "right")
     pair.left.write(b"held")
     pair.world.run(5.0)
-    assert pair.heard() == b""
+    assert pair.received() == b""
     pair.network.heal()
-    assert pair.heard() == b"held"
+    assert pair.received() == b"held"
 
 
 def test_a_one_way_partition_lets_the_other_way_through() -> None:
@@ -168,7 +167,7 @@ def test_a_one_way_partition_lets_the_other_way_through() -> None:
     pair.network.block("right", "left")
     pair.left.write(b"through")
     pair.world.run(1.0)
-    assert pair.heard() == b"through"
+    assert pair.received() == b"through"
 
 
 def test_a_connection_that_breaks_loses_a_suffix_of_what_is_in_flight() -> None:
@@ -181,9 +180,9 @@ def test_a_connection_that_breaks_loses_a_suffix_of_what_is_in_flight() -> None:
         pair.network.break_connections("left", "right")
         pair.network.heal()
         pair.world.run(1.0)
-        heard = pair.heard()
-        assert b"abcd".startswith(heard)
-        kept.add(len(heard))
+        received = pair.received()
+        assert b"abcd".startswith(received)
+        kept.add(len(received))
         with pytest.raises(StreamClosedError):
             pair.left.write(b"more")
     assert len(kept) > 2
@@ -198,26 +197,26 @@ def test_an_old_connection_still_delivers_after_its_sender_connected_again() -> 
     again = pair.network.open(pair.left_process, "left", ("right", 1))
     assert again is not None
     pair.world.run(1.0)
-    assert pair.heard() == b""
+    assert pair.received() == b""
     pair.network.release()
-    assert pair.heard() == b"old"
+    assert pair.received() == b"old"
 
 
-def test_a_killed_process_closes_and_one_without_power_does_not() -> None:
-    for says_goodbye in (True, False):
+def test_killed_process_closes_connections_but_power_loss_does_not() -> None:
+    for sends_fin in (True, False):
         pair = Pair()
         pair.left_process.kill()
-        pair.network.process_died(pair.left_process, says_goodbye=says_goodbye)
-        if not says_goodbye:
+        pair.network.process_died(pair.left_process, sends_fin=sends_fin)
+        if not sends_fin:
             pair.network.hosts_up.discard("left")
         pair.world.run(5.0)
-        assert pair.right.closed() is says_goodbye
+        assert pair.right.closed() is sends_fin
 
 
 def test_a_half_open_connection_is_reset_when_it_is_used_after_the_machine_is_back() -> None:
     pair = Pair()
     pair.left_process.kill()
-    pair.network.process_died(pair.left_process, says_goodbye=False)
+    pair.network.process_died(pair.left_process, sends_fin=False)
     pair.network.hosts_up.discard("left")
     pair.right.write(b"anybody?")
     pair.world.run(1.0)
@@ -228,7 +227,7 @@ def test_a_half_open_connection_is_reset_when_it_is_used_after_the_machine_is_ba
     assert pair.right.closed()
 
 
-def test_dialling_a_machine_that_is_down_waits_and_one_without_a_listener_refuses() -> None:
+def test_connecting_waits_for_a_host_that_is_down_and_fails_without_a_listener() -> None:
     pair = Pair()
     outcomes: list[str] = []
 

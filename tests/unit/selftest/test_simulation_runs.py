@@ -1,4 +1,4 @@
-"""One run that fails costs no report of another, and Ctrl-C costs none of what is done."""
+"""Neither a failing run nor Ctrl-C discards the reports of other runs."""
 
 import json
 import signal
@@ -10,7 +10,7 @@ import pytest
 from raftq.selftest.simulation import __main__ as command
 from raftq.selftest.simulation import runner
 from raftq.selftest.simulation.harness.cluster import SimCluster
-from raftq.selftest.simulation.runner import SCENARIO_FAILED, Job, Report, play
+from raftq.selftest.simulation.runner import SCENARIO_FAILED, Report, RunSpec, play
 from raftq.selftest.simulation.scenarios import SCENARIOS
 
 
@@ -21,16 +21,16 @@ async def broken(_cluster: SimCluster) -> None:
 
 def test_a_scenario_that_fails_is_reported_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SCENARIOS, "calm", replace(SCENARIOS["calm"], act=broken))
-    report = play(Job("calm", 3, 0))
+    report = play(RunSpec("calm", 3, 0))
     assert report.rules == [SCENARIO_FAILED]
     assert "nothing to choose from" in report.violations[0]
 
 
-def interrupted_in(number: int) -> Callable[[Job], Report]:
+def interrupted_in(number: int) -> Callable[[RunSpec], Report]:
     """Return a clean run of which one is interrupted by Ctrl-C."""
-    played: list[Job] = []
+    played: list[RunSpec] = []
 
-    def run(job: Job, **_options: bool) -> Report:
+    def run(job: RunSpec, **_options: bool) -> Report:
         played.append(job)
         if len(played) == number:
             signal.raise_signal(signal.SIGINT)
@@ -39,7 +39,7 @@ def interrupted_in(number: int) -> Callable[[Job], Report]:
     return run
 
 
-def test_an_interrupted_search_tells_what_is_done(
+def test_interrupted_search_reports_finished_runs(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(runner, "play", interrupted_in(3))
@@ -47,7 +47,7 @@ def test_an_interrupted_search_tells_what_is_done(
     assert len(json.loads(capsys.readouterr().out)) == 3
 
 
-def test_an_interrupted_hunt_tells_what_is_done(
+def test_interrupted_hunt_reports_finished_runs(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(runner, "play", interrupted_in(4))
@@ -57,7 +57,7 @@ def test_an_interrupted_hunt_tells_what_is_done(
 
 
 def test_the_second_ctrl_c_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    def run(_job: Job, **_options: bool) -> Report:
+    def run(_job: RunSpec, **_options: bool) -> Report:
         signal.raise_signal(signal.SIGINT)
         signal.raise_signal(signal.SIGINT)
         raise AssertionError("still running")

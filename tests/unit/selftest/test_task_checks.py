@@ -1,16 +1,17 @@
-"""Each rule about the life of tasks: what breaks it, and the nearest history that does not."""
+"""Each rule about task life cycles, with violating and valid histories."""
 
 import pytest
 from tests.support.histories import DEAD, DONE, READY, A, B, C, Script, granted, rules, status
 
 from raftq.core.machine import Machine
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, Command, Enqueue, Lease
-from raftq.protocol.entries import Entry
 from raftq.protocol.options import NewTask
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.entries import Entry
 from raftq.selftest.checks import Bounds
-from raftq.selftest.facts import ClusterFacts
+from raftq.selftest.observations import ClusterObservations
 
 NOTHING: set[str] = set()
 
@@ -20,13 +21,13 @@ def script() -> Script:
     return Script()
 
 
-def final(*commands: Command) -> ClusterFacts:
-    """Return facts whose final machine has applied some commands."""
+def final(*commands: Command) -> ClusterObservations:
+    """Return observations whose final state machine has applied some commands."""
     machine = Machine()
     machine.apply(codec.encode(Entry(ENTRY_VERSION, 0, 1_000, list(commands))), 1)
-    facts = ClusterFacts()
-    facts.keep_machine("n1", 1, machine)
-    return facts
+    observations = ClusterObservations()
+    observations.keep_machine("n1", 1, machine)
+    return observations
 
 
 def add(*ids: bytes) -> Enqueue:
@@ -52,7 +53,7 @@ def test_an_unknown_enqueue_may_be_missing_or_there(script: Script) -> None:
     assert rules(script, final(add(A))) == NOTHING
 
 
-def test_a_done_task_may_be_forgotten_when_time_allows(script: Script) -> None:
+def test_done_task_may_be_evicted_after_its_retention(script: Script) -> None:
     script.enqueue(0, A)
     script.lease(10, granted(A, 1))
     script.ack(20, 1)
@@ -65,10 +66,10 @@ def test_a_done_task_may_be_forgotten_when_time_allows(script: Script) -> None:
 
 def test_nothing_waits_after_the_drain(script: Script) -> None:
     script.enqueue(0, A)
-    facts = final(add(A))
-    assert rules(script, facts) == NOTHING
-    facts.is_drained = True
-    assert rules(script, facts) == {"undrained"}
+    observations = final(add(A))
+    assert rules(script, observations) == NOTHING
+    observations.is_drained = True
+    assert rules(script, observations) == {"undrained"}
 
 
 def test_a_done_task_is_never_delivered_again(script: Script) -> None:
@@ -102,7 +103,7 @@ def test_a_task_is_acked_by_one_token(script: Script) -> None:
     assert rules(script) == NOTHING
 
 
-def test_a_done_task_was_acked_by_somebody(script: Script) -> None:
+def test_done_task_needs_an_ack(script: Script) -> None:
     script.enqueue(0, A)
     script.lease(10, granted(A, 1))
     script.read(30, status(A, DONE, 1))
@@ -111,16 +112,16 @@ def test_a_done_task_was_acked_by_somebody(script: Script) -> None:
     assert rules(script) == NOTHING
 
 
-def test_a_final_state_that_is_done_was_acked_by_somebody(script: Script) -> None:
-    facts = final(add(A), LEASE_ONE, Ack([AckItem(1)]))
+def test_done_task_in_the_final_state_needs_an_ack(script: Script) -> None:
+    observations = final(add(A), LEASE_ONE, Ack([AckItem(1)]))
     script.enqueue(0, A)
     script.lease(10, granted(A, 1))
-    assert rules(script, facts) == {"phantom-done", "totals"}
+    assert rules(script, observations) == {"phantom-done", "totals"}
     script.ack(20, 1, lost=True)
-    assert rules(script, facts) == NOTHING
+    assert rules(script, observations) == NOTHING
 
 
-def test_an_ack_by_a_token_that_no_reply_named_may_have_done_the_task(script: Script) -> None:
+def test_ack_with_an_unobserved_token_may_have_completed_the_task(script: Script) -> None:
     script.enqueue(0, A)
     script.ack(10, 1, b"x", lost=True)
     script.read(30, status(A, DONE, 1, result=b"x"))
@@ -140,7 +141,7 @@ def test_a_result_is_what_was_acked(script: Script) -> None:
     assert rules(script) == NOTHING
 
 
-def test_a_repeated_report_hears_what_became_of_the_task_the_first_time(script: Script) -> None:
+def test_retried_settlement_returns_the_original_state(script: Script) -> None:
     script.enqueue(0, A)
     script.lease(10, granted(A, 1))
     script.fail(20, 1, lost=True)
@@ -164,7 +165,7 @@ def test_a_final_state_does_not_change(script: Script) -> None:
 
 
 @pytest.mark.parametrize(("at", "expected"), [(450, {"early"}), (500, NOTHING)])
-def test_a_delayed_task_is_never_early(script: Script, at: float, expected: set[str]) -> None:
+def test_scheduled_task_is_never_early(script: Script, at: float, expected: set[str]) -> None:
     script.enqueue(0, A, delay_ms=500)
     script.lease(at, granted(A, 1))
     assert rules(script) == expected
@@ -172,7 +173,7 @@ def test_a_delayed_task_is_never_early(script: Script, at: float, expected: set[
 
 
 @pytest.mark.parametrize(("at", "expected"), [(600, {"early"}), (700, NOTHING)])
-def test_a_task_given_back_with_a_delay_is_never_early(
+def test_task_requeued_with_a_delay_is_never_early(
     script: Script, at: float, expected: set[str]
 ) -> None:
     script.enqueue(0, A)
@@ -219,7 +220,7 @@ def test_a_conflict_needs_another_content(script: Script) -> None:
     assert rules(script) == NOTHING
 
 
-def test_an_ack_that_was_accepted_is_not_refused_when_it_is_repeated(script: Script) -> None:
+def test_retry_of_an_accepted_ack_is_not_rejected(script: Script) -> None:
     script.enqueue(0, A)
     script.lease(10, granted(A, 1))
     script.ack(20, 1, accepted=False)
@@ -231,7 +232,7 @@ def test_an_ack_that_was_accepted_is_not_refused_when_it_is_repeated(script: Scr
     assert "ack-forgotten" not in rules(script)
 
 
-def test_a_repeated_lease_call_is_granted_once(script: Script) -> None:
+def test_retried_lease_call_is_granted_once(script: Script) -> None:
     script.enqueue(0, A)
     script.enqueue(1.5, B)
     script.lease(10, granted(A, 1), request="r")
@@ -241,7 +242,7 @@ def test_a_repeated_lease_call_is_granted_once(script: Script) -> None:
     assert rules(script) == NOTHING
 
 
-def test_a_repeated_lease_call_gets_no_other_leases(script: Script) -> None:
+def test_retried_lease_call_gets_no_other_leases(script: Script) -> None:
     script.enqueue(0, A)
     script.enqueue(1.5, B)
     script.lease(10, granted(A, 1), request="r")
@@ -276,7 +277,7 @@ def test_only_what_was_enqueued_is_read(script: Script) -> None:
     assert rules(script) == NOTHING
 
 
-def test_a_refused_enqueue_has_no_effect(script: Script) -> None:
+def test_rejected_enqueue_has_no_effect(script: Script) -> None:
     script.enqueue(0, A, code="queue_full")
     script.lease(10, granted(A, 1))
     assert rules(script) == {"failed-enqueue-visible"}
@@ -389,7 +390,7 @@ def test_a_task_that_shows_attempts_left_is_not_dead(script: Script) -> None:
 # ---------------------------------------------------------------- conservation
 
 
-def test_final_counts_lie_between_what_was_told_and_what_may_be(script: Script) -> None:
+def test_final_counts_lie_between_acknowledged_and_possible(script: Script) -> None:
     script.enqueue(0, A)
     script.enqueue(10, B, lost=True)
     assert rules(script, final(add(A))) == NOTHING
@@ -400,15 +401,15 @@ def test_final_counts_lie_between_what_was_told_and_what_may_be(script: Script) 
 def test_every_task_is_in_one_state_at_the_end(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    facts = final(add(A))
+    observations = final(add(A))
     script.enqueue(0, A)
-    assert rules(script, facts) == NOTHING
+    assert rules(script, observations) == NOTHING
 
     def fail(_: Machine) -> None:
         raise AssertionError("q lost a task")
 
     monkeypatch.setattr(Machine, "check_invariants", fail)
-    assert rules(script, facts) == {"conservation"}
+    assert rules(script, observations) == {"conservation"}
 
 
 # ---------------------------------------------------------------- liveness
@@ -426,7 +427,7 @@ def test_a_healed_cluster_commits_within_the_bound(
     assert rules(script, bounds=Bounds(healed_at_ms=8_500, recovery_ms=3_000)) <= {"slow-recovery"}
 
 
-def test_a_healed_cluster_that_nobody_asked_is_not_slow(script: Script) -> None:
+def test_idle_healed_cluster_is_not_slow(script: Script) -> None:
     script.enqueue(1_000, A)
     script.enqueue(9_000, B)
     assert rules(script, bounds=Bounds(healed_at_ms=2_000, recovery_ms=3_000)) == NOTHING

@@ -1,4 +1,4 @@
-"""The rules of tasks with options catch moves that break them, and no others."""
+"""The task option rules report exactly the transitions that violate them."""
 
 from raftq.protocol.fields import OnParentFailure, TaskState
 from raftq.protocol.options import TaskOptions
@@ -10,9 +10,11 @@ DEAD, CANCELLED, EXPIRED = TaskState.DEAD, TaskState.CANCELLED, TaskState.EXPIRE
 
 
 def rules(tasks: ModelTasks, *moves: tuple[bytes, TaskState], queue: str = "orders") -> list[str]:
-    """Return the rules that are broken when tasks move so, one entry each."""
-    told = [Move(index, state, queue, task_id) for index, (task_id, state) in enumerate(moves, 1)]
-    return [violation.rule for violation in check_moves(told, tasks)]
+    """Return the violated rules for these transitions, one per log entry."""
+    reported = [
+        Move(index, state, queue, task_id) for index, (task_id, state) in enumerate(moves, 1)
+    ]
+    return [violation.rule for violation in check_moves(reported, tasks)]
 
 
 def of(**options: TaskOptions) -> ModelTasks:
@@ -26,7 +28,7 @@ def test_tasks_of_an_order_key_are_not_leased_together() -> None:
     assert rules(tasks, (A, LEASED), (B, LEASED)) == ["order-together"]
 
 
-def test_no_more_tasks_of_a_limit_key_are_leased_than_its_limit_says() -> None:
+def test_leased_tasks_of_a_limit_key_never_exceed_its_limit() -> None:
     limited = TaskOptions(limit_key="api")
     tasks = of(a=limited, b=limited, c=limited)
     tasks.limits["api"] = 2
@@ -41,14 +43,14 @@ def test_a_join_waits_for_the_success_of_all_its_parents() -> None:
     assert rules(tasks, (A, DONE), (B, DEAD), (C, LEASED)) == ["early-join"]
 
 
-def test_a_join_that_runs_all_the_same_waits_until_its_parents_are_over() -> None:
+def test_join_that_tolerates_failure_waits_until_its_parents_finish() -> None:
     join = TaskOptions(depends_on=[A], on_parent_failure=OnParentFailure.RUN)
     tasks = of(a=TaskOptions(), c=join)
     assert not rules(tasks, (A, DEAD), (C, READY))
     assert rules(tasks, (A, LEASED), (C, READY)) == ["early-join"]
 
 
-def test_what_is_done_cancelled_or_expired_stays_so() -> None:
+def test_done_cancelled_and_expired_are_final() -> None:
     tasks = of(a=TaskOptions())
     assert not rules(tasks, (A, LEASED), (A, DEAD), (A, READY), (A, CANCELLED))
     for end in (DONE, CANCELLED, EXPIRED):
@@ -61,7 +63,7 @@ def test_a_join_fires_once() -> None:
     assert rules(tasks, (A, DONE), (C, LEASED), (C, DONE), (C, READY)) == ["ended-moves"]
 
 
-def test_a_prepared_task_that_nobody_confirmed_is_leased_from_its_check_queue_only() -> None:
+def test_unconfirmed_task_is_leased_only_from_its_check_queue() -> None:
     tasks = of(a=TaskOptions(confirm_within_ms=100, check_queue="checks"))
     assert not rules(tasks, (A, LEASED), queue="checks")
     assert rules(tasks, (A, LEASED)) == ["unconfirmed-leased"]
@@ -69,5 +71,16 @@ def test_a_prepared_task_that_nobody_confirmed_is_leased_from_its_check_queue_on
     assert not rules(tasks, (A, LEASED))
 
 
-def test_tasks_that_the_clients_of_the_model_did_not_make_are_judged_elsewhere() -> None:
+def test_tasks_of_other_clients_are_not_checked() -> None:
     assert not rules(of(b=TaskOptions()), (A, DONE), (A, LEASED))
+
+
+def test_a_cancelled_task_resumes_only_after_a_parent_and_not_after_a_client_cancelled_it() -> None:
+    tasks = of(a=TaskOptions(), b=TaskOptions(depends_on=[A]), c=TaskOptions(depends_on=[B]))
+    died = [(A, DEAD), (B, CANCELLED), (C, CANCELLED)]
+    resumed = [(B, TaskState.BLOCKED), (C, TaskState.BLOCKED)]
+    assert not rules(tasks, *died, (A, READY), *resumed)
+    assert rules(tasks, *died, *resumed) == ["ended-moves"]
+    assert rules(tasks, (A, DEAD), (A, READY), *died, *resumed) == ["ended-moves"]
+    tasks.cancelled[C] = len(died)
+    assert rules(tasks, *died, (A, READY), *resumed) == ["ended-moves"]

@@ -1,20 +1,28 @@
-"""The parts of a chaos run for workers that can be tried alone: calm, the proxies, the journal."""
+"""The parts of worker chaos that can be tested alone: fault periods, proxies, attempt log."""
 
 import asyncio
 from math import inf
 from pathlib import Path
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from raftq.selftest.chaos.workers import proxies
 from raftq.selftest.chaos.workers.fault_periods import RECOVERY_SECONDS, FaultPeriod, FaultPeriods
 from raftq.selftest.chaos.workers.proxies import Proxies
-from raftq.selftest.chaos.workers.tasks.run_log import JournalReader
+from raftq.selftest.chaos.workers.task_checks import TaskChecker, TrackedTask
+from raftq.selftest.chaos.workers.tasks.attempt_log import (
+    STARTED,
+    AttemptLogEntry,
+    AttemptLogReader,
+)
+from raftq.selftest.checks import Violation
 
 
-def test_time_in_which_workers_were_hurt_does_not_count() -> None:
+def test_time_during_faults_does_not_count() -> None:
     calm = FaultPeriods()
-    calm.hurts += [
+    calm.periods += [
         FaultPeriod("late", 30.0, inf),
         FaultPeriod("a", 10.0, 20.0),
         FaultPeriod("b", 15.0, 18.0),
@@ -29,19 +37,19 @@ def test_time_in_which_workers_were_hurt_does_not_count() -> None:
 def test_a_fault_excuses_delays_for_a_while_after_it() -> None:
     calm = FaultPeriods()
     with calm.disturbed("freeze"):
-        begun_at = calm.hurts[0].begun_at
-        assert not calm.at(begun_at + 1_000)
-    assert not calm.at(begun_at + RECOVERY_SECONDS / 2)
-    assert calm.at(begun_at + RECOVERY_SECONDS + 1)
+        started_at = calm.periods[0].started_at
+        assert not calm.at(started_at + 1_000)
+    assert not calm.at(started_at + RECOVERY_SECONDS / 2)
+    assert calm.at(started_at + RECOVERY_SECONDS + 1)
 
 
-def test_a_journal_is_read_once_and_only_up_to_its_last_whole_line(tmp_path: Path) -> None:
+def test_attempt_log_is_read_once_up_to_its_last_complete_line(tmp_path: Path) -> None:
     path = tmp_path / "journal"
-    reader = JournalReader(path)
-    line = b'{"at":1.0,"task_id":"a","task":"t","attempt":1,"token":2,"group":3,"what":"begun"}\n'
+    reader = AttemptLogReader(path)
+    line = b'{"at":1.0,"task_id":"a","task":"t","attempt":1,"token":2,"group":3,"what":"started"}\n'
     with path.open("ab", buffering=0) as file:
         file.write(line + line[:20])
-        assert [each.what for each in reader.read()] == ["begun"]
+        assert [each.what for each in reader.read()] == ["started"]
         assert reader.read() == []
         file.write(line[20:])
         assert len(reader.read()) == 1
@@ -53,11 +61,11 @@ async def _echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
     writer.close()
 
 
-def test_a_gate_holds_back_what_a_worker_says_while_it_is_cut_off(
+def test_proxy_holds_back_bytes_of_a_partitioned_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def is_worker(folder: Path, _port: int) -> bool:
-        return folder == tmp_path
+    def is_worker(directory: Path, _port: int) -> bool:
+        return directory == tmp_path
 
     monkeypatch.setattr(proxies, "has_connection", is_worker)
 
@@ -77,3 +85,22 @@ def test_a_gate_holds_back_what_a_worker_says_while_it_is_cut_off(
             writer.close()
 
     asyncio.run(talk())
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_lease_overdue", "is_violation"),
+    [("freeze w1", True, False), ("freeze w1", False, True), ("cut w1", True, True)],
+)
+def test_only_a_freeze_after_the_lease_check_excuses_a_late_start(
+    fault: str, is_lease_overdue: bool, is_violation: bool, tmp_path: Path
+) -> None:
+    faults, journal = FaultPeriods(), tmp_path / "journal"
+    faults.periods.append(FaultPeriod(fault, 10.0, 20.0))
+    violations: list[Violation] = []
+    checker = TaskChecker(journal, [], faults, violations.append)
+    checker.add(TrackedTask(Mock(), "", Mock(id="a"), 9.0, False, finished_at=12.0))
+    checker.open.clear()
+    entry = AttemptLogEntry(14.0, "a", "t", 1, 2, 3, STARTED, is_lease_overdue)
+    journal.write_bytes(msgspec.json.encode(entry) + b"\n")
+    asyncio.run(checker.check())
+    assert [each.rule for each in violations] == ["run-again"] * is_violation

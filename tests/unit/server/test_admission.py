@@ -1,4 +1,4 @@
-"""What a leader does not propose: what old nodes cannot read, and queues that no URL reaches."""
+"""A leader rejects commands that old nodes cannot apply, and queue names that URLs cannot have."""
 
 from urllib.parse import urljoin
 
@@ -10,20 +10,25 @@ from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
     AckItem,
+    Checkpoint,
     DeleteQueue,
     Enqueue,
     EnqueuePart,
     EnqueueParts,
     SetQueue,
     SetSchedule,
+    Signal,
+    Suspend,
+    SuspendItem,
     Sweep,
 )
-from raftq.protocol.entries import encode_entry
-from raftq.protocol.errors import Conflict, DiskFull, InvalidRequest, RateLimited
+from raftq.protocol.errors import Conflict, DiskFull, InvalidRequest, NotReady, RateLimited
 from raftq.protocol.fields import SweepAction
+from raftq.protocol.history import RetryTask
 from raftq.protocol.options import NewTask, QueueChanges, Schedule, TaskFilter, TaskOptions
-from raftq.protocol.topics import Publish
+from raftq.protocol.topics import Bind, Publish
 from raftq.protocol.values import SetValue
+from raftq.protocol.wire.entries import encode_entry
 from raftq.server.admission import admit
 
 
@@ -45,13 +50,46 @@ def enqueues(queue, options=None):
         DeleteQueue("q"),
     ],
 )
-def test_what_old_nodes_cannot_read_waits_for_the_end_of_the_upgrade(command):
+def test_new_features_are_rejected_until_the_upgrade_has_finished(command):
     machine = Machine()
     machine.apply(encode_entry(3, 0, 0, []), 1)
     with pytest.raises(Conflict, match="finish the upgrade"):
         admit(command, machine, lambda: 0)
     machine.apply(encode_entry(4, 0, 0, []), 2)
     assert type(admit(command, machine, lambda: 0)) is type(command)
+
+
+_DEBOUNCED = TaskOptions(debounce_key="k")
+_NOT_DEBOUNCED = [
+    enqueues("q", _DEBOUNCED)[3],
+    Bind("q", "t", options=_DEBOUNCED),
+    Publish("t", NewTask(task_id(1), b"", options=_DEBOUNCED)),
+]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        Checkpoint(1, "charge", b""),
+        Suspend([SuspendItem(1, "nap", 1)]),
+        Signal(task_id(1), "yes", b""),
+        RetryTask(task_id(1), from_step="charge"),
+        *enqueues("q", _DEBOUNCED)[:3],
+        *enqueues("q", TaskOptions(debounce_max_ms=1))[:3],
+        *_NOT_DEBOUNCED,
+    ],
+)
+def test_durable_work_stays_out_of_the_log_until_the_upgrade_has_finished(command):
+    machine = Machine()
+    machine.apply(encode_entry(5, 0, 0, []), 1)
+    with pytest.raises((Conflict, NotReady), match="finish the upgrade"):
+        admit(command, machine, lambda: 0)
+    machine.apply(encode_entry(6, 0, 0, []), 2)
+    if command in _NOT_DEBOUNCED:
+        with pytest.raises(InvalidRequest, match="cannot be debounced"):
+            admit(command, machine, lambda: 0)
+    else:
+        assert admit(command, machine, lambda: 0) == command
 
 
 @pytest.mark.parametrize("name", [".", ".."])
@@ -64,7 +102,7 @@ def test_dot_segments_name_no_new_queue_and_old_ones_can_be_emptied(name):
         SetQueue(name, QueueChanges()),
         Sweep(SweepAction.MOVE, TaskFilter(), to_queue=name),
     ):
-        with pytest.raises(InvalidRequest, match="no URL"):
+        with pytest.raises(InvalidRequest, match="not valid in a URL"):
             admit(command, driver.machine, lambda: 0)
     driver.enqueue(2, queue=name)
     driver.one(admit(enqueues(name)[0], driver.machine, lambda: 0))
@@ -75,7 +113,7 @@ def test_dot_segments_name_no_new_queue_and_old_ones_can_be_emptied(name):
 @pytest.mark.parametrize(
     ("shortage", "error"), [("disk_is_full", DiskFull), ("memory_is_short", RateLimited)]
 )
-def test_without_room_a_value_passes_only_if_an_ack_could_carry_it(shortage, error):
+def test_during_a_shortage_a_value_passes_only_if_an_ack_could_carry_it(shortage, error):
     machine, short = Machine(), {shortage: lambda: True}
     machine.apply(encode_entry(5, 0, 0, []), 1)
     small, large = (SetValue("k", 0, bytes(limits.RESULT_BYTES_MAX + n)) for n in (0, 1))

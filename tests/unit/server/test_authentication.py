@@ -1,4 +1,4 @@
-"""Tokens files: what is let in, what is refused, and that nothing secret is ever quoted."""
+"""Tokens files: which tokens are accepted, and that errors never quote a secret."""
 
 import codecs
 import logging
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftq.protocol import limits
-from raftq.protocol.credentials import token_hash, token_line
+from raftq.protocol.auth.credentials import token_hash, token_line
 from raftq.protocol.errors import Forbidden
 from raftq.server.authentication import BadTokensFile, Grant, TokenFile, parse_tokens
 
@@ -29,7 +29,7 @@ def rewrite(path: Path, *lines: str) -> None:
     os.replace(other, path)
 
 
-def is_refused(tokens: TokenFile, token: str | None) -> bool:
+def is_rejected(tokens: TokenFile, token: str | None) -> bool:
     try:
         tokens.check(token)
     except Forbidden:
@@ -37,25 +37,25 @@ def is_refused(tokens: TokenFile, token: str | None) -> bool:
     return False
 
 
-def test_a_token_whose_hash_is_in_the_file_is_let_in_under_its_name(tmp_path: Path) -> None:
+def test_a_token_whose_hash_is_in_the_file_is_accepted_under_its_name(tmp_path: Path) -> None:
     tokens = file(tmp_path / "t", token_line("a", TOKEN), token_line("b", OTHER))
     assert tokens.check(TOKEN) == Grant("a", HASH)
     assert tokens.check(OTHER).name == "b"
 
 
-def test_every_other_token_is_refused(tmp_path: Path) -> None:
+def test_every_other_token_is_rejected(tmp_path: Path) -> None:
     tokens = file(tmp_path / "t", token_line("a", TOKEN))
     wrong = [None, "", OTHER, TOKEN[:-1], TOKEN[1:], TOKEN + "x", TOKEN + "\0", TOKEN.swapcase(),
              TOKEN.upper(), HASH, token_line("a", TOKEN), "é" * 40, "\udcff", " " + TOKEN,
              "a" * 1_000_000]  # fmt: skip
-    assert [token for token in wrong if not is_refused(tokens, token)] == []
+    assert [token for token in wrong if not is_rejected(tokens, token)] == []
 
 
-def test_a_refusal_does_not_quote_the_token(tmp_path: Path) -> None:
+def test_a_rejection_does_not_quote_the_token(tmp_path: Path) -> None:
     tokens = file(tmp_path / "t", token_line("a", TOKEN))
-    with pytest.raises(Forbidden) as refused:
+    with pytest.raises(Forbidden) as rejected:
         tokens.check(OTHER)
-    assert OTHER not in str(refused.value) + repr(refused.value) and not refused.value.facts
+    assert OTHER not in str(rejected.value) + repr(rejected.value) and not rejected.value.facts
 
 
 def test_comments_empty_lines_and_several_tokens_of_one_name_are_fine() -> None:
@@ -65,7 +65,7 @@ def test_comments_empty_lines_and_several_tokens_of_one_name_are_fine() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "expected"),
     [
         (TOKEN, "not name:hash"),
         (f"a:{TOKEN}", "not name:hash"),
@@ -79,11 +79,11 @@ def test_comments_empty_lines_and_several_tokens_of_one_name_are_fine() -> None:
         (f"{HASH}", "not name:hash"),
     ],
 )
-def test_a_malformed_line_is_named_by_number_and_never_quoted(line: str, said: str) -> None:
-    with pytest.raises(BadTokensFile) as refused:
+def test_a_malformed_line_is_named_by_number_and_never_quoted(line: str, expected: str) -> None:
+    with pytest.raises(BadTokensFile) as rejected:
         parse_tokens(f"# first\n{line}\n")
-    assert "line 2" in str(refused.value) and said in str(refused.value)
-    assert TOKEN not in str(refused.value) and HASH[:20] not in str(refused.value)
+    assert "line 2" in str(rejected.value) and expected in str(rejected.value)
+    assert TOKEN not in str(rejected.value) and HASH[:20] not in str(rejected.value)
 
 
 def test_the_number_of_tokens_is_bounded() -> None:
@@ -102,7 +102,7 @@ def test_a_file_that_cannot_be_used_is_named(tmp_path: Path) -> None:
             TokenFile(tmp_path / "t")
 
 
-def test_a_file_as_windows_saves_it_lets_in_the_same(tmp_path: Path) -> None:
+def test_a_file_saved_on_windows_grants_the_same(tmp_path: Path) -> None:
     lines = f"{token_line('a', TOKEN)}\r\n{token_line('b', OTHER)}\r\n"
     (tmp_path / "t").write_bytes(codecs.BOM_UTF8 + lines.encode())
     assert TokenFile(tmp_path / "t").check(TOKEN).name == "a"
@@ -111,19 +111,19 @@ def test_a_file_as_windows_saves_it_lets_in_the_same(tmp_path: Path) -> None:
         TokenFile(tmp_path / "t")
 
 
-def test_a_changed_file_counts_after_the_next_look(tmp_path: Path) -> None:
+def test_a_changed_file_takes_effect_on_the_next_refresh(tmp_path: Path) -> None:
     tokens = file(tmp_path / "t", token_line("a", TOKEN))
-    told: list[bool] = []
+    changes: list[bool] = []
     grant = tokens.check(TOKEN)
-    tokens.on_change.append(lambda: told.append(tokens.grants(grant)))
+    tokens.on_change.append(lambda: changes.append(tokens.grants(grant)))
     tokens.refresh()
-    assert told == []
+    assert changes == []
     rewrite(tmp_path / "t", token_line("a", TOKEN), token_line("b", OTHER))
     tokens.refresh()
-    assert told == [True] and tokens.check(OTHER).name == "b"
+    assert changes == [True] and tokens.check(OTHER).name == "b"
     rewrite(tmp_path / "t", token_line("b", OTHER))
     tokens.refresh()
-    assert told == [True, False] and is_refused(tokens, TOKEN)
+    assert changes == [True, False] and is_rejected(tokens, TOKEN)
 
 
 def test_a_broken_file_changes_nothing_but_the_log(
@@ -144,7 +144,7 @@ def test_a_broken_file_changes_nothing_but_the_log(
     assert tokens.check(OTHER).name == "b"
 
 
-def test_a_forced_look_reads_even_what_seems_the_same(
+def test_a_forced_refresh_reads_a_file_that_seems_unchanged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)

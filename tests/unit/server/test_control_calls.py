@@ -1,4 +1,4 @@
-"""Commands and reads beyond the life cycle, on the leader and on another node."""
+"""Administrative commands and queries, on the leader and on a follower."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from tests.support.asyncs import asynchronous, within
 from tests.support.fake_replica import FakeReplica
 from tests.support.machines import task_id
 
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.calls import (
     Call,
     LeaseCall,
@@ -83,6 +83,7 @@ from raftq.protocol.replies import (
     TaskStatus,
     Why,
 )
+from raftq.protocol.wire import codec
 from raftq.server.admission import ClientCommand, is_command
 from raftq.server.queries import is_read
 from raftq.server.service import Service
@@ -160,7 +161,7 @@ def test_the_leader_answers_every_call(call: Call, kind: type[Reply]) -> None:
 
 
 @KIND
-def test_another_node_has_the_leader_answer(call: Call, kind: type[Reply]) -> None:
+def test_a_follower_forwards_every_call_to_the_leader(call: Call, kind: type[Reply]) -> None:
     @asynchronous
     async def body() -> None:
         leader, bench = Bench(), Bench(is_leader=False)
@@ -173,7 +174,7 @@ def test_another_node_has_the_leader_answer(call: Call, kind: type[Reply]) -> No
 
 
 @pytest.mark.parametrize("command", [each for each, _ in COMMANDS], ids=lambda e: type(e).__name__)
-def test_a_command_whose_try_was_lost_is_never_said_not_to_have_happened(
+def test_a_lost_command_is_never_reported_as_not_executed(
     command: ClientCommand,
 ) -> None:
     @asynchronous
@@ -192,7 +193,7 @@ def test_a_command_whose_try_was_lost_is_never_said_not_to_have_happened(
 
 
 @pytest.mark.parametrize("call", [each for each, _ in READS], ids=lambda each: type(each).__name__)
-def test_a_stale_read_asks_nobody(call: Call) -> None:
+def test_a_stale_read_contacts_no_other_node(call: Call) -> None:
     @asynchronous
     async def body() -> None:
         bench = Bench(is_leader=False)
@@ -204,17 +205,17 @@ def test_a_stale_read_asks_nobody(call: Call) -> None:
     body()
 
 
-# ---------------------------------------------------------------- refusals
+# ---------------------------------------------------------------- rejections
 
 
 @asynchronous
-async def test_a_rejection_of_the_machine_says_when_to_try_again() -> None:
+async def test_a_state_machine_rejection_has_a_retry_delay() -> None:
     bench = Bench()
     await bench.execute(SetQuota(Quota(tasks_max=1)))
     await bench.execute(Enqueue("q", [new(1)]))
-    with pytest.raises(QueueFull) as refused:
+    with pytest.raises(QueueFull) as rejected:
         await bench.execute(Enqueue("q", [new(2)]))
-    after_ms = refused.value.facts["retry_after_ms"]
+    after_ms = rejected.value.facts["retry_after_ms"]
     assert isinstance(after_ms, int) and after_ms > 0
 
 
@@ -227,7 +228,7 @@ async def test_a_taken_key_is_an_error_of_its_own() -> None:
 
 
 @asynchronous
-async def test_what_is_not_there_has_its_error() -> None:
+async def test_each_missing_resource_has_its_own_error() -> None:
     bench = Bench()
     for call in (WhyCall(task_id(9)), TaskCall(task_id(9))):
         with pytest.raises(UnknownTask) as unknown:
@@ -244,7 +245,7 @@ async def test_what_is_not_there_has_its_error() -> None:
     [Edit(task_id(1)), Edit(task_id(1), delay_ms=1, not_before_at_ms=1)],
     ids=["nothing", "two times"],
 )
-def test_an_edit_that_says_nothing_or_two_things_is_refused(edit: Edit) -> None:
+def test_an_empty_or_contradictory_edit_is_rejected(edit: Edit) -> None:
     @asynchronous
     async def body() -> None:
         bench = Bench()
@@ -303,7 +304,7 @@ async def test_the_leader_computes_the_first_tick_by_the_clusters_time() -> None
 
 
 @asynchronous
-async def test_a_first_tick_that_a_client_sends_is_not_believed() -> None:
+async def test_a_first_tick_sent_by_a_client_is_ignored() -> None:
     bench = Bench()
     await bench.execute(SetSchedule("s", HOURLY, 1))
     (status,) = bench.replica.machine.schedule_list("s").schedules
@@ -320,7 +321,7 @@ async def test_a_first_tick_that_a_client_sends_is_not_believed() -> None:
     ],
     ids=["nothing", "cron", "timezone", "both"],
 )
-def test_a_schedule_that_never_ticks_is_refused_before_the_log(schedule: Schedule) -> None:
+def test_a_schedule_that_never_ticks_is_rejected_before_it_is_proposed(schedule: Schedule) -> None:
     @asynchronous
     async def body() -> None:
         bench = Bench()
@@ -420,7 +421,7 @@ async def test_a_page_has_one_item_at_least_however_large_it_is(
 
 
 @asynchronous
-async def test_a_list_of_queues_does_not_go_on_behind_one_that_is_not_there() -> None:
+async def test_a_queue_list_cannot_resume_after_a_missing_queue() -> None:
     bench = Bench()
     with pytest.raises(InvalidRequest, match="no queue nowhere"):
         await bench.execute(QueuesCall(after="nowhere"))

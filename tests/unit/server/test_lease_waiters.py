@@ -1,4 +1,4 @@
-"""Long polls are fair, promise nothing twice, and lose nothing."""
+"""Long polls are fair, reserve no task twice, and lose none."""
 
 import asyncio
 
@@ -57,7 +57,7 @@ async def test_a_task_wakes_exactly_as_many_waiters_as_it_can_serve() -> None:
 
 
 @asynchronous
-async def test_leases_of_one_turn_share_a_log_entry() -> None:
+async def test_leases_of_one_loop_iteration_share_a_log_entry() -> None:
     bench = Bench()
     polls = [bench.lease() for _ in range(5)]
     bench.enqueue(count=5)
@@ -66,7 +66,7 @@ async def test_leases_of_one_turn_share_a_log_entry() -> None:
 
 
 @asynchronous
-async def test_a_task_is_not_promised_twice_while_a_lease_is_in_flight() -> None:
+async def test_a_task_is_not_reserved_twice_while_a_lease_is_in_flight() -> None:
     bench = Bench()
     bench.replica.is_holding = True
     bench.enqueue()
@@ -82,10 +82,10 @@ async def test_a_task_is_not_promised_twice_while_a_lease_is_in_flight() -> None
 
 
 @asynchronous
-async def test_what_a_generous_promise_left_over_serves_the_next_waiter() -> None:
+async def test_an_unused_reservation_serves_the_next_waiter() -> None:
     bench = Bench()
     bench.replica.is_holding = True
-    # The second task does not fit in one reply, so the first lease takes one of two promised.
+    # The second task does not fit in one reply, so the first lease takes one of two reserved.
     bench.enqueue(count=2, payload=bytes(limits.LEASE_REPLY_BYTES_MAX - 10))
     first, second = bench.lease(count=2), bench.lease(count=1)
     assert bench.replica.proposed == 1
@@ -97,12 +97,12 @@ async def test_what_a_generous_promise_left_over_serves_the_next_waiter() -> Non
 
 
 @asynchronous
-async def test_a_waiter_that_found_nothing_after_all_waits_on_at_the_front() -> None:
+async def test_a_waiter_that_got_no_task_returns_to_the_front() -> None:
     bench = Bench()
     bench.replica.is_holding = True
     bench.enqueue()
     first, second = bench.lease(), bench.lease()
-    # Somebody else's lease is applied first, as after a leader change.
+    # Another worker's lease is applied first, as after a leader change.
     bench.replica.apply([Lease(["q"], 1, 30_000, "other", "o1")])
     bench.replica.commit()
     await turns()
@@ -115,7 +115,7 @@ async def test_a_waiter_that_found_nothing_after_all_waits_on_at_the_front() -> 
 
 
 @asynchronous
-async def test_a_waiter_on_several_queues_is_served_by_any_and_leaves_all_lines() -> None:
+async def test_a_waiter_on_several_queues_is_served_by_any_and_leaves_all() -> None:
     bench = Bench()
     both, other = bench.lease(["a", "b", "a"]), bench.lease(["a"])
     bench.enqueue("b")
@@ -127,7 +127,7 @@ async def test_a_waiter_on_several_queues_is_served_by_any_and_leaves_all_lines(
 
 
 @asynchronous
-async def test_a_wait_that_ends_answers_with_nothing_and_leaves_the_line() -> None:
+async def test_a_wait_that_times_out_returns_nothing_and_is_removed() -> None:
     bench = Bench()
     poll = bench.lease(wait=0.01)
     assert (await within(SOON, poll)).leases == []
@@ -148,7 +148,7 @@ async def test_a_cancelled_waiter_takes_no_task() -> None:
 
 
 @asynchronous
-async def test_leases_granted_to_a_caller_that_is_gone_are_given_back() -> None:
+async def test_leases_of_a_disconnected_caller_are_requeued() -> None:
     bench = Bench()
     bench.replica.is_holding = True
     bench.enqueue()
@@ -173,7 +173,7 @@ async def test_a_repeated_call_returns_the_same_leases_though_nothing_is_ready()
 
 
 @asynchronous
-async def test_a_repetition_overtakes_no_lease_that_is_in_flight() -> None:
+async def test_a_retry_does_not_overtake_a_lease_in_flight() -> None:
     bench = Bench()
     bench.replica.is_holding = True
     bench.enqueue()
@@ -185,7 +185,7 @@ async def test_a_repetition_overtakes_no_lease_that_is_in_flight() -> None:
 
 
 @asynchronous
-async def test_a_repetition_gets_the_leases_whose_first_caller_is_gone() -> None:
+async def test_a_retry_gets_the_leases_of_its_disconnected_first_request() -> None:
     bench = Bench()
     bench.replica.is_holding = True
     bench.enqueue()
@@ -200,38 +200,38 @@ async def test_a_repetition_gets_the_leases_whose_first_caller_is_gone() -> None
 
 
 @asynchronous
-async def test_leases_that_were_answered_are_not_given_back_for_a_repetition() -> None:
+async def test_delivered_leases_are_not_requeued_for_a_retry() -> None:
     bench = Bench()
     bench.enqueue()
-    heard = await within(SOON, bench.lease(request="same"))
+    delivered = await within(SOON, bench.lease(request="same"))
     bench.replica.is_holding = True
     again = bench.lease(request="same")
     again.cancel()
     bench.replica.commit()
     await turns()
     assert bench.replica.proposed == 0, "the leases were taken from a caller that has them"
-    assert len(heard.leases) == bench.replica.machine.queue("q").counts["leased"] == 1
+    assert len(delivered.leases) == bench.replica.machine.queue("q").counts["leased"] == 1
 
 
 @asynchronous
-@pytest.mark.parametrize("is_first_heard", [True, False])
-async def test_of_two_tries_in_flight_one_that_is_heard_keeps_the_leases(
-    is_first_heard: bool,
+@pytest.mark.parametrize("is_first_delivered", [True, False])
+async def test_of_two_requests_in_flight_one_delivered_response_keeps_the_leases(
+    is_first_delivered: bool,
 ) -> None:
     bench = Bench()
     bench.replica.is_holding = True
     bench.enqueue()
     first, again = bench.lease(request="same"), bench.lease(request="same")
-    heard, gone = (first, again) if is_first_heard else (again, first)
+    delivered, gone = (first, again) if is_first_delivered else (again, first)
     gone.cancel()
     bench.replica.commit()
     await turns()
-    assert len(tokens(heard)) == 1
+    assert len(tokens(delivered)) == 1
     assert bench.replica.proposed == 0, "the leases were taken from a caller that has them"
 
 
 @asynchronous
-async def test_leases_of_two_tries_that_nobody_hears_are_given_back() -> None:
+async def test_leases_of_two_undelivered_requests_are_requeued() -> None:
     bench = Bench()
     bench.replica.is_holding = True
     bench.enqueue()
@@ -245,7 +245,7 @@ async def test_leases_of_two_tries_that_nobody_hears_are_given_back() -> None:
 
 
 @asynchronous
-async def test_a_repetition_takes_the_place_of_the_try_that_waits() -> None:
+async def test_a_retry_replaces_the_waiting_request() -> None:
     bench = Bench()
     lost = bench.lease(request="same")
     again = bench.lease(request="same")
@@ -257,7 +257,7 @@ async def test_a_repetition_takes_the_place_of_the_try_that_waits() -> None:
 
 
 @asynchronous
-async def test_two_tries_that_found_nothing_leave_one_waiter() -> None:
+async def test_two_requests_that_found_nothing_leave_one_waiter() -> None:
     bench = Bench()
     bench.replica.is_holding = True
     bench.enqueue()
@@ -288,7 +288,7 @@ async def test_losing_leadership_sends_every_waiter_elsewhere() -> None:
 
 
 @asynchronous
-async def test_a_lease_in_flight_when_leadership_is_lost_is_unknown_and_frees_its_promise() -> None:
+async def test_a_lease_in_flight_at_leadership_loss_is_unknown_and_frees_its_reservation() -> None:
     bench = Bench()
     bench.replica.is_holding = True
     bench.enqueue()
@@ -302,7 +302,7 @@ async def test_a_lease_in_flight_when_leadership_is_lost_is_unknown_and_frees_it
 
 
 @asynchronous
-async def test_a_refused_proposal_is_reported_and_frees_its_promise() -> None:
+async def test_a_rejected_proposal_is_reported_and_frees_its_reservation() -> None:
     bench = Bench()
     bench.enqueue()
     bench.replica.propose_error = RateLimited("too many")
@@ -313,13 +313,13 @@ async def test_a_refused_proposal_is_reported_and_frees_its_promise() -> None:
 
 
 @asynchronous
-async def test_one_waiter_too_many_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_waiter_too_many_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WAITERS_MAX", 2)
     bench = Bench()
     polls = [bench.lease(), bench.lease()]
-    with pytest.raises(RateLimited) as refused:
+    with pytest.raises(RateLimited) as rejected:
         await within(SOON, bench.lease())
-    assert refused.value.facts["retry_after_ms"] == limits.RETRY_AFTER_MS
+    assert rejected.value.facts["retry_after_ms"] == limits.RETRY_AFTER_MS
     bench.enqueue(count=2)
     await within(SOON, asyncio.gather(*polls))
     await turns()
@@ -344,7 +344,7 @@ def tokens_of(leased: Leased) -> list[int]:
 
 
 @asynchronous
-async def test_a_worker_that_let_a_lease_run_out_is_given_nothing_more_by_its_open_poll() -> None:
+async def test_a_worker_whose_lease_expired_gets_nothing_more_from_its_open_poll() -> None:
     bench = Bench()
     bench.enqueue()
     await within(SOON, bench.lease(worker="frozen"))

@@ -1,4 +1,4 @@
-"""Long polls on queues whose tasks may not all start: paused, capped, slowed down, or by key."""
+"""Long polls on queues that are paused, or limited by concurrency, rate or key."""
 
 import asyncio
 from typing import Final
@@ -19,7 +19,7 @@ def token(poll: "asyncio.Future[Leased]") -> int:
 
 
 @asynchronous
-async def test_a_paused_queue_serves_nobody_until_it_goes_on() -> None:
+async def test_a_paused_queue_serves_no_waiter_until_it_is_resumed() -> None:
     bench = Bench()
     bench.apply(SetQueue("q", QueueChanges(paused=True)))
     bench.enqueue(count=1)
@@ -46,7 +46,7 @@ async def test_a_capped_queue_wakes_the_next_when_a_slot_is_free() -> None:
 
 
 @asynchronous
-async def test_a_slot_is_not_promised_twice_while_a_lease_is_in_flight() -> None:
+async def test_a_slot_is_not_reserved_twice_while_a_lease_is_in_flight() -> None:
     bench = Bench()
     bench.apply(SetQueue("q", QueueChanges(concurrency=1)))
     bench.enqueue(count=3)
@@ -61,7 +61,7 @@ async def test_a_slot_is_not_promised_twice_while_a_lease_is_in_flight() -> None
 
 
 @asynchronous
-async def test_a_slowed_queue_wakes_the_next_when_its_time_has_come() -> None:
+async def test_a_rate_limited_queue_wakes_the_next_waiter_when_allowed() -> None:
     bench = Bench()
     bench.apply(SetQueue("q", QueueChanges(rate=Rate(1, 1_000))))
     bench.enqueue(count=2)
@@ -77,7 +77,7 @@ async def test_a_slowed_queue_wakes_the_next_when_its_time_has_come() -> None:
 
 
 @asynchronous
-async def test_a_poll_that_meets_only_tasks_of_a_full_key_waits_on_and_is_woken() -> None:
+async def test_a_poll_that_finds_only_tasks_of_a_full_key_keeps_waiting_and_is_woken() -> None:
     bench = Bench()
     bench.apply(SetLimit("k", KeyLimit(concurrency=1)))
     bench.enqueue(count=3, options=KEY)
@@ -104,7 +104,7 @@ async def test_a_task_behind_those_of_a_full_key_is_found() -> None:
 
 
 @asynchronous
-async def test_a_limit_that_is_raised_wakes_who_waits() -> None:
+async def test_raising_a_limit_wakes_waiters() -> None:
     bench = Bench()
     bench.apply(SetLimit("k", KeyLimit(concurrency=1)))
     bench.enqueue(count=3, options=KEY)

@@ -1,4 +1,4 @@
-"""The metrics page: what calls did, and what the replica is doing."""
+"""The metrics of requests and of the replica."""
 
 from uuid import UUID
 
@@ -34,10 +34,11 @@ async def test_calls_are_counted_by_method_and_outcome_and_timed() -> None:
     assert found['raftq_request_duration_seconds_count{op="enqueue"}'] == 3
     assert found['raftq_request_duration_seconds_bucket{le="0.005",op="enqueue"}'] == 2
     assert found['raftq_build_info{version="1.2.3"}'] == 1
+    assert not any(name.startswith("raftq_group_info") for name in found)
 
 
 @asynchronous
-async def test_what_only_grows_is_a_counter_for_prometheus() -> None:
+async def test_monotonic_values_are_prometheus_counters() -> None:
     metrics = Metrics(FakeReplica(), "1")
     metrics.add_counter("raftq_lost", "Lost since the start.", lambda: 3)
     assert b"# TYPE raftq_lost_total counter\nraftq_lost_total 3.0\n" in metrics.page()

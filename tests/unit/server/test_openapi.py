@@ -36,16 +36,18 @@ def _references(value: object) -> set[str]:
     )
 
 
-def _methods(handler: type[Any], told: dict[str, Any]) -> set[str]:
-    if "endpoints" in told:
-        return {method.lower() for method in told["endpoints"]}
+def _methods(handler: type[Any], arguments: dict[str, Any]) -> set[str]:
+    if "endpoints" in arguments:
+        return {method.lower() for method in arguments["endpoints"]}
     return {name for name in METHODS if name in vars(handler)}
 
 
 def test_every_documented_path_has_one_route_with_its_methods() -> None:
     assert len(DOCUMENT["paths"]) == len(ROUTES)
     for path, methods in DOCUMENT["paths"].items():
-        matching = [told for pattern, *told in ROUTES if re.fullmatch(pattern, _concrete(path))]
+        matching = [
+            arguments for pattern, *arguments in ROUTES if re.fullmatch(pattern, _concrete(path))
+        ]
         assert len(matching) == 1, path
         assert set(methods) == _methods(*matching[0]), path
 
@@ -64,18 +66,18 @@ def test_every_path_declares_its_parameters_and_answers(path: str) -> None:
         assert operation["summary"]
 
 
-def test_the_query_parameters_of_the_document_are_those_that_are_let_in() -> None:
-    for pattern, kind, told in ROUTES:
+def test_the_documented_query_parameters_are_the_accepted_ones() -> None:
+    for pattern, kind, arguments in ROUTES:
         path = next(path for path in DOCUMENT["paths"] if re.fullmatch(pattern, _concrete(path)))
         assert issubclass(kind, Handler)
         for method, operation in DOCUMENT["paths"][path].items():
             declared = {each["name"] for each in operation["parameters"] if each["in"] == "query"}
-            by = told["endpoints"][method.upper()] if "endpoints" in told else kind
+            by = arguments["endpoints"][method.upper()] if "endpoints" in arguments else kind
             assert by.parameters is None or declared == by.parameters, (path, method)
             assert all(each["schema"] for each in operation["parameters"])
 
 
-def test_what_is_refused_by_the_types_is_refused_by_the_document() -> None:
+def test_the_document_rejects_what_the_types_reject() -> None:
     schemas: dict[str, Any] = DOCUMENT["components"]["schemas"]
     kinds = {each.body for each in ENDPOINTS if each.body is not None} | {TaskFilter}
     for kind in kinds:
@@ -89,12 +91,12 @@ def test_what_is_refused_by_the_types_is_refused_by_the_document() -> None:
     assert schemas["Problem"]["properties"]["code"]["enum"] == CODES
 
 
-def test_the_document_says_which_version_it_is_of() -> None:
+def test_the_document_has_the_version() -> None:
     assert DOCUMENT["openapi"] == "3.1.0"
     assert DOCUMENT["info"] == {"title": "raftq", "version": "1.2.3"}
 
 
-def test_every_schema_is_one_of_json_schema() -> None:
+def test_every_schema_is_valid_json_schema() -> None:
     for schema in DOCUMENT["components"]["schemas"].values():
         Draft202012Validator.check_schema(schema)
 
@@ -108,12 +110,12 @@ def test_patterns_are_those_of_ecmascript() -> None:
         pytest.skip("needs Node.js")
     program = f"""for (const pattern of {json.dumps(patterns)})
         console.log(...["17", "17\\n"].map(name => RegExp(pattern, "u").test(name)))"""
-    said = subprocess.check_output(["node", "-e", program], text=True)
-    assert said == "true false\n" * len(patterns)
+    output = subprocess.check_output(["node", "-e", program], text=True)
+    assert output == "true false\n" * len(patterns)
 
 
-def test_a_body_is_required_if_an_empty_one_is_refused() -> None:
-    """OpenAPI 3.1, Request Body Object: `required` is false unless it is said."""
+def test_a_body_is_required_if_an_empty_one_is_rejected() -> None:
+    """OpenAPI 3.1, Request Body Object: `required` defaults to false."""
     for each in [each for each in ENDPOINTS if each.body is not None]:
         if DOCUMENT["paths"][each.path][each.method.lower()]["requestBody"]["required"]:
             with pytest.raises(msgspec.ValidationError):
@@ -122,7 +124,7 @@ def test_a_body_is_required_if_an_empty_one_is_refused() -> None:
             msgspec.json.decode(b"{}", type=each.body)
 
 
-def test_the_token_is_declared_where_it_is_asked_for() -> None:
+def test_the_token_is_declared_where_it_is_required() -> None:
     """OpenAPI 3.1, Security Requirement Object."""
     ((name, scheme),) = DOCUMENT["components"]["securitySchemes"].items()
     assert (scheme["type"], scheme["scheme"]) == ("http", "bearer")
@@ -130,3 +132,24 @@ def test_the_token_is_declared_where_it_is_asked_for() -> None:
         for operation in methods.values():
             is_asked = {name: []} in operation.get("security", DOCUMENT["security"])
             assert is_asked == (path not in _OPEN_PATHS), path
+
+
+def test_every_operation_has_its_own_id() -> None:
+    ids = [each["operationId"] for path in DOCUMENT["paths"].values() for each in path.values()]
+    assert len(set(ids)) == len(ids)
+    assert all(re.fullmatch("[a-z][A-Za-z]+", each) for each in ids)
+
+
+def test_no_schema_misleads_a_generator() -> None:
+    """openapi-typescript requires a property with a default, and takes a bare object for empty."""
+
+    def check(part: dict[str, Any]) -> dict[str, Any]:
+        assert "default" not in part or "200" in part or "201" in part, part
+        if part.get("type") == "object":
+            assert part.keys() & {"properties", "additionalProperties"}, part
+        if part.get("type") == "array":
+            assert "items" in part, part
+        return part
+
+    json.loads(json.dumps(DOCUMENT), object_hook=check)
+    assert DOCUMENT["components"]["schemas"]["LeaseBody"]["properties"]["count"]["x-default"] == 1

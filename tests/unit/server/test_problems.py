@@ -1,4 +1,4 @@
-"""Every error has its place in HTTP."""
+"""Every error maps to an HTTP status."""
 
 import msgspec
 import pytest
@@ -61,13 +61,13 @@ def test_retry_after_is_whole_seconds_rounded_up(advice: int, seconds: str) -> N
     assert body["retry_after_ms"] == advice
 
 
-def test_what_can_be_tried_again_always_says_when() -> None:
+def test_retryable_errors_always_have_retry_after() -> None:
     _, headers, body = problem(errors.NoLeader("none"))
     assert body["retry_after_ms"] == limits.RETRY_AFTER_MS
     assert headers["Retry-After"] == "1"
 
 
-def test_facts_never_replace_the_fields_of_a_problem() -> None:
+def test_details_never_replace_the_fields_of_a_problem() -> None:
     _, _, body = problem(errors.Conflict("words", status=200, code="fine", detail="x"))
     assert (body["status"], body["code"], body["detail"]) == (409, "conflict", "words")
 

@@ -1,4 +1,4 @@
-"""Waiting for a task to be over, on any node, and saying how old an answer may be."""
+"""Waiting for a task to finish on any node, and reporting the staleness of a response."""
 
 import asyncio
 from random import Random
@@ -25,6 +25,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.errors import (
     ForgottenTask,
     NoLeader,
+    NotLeader,
     NotReady,
     RateLimited,
     UnknownTask,
@@ -54,7 +55,7 @@ class Bench:
         self.replica.apply(list(commands))
 
     def finish(self, result: bytes | None = b"done", *more: Command) -> None:
-        """Lease and ack the task, as somebody else would."""
+        """Lease and ack the task, as a worker would."""
         self.apply(Lease(["q"], 1, 30_000, "w", "r"))
         status = self.replica.machine.task(TASK)
         assert status is not None and status.token is not None
@@ -85,7 +86,7 @@ def with_index(status: TaskStatus, index: int) -> TaskStatus:
     return structs.replace(status, applied_index=index)
 
 
-async def told(waiting: "asyncio.Task[Reply]") -> TaskStatus:
+async def result_of(waiting: "asyncio.Task[Reply]") -> TaskStatus:
     status = await within(SOON, waiting)
     assert isinstance(status, TaskStatus)
     return status
@@ -95,17 +96,17 @@ async def told(waiting: "asyncio.Task[Reply]") -> TaskStatus:
 
 
 @asynchronous
-async def test_a_task_that_is_over_is_told_at_once() -> None:
+async def test_a_finished_task_is_returned_immediately() -> None:
     bench = Bench()
     bench.finish()
-    status = await told(bench.result())
+    status = await result_of(bench.result())
     assert (status.state, status.result, status.lag_ms) == (TaskState.DONE, b"done", None)
     assert status.applied_index == bench.replica.view().applied_index
     assert bench.replica.barriers == 1
 
 
 @asynchronous
-async def test_a_call_that_waits_is_answered_when_the_task_is_over() -> None:
+async def test_a_waiting_call_returns_when_the_task_finishes() -> None:
     bench = Bench()
     waiting = bench.result()
     await turns()
@@ -113,24 +114,24 @@ async def test_a_call_that_waits_is_answered_when_the_task_is_over() -> None:
     await turns()
     assert not waiting.done() and bench.service.queries.results.waiting == 1
     bench.finish()
-    status = await told(waiting)
+    status = await result_of(waiting)
     assert (status.state, status.result) == (TaskState.DONE, b"done")
     assert status.applied_index == bench.replica.view().applied_index
     assert bench.service.queries.results.waiting == 0
 
 
 @asynchronous
-async def test_all_who_wait_for_a_task_are_answered() -> None:
+async def test_all_waiters_of_a_task_get_the_result() -> None:
     bench = Bench()
     waiting = [bench.result() for _ in range(3)]
     await turns()
     bench.apply(Cancel([TASK]))
     for each in waiting:
-        assert (await told(each)).state is TaskState.CANCELLED
+        assert (await result_of(each)).state is TaskState.CANCELLED
 
 
 @asynchronous
-async def test_the_result_is_told_though_it_is_forgotten_right_after() -> None:
+async def test_the_result_is_returned_even_if_it_is_evicted_right_after() -> None:
     bench = Bench()
     short = UUID(int=5).bytes
     bench.apply(Enqueue("s", [NewTask(short, b"p", options=TaskOptions(result_ttl_ms=1))]))
@@ -144,20 +145,20 @@ async def test_the_result_is_told_though_it_is_forgotten_right_after() -> None:
     bench.apply()
     bench.apply()
     assert bench.replica.machine.task(short) is None, "the outcome is gone before the answer"
-    assert (await told(waiting)).result == b"brief"
+    assert (await result_of(waiting)).result == b"brief"
 
 
 @asynchronous
-async def test_a_wait_that_ends_in_vain_is_answered_by_a_read_anew() -> None:
+async def test_a_wait_that_times_out_reads_the_task_again() -> None:
     bench = Bench()
-    status = await told(bench.result(20))
+    status = await result_of(bench.result(20))
     assert status.state is TaskState.READY
     assert bench.replica.barriers == 2
     assert bench.service.queries.results.waiting == 0
 
 
 @asynchronous
-async def test_a_node_that_lost_touch_says_so_when_the_wait_ends() -> None:
+async def test_a_partitioned_node_reports_an_error_when_the_wait_ends() -> None:
     bench = Bench(is_leader=False)
     bench.answer_reads()
     waiting = bench.ask(ResultCall(TASK, 50), 0.3)
@@ -172,14 +173,14 @@ async def test_a_node_that_lost_touch_says_so_when_the_wait_ends() -> None:
 
 
 @asynchronous
-async def test_a_change_of_leader_changes_nothing_for_who_waits() -> None:
+async def test_a_leader_change_does_not_affect_waiters() -> None:
     bench = Bench()
     waiting = bench.result()
     await turns()
     bench.replica.lead(False)
     await turns()
     bench.finish()
-    assert (await told(waiting)).state is TaskState.DONE
+    assert (await result_of(waiting)).state is TaskState.DONE
     assert bench.replica.forwarded == []
 
 
@@ -191,33 +192,33 @@ async def test_a_follower_asks_the_leader_once_and_waits_itself() -> None:
     await turns()
     assert bench.replica.forwarded == [TaskCall(TASK)]
     bench.finish()
-    assert (await told(waiting)).result == b"done"
+    assert (await result_of(waiting)).result == b"done"
     assert len(bench.replica.forwarded) == 1
 
 
 @asynchronous
-async def test_an_end_that_this_node_applied_before_it_waits_is_not_missed() -> None:
+async def test_an_outcome_applied_before_the_wait_starts_is_not_missed() -> None:
     bench = Bench(is_leader=False)
     before = bench.replica.machine.task(TASK)
     assert before is not None
     index = bench.replica.view().applied_index
 
     async def slow(_call: Call, _deadline: float) -> Reply:
-        bench.finish()  # The leader answered earlier; its answer was slower than its entries.
+        bench.finish()  # The leader's earlier response was slower than its entries.
         return with_index(before, index)
 
     bench.replica.on_forward = slow
-    assert (await told(bench.result())).state is TaskState.DONE
+    assert (await result_of(bench.result())).state is TaskState.DONE
 
 
 @asynchronous
-async def test_an_end_older_than_what_the_leader_told_is_not_believed() -> None:
+async def test_an_outcome_older_than_the_leaders_response_is_ignored() -> None:
     bench = Bench(is_leader=False)
     live = bench.replica.machine.task(TASK)
     assert live is not None
 
     async def ahead(_call: Call, _deadline: float) -> Reply:
-        return with_index(live, bench.replica.view().applied_index + 3)  # It was redriven there.
+        return with_index(live, bench.replica.view().applied_index + 3)  # It was retried there.
 
     bench.replica.on_forward = ahead
     waiting = bench.result()
@@ -230,7 +231,7 @@ async def test_an_end_older_than_what_the_leader_told_is_not_believed() -> None:
 
 
 @asynchronous
-async def test_a_redriven_task_is_waited_for_anew() -> None:
+async def test_a_retried_task_is_waited_for_again() -> None:
     bench = Bench()
     waiting = bench.result()
     await turns()
@@ -240,22 +241,22 @@ async def test_a_redriven_task_is_waited_for_anew() -> None:
     redrive = Sweep(SweepAction.REDRIVE, TaskFilter(queue="q"))
     bench.apply(Fail([FailItem(status.token, "no", is_final=True)]), redrive)
     await turns()
-    assert not waiting.done(), "it is over for nobody: one entry failed and redrove it"
+    assert not waiting.done(), "one entry failed and retried it, so it never finished"
     bench.apply(Cancel([TASK]))
-    assert (await told(waiting)).state is TaskState.CANCELLED
+    assert (await result_of(waiting)).state is TaskState.CANCELLED
 
 
 @asynchronous
-async def test_what_came_with_a_snapshot_wakes_who_waits() -> None:
+async def test_a_snapshot_wakes_waiters() -> None:
     bench = Bench()
     waiting = bench.result()
     await turns()
     bench.replica.install([Cancel([TASK])])
-    assert (await told(waiting)).state is TaskState.CANCELLED
+    assert (await result_of(waiting)).state is TaskState.CANCELLED
 
 
 @asynchronous
-async def test_a_caller_that_goes_leaves_nothing_behind() -> None:
+async def test_a_cancelled_caller_leaves_no_state() -> None:
     bench = Bench()
     waiting = bench.result()
     await turns()
@@ -267,67 +268,67 @@ async def test_a_caller_that_goes_leaves_nothing_behind() -> None:
 
 
 @asynchronous
-async def test_one_wait_too_many_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_wait_too_many_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WAITERS_MAX", 2)
     bench = Bench()
     waiting = [bench.result(), bench.result()]
     await turns()
-    with pytest.raises(RateLimited) as refused:
-        await told(bench.result())
-    assert refused.value.facts["retry_after_ms"] == limits.RETRY_AFTER_MS
+    with pytest.raises(RateLimited) as rejected:
+        await result_of(bench.result())
+    assert rejected.value.facts["retry_after_ms"] == limits.RETRY_AFTER_MS
     bench.finish()
     for each in waiting:
-        assert (await told(each)).state is TaskState.DONE
+        assert (await result_of(each)).state is TaskState.DONE
 
 
 @asynchronous
-async def test_a_stopping_node_tells_the_present_state() -> None:
+async def test_a_stopping_node_returns_the_current_state() -> None:
     bench = Bench()
     waiting = bench.result()
     await turns()
     bench.service.shut_down(bench.loop.time() + SOON)
-    assert (await told(waiting)).state is TaskState.READY
-    assert (await told(bench.result())).state is TaskState.READY
+    assert (await result_of(waiting)).state is TaskState.READY
+    assert (await result_of(bench.result())).state is TaskState.READY
 
 
-# ---------------------------------------------------------------- unknown, forgotten, stale
+# ---------------------------------------------------------------- unknown, evicted, stale
 
 
 @asynchronous
-async def test_unknown_and_forgotten_are_two_things() -> None:
+async def test_unknown_and_evicted_tasks_have_different_errors() -> None:
     bench = Bench()
     with pytest.raises(UnknownTask) as unknown:
-        await told(bench.ask(ResultCall(UUID(int=9).bytes, LONG_MS)))
+        await result_of(bench.ask(ResultCall(UUID(int=9).bytes, LONG_MS)))
     assert not isinstance(unknown.value, ForgottenTask)
     bench.finish()
     bench.replica.wall_ms += limits.RESULT_RETENTION_MS + 10
     bench.apply()
     for call in (ResultCall(TASK, LONG_MS), TaskCall(TASK)):
         with pytest.raises(ForgottenTask):
-            await told(bench.ask(call))
+            await result_of(bench.ask(call))
 
 
 @asynchronous
-async def test_a_stale_answer_says_how_old_it_may_be() -> None:
+async def test_a_stale_response_reports_its_lag() -> None:
     bench = Bench(is_leader=False)
     bench.replica.lag_ms = 70
     for call in (TaskCall(TASK, STALE), ResultCall(TASK, 0, STALE)):
-        status = await told(bench.ask(call))
+        status = await result_of(bench.ask(call))
         assert (status.lag_ms, status.applied_index) == (70, bench.replica.view().applied_index)
     assert bench.replica.forwarded == []
     waiting = bench.result(consistency=STALE)
     await turns()
     bench.finish()
-    status = await told(waiting)
+    status = await result_of(waiting)
     assert (status.state, status.lag_ms) == (TaskState.DONE, 70)
 
 
 @asynchronous
-async def test_a_node_that_heard_no_leader_is_as_old_as_its_newest_entry() -> None:
+async def test_without_leader_contact_the_lag_is_the_age_of_the_newest_entry() -> None:
     bench = Bench(is_leader=False)
     bench.replica.lag_ms = None
     bench.replica.wall_ms += 12_345
-    assert (await told(bench.ask(TaskCall(TASK, STALE)))).lag_ms == 12_345
+    assert (await result_of(bench.ask(TaskCall(TASK, STALE)))).lag_ms == 12_345
 
 
 @asynchronous
@@ -342,7 +343,7 @@ async def test_a_stale_read_waits_for_the_log_index_that_it_asks_for() -> None:
     bench.apply(Cancel([TASK]))
     await turns()
     assert waiting.done(), "the entry itself wakes it"
-    status = await told(waiting)
+    status = await result_of(waiting)
     assert (status.state, status.applied_index) == (TaskState.CANCELLED, index + 2)
 
 
@@ -350,5 +351,34 @@ async def test_a_stale_read_waits_for_the_log_index_that_it_asks_for() -> None:
 async def test_a_log_index_that_does_not_come_is_not_ready() -> None:
     bench = Bench(is_leader=False)
     with pytest.raises(NotReady, match="not up to 99"):
-        await told(bench.ask(TaskCall(TASK, STALE, min_index=99), 0.05))
+        await result_of(bench.ask(TaskCall(TASK, STALE, min_index=99), 0.05))
     assert bench.service.queries.results.waiting == 0
+
+
+@pytest.mark.parametrize("is_finished_first", [True, False])
+@asynchronous
+async def test_a_final_outcome_needs_no_read_barrier(is_finished_first: bool) -> None:
+    bench = Bench()
+    if is_finished_first:
+        bench.finish()
+    answer = bench.service.begin(ResultCall(TASK, LONG_MS), bench.loop.time() + SOON)
+    if not is_finished_first:
+        bench.finish()
+    assert (await answer).result == b"done"
+    await turns()
+    assert (bench.replica.barriers, bench.service.queries.results.waiting) == (0, 0)
+
+
+@asynchronous
+async def test_a_state_that_can_change_is_never_returned_without_a_read_barrier() -> None:
+    bench = Bench()
+    deadline = bench.loop.time() + SOON
+    assert bench.service.begin(ResultCall(UUID(int=2).bytes, LONG_MS), deadline) is None
+    with pytest.raises(NotLeader):
+        await bench.service.begin(ResultCall(TASK, 1), deadline)
+    answer = bench.service.begin(ResultCall(TASK, LONG_MS), deadline)
+    bench.apply(Lease(["q"], 1, 30_000, "w", "r"))
+    bench.apply(Fail([FailItem(bench.replica.machine.task(TASK).token, "no", is_final=True)]))
+    with pytest.raises(NotLeader):
+        await answer
+    assert bench.service.begin(ResultCall(TASK, LONG_MS), deadline) is None

@@ -1,4 +1,4 @@
-"""One call on any node: tried until its deadline, and never "nothing happened" by mistake."""
+"""A call on any node is retried until its deadline, and never wrongly reported as not executed."""
 
 import asyncio
 from random import Random
@@ -79,7 +79,7 @@ class Bench:
         return await within(2 * SOON, self.service.execute(call, deadline))
 
     def answers(self, *answers: Reply | RaftqError) -> None:
-        """Set what the leader answers to forwarded calls, one after another, the last for ever."""
+        """Set the leader's responses to forwarded calls, in order. The last one repeats."""
         left = list(answers)
 
         async def forward(_call: Call, _deadline: float) -> Reply:
@@ -195,7 +195,7 @@ async def test_a_forwarded_call_is_executed_by_the_leader_and_not_forwarded_agai
 
 
 @asynchronous
-async def test_a_call_is_tried_until_a_leader_answers() -> None:
+async def test_a_call_is_retried_until_a_leader_responds() -> None:
     bench = Bench(is_leader=False)
     bench.answers(NoLeader("none"), NotLeader("not yet"), DONE)
     assert await bench.execute(enqueue(1)) == DONE
@@ -212,8 +212,8 @@ async def test_a_node_that_becomes_leader_meanwhile_executes_the_call() -> None:
 
 
 @asynchronous
-async def test_an_error_that_is_tried_again_keeps_no_call_alive() -> None:
-    """Its traceback would hold the frames, which hold the call, until the collector looks."""
+async def test_a_retried_error_does_not_keep_its_call_alive() -> None:
+    """Its traceback would reference the call through the frames until the next collection."""
     bench = Bench(is_leader=False)
     errors = [NoLeader("none"), LeadershipLost("lost")]
     bench.answers(*errors, DONE)
@@ -261,7 +261,7 @@ LOST = [LeadershipLost("lost"), ConnectionLost("lost")]
     ],
     ids=lambda error: error.code,
 )
-def test_a_refusal_after_a_lost_try_leaves_the_outcome_unknown(
+def test_a_rejection_after_a_lost_request_leaves_the_outcome_unknown(
     lost: RaftqError, later: RaftqError
 ) -> None:
     @asynchronous
@@ -275,7 +275,7 @@ def test_a_refusal_after_a_lost_try_leaves_the_outcome_unknown(
 
 
 @asynchronous
-async def test_a_try_that_was_lost_before_is_remembered() -> None:
+async def test_an_earlier_lost_request_is_remembered() -> None:
     bench = Bench(is_leader=False)
     bench.answers(NoLeader("none"))
     deadline = asyncio.get_running_loop().time() + SHORT
@@ -284,14 +284,14 @@ async def test_a_try_that_was_lost_before_is_remembered() -> None:
 
 
 @asynchronous
-async def test_a_lost_try_that_is_answered_later_is_known() -> None:
+async def test_a_successful_retry_resolves_a_lost_request() -> None:
     bench = Bench(is_leader=False)
     bench.answers(LeadershipLost("lost"), ConnectionLost("lost"), DONE)
     assert await bench.execute(enqueue(1)) == DONE
 
 
 @asynchronous
-async def test_an_answer_that_proves_the_state_ends_the_doubt() -> None:
+async def test_a_definitive_error_resolves_an_unknown_outcome() -> None:
     bench = Bench(is_leader=False)
     bench.answers(LeadershipLost("lost"), Conflict("other payload"))
     with pytest.raises(Conflict):
@@ -299,7 +299,7 @@ async def test_an_answer_that_proves_the_state_ends_the_doubt() -> None:
 
 
 @asynchronous
-async def test_a_commit_that_takes_too_long_is_unknown_and_not_tried_again() -> None:
+async def test_a_commit_timeout_is_unknown_and_not_retried() -> None:
     bench = Bench(is_leader=False)
     bench.answers(CommitTimeout("slow"))
     with pytest.raises(CommitTimeout):
@@ -324,9 +324,9 @@ def test_a_read_changes_nothing_so_its_outcome_is_never_unknown(error: RaftqErro
 
 
 async def _fills(bench: Bench, error: type[RaftqError]) -> None:
-    with pytest.raises(error) as refused:
+    with pytest.raises(error) as rejected:
         await bench.execute(enqueue(3))
-    assert refused.value.facts["retry_after_ms"] == limits.RETRY_AFTER_MS
+    assert rejected.value.facts["retry_after_ms"] == limits.RETRY_AFTER_MS
     assert bench.replica.machine.task(task_id(3)) is None
     repeated = await bench.execute(enqueue(1))
     assert isinstance(repeated, Enqueued) and not repeated.tasks[0].created
@@ -337,7 +337,7 @@ async def _fills(bench: Bench, error: type[RaftqError]) -> None:
 
 
 @asynchronous
-async def test_one_task_too_many_is_refused_while_acks_and_repetitions_pass(
+async def test_one_task_too_many_is_rejected_while_acks_and_retries_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "TASKS_LIVE_MAX", 2)
@@ -348,7 +348,7 @@ async def test_one_task_too_many_is_refused_while_acks_and_repetitions_pass(
 
 
 @asynchronous
-async def test_a_batch_is_refused_whole_when_a_part_would_fit(
+async def test_a_batch_is_rejected_whole_even_if_a_part_would_fit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "TASKS_LIVE_MAX", 2)
@@ -359,7 +359,7 @@ async def test_a_batch_is_refused_whole_when_a_part_would_fit(
 
 
 @asynchronous
-async def test_too_many_payload_bytes_are_refused_while_acks_pass(
+async def test_too_many_payload_bytes_are_rejected_while_acks_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "PAYLOAD_BYTES_LIVE_MAX", 5)
@@ -374,7 +374,7 @@ async def test_too_many_payload_bytes_are_refused_while_acks_pass(
 
 
 @asynchronous
-async def test_a_full_disk_refuses_enqueues_while_acks_and_repetitions_pass() -> None:
+async def test_a_full_disk_rejects_enqueues_while_acks_and_retries_pass() -> None:
     bench = Bench()
     await bench.execute(enqueue(1))
     bench.disk_is_full = True
@@ -394,7 +394,7 @@ async def test_a_stopping_node_forwards_calls_until_its_deadline() -> None:
 
 
 @asynchronous
-async def test_a_stopping_node_refuses_what_it_cannot_serve_by_its_deadline() -> None:
+async def test_a_stopping_node_rejects_what_it_cannot_serve_by_its_deadline() -> None:
     bench = Bench(is_leader=False)
     bench.answers(NoLeader("none"))
     bench.service.shut_down(asyncio.get_running_loop().time() + SHORT)
@@ -417,14 +417,14 @@ async def test_a_stopping_leader_ends_polls_with_nothing() -> None:
 
 
 @asynchronous
-async def test_a_stopping_follower_asks_once_more_for_leases_granted_in_this_moment() -> None:
+async def test_a_stopping_follower_polls_once_more_for_leases_just_granted() -> None:
     bench = Bench(is_leader=False)
-    begun = asyncio.Event()
+    started = asyncio.Event()
 
     async def forward(call: Call, _deadline: float) -> Reply:
         assert isinstance(call, LeaseCall)
         if call.wait_ms:
-            begun.set()
+            started.set()
             await asyncio.Event().wait()
         return Leased([], is_repeat=True)
 
@@ -432,7 +432,7 @@ async def test_a_stopping_follower_asks_once_more_for_leases_granted_in_this_mom
     poll = asyncio.ensure_future(
         bench.execute(LeaseCall(["q"], 1, 30_000, "w", "r", 60_000), 2 * SOON)
     )
-    await within(SOON, begun.wait())
+    await within(SOON, started.wait())
     bench.service.shut_down(asyncio.get_running_loop().time() + SOON)
     assert await within(1.0, poll) == Leased([], is_repeat=True)
     first, last = bench.replica.forwarded
@@ -441,7 +441,7 @@ async def test_a_stopping_follower_asks_once_more_for_leases_granted_in_this_mom
 
 
 @asynchronous
-async def test_a_poll_whose_caller_goes_is_cancelled_and_not_asked_again() -> None:
+async def test_a_poll_whose_caller_disconnects_is_cancelled_and_not_retried() -> None:
     bench = Bench(is_leader=False)
     cancelled = asyncio.Event()
 
@@ -466,7 +466,7 @@ async def test_a_poll_whose_caller_goes_is_cancelled_and_not_asked_again() -> No
 
 
 @asynchronous
-async def test_everybody_who_asked_is_told_of_a_new_leader() -> None:
+async def test_every_listener_is_notified_of_a_new_leader() -> None:
     bench = Bench()
     seen: list[ReplicaView] = []
     bench.service.on_leader.append(seen.append)
@@ -476,7 +476,7 @@ async def test_everybody_who_asked_is_told_of_a_new_leader() -> None:
 
 
 @asynchronous
-async def test_the_acknowledged_index_is_told_by_a_leader_that_confirmed_to_lead() -> None:
+async def test_the_acknowledged_index_comes_from_a_confirmed_leader() -> None:
     bench = Bench()
     deadline = asyncio.get_running_loop().time() + SOON
     assert await bench.service.acknowledged_index(deadline) == bench.status.applied_index
@@ -487,17 +487,17 @@ async def test_the_acknowledged_index_is_told_by_a_leader_that_confirmed_to_lead
 
 
 @asynchronous
-async def test_a_follower_asks_until_a_leader_tells_the_acknowledged_index() -> None:
+async def test_a_follower_retries_until_a_leader_returns_the_acknowledged_index() -> None:
     bench = Bench()
     bench.replica.lead(False)
-    told = ClusterStatus("c", "n2", "n2", 7, 40, 40, "0" * 16, [])
-    bench.answers(NoLeader("none"), ConnectionLost("gone"), told)
+    leader_status = ClusterStatus("c", "n2", "n2", 7, 40, 40, "0" * 16, [])
+    bench.answers(NoLeader("none"), ConnectionLost("gone"), leader_status)
     assert await bench.service.acknowledged_index(asyncio.get_running_loop().time() + SOON) == 40
     assert bench.replica.forwarded == [ClusterCall()] * 3
 
 
 @asynchronous
-async def test_who_leads_is_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_leader_change_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     with caplog.at_level("INFO", "raftq.server.service"):
         bench.replica.lead(False)
@@ -506,7 +506,7 @@ async def test_who_leads_is_in_the_log(caplog: pytest.LogCaptureFixture) -> None
 
 
 @asynchronous
-async def test_without_memory_new_tasks_are_refused_and_known_ones_are_not() -> None:
+async def test_a_memory_shortage_rejects_new_tasks_but_not_existing_ones() -> None:
     bench = Bench()
     await bench.execute(enqueue(1))
     bench.memory_is_short = True

@@ -1,4 +1,4 @@
-"""Who is in the list of workers."""
+"""The list of live workers."""
 
 from tests.support.machines import Driver
 
@@ -28,7 +28,7 @@ def test_a_silent_worker_is_listed_only_as_long_as_it_holds_leases():
     assert listed() == {"alive": (1, 0)}
 
 
-def test_the_list_is_bounded_and_goes_on_behind_a_name(monkeypatch):
+def test_the_list_is_bounded_and_resumes_after_a_name(monkeypatch):
     monkeypatch.setattr(limits, "WORKERS_LISTED_MAX", 3)
     workers = Workers(lambda: 0)
     for name in "dcba":

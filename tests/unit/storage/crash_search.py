@@ -1,7 +1,7 @@
-"""Runs a script against a disk, cuts the power at every step, and checks each outcome.
+"""Runs a script against a simulated disk, cuts the power at every step, and checks each outcome.
 
-Owns the search and the faults "a sync that is missing" and "a sync that fails, then a start on the
-same kernel". Does not own what is right: the check that the caller passes says so by raising.
+It can also omit a sync, or fail one and restart on the same page cache. The caller's check raises
+if an outcome is wrong.
 """
 
 import errno
@@ -18,29 +18,26 @@ from raftq.selftest.memory_files import Keep, Kept, MemoryFile, MemoryFiles, Pow
 from raftq.storage import files as files_module
 
 _HEADS_BYTES = 120
-"""Of a batch, from its beginning; what is behind belongs to a long command."""
+"""The bytes at the start of a batch that hold headers. The rest belongs to a long command."""
 
 Check = Callable[[MemoryFiles], None]
-"""Fails (AssertionError, StorageError) unless the disk after the crash is as promised."""
+"""Raises AssertionError or StorageError unless the disk is correct after the crash."""
 
 Scenario = Callable[[MemoryFiles], Check]
-"""Sets up a run on a disk that loses power at some step, runs it until then, returns the check."""
+"""Runs on a disk until it loses power, and returns the check."""
 
 
 def search(scenario: Scenario, outcomes: int = 2, lie: str | None = None) -> str | None:
-    """Cut the power before each step of a scenario and check what each crash may leave.
+    """Cut the power before each step of a scenario, and return the first violation or None.
 
     Args:
-        scenario: What runs.
-        outcomes: Arbitrary outcomes of each crash, besides losing and keeping everything.
-        lie: A call site of `call_sites` whose syncs do nothing.
-
-    Returns:
-        The first violation, or None.
+        outcomes: The number of random outcomes per crash, in addition to losing and keeping
+            everything.
+        lie: One of the `call_sites`, whose syncs then do nothing.
     """
     steps = _steps(scenario)
     if lie is not None:
-        lies = _steps_of(lie, scenario)  # Right after one, it is most likely to show.
+        lies = _steps_of(lie, scenario)  # A missing sync is most likely to show right after it.
         steps.sort(
             key=lambda step: min((step - at for at in lies if at <= step), default=sys.maxsize)
         )
@@ -63,18 +60,10 @@ def search(scenario: Scenario, outcomes: int = 2, lie: str | None = None) -> str
 def search_after_failed_syncs(
     script: Callable[[MemoryFiles], None], start: Scenario, outcomes: int = 1
 ) -> str | None:
-    """Let each sync of a script fail; the next process starts on the same kernel, then power goes.
+    """Fail each sync of `script` in turn, then cut the power before each step of `start`.
 
-    What the failed sync lost can still be read, and no later sync of that file brings it to the
-    disk.
-
-    Args:
-        script: What the first process does.
-        start: What the next one does; the power is cut before each of its steps.
-        outcomes: As in `search`.
-
-    Returns:
-        The first violation, or None.
+    The data of the failed sync stays readable, but no later sync writes it. Return the first
+    violation or None.
     """
     for number in count(1):
         has_failed = False
@@ -102,7 +91,7 @@ def search_after_failed_syncs(
 
 
 def _fail_sync(disk: MemoryFiles, number: int) -> list[Path]:
-    """Let one of the next syncs fail, counted from 1; the result has its path once it did."""
+    """Fail the nth next sync, counted from 1. The result receives its path when it fails."""
     calls: list[Path] = []
     failed: list[Path] = []
 
@@ -131,7 +120,7 @@ def call_sites(scenario: Scenario) -> set[str]:
 
 
 def _steps(scenario: Scenario) -> list[int]:
-    """Return the steps before which the power may go so that it makes a difference."""
+    """Return the steps at which a power cut can make a difference."""
     disk = _Watched()
     scenario(disk)
     return [step for step in range(disk.steps + 1) if step not in disk.alike]
@@ -153,8 +142,11 @@ def _steps_of(site: str, scenario: Scenario) -> list[int]:
 
 
 class _Watched(MemoryFiles):
-    """Notes bytes before which a cut leaves the same as before their neighbours: in the middle of a
-    temporary file, which nobody reads before it has its name, and of a long command."""
+    """Records the steps at which a power cut is equivalent to its neighbours.
+
+    These are inside a temporary file, which is not read before its rename, and inside a long
+    command.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -165,16 +157,16 @@ class _Watched(MemoryFiles):
         write, differ = file.write, 2 if path.suffix == ".new" else _HEADS_BYTES
 
         def watched(data: bytes | bytearray | memoryview) -> None:
-            begun = self.steps
+            first_step = self.steps
             write(data)
-            self.alike.update(range(begun + differ, self.steps - 1))
+            self.alike.update(range(first_step + differ, self.steps - 1))
 
         vars(file)["write"] = watched
         return file
 
 
 def _call_site() -> str:
-    """Name the sync that asks the disk whether it lies, by who wants something durable."""
+    """Name a sync after the caller that needs durability."""
     method = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     caller = method.f_back
     while caller is not None and caller.f_code.co_filename == files_module.__file__:
@@ -192,11 +184,11 @@ def until_power_cut(run: Callable[[], None]) -> None:
 
 
 class Killed(Exception):
-    """The process was killed here; its disk stays as it is."""
+    """The process was killed at this point, and its disk is unchanged."""
 
 
 @contextmanager
-def kill_at_folder_sync(disk: MemoryFiles) -> Generator[None]:
+def kill_at_directory_sync(disk: MemoryFiles) -> Generator[None]:
     """Kill the process where it would make a name durable, after the rename."""
 
     def kill(path: Path) -> None:

@@ -1,7 +1,7 @@
-"""A slow, obvious model of the journal, and a check of what a crash may leave of it.
+"""A reference model of the journal, which checks what a crash may leave.
 
-The model is the list of states that the log went through: one after each change. A crash may
-leave any of them from the last durable one on, less entries that were allowed to be dropped.
+The model lists the state of the log after each change. A crash may leave any state from the last
+durable one on, without the entries that were allowed to be dropped.
 """
 
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from raftq.selftest.memory_files import MemoryFiles
 from raftq.storage.journal import Journal, JournalEntry
 from raftq.storage.segment import HEADER_BYTES, read_extent, segment_sequence
 
-FOLDER = Path("/data/journal")
+DIRECTORY = Path("/data/journal")
 SEGMENT_BYTES = 260
 """Small enough that a few entries fill a segment."""
 
@@ -19,7 +19,10 @@ SEGMENT_BYTES = 260
 class ModelledJournal:
     """A journal and the states that it went through."""
 
-    def __init__(self, disk: MemoryFiles, segment_bytes: int = SEGMENT_BYTES) -> None:
+    def __init__(
+        self, disk: MemoryFiles, segment_bytes: int = SEGMENT_BYTES, padding_bytes: int = 0
+    ) -> None:
+        self._padding_bytes = padding_bytes
         self.disk = disk
         self._segment_bytes = segment_bytes
         self.states: list[list[JournalEntry]] = [[]]
@@ -32,18 +35,21 @@ class ModelledJournal:
 
     @property
     def entries(self) -> list[JournalEntry]:
-        """The log as it is now."""
         return self.states[-1]
 
     @property
     def opened(self) -> Journal:
-        """The open journal."""
         assert self.journal is not None, "call start first"
         return self.journal
 
     def start(self) -> None:
-        """Open the journal, check what it recovered; from now on that is what is durable."""
-        journal = Journal.open(self.disk, FOLDER, segment_bytes=self._segment_bytes)
+        """Open the journal and check what it recovered, which is durable from then on."""
+        journal = Journal.open(
+            self.disk,
+            DIRECTORY,
+            segment_bytes=self._segment_bytes,
+            padding_bytes=self._padding_bytes,
+        )
         recovered = list(journal.entries())
         self.check_recovered(recovered)
         assert (journal.first_index, journal.last_index) == _ends(recovered)
@@ -52,22 +58,23 @@ class ModelledJournal:
         self.journal = journal
         self.states = [recovered]
         self.durable = 0
-        self.dropped_through = 0  # What was not removed by now stays until it is dropped again.
+        # Segments that were not removed yet stay until they are dropped again.
+        self.dropped_through = 0
 
     def check_extent(self) -> None:
         """Fail if the loss of a segment that has records would not be noticed."""
-        extent = read_extent(self.disk, FOLDER)
+        extent = read_extent(self.disk, DIRECTORY)
         filled = [
             sequence
-            for name in self.disk.names(FOLDER)
+            for name in self.disk.names(DIRECTORY)
             if (sequence := segment_sequence(name)) is not None
-            and len(self.disk.read(FOLDER / name)) > HEADER_BYTES
+            and len(self.disk.read(DIRECTORY / name)) > HEADER_BYTES
         ]
         assert max(filled, default=0) <= extent.last
 
     def after_crash(self, disk: MemoryFiles) -> "ModelledJournal":
         """Return the model of the next start, on what the crash left."""
-        after = ModelledJournal(disk, self._segment_bytes)
+        after = ModelledJournal(disk, self._segment_bytes, self._padding_bytes)
         after.states, after.durable = self.states, self.durable
         after.dropped_through = self.dropped_through
         after._term = self._term
@@ -89,32 +96,31 @@ class ModelledJournal:
         )
 
     def append(self, size: int = 3) -> None:
-        """Append an entry after the last."""
-        self._term += 1  # Unlike any other entry, also under the same index.
+        self._term += 1  # This makes the entry differ from any other, even at the same index.
         command = (b"%d-" % self._term * size)[:size]
         index = self.entries[-1].index + 1 if self.entries else self._start_index()
         self.states.append([*self.entries, JournalEntry(command, index, self._term)])
         self.opened.append(index, self._term, command)
 
     def _start_index(self) -> int:
-        """Return where an empty log goes on: behind the last entry that it ever had."""
+        """Return the next index of an empty log, which follows the last entry that it ever had."""
         return max((e.index for state in self.states for e in state), default=0) + self._gap
 
     def truncate_to(self, kept: int) -> None:
-        """Keep the first entries only; one that was not allowed to be dropped is always kept."""
+        """Keep only the first entries, including at least one that may not be dropped."""
         if 0 < kept < len(self.entries) and self.entries[kept - 1].index > self.dropped_through:
             self.states.append(self.entries[:kept])
             self.opened.truncate_after(self.entries[-1].index)
 
     def reset(self, gap: int) -> None:
-        """Empty the log and go on `gap` behind its last entry."""
+        """Empty the log, and continue `gap` indexes after its last entry."""
         self.opened.reset()
         self.states.append([])
         self._gap = gap
         self.append()
 
     def drop(self, count: int) -> None:
-        """Allow the first entries to go; never the last one."""
+        """Allow the first entries to be dropped, but never the last one."""
         if 0 < count < len(self.entries):
             self.dropped_through = max(self.dropped_through, self.entries[count - 1].index)
             self.opened.drop_through(self.entries[count - 1].index)
@@ -140,7 +146,8 @@ class ModelledJournal:
         assert [self.opened.read(each.index) for each in written] == written
 
     def check_durable_index(self) -> None:
-        """Fail unless the durable index stands where the durable state and the newest agree."""
+        """Check that the durable index is the end of the prefix that the durable and current logs
+        share."""
         durable, newest = self.states[self.durable], self.entries
         agreed = [entry.index for entry in newest if entry in durable]
         assert self.opened.durable_index == (agreed[-1] if agreed else 0)
@@ -206,6 +213,6 @@ def everything(model: ModelledJournal) -> None:
     model.start()
     for _ in range(3):
         model.append(170)
-        model.sync()  # Fills a segment each, which the reset makes worthless.
+        model.sync()  # Each sync fills a segment, which the reset makes obsolete.
     model.reset(gap=1)
     model.sync()

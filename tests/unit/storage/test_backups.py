@@ -1,4 +1,4 @@
-"""Backup files: what was written is read, and anything else is found."""
+"""Backup files read back as written, and any damage is detected."""
 
 from pathlib import Path
 
@@ -39,7 +39,7 @@ def test_what_was_written_is_read(path: Path) -> None:
     assert [each.name for each in path.parent.iterdir()] == [path.name], "nothing else is left"
 
 
-def test_a_backup_of_nothing_is_whole(tmp_path: Path) -> None:
+def test_an_empty_backup_is_valid(tmp_path: Path) -> None:
     path = tmp_path / "empty.backup"
     write_backup(FILES, path, META, [])
     assert read_all(path) == (META, [])
@@ -65,7 +65,7 @@ def test_every_truncation_is_found(path: Path) -> None:
             read_all(path)
 
 
-def test_anything_behind_the_end_is_found(path: Path) -> None:
+def test_trailing_data_is_detected(path: Path) -> None:
     whole = path.read_bytes()
     for surplus in (b"\0", whole[-36:], whole):
         path.write_bytes(whole + surplus)
@@ -73,21 +73,21 @@ def test_anything_behind_the_end_is_found(path: Path) -> None:
             read_all(path)
 
 
-def test_a_newer_format_is_refused_by_name(path: Path) -> None:
+def test_a_newer_format_is_rejected_with_its_number(path: Path) -> None:
     path.write_bytes(encode_record(0, BACKUP_HEADER, 0, BACKUP_FORMAT_VERSION + 1))
     with pytest.raises(UnsupportedFormat, match="start the version of raftq that wrote it"):
         read_all(path)
 
 
-def test_a_snapshot_is_no_backup(tmp_path: Path) -> None:
+def test_a_snapshot_is_not_a_backup(tmp_path: Path) -> None:
     store = SnapshotStore(FILES, tmp_path)
     store.write(SnapshotMeta(2, 1, 1, 1, b"", b"", "beef", ["n1"], "cafe"), CHUNKS)
     assert not is_backup(FILES, store.current)
-    with pytest.raises(CorruptRecord, match="this is no backup"):
+    with pytest.raises(CorruptRecord, match="this is not a backup"):
         read_all(store.current)
 
 
-def test_a_backup_that_reads_back_wrong_takes_no_name(tmp_path: Path) -> None:
+def test_a_backup_that_fails_verification_is_not_renamed(tmp_path: Path) -> None:
     class Forgetful(RealFiles):
         """A disk that loses the end of what it was given."""
 
@@ -100,12 +100,12 @@ def test_a_backup_that_reads_back_wrong_takes_no_name(tmp_path: Path) -> None:
     assert not (tmp_path / "a.backup").exists()
 
 
-def test_people_are_shown_what_a_backup_says_of_itself_whatever_its_name(path: Path) -> None:
+def test_inspect_shows_the_metadata_of_a_backup_with_any_name(path: Path) -> None:
     renamed = path.rename(path.with_name("monday"))
     (report,) = inspect_path(renamed)
     assert (report.kind, report.bytes, report.error) == ("backup", renamed.stat().st_size, "")
-    assert report.facts["index"] == 7 and report.facts["state_hash"] == "beef"
-    assert report.facts["chunks"] == len(CHUNKS)
+    assert report.details["index"] == 7 and report.details["state_hash"] == "beef"
+    assert report.details["chunks"] == len(CHUNKS)
     renamed.write_bytes(renamed.read_bytes()[:-1])
     (report,) = inspect_path(renamed)
     assert report.error and report.error_offset is not None

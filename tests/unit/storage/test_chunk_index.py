@@ -11,8 +11,8 @@ from raftq.storage.chunk_index import ChunkIndex
 from raftq.storage.record_chain import Chunk, KeyedChunk
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 
-FOLDER = Path("/data/snapshots")
-CURRENT = FOLDER / "current.snapshot"
+DIRECTORY = Path("/data/snapshots")
+CURRENT = DIRECTORY / "current.snapshot"
 META = SnapshotMeta(10, 3, 9, 2, b"last", b"previous", "hash", ["n1"], "c")
 CHUNKS: list[Chunk] = [
     b"state",
@@ -26,25 +26,25 @@ CHUNKS: list[Chunk] = [
 @pytest.fixture
 def disk() -> MemoryFiles:
     disk = MemoryFiles()
-    SnapshotStore(disk, FOLDER).write(META, CHUNKS)
+    SnapshotStore(disk, DIRECTORY).write(META, CHUNKS)
     return disk
 
 
 def by_heads(disk: MemoryFiles) -> ChunkIndex:
-    _, index = SnapshotStore(disk, FOLDER).open_current()
+    _, index = SnapshotStore(disk, DIRECTORY).open_current()
     assert len(list(index.read_heads())) == 2 + len(CHUNKS)
     return index
 
 
 def by_all(disk: MemoryFiles) -> ChunkIndex:
-    opened = SnapshotStore(disk, FOLDER).load()
+    opened = SnapshotStore(disk, DIRECTORY).load()
     assert opened is not None
     assert list(opened.chunks) == [b"state", b""], "those with a key are not handed over"
     return opened.keyed
 
 
 @pytest.mark.parametrize("learn", [by_heads, by_all])
-def test_a_key_leads_to_the_chunk_that_begins_at_it_or_before(
+def test_a_key_maps_to_the_chunk_that_starts_at_or_before_it(
     disk: MemoryFiles, learn: Callable[[MemoryFiles], ChunkIndex]
 ) -> None:
     index = learn(disk)
@@ -53,7 +53,7 @@ def test_a_key_leads_to_the_chunk_that_begins_at_it_or_before(
     assert index.keyed_bytes == 3 * 36 + len(b"three" + b"eight and more")
 
 
-def test_every_flipped_bit_of_a_chunk_is_refused_when_it_is_read(disk: MemoryFiles) -> None:
+def test_every_flipped_bit_of_a_chunk_is_detected_when_it_is_read(disk: MemoryFiles) -> None:
     index = by_heads(disk)
     start = disk.read(CURRENT).index(b"eight") - 36
     for bit in range(8 * start, 8 * (start + 36 + len(b"eight and more"))):
@@ -65,7 +65,7 @@ def test_every_flipped_bit_of_a_chunk_is_refused_when_it_is_read(disk: MemoryFil
     assert index.read(2) == b"eight and more"
 
 
-def test_every_flipped_bit_of_a_head_is_refused_when_heads_are_read(disk: MemoryFiles) -> None:
+def test_every_flipped_bit_of_a_header_is_detected_when_headers_are_read(disk: MemoryFiles) -> None:
     content = disk.read(CURRENT)
     for body in (b"state", b"three"):
         start = content.index(body) - 36
@@ -85,10 +85,10 @@ def test_every_flipped_bit_of_a_head_is_refused_when_heads_are_read(disk: Memory
         [KeyedChunk(3, b"a"), b"without", KeyedChunk(4, b"b")],
     ],
 )
-def test_keys_out_of_order_are_refused(chunks: list[Chunk]) -> None:
+def test_keys_out_of_order_are_rejected(chunks: list[Chunk]) -> None:
     disk = MemoryFiles()
-    SnapshotStore(disk, FOLDER).write(META, chunks)
-    opened = SnapshotStore(disk, FOLDER).load()
+    SnapshotStore(disk, DIRECTORY).write(META, chunks)
+    opened = SnapshotStore(disk, DIRECTORY).load()
     assert opened is not None
     with pytest.raises(CorruptRecord, match="out of order"):
         list(opened.chunks)
@@ -96,13 +96,13 @@ def test_keys_out_of_order_are_refused(chunks: list[Chunk]) -> None:
 
 def test_a_file_without_keys_has_no_such_chunk() -> None:
     disk = MemoryFiles()
-    SnapshotStore(disk, FOLDER).write(META, [b"state"])
-    _, index = SnapshotStore(disk, FOLDER).open_current()
+    SnapshotStore(disk, DIRECTORY).write(META, [b"state"])
+    _, index = SnapshotStore(disk, DIRECTORY).open_current()
     list(index.read_heads())
     assert (index.position_of(1), index.keyed_bytes) == (-1, 0)
 
 
-def test_a_file_that_cannot_be_read_is_damage(disk: MemoryFiles) -> None:
+def test_an_unreadable_file_is_reported_as_corrupt(disk: MemoryFiles) -> None:
     index = by_heads(disk)
 
     class Failing:

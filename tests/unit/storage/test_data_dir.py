@@ -1,4 +1,4 @@
-"""One process, one node, one cluster per data folder."""
+"""A data directory belongs to one process, one node and one cluster."""
 
 import errno
 import os
@@ -18,7 +18,7 @@ from tests.unit.storage.crash_search import (
 from raftq.protocol.errors import CorruptRecord, DataDirLocked, SyncFailed, UnsupportedFormat
 from raftq.protocol.versions import DATA_FORMAT_VERSION
 from raftq.selftest.memory_files import Keep, MemoryFiles
-from raftq.storage.data_dir import DataDir, filled_folder, locked_folder, new_identity
+from raftq.storage.data_dir import DataDir, filled_directory, locked_directory, new_identity
 from raftq.storage.files import RealFiles
 from raftq.storage.record import IDENTITY, encode_record
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
@@ -27,7 +27,7 @@ MEMBERS = ["n1", "n2", "n3"]
 _HOLD_LOCK = """
 import sys
 from pathlib import Path
-from raftq.storage.data_dir import DataDir, filled_folder, locked_folder, new_identity
+from raftq.storage.data_dir import DataDir, filled_directory, locked_directory, new_identity
 DataDir.open(Path(sys.argv[1]), node_id="n1", members=["n1", "n2", "n3"])
 print("locked", flush=True)
 sys.stdin.read()
@@ -40,17 +40,17 @@ def _open(path: Path, files: MemoryFiles | None = None) -> DataDir:
 
 @pytest.fixture
 def made(tmp_path: Path) -> Path:
-    """A data folder of node n1."""
+    """The data directory of node n1."""
     path = tmp_path / "node"
     _open(path).close()
     return path
 
 
-def test_a_new_folder_is_made_for_its_owner_only(tmp_path: Path) -> None:
+def test_a_new_directory_is_made_for_its_owner_only(tmp_path: Path) -> None:
     path = tmp_path / "parent" / "node"
     data_dir = _open(path)
-    assert data_dir.journal_folder.is_dir()
-    assert data_dir.snapshot_folder.is_dir()
+    assert data_dir.journal_directory.is_dir()
+    assert data_dir.snapshot_directory.is_dir()
     assert data_dir.vote_path.parent == path
     assert data_dir.cluster_id is None
     assert path.stat().st_mode & 0o777 == 0o700
@@ -58,7 +58,7 @@ def test_a_new_folder_is_made_for_its_owner_only(tmp_path: Path) -> None:
     data_dir.close()
 
 
-def test_a_folder_is_opened_again_whatever_the_order_of_its_members(made: Path) -> None:
+def test_a_directory_is_opened_again_whatever_the_order_of_its_members(made: Path) -> None:
     DataDir.open(made, node_id="n1", members=MEMBERS[::-1]).close()
 
 
@@ -74,7 +74,7 @@ def test_the_cluster_is_recorded_once(made: Path) -> None:
     reopened.close()
 
 
-def test_the_folder_of_another_node_is_refused_and_stays_unlocked(made: Path) -> None:
+def test_the_directory_of_another_node_is_rejected_and_stays_unlocked(made: Path) -> None:
     with pytest.raises(
         UnsupportedFormat,
         match=r"belongs to node n1.*started for node n2.*correct the configuration",
@@ -101,7 +101,7 @@ def test_the_first_members_addresses_are_kept(tmp_path: Path) -> None:
     reopened.close()
 
 
-def test_a_joining_node_begins_on_probation_and_stays_a_joining_one(tmp_path: Path) -> None:
+def test_a_joining_node_starts_on_probation_and_stays_a_joining_node(tmp_path: Path) -> None:
     DataDir.open(tmp_path, node_id="n4", members=["n1", "n4"], is_joining=True).close()
     reopened = DataDir.open(tmp_path, node_id="n4", members=["n1", "n4"])
     assert reopened.is_joining and reopened.is_on_probation
@@ -122,7 +122,7 @@ def test_probation_outlives_restarts_until_it_ends_with_a_term(made: Path) -> No
     again.close()
 
 
-def test_a_folder_in_use_is_refused_and_names_the_process(made: Path) -> None:
+def test_a_directory_in_use_is_rejected_with_the_pid_of_its_holder(made: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", _HOLD_LOCK, str(made)],
         stdin=subprocess.PIPE,
@@ -147,16 +147,16 @@ def test_the_lock_of_this_process_names_it_too(made: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["vote", "photo.jpg", "journal/00000000000000000001.segment"])
-def test_a_folder_with_other_contents_and_no_identity_is_refused(made: Path, name: str) -> None:
+def test_a_nonempty_directory_without_an_identity_is_rejected(made: Path, name: str) -> None:
     for ours in ("identity", "vote", "journal/extent"):
         (made / ours).unlink()
     (made / name).write_bytes(b"x")
-    with pytest.raises(UnsupportedFormat, match=f"no identity file, but holds '{name}'"):
+    with pytest.raises(UnsupportedFormat, match=f"no identity file, but contains '{name}'"):
         _open(made)
     assert not (made / "identity").exists()
 
 
-def test_a_half_made_folder_is_made_again(made: Path) -> None:
+def test_a_half_initialized_directory_is_initialized_again(made: Path) -> None:
     for name in ("vote", "journal/extent"):
         (made / name).unlink()
     (made / "identity").rename(made / "identity.new")
@@ -166,9 +166,9 @@ def test_a_half_made_folder_is_made_again(made: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["journal", "snapshots"])
-def test_a_folder_that_lost_a_part_is_refused(made: Path, name: str) -> None:
+def test_an_incomplete_directory_is_rejected(made: Path, name: str) -> None:
     shutil.rmtree(made / name)
-    with pytest.raises(CorruptRecord, match=f"{made} is not whole: {name} is missing"):
+    with pytest.raises(CorruptRecord, match=f"{made} is incomplete: {name} is missing"):
         _open(made)
 
 
@@ -179,17 +179,17 @@ def test_the_format_is_checked_before_anything_else(made: Path) -> None:
         _open(made)
 
 
-def test_every_flipped_bit_of_the_identity_is_refused(made: Path) -> None:
+def test_every_flipped_bit_of_the_identity_is_detected(made: Path) -> None:
     whole = (made / "identity").read_bytes()
     for bit in range(0, 8 * len(whole), 3):
         damaged = bytearray(whole)
         damaged[bit // 8] ^= 1 << bit % 8
         (made / "identity").write_bytes(damaged)
-        with pytest.raises(CorruptRecord, match="identity of the data folder is unreadable"):
+        with pytest.raises(CorruptRecord, match="identity of the data directory is unreadable"):
             _open(made)
 
 
-@pytest.mark.parametrize("lie", [None, "store_identity.sync", "store_identity.sync_folder"])
+@pytest.mark.parametrize("lie", [None, "store_identity.sync", "store_identity.sync_directory"])
 def test_a_power_cut_at_any_byte_leaves_no_identity_or_a_whole_one(
     tmp_path: Path, lie: str | None
 ) -> None:
@@ -222,8 +222,9 @@ def test_an_identity_that_was_read_is_durable(made: Path) -> None:
     disk = _in_memory(made)
     content = disk.read(made / "identity")
     disk.remove(made / "identity")
-    disk.sync_folder(made)
-    file = disk.open_append(made / "identity")  # Named, but the folder was not synced.
+    disk.sync_directory(made)
+    # The file has its name, but the directory was not synced.
+    file = disk.open_append(made / "identity")
     file.write(content)
     file.sync()
     _open(made, disk).close()
@@ -249,7 +250,7 @@ def test_an_identity_that_was_used_outlives_a_failed_sync_and_the_next_start(
             data_dir.record_cluster_id("c1")
             data_dir.begin_probation()
             meta = SnapshotMeta(2, 1, 1, 1, b"", b"", "hash", ["n1"], "c1")
-            SnapshotStore(disk, data_dir.snapshot_folder).write(meta, [])
+            SnapshotStore(disk, data_dir.snapshot_directory).write(meta, [])
         finally:
             data_dir.close()
 
@@ -284,41 +285,43 @@ def test_a_failed_sync_of_the_identity_stops_the_node(made: Path) -> None:
     data_dir.close()
 
 
-def test_a_filled_folder_is_a_data_folder_only_when_its_content_is_whole(tmp_path: Path) -> None:
+def test_a_filled_directory_gets_its_identity_only_when_complete(
+    tmp_path: Path,
+) -> None:
     files = RealFiles()
     identity = new_identity("n1", {"n1": "a:1", "n2": "b:2"})
-    with pytest.raises(ZeroDivisionError), filled_folder(files, tmp_path, identity):
+    with pytest.raises(ZeroDivisionError), filled_directory(files, tmp_path, identity):
         (tmp_path / "vote").write_bytes(b"half")
         raise ZeroDivisionError
-    with pytest.raises(UnsupportedFormat, match="no data folder"):
+    with pytest.raises(UnsupportedFormat, match="not a data directory"):
         DataDir.open(tmp_path, node_id="n1", members=["n1", "n2"])
     (tmp_path / "vote").unlink()
-    with filled_folder(files, tmp_path, identity):
+    with filled_directory(files, tmp_path, identity):
         assert "identity" not in files.names(tmp_path)
     DataDir.open(tmp_path, node_id="n1", members=["n1", "n2"]).close()
 
 
-def test_nothing_is_filled_into_a_folder_that_is_in_use_or_not_empty(tmp_path: Path) -> None:
+def test_nothing_is_filled_into_a_directory_that_is_in_use_or_not_empty(tmp_path: Path) -> None:
     files = RealFiles()
     identity = new_identity("n1", ["n1"])
     (tmp_path / "foreign").mkdir()
     (tmp_path / "foreign" / "a").touch()
     with (
         pytest.raises(UnsupportedFormat, match="'a'"),
-        filled_folder(files, tmp_path / "foreign", identity),
+        filled_directory(files, tmp_path / "foreign", identity),
     ):
         raise AssertionError("the body must not run")
     mine = tmp_path / "mine"
     data_dir = DataDir.open(mine, node_id="n1", members=["n1"])
-    with pytest.raises(DataDirLocked), filled_folder(files, mine, identity):
+    with pytest.raises(DataDirLocked), filled_directory(files, mine, identity):
         raise AssertionError("the body must not run")
-    with pytest.raises(DataDirLocked), locked_folder(mine):
+    with pytest.raises(DataDirLocked), locked_directory(mine):
         raise AssertionError("the body must not run")
     data_dir.close()
     with (
-        pytest.raises(UnsupportedFormat, match="a data folder already"),
-        filled_folder(files, mine, identity),
+        pytest.raises(UnsupportedFormat, match="already a data directory"),
+        filled_directory(files, mine, identity),
     ):
         raise AssertionError("the body must not run")
-    with locked_folder(mine), pytest.raises(DataDirLocked):
+    with locked_directory(mine), pytest.raises(DataDirLocked):
         DataDir.open(mine, node_id="n1", members=["n1"])

@@ -1,4 +1,4 @@
-"""The real disk keeps the contract that the one in memory models."""
+"""The real file system behaves as the in-memory one models it."""
 
 import errno
 import fcntl
@@ -31,7 +31,7 @@ from raftq.storage.vote import VoteFile
 
 @pytest.fixture(params=[RealFiles, MemoryFiles])
 def files(request: pytest.FixtureRequest) -> Files:
-    """Both implementations of the seam."""
+    """Both implementations of `Files`."""
     made: Files = request.param()
     return made
 
@@ -54,7 +54,7 @@ def test_writes_append_and_reads_take_a_part(files: Files, tmp_path: Path) -> No
     opened.close()
 
 
-def test_a_file_without_a_name_is_freed_beside_the_caller(
+def test_an_unlinked_file_is_closed_in_the_background(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     closed: SimpleQueue[tuple[int, int]] = SimpleQueue()
@@ -79,7 +79,7 @@ def test_a_file_without_a_name_is_freed_beside_the_caller(
     assert thread != here, "freeing its bytes takes long, and the event loop would wait"
 
 
-def test_a_long_file_is_synced_on_its_way(tmp_path: Path) -> None:
+def test_a_large_file_is_synced_while_it_is_written(tmp_path: Path) -> None:
     class Counting:
         def __init__(self, file: WritableFile) -> None:
             self._file = file
@@ -117,7 +117,7 @@ def test_names_are_sorted_and_follow_renames_and_removals(files: Files, tmp_path
     for name in ("b", "a", "c"):
         files.open_append(tmp_path / name).close()
     files.rename(tmp_path / "c", tmp_path / "a")
-    files.sync_folder(tmp_path)
+    files.sync_directory(tmp_path)
     assert files.names(tmp_path) == ["a", "b"]
     files.remove(tmp_path / "b")
     assert files.names(tmp_path) == ["a"]
@@ -126,17 +126,17 @@ def test_names_are_sorted_and_follow_renames_and_removals(files: Files, tmp_path
 def test_a_large_file_leaves_the_journal_its_reserve(
     files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def free_bytes(_folder: Path) -> int:
+    def free_bytes(_directory: Path) -> int:
         return 10 * MIB + limits.JOURNAL_RESERVE_BYTES
 
     monkeypatch.setattr(files, "free_bytes", free_bytes)
     write_large(files, tmp_path / "fits", [bytes(10 * MIB)])
     with pytest.raises(OSError, match="No space left"):
-        write_large(files, tmp_path / "large", [b"begun", bytes(10 * MIB + 1)])
+        write_large(files, tmp_path / "large", [b"first", bytes(10 * MIB + 1)])
     assert files.names(tmp_path) == ["fits.new"], "what was written of it is gone"
 
 
-def test_the_free_space_is_that_of_the_folders_disk(tmp_path: Path) -> None:
+def test_the_free_space_is_that_of_the_directories_disk(tmp_path: Path) -> None:
     assert 0 < RealFiles().free_bytes(tmp_path) < 2**60
 
 
@@ -196,18 +196,16 @@ def test_the_whole_of_storage_works_on_the_real_disk(tmp_path: Path) -> None:
         assert load_all(store) == (meta, [b"chunk"] * round_number)
 
 
-def test_a_disk_that_refuses_a_sync_stops_the_journal(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_sync_stops_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal.open(RealFiles(), tmp_path)
     journal.append(1, 1, b"command")
     job = journal.begin_sync()
     assert job is not None
 
-    def refuse(_: int) -> None:
+    def fail(_: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(os, "fdatasync", refuse)
+    monkeypatch.setattr(os, "fdatasync", fail)
     with pytest.raises(SyncFailed, match="check the disk"):
         job.run()
     journal.close()

@@ -9,16 +9,16 @@ import pytest
 from raftq.protocol.errors import CorruptRecord, StorageError, SyncFailed, UnsupportedFormat
 from raftq.protocol.versions import DATA_FORMAT_VERSION
 from raftq.selftest.memory_files import Keep, MemoryFiles
-from raftq.storage.files import Files, ReadableFile
+from raftq.storage.files import Files, ReadableFile, RealFiles
 from raftq.storage.journal import Journal, JournalEntry
 from raftq.storage.record import FILE_HEADER, HEAD_BYTES, encode_record
 from raftq.storage.segment import segment_name
 
-FOLDER = Path("/data/journal")
+DIRECTORY = Path("/data/journal")
 
 
 def _open(disk: Files, segment_bytes: int = 200) -> Journal:
-    return Journal.open(disk, FOLDER, segment_bytes=segment_bytes)
+    return Journal.open(disk, DIRECTORY, segment_bytes=segment_bytes)
 
 
 def _sync(journal: Journal) -> None:
@@ -33,7 +33,7 @@ def _append(journal: Journal, *indices: int) -> None:
 
 
 def _segments(disk: MemoryFiles) -> list[str]:
-    return [name for name in disk.names(FOLDER) if name.endswith(".segment")]
+    return [name for name in disk.names(DIRECTORY) if name.endswith(".segment")]
 
 
 def _indices(journal: Journal) -> list[int]:
@@ -64,7 +64,7 @@ def test_an_entry_that_was_damaged_since_it_was_written_is_not_returned() -> Non
     journal = _open(disk)
     _append(journal, 1, 2)
     _sync(journal)
-    segment = FOLDER / segment_name(1)
+    segment = DIRECTORY / segment_name(1)
     place = disk.read(segment).index(b"command 2")
     disk.flip_bit(segment, 8 * place)
     assert journal.read(1).command == b"command 1"
@@ -73,7 +73,7 @@ def test_an_entry_that_was_damaged_since_it_was_written_is_not_returned() -> Non
     assert raised.value.facts["offset"] == place - HEAD_BYTES
 
 
-def test_a_child_is_given_no_segment_that_is_still_being_made() -> None:
+def test_a_child_gets_no_segment_that_is_still_being_created() -> None:
     disk = MemoryFiles()
     journal = _open(disk, segment_bytes=1)
     _append(journal, 1)
@@ -89,31 +89,31 @@ def test_a_child_is_given_no_segment_that_is_still_being_made() -> None:
     assert len(journal.open_segments()) == 3
 
 
-def test_a_segment_that_was_dropped_can_be_read_by_who_has_it_open() -> None:
+def test_a_dropped_segment_stays_readable_while_it_is_open() -> None:
     disk = MemoryFiles()
     journal = _open(disk, segment_bytes=1)
     for index in (1, 2, 3):
         _append(journal, index)
         _sync(journal)
-    path = FOLDER / segment_name(1)
+    path = DIRECTORY / segment_name(1)
     held, content = disk.open_read(path), disk.read(path)
     journal.drop_through(2)
     _sync(journal)
-    assert path.name not in disk.names(FOLDER)
+    assert path.name not in disk.names(DIRECTORY)
     assert held.read_at(0, 1_000) == content
     assert journal.read(3).command == b"command 3"
 
 
-def test_too_many_open_files_are_no_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_open_files_is_not_reported_as_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryFiles()
     journal = _open(disk)
     _append(journal, 1)
     _sync(journal)
 
-    def refuse(_: Path) -> ReadableFile:
+    def fail(_: Path) -> ReadableFile:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(disk, "open_read", refuse)
+    monkeypatch.setattr(disk, "open_read", fail)
     with pytest.raises(StorageError, match="limit of open files") as raised:
         journal.read(1)
     assert not isinstance(raised.value, CorruptRecord)
@@ -177,7 +177,7 @@ def test_a_job_that_did_not_run_cannot_be_finished() -> None:
         journal.finish_sync(job)
 
 
-def test_an_entry_that_leaves_a_hole_is_refused() -> None:
+def test_an_entry_that_leaves_a_gap_is_rejected() -> None:
     journal = _open(MemoryFiles())
     _append(journal, 5)
     with pytest.raises(AssertionError, match="entry 7 does not continue the log, 6 would"):
@@ -208,7 +208,7 @@ def test_truncation_of_durable_entries_lowers_the_durable_index_at_once() -> Non
     assert journal.durable_index == 2
 
 
-def test_a_busy_journal_writes_no_marks() -> None:
+def test_a_busy_journal_writes_no_synced_records() -> None:
     disk = MemoryFiles()
     journal = _open(disk)
     before = disk.used_bytes()
@@ -222,7 +222,7 @@ def test_a_busy_journal_writes_no_marks() -> None:
     assert disk.used_bytes() - before == 3 * (HEAD_BYTES + len(b"command 1"))
 
 
-def test_truncation_behind_the_end_changes_nothing() -> None:
+def test_truncation_after_the_end_changes_nothing() -> None:
     journal = _open(MemoryFiles())
     journal.truncate_after(4)
     _append(journal, 1, 2)
@@ -277,7 +277,7 @@ def test_dropped_segments_are_removed_one_with_each_sync_and_off_the_loop() -> N
     journal.drop_through(2)
     job = journal.begin_sync()
     assert job is not None
-    assert segment_name(1) in disk.names(FOLDER)
+    assert segment_name(1) in disk.names(DIRECTORY)
     job.run()
     journal.finish_sync(job)
     assert _segments(disk)[0] == segment_name(2)
@@ -285,7 +285,7 @@ def test_dropped_segments_are_removed_one_with_each_sync_and_off_the_loop() -> N
     assert _segments(disk)[0] == segment_name(3)
 
 
-def test_the_journal_goes_on_after_every_entry_was_dropped() -> None:
+def test_the_journal_continues_after_every_entry_was_dropped() -> None:
     disk = MemoryFiles()
     journal = _open(disk, segment_bytes=1)
     _append(journal, 1)
@@ -301,10 +301,10 @@ def test_the_journal_goes_on_after_every_entry_was_dropped() -> None:
 def test_a_batch_is_one_write_however_many_records_it_has() -> None:
     disk = MemoryFiles()
     journal = _open(disk, segment_bytes=1)
-    before = disk.names(FOLDER)
+    before = disk.names(DIRECTORY)
     _append(journal, *range(1, 100))
     _sync(journal)
-    assert len(disk.names(FOLDER)) == len(before) + 1
+    assert len(disk.names(DIRECTORY)) == len(before) + 1
 
 
 def test_the_loop_appends_and_truncates_while_a_sync_blocks() -> None:
@@ -373,7 +373,7 @@ def test_a_full_disk_stops_the_journal_and_loses_nothing_durable() -> None:
     assert _indices(_open(disk.crash(Keep.EVERYTHING))) == [1]
 
 
-def test_a_disk_that_fills_up_behind_a_finished_sync_stops_the_journal() -> None:
+def test_a_disk_that_fills_up_after_a_finished_sync_stops_the_journal() -> None:
     disk = MemoryFiles()
     journal = _open(disk)
     _append(journal, 1)
@@ -392,38 +392,56 @@ def test_a_restart_without_changes_leaves_no_further_segment() -> None:
     assert _segments(disk) == [segment_name(1)]
 
 
-def test_files_that_are_no_segments_are_left_alone() -> None:
+def test_files_that_are_not_segments_are_left_alone() -> None:
     disk = MemoryFiles()
-    disk.put(FOLDER / "1.segment", b"x")
+    disk.put(DIRECTORY / "1.segment", b"x")
     assert _indices(_open(disk)) == []
-    assert disk.read(FOLDER / "1.segment") == b"x"
+    assert disk.read(DIRECTORY / "1.segment") == b"x"
 
 
-def test_a_segment_of_another_version_is_refused_by_name() -> None:
+def test_a_segment_of_another_version_is_rejected_with_its_number() -> None:
     disk = MemoryFiles()
     newer = encode_record(0, FILE_HEADER, 1, DATA_FORMAT_VERSION + 1)
-    disk.put(FOLDER / segment_name(1), newer)
+    disk.put(DIRECTORY / segment_name(1), newer)
     with pytest.raises(UnsupportedFormat, match="start the version of raftq that wrote it"):
         _open(disk)
 
 
-def test_a_renamed_segment_is_refused() -> None:
+def test_a_renamed_segment_is_rejected() -> None:
     disk = MemoryFiles()
     journal = _open(disk)
     _append(journal, 1)
     _sync(journal)
-    disk.rename(FOLDER / segment_name(1), FOLDER / segment_name(4))
+    disk.rename(DIRECTORY / segment_name(1), DIRECTORY / segment_name(4))
     with pytest.raises(CorruptRecord, match="it is segment 1 under another name"):
         _open(disk)
 
 
-def test_a_missing_segment_is_refused_and_named() -> None:
+def test_a_missing_segment_is_reported_by_name() -> None:
     disk = MemoryFiles()
     journal = _open(disk, segment_bytes=1)
     for index in range(1, 4):
         _append(journal, index)
         _sync(journal)
-    disk.remove(FOLDER / segment_name(2))
+    disk.remove(DIRECTORY / segment_name(2))
     with pytest.raises(CorruptRecord, match="missing") as caught:
         _open(disk)
-    assert caught.value.facts["path"] == str(FOLDER / segment_name(2))
+    assert caught.value.facts["path"] == str(DIRECTORY / segment_name(2))
+
+
+def test_small_batches_replace_zeros_and_only_the_last_segment_keeps_any(tmp_path: Path) -> None:
+    journal = Journal.open(RealFiles(), tmp_path, segment_bytes=1_000, padding_bytes=8_000)
+    sizes = set()
+    for index in range(1, 12):
+        journal.append(index, 1, b"x" * 50)
+        job = journal.begin_sync()
+        job.run()
+        journal.finish_sync(job)
+        sizes.add((tmp_path / segment_name(1)).stat().st_size)
+    journal.close()
+    assert len(sizes) == 2  # The size changes only when the segment is full.
+    first, last = (path.read_bytes() for path in sorted(tmp_path.glob("*.segment")))
+    assert first.endswith(b"x") and last.endswith(bytes(1_000))
+    journal = Journal.open(RealFiles(), tmp_path)
+    assert [each.command for each in journal.entries()] == [b"x" * 50] * 11
+    journal.close()

@@ -8,7 +8,7 @@ from tests.unit.storage.crash_search import (
     search_after_failed_syncs,
     until_power_cut,
 )
-from tests.unit.storage.journal_model import FOLDER, ModelledJournal, everything, in_short
+from tests.unit.storage.journal_model import DIRECTORY, ModelledJournal, everything, in_short
 
 from raftq.selftest.memory_files import MemoryFiles
 from raftq.storage.segment import segment_sequence
@@ -22,14 +22,14 @@ def _check(model: ModelledJournal, after: MemoryFiles) -> None:
     restarted.sync()
 
 
-def _run_everything(disk: MemoryFiles) -> Check:
-    model = ModelledJournal(disk)
+def _run_everything(disk: MemoryFiles, padding_bytes: int = 0) -> Check:
+    model = ModelledJournal(disk, padding_bytes=padding_bytes)
     until_power_cut(lambda: everything(model))
     return lambda after: _check(model, after)
 
 
 def _crash_while_recovering(disk: MemoryFiles) -> Check:
-    """Recover a journal with a torn end; the power goes in the middle of that."""
+    """Cut the power while a journal with a torn write is being recovered."""
     first = MemoryFiles()
     model = ModelledJournal(first)
     model.start()
@@ -38,10 +38,10 @@ def _crash_while_recovering(disk: MemoryFiles) -> Check:
         model.sync()
     model.append(40)
     model.write_only()
-    for name in first.names(FOLDER):
-        disk.put(FOLDER / name, first.read(FOLDER / name))
-    segments = [name for name in first.names(FOLDER) if segment_sequence(name) is not None]
-    last = disk.open_append(FOLDER / segments[-1])
+    for name in first.names(DIRECTORY):
+        disk.put(DIRECTORY / name, first.read(DIRECTORY / name))
+    segments = [name for name in first.names(DIRECTORY) if segment_sequence(name) is not None]
+    last = disk.open_append(DIRECTORY / segments[-1])
     recovering = model.after_crash(disk)
 
     def recover() -> None:
@@ -57,11 +57,11 @@ def _crash_while_recovering(disk: MemoryFiles) -> Check:
 SYNCS = {
     "run.sync": "the batch of a group commit",
     "create_segment.sync": "a new segment's header",
-    "create_segment.sync_folder": "a new segment's name",
+    "create_segment.sync_directory": "a new segment's name",
     "write_extent.sync": "which segments there must be",
-    "write_extent.sync_folder": "that file's name",
+    "write_extent.sync_directory": "that file's name",
     "recover.sync": "what a restarted node found in the page cache",
-    "recover.sync_folder": "the name of that copy",
+    "recover.sync_directory": "the name of that copy",
 }
 
 
@@ -69,11 +69,15 @@ def test_a_power_cut_at_any_byte_leaves_everything_durable_and_nothing_else() ->
     assert search(_run_everything, outcomes=1) is None
 
 
+def test_a_power_cut_at_any_byte_of_padded_segments_leaves_everything_durable() -> None:
+    assert search(lambda disk: _run_everything(disk, 8_000), outcomes=1) is None
+
+
 def test_a_power_cut_while_recovering_leaves_the_same_log() -> None:
     assert search(_crash_while_recovering, outcomes=6) is None
 
 
-def test_what_a_failed_sync_lost_is_written_anew_by_the_next_start() -> None:
+def test_the_next_start_rewrites_what_a_failed_sync_lost() -> None:
     models: list[ModelledJournal] = []
 
     def run(disk: MemoryFiles) -> None:
@@ -83,14 +87,14 @@ def test_what_a_failed_sync_lost_is_written_anew_by_the_next_start() -> None:
     def start_again(disk: MemoryFiles) -> Check:
         again = models[-1].after_crash(disk)
 
-        def go_on() -> None:
+        def resume() -> None:
             again.start()
             again.append(1)
             again.sync()
             again.drop(1)
             again.sync()
 
-        until_power_cut(go_on)
+        until_power_cut(resume)
         return lambda after: _check(again, after)
 
     assert search_after_failed_syncs(run, start_again) is None

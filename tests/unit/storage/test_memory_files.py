@@ -1,4 +1,4 @@
-"""The disk in memory loses what its fault model says, and nothing else."""
+"""The in-memory disk loses exactly what its fault model specifies."""
 
 import errno
 from pathlib import Path
@@ -8,8 +8,8 @@ import pytest
 
 from raftq.selftest.memory_files import Keep, Kept, MemoryFiles, PowerCut
 
-FOLDER = Path("/folder")
-PATH = FOLDER / "file"
+DIRECTORY = Path("/directory")
+PATH = DIRECTORY / "file"
 
 
 def _outcomes(disk: MemoryFiles, path: Path = PATH) -> set[bytes | None]:
@@ -32,7 +32,7 @@ def test_what_was_synced_survives_every_crash() -> None:
     file = disk.open_append(PATH)
     file.write(b"synced")
     file.sync()
-    disk.sync_folder(FOLDER)
+    disk.sync_directory(DIRECTORY)
     assert _outcomes(disk) == {b"synced"}
 
 
@@ -57,11 +57,11 @@ def test_unsynced_pages_survive_in_any_order_as_zeros_or_content() -> None:
 def test_an_unsynced_rename_happened_or_not() -> None:
     disk = MemoryFiles()
     disk.put(PATH, b"old")
-    disk.put(FOLDER / "new", b"new")
-    disk.rename(FOLDER / "new", PATH)
+    disk.put(DIRECTORY / "new", b"new")
+    disk.rename(DIRECTORY / "new", PATH)
     assert disk.read(PATH) == b"new"
     assert _outcomes(disk) == {b"old", b"new"}
-    disk.sync_folder(FOLDER)
+    disk.sync_directory(DIRECTORY)
     assert _outcomes(disk) == {b"new"}
 
 
@@ -69,11 +69,11 @@ def test_an_unsynced_removal_happened_or_not() -> None:
     disk = MemoryFiles()
     disk.put(PATH, b"old")
     disk.remove(PATH)
-    assert disk.names(FOLDER) == []
+    assert disk.names(DIRECTORY) == []
     assert _outcomes(disk) == {b"old", None}
 
 
-def test_a_failed_sync_has_lost_its_pages_for_good() -> None:
+def test_a_failed_sync_loses_its_pages_permanently() -> None:
     disk = _written(b"lost")
     file = disk.open_append(PATH)
 
@@ -90,28 +90,28 @@ def test_a_failed_sync_has_lost_its_pages_for_good() -> None:
     assert _outcomes(disk) == {bytes(4) + b"+later"}
 
 
-def test_a_failed_sync_of_a_folder_has_lost_its_changes_until_they_are_made_again() -> None:
+def test_a_failed_sync_of_a_directory_has_lost_its_changes_until_they_are_made_again() -> None:
     disk = MemoryFiles()
     disk.put(PATH, b"old")
-    disk.put(FOLDER / "new", b"new")
-    disk.put(FOLDER / "gone", b"")
-    disk.rename(FOLDER / "new", PATH)
-    disk.remove(FOLDER / "gone")
+    disk.put(DIRECTORY / "new", b"new")
+    disk.put(DIRECTORY / "gone", b"")
+    disk.rename(DIRECTORY / "new", PATH)
+    disk.remove(DIRECTORY / "gone")
 
     def fail(_: Path) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
     disk.before_sync = fail
     with pytest.raises(OSError, match="Input/output"):
-        disk.sync_folder(FOLDER)
+        disk.sync_directory(DIRECTORY)
     disk.before_sync = lambda _: None
-    disk.sync_folder(FOLDER)
-    assert (disk.read(PATH), disk.names(FOLDER)) == (b"new", ["file"])
+    disk.sync_directory(DIRECTORY)
+    assert (disk.read(PATH), disk.names(DIRECTORY)) == (b"new", ["file"])
     assert _outcomes(disk) == {b"old"}
-    assert disk.crash(Keep.EVERYTHING).names(FOLDER) == ["file", "gone", "new"]
-    disk.rename(PATH, FOLDER / "aside")
-    disk.rename(FOLDER / "aside", PATH)
-    disk.sync_folder(FOLDER)
+    assert disk.crash(Keep.EVERYTHING).names(DIRECTORY) == ["file", "gone", "new"]
+    disk.rename(PATH, DIRECTORY / "aside")
+    disk.rename(DIRECTORY / "aside", PATH)
+    disk.sync_directory(DIRECTORY)
     assert _outcomes(disk) == {b"new"}
 
 
@@ -133,7 +133,7 @@ def test_a_lying_disk_makes_nothing_durable() -> None:
     disk = _written(b"abc")
     disk.is_lying = lambda _: True
     disk.open_append(PATH).sync()
-    disk.sync_folder(FOLDER)
+    disk.sync_directory(DIRECTORY)
     assert disk.crash(Keep.NOTHING).read(PATH) == b""
 
 
@@ -145,7 +145,7 @@ def test_a_full_disk_takes_what_fits() -> None:
     with pytest.raises(OSError, match="No space left"):
         file.write(b"456")
     assert disk.read(PATH) == b"12345"
-    assert disk.free_bytes(FOLDER) == 0
+    assert disk.free_bytes(DIRECTORY) == 0
 
 
 def test_a_power_cut_tears_a_write_at_the_chosen_byte() -> None:

@@ -1,4 +1,4 @@
-"""Records: what is one, and what never is."""
+"""Records round-trip, and invalid bytes are never accepted as one."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -26,7 +26,7 @@ def test_zeros_are_never_a_record(seed: int, length: int) -> None:
     assert read_record(bytes(length), 0, seed) is None
 
 
-def test_another_seed_a_cut_or_a_wrong_length_is_no_record() -> None:
+def test_a_wrong_seed_a_truncation_or_a_wrong_length_invalidates_a_record() -> None:
     whole = encode_record(0, ENTRY, 1, 1)
     assert len(whole) == HEAD_BYTES
     assert read_record(whole, 0, 0) is not None

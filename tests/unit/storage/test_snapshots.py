@@ -1,5 +1,7 @@
-"""A snapshot is whole and verified, or it is not there."""
+"""A snapshot is either complete and verified, or absent."""
 
+import errno
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -11,14 +13,14 @@ from tests.unit.storage.crash_search import (
     Check,
     Killed,
     call_sites,
-    kill_at_folder_sync,
+    kill_at_directory_sync,
     search,
     search_after_failed_syncs,
     until_power_cut,
 )
 
 from raftq.protocol import limits
-from raftq.protocol.errors import CorruptRecord, StorageError, UnsupportedFormat
+from raftq.protocol.errors import CorruptRecord, StorageError, SyncFailed, UnsupportedFormat
 from raftq.protocol.versions import SNAPSHOT_FORMAT_VERSION, SNAPSHOT_FORMATS_READABLE
 from raftq.selftest.memory_files import Keep, MemoryFiles
 from raftq.storage.record import (
@@ -31,14 +33,14 @@ from raftq.storage.record import (
 )
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore, has_snapshot
 
-FOLDER = Path("/data/snapshots")
-CURRENT = FOLDER / "current.snapshot"
-ASIDE = FOLDER / "previous.snapshot"
+DIRECTORY = Path("/data/snapshots")
+CURRENT = DIRECTORY / "current.snapshot"
+ASIDE = DIRECTORY / "previous.snapshot"
 SYNCS = {
     "write.sync": "the new content",
     "finish.sync": "a received file",
-    "_make_current.sync_folder": "its name",
-    "_name_anew.sync_folder": "a name that a killed process left behind",
+    "_make_current.sync_directory": "its name",
+    "_make_name_durable.sync_directory": "a name that a killed process left behind",
 }
 
 
@@ -52,7 +54,7 @@ def _chunks(index: int) -> list[bytes]:
 
 def _last_index(disk: MemoryFiles) -> int:
     """Return what the current snapshot covers, every byte of it checked; 0 if there is none."""
-    store = SnapshotStore(disk, FOLDER)
+    store = SnapshotStore(disk, DIRECTORY)
     loaded = load_all(store)
     meta = store.read_meta()
     if loaded is None:
@@ -67,7 +69,7 @@ def _write_receive_and_be_killed(disk: MemoryFiles) -> Check:
 
     def run() -> None:
         nonlocal newest, durable
-        store = SnapshotStore(disk, FOLDER)
+        store = SnapshotStore(disk, DIRECTORY)
         for newest in (10, 20):
             store.write(_meta(newest), _chunks(newest))
             durable = newest
@@ -76,7 +78,7 @@ def _write_receive_and_be_killed(disk: MemoryFiles) -> Check:
         assert store.adopt()
         durable = newest
         newest = 40
-        with kill_at_folder_sync(disk), suppress(Killed):
+        with kill_at_directory_sync(disk), suppress(Killed):
             store.write(_meta(40), _chunks(40))
         durable = _last_index(disk)  # The log may be cut to it from now on.
 
@@ -84,7 +86,7 @@ def _write_receive_and_be_killed(disk: MemoryFiles) -> Check:
 
     def check(after: MemoryFiles) -> None:
         assert durable <= _last_index(after) <= newest
-        SnapshotStore(after, FOLDER).write(_meta(50), _chunks(50))
+        SnapshotStore(after, DIRECTORY).write(_meta(50), _chunks(50))
         assert _last_index(after) == 50
 
     return check
@@ -100,7 +102,7 @@ def _receive(store: SnapshotStore, index: int) -> None:
 
 def _snapshot(index: int) -> bytes:
     disk = MemoryFiles()
-    SnapshotStore(disk, FOLDER).write(_meta(index), _chunks(index))
+    SnapshotStore(disk, DIRECTORY).write(_meta(index), _chunks(index))
     return disk.read(CURRENT)
 
 
@@ -119,7 +121,7 @@ def test_a_missing_sync_is_caught(site: str) -> None:
 
 def test_a_snapshot_that_was_used_outlives_a_failed_sync_and_the_next_start() -> None:
     def run(disk: MemoryFiles) -> None:
-        store = SnapshotStore(disk, FOLDER)
+        store = SnapshotStore(disk, DIRECTORY)
         store.write(_meta(10), _chunks(10))
         store.write(_meta(20), _chunks(20))
         _receive(store, 30)
@@ -139,41 +141,83 @@ def test_a_snapshot_that_was_used_outlives_a_failed_sync_and_the_next_start() ->
 
 def test_a_damaged_received_snapshot_does_not_replace_the_current_one() -> None:
     disk = MemoryFiles()
-    store = SnapshotStore(disk, FOLDER)
+    store = SnapshotStore(disk, DIRECTORY)
     store.write(_meta(10), _chunks(10))
     _receive(store, 20)
     disk.flip_bit(store.received.path, 900)
     with pytest.raises(CorruptRecord):
         store.adopt()
-    assert disk.names(FOLDER) == [CURRENT.name]
+    assert disk.names(DIRECTORY) == [CURRENT.name]
     assert _last_index(disk) == 10
+
+
+def _receive_parts(store: SnapshotStore, size_bytes: int) -> None:
+    """Receive parts until they add up to a size, or the transfer is abandoned."""
+    store.received.begin()
+    for _ in range(size_bytes // limits.SNAPSHOT_PART_BYTES):
+        if store.received.is_arriving:
+            store.received.add(bytes(limits.SNAPSHOT_PART_BYTES))
+
+
+def test_a_received_snapshot_is_synced_every_8_mib() -> None:
+    disk = MemoryFiles()
+    store = SnapshotStore(disk, DIRECTORY)
+    _receive_parts(store, 3 * limits.MIB)  # An abandoned transfer does not count.
+    synced_sizes: list[float] = []
+    disk.before_sync = lambda path: synced_sizes.append(len(disk.read(path)) / limits.MIB)
+    _receive_parts(store, 20 * limits.MIB)
+    assert store.received.finish()
+    assert synced_sizes == [8, 16, 20]
+
+
+def _store_whose_syncs_fail(disk: MemoryFiles, code: int) -> SnapshotStore:
+    def fail(_path: Path) -> None:
+        raise OSError(code, os.strerror(code))
+
+    store = SnapshotStore(disk, DIRECTORY)
+    disk.before_sync = fail
+    return store
+
+
+def test_a_failed_sync_during_a_transfer_stops_the_node() -> None:
+    store = _store_whose_syncs_fail(MemoryFiles(), errno.EIO)
+    with pytest.raises(SyncFailed):
+        _receive_parts(store, 9 * limits.MIB)
+
+
+def test_a_sync_that_finds_the_disk_full_abandons_the_transfer() -> None:
+    disk = MemoryFiles()
+    store = _store_whose_syncs_fail(disk, errno.ENOSPC)
+    _receive_parts(store, 9 * limits.MIB)
+    assert not store.received.is_arriving
+    assert disk.names(DIRECTORY) == []
 
 
 def test_without_a_snapshot_there_is_nothing_to_load() -> None:
     assert _last_index(MemoryFiles()) == 0
 
 
-def test_only_the_newest_snapshot_takes_room() -> None:
+def test_only_the_newest_snapshot_is_kept() -> None:
     disk = MemoryFiles()
-    store = SnapshotStore(disk, FOLDER)
+    store = SnapshotStore(disk, DIRECTORY)
     for index in (10, 20, 30):
         store.write(_meta(index), _chunks(index))
-    assert disk.names(FOLDER) == [CURRENT.name]
+    assert disk.names(DIRECTORY) == [CURRENT.name]
     assert disk.read(CURRENT) == _snapshot(30)
 
 
-def test_a_snapshot_that_was_getting_its_name_anew_is_found() -> None:
+def test_a_snapshot_is_found_under_its_temporary_name() -> None:
     disk = MemoryFiles()
     disk.put(ASIDE, _snapshot(10))
-    assert has_snapshot(disk, FOLDER)
+    assert has_snapshot(disk, DIRECTORY)
     assert _last_index(disk) == 10
-    assert disk.crash(Keep.NOTHING).names(FOLDER) == [CURRENT.name]
+    assert disk.crash(Keep.NOTHING).names(DIRECTORY) == [CURRENT.name]
 
 
 def test_chunks_larger_than_the_read_window_come_back_whole() -> None:
     disk = MemoryFiles()
     chunks = [b"a" * 5_000_000, b"", b"b" * 3, b"c" * 4_194_304]
-    store = SnapshotStore(disk, FOLDER)
+    store = SnapshotStore(disk, DIRECTORY)
     store.write(_meta(10), iter(chunks))
     assert load_all(store) == (_meta(10), chunks)
 
@@ -181,20 +225,22 @@ def test_chunks_larger_than_the_read_window_come_back_whole() -> None:
 def test_leftovers_of_interrupted_writes_are_removed() -> None:
     disk = MemoryFiles()
     for name in ("current.snapshot.new", "current.snapshot.1.tmp"):
-        disk.put(FOLDER / name, b"half")
-    SnapshotStore(disk, FOLDER)
-    assert disk.crash(Keep.NOTHING).names(FOLDER) == []
+        disk.put(DIRECTORY / name, b"half")
+    SnapshotStore(disk, DIRECTORY)
+    assert disk.crash(Keep.NOTHING).names(DIRECTORY) == []
 
 
 def test_a_write_that_failed_halfway_does_not_spoil_the_next() -> None:
     disk = MemoryFiles()
-    store = SnapshotStore(disk, FOLDER)
+    store = SnapshotStore(disk, DIRECTORY)
     store.write(_meta(10), _chunks(10))
     disk.capacity_bytes = disk.used_bytes() + 50
     with pytest.raises(OSError, match="No space left"):
         store.write(_meta(20), _chunks(20))
     assert store.read_meta() == _meta(10)
-    assert disk.names(FOLDER) == [CURRENT.name], "what was written of it fills the disk no longer"
+    assert disk.names(DIRECTORY) == [CURRENT.name], (
+        "what was written of it fills the disk no longer"
+    )
     disk.capacity_bytes = None
     store.write(_meta(20), _chunks(20))
     assert _last_index(disk) == 20
@@ -204,16 +250,16 @@ def test_a_snapshot_leaves_room_for_the_journal() -> None:
     disk = MemoryFiles()
     size = len(_snapshot(10))
     disk.capacity_bytes = size + limits.JOURNAL_RESERVE_BYTES
-    store = SnapshotStore(disk, FOLDER)
+    store = SnapshotStore(disk, DIRECTORY)
     store.write(_meta(10), _chunks(10))
     with pytest.raises(OSError, match="No space left"):
         store.write(_meta(20), _chunks(20))
-    assert (disk.names(FOLDER), _last_index(disk)) == ([CURRENT.name], 10)
+    assert (disk.names(DIRECTORY), _last_index(disk)) == ([CURRENT.name], 10)
 
 
 def test_a_newer_snapshot_that_arrived_meanwhile_is_not_replaced() -> None:
     disk = MemoryFiles()
-    store = SnapshotStore(disk, FOLDER)
+    store = SnapshotStore(disk, DIRECTORY)
 
     def chunks() -> Iterator[bytes]:
         disk.put(CURRENT, _snapshot(30))
@@ -221,19 +267,19 @@ def test_a_newer_snapshot_that_arrived_meanwhile_is_not_replaced() -> None:
 
     store.write(_meta(20), chunks())
     assert _last_index(disk) == 30
-    assert disk.names(FOLDER) == [CURRENT.name]
+    assert disk.names(DIRECTORY) == [CURRENT.name]
 
 
 def test_a_good_snapshot_replaces_a_damaged_one() -> None:
     disk = MemoryFiles()
     disk.put(CURRENT, b"damaged")
-    SnapshotStore(disk, FOLDER).write(_meta(10), _chunks(10))
+    SnapshotStore(disk, DIRECTORY).write(_meta(10), _chunks(10))
     assert _last_index(disk) == 10
 
 
 def test_a_snapshot_that_reads_back_wrong_never_becomes_current() -> None:
     disk = MemoryFiles()
-    store = SnapshotStore(disk, FOLDER)
+    store = SnapshotStore(disk, DIRECTORY)
     store.write(_meta(10), _chunks(10))
     # The disk takes the bytes, then returns others.
     disk.before_sync = lambda path: disk.flip_bit(path, 500) if path.suffix == ".new" else None
@@ -243,10 +289,10 @@ def test_a_snapshot_that_reads_back_wrong_never_becomes_current() -> None:
     assert _last_index(disk) == 10
 
 
-def test_every_flipped_bit_is_refused() -> None:
+def test_every_flipped_bit_is_detected() -> None:
     disk = MemoryFiles()
     disk.put(CURRENT, _snapshot(10))
-    store = SnapshotStore(disk, FOLDER)
+    store = SnapshotStore(disk, DIRECTORY)
     for bit in range(8 * len(disk.read(CURRENT))):
         disk.flip_bit(CURRENT, bit)
         with pytest.raises(StorageError):
@@ -255,17 +301,17 @@ def test_every_flipped_bit_is_refused() -> None:
     assert _last_index(disk) == 10
 
 
-def test_every_shortened_or_prolonged_file_is_refused_with_its_path() -> None:
+def test_every_shortened_or_extended_file_is_reported_with_its_path() -> None:
     disk = MemoryFiles()
     whole = _snapshot(10)
     for damaged in (*(whole[:size] for size in range(len(whole))), whole + b"\0"):
         disk.put(CURRENT, damaged)
         with pytest.raises(CorruptRecord) as caught:
-            load_all(SnapshotStore(disk, FOLDER))
+            load_all(SnapshotStore(disk, DIRECTORY))
         assert caught.value.facts["path"] == str(CURRENT)
 
 
-def test_an_end_that_counts_other_chunks_is_refused() -> None:
+def test_an_end_record_with_a_wrong_count_is_rejected() -> None:
     header = encode_record(0, FILE_HEADER, 0, SNAPSHOT_FORMAT_VERSION)
     body = msgspec.msgpack.encode(_meta(10))
     meta = encode_record(checksum_of(header), SNAPSHOT_META, 10, 3, body=body)
@@ -275,13 +321,13 @@ def test_an_end_that_counts_other_chunks_is_refused() -> None:
         end = encode_record(checksum_of(chunk), SNAPSHOT_END, count, 0)
         disk.put(CURRENT, header + meta + chunk + end)
         if count == 1:
-            assert load_all(SnapshotStore(disk, FOLDER)) == (_meta(10), [b"chunk"])
+            assert load_all(SnapshotStore(disk, DIRECTORY)) == (_meta(10), [b"chunk"])
             continue
         with pytest.raises(CorruptRecord, match="does not end where it should"):
-            load_all(SnapshotStore(disk, FOLDER))
+            load_all(SnapshotStore(disk, DIRECTORY))
 
 
-def test_missing_doubled_or_exchanged_chunks_are_refused() -> None:
+def test_missing_duplicated_or_swapped_chunks_are_detected() -> None:
     disk = MemoryFiles()
     whole = _snapshot(10)
     starts = [i for i in range(len(whole)) if whole.startswith(SNAPSHOT_CHUNK, i)]
@@ -290,7 +336,7 @@ def test_missing_doubled_or_exchanged_chunks_are_refused() -> None:
     for chunks in ([first, second], [second, third], [first, first, third], [second, first, third]):
         disk.put(CURRENT, whole[: starts[0]] + b"".join(chunks) + whole[end:])
         with pytest.raises(CorruptRecord):
-            load_all(SnapshotStore(disk, FOLDER))
+            load_all(SnapshotStore(disk, DIRECTORY))
 
 
 def test_a_damaged_beginning_is_reported_when_only_the_meta_is_read() -> None:
@@ -298,7 +344,7 @@ def test_a_damaged_beginning_is_reported_when_only_the_meta_is_read() -> None:
     disk.put(CURRENT, _snapshot(10))
     disk.flip_bit(CURRENT, 400)
     with pytest.raises(CorruptRecord):
-        SnapshotStore(disk, FOLDER).read_meta()
+        SnapshotStore(disk, DIRECTORY).read_meta()
 
 
 @pytest.mark.parametrize(
@@ -308,20 +354,20 @@ def test_a_damaged_beginning_is_reported_when_only_the_meta_is_read() -> None:
         (SNAPSHOT_FORMAT_VERSION, b"?", CorruptRecord),
     ],
 )
-def test_an_unknown_version_or_description_is_refused(
+def test_an_unknown_version_or_invalid_metadata_is_rejected(
     version: int, body: bytes, error: type[StorageError]
 ) -> None:
     disk = MemoryFiles()
     header = encode_record(0, FILE_HEADER, 0, version)
     disk.put(CURRENT, header + encode_record(checksum_of(header), SNAPSHOT_META, 1, 1, 0, body))
     with pytest.raises(error):
-        SnapshotStore(disk, FOLDER).read_meta()
+        SnapshotStore(disk, DIRECTORY).read_meta()
 
 
 @pytest.mark.parametrize("tag", [SNAPSHOT_META, FILE_HEADER])
-def test_a_file_that_begins_otherwise_is_refused(tag: bytes) -> None:
+def test_a_file_with_another_header_is_rejected(tag: bytes) -> None:
     disk = MemoryFiles()
     first = encode_record(0, tag, 0, SNAPSHOT_FORMAT_VERSION)
     disk.put(CURRENT, first + encode_record(checksum_of(first), SNAPSHOT_CHUNK, 1, 0))
-    with pytest.raises(CorruptRecord, match=r"no snapshot|no description"):
-        load_all(SnapshotStore(disk, FOLDER))
+    with pytest.raises(CorruptRecord, match=r"not a snapshot|no description"):
+        load_all(SnapshotStore(disk, DIRECTORY))

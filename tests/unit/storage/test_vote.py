@@ -9,7 +9,7 @@ from tests.unit.storage.crash_search import (
     Check,
     Killed,
     call_sites,
-    kill_at_folder_sync,
+    kill_at_directory_sync,
     search,
     search_after_failed_syncs,
     until_power_cut,
@@ -24,7 +24,7 @@ from raftq.storage.vote import VoteFile
 PATH = Path("/data/vote")
 SYNCS = {
     "_write.sync": "the new content",
-    "_write.sync_folder": "its name",
+    "_write.sync_directory": "its name",
 }
 
 
@@ -45,9 +45,9 @@ def _vote_and_be_killed(disk: MemoryFiles) -> Check:
             vote.store(*state)
             durable = len(states) - 1
         states.append((10, "n3"))
-        with kill_at_folder_sync(disk), suppress(Killed):
+        with kill_at_directory_sync(disk), suppress(Killed):
             vote.store(10, "n3")
-        durable = states.index(_stored(disk))  # Others may hear of it from now on.
+        durable = states.index(_stored(disk))  # Peers may rely on it from now on.
 
     until_power_cut(run)
 
@@ -63,18 +63,18 @@ def test_a_power_cut_at_any_byte_leaves_the_old_vote_or_the_new_one() -> None:
     assert search(_vote_and_be_killed, outcomes=6) is None
 
 
-def test_a_vote_that_others_heard_of_outlives_a_failed_sync_and_the_next_start() -> None:
+def test_a_published_vote_survives_a_failed_sync_and_the_next_start() -> None:
     def run(disk: MemoryFiles) -> None:
         vote = VoteFile.open(disk, PATH)
         vote.store(1, "n2")
         vote.store(2, "n1")
 
     def start_again(disk: MemoryFiles) -> Check:
-        told: list[tuple[int, str | None]] = []
-        until_power_cut(lambda: told.append(_stored(disk)))
+        published: list[tuple[int, str | None]] = []
+        until_power_cut(lambda: published.append(_stored(disk)))
 
         def check(after: MemoryFiles) -> None:
-            assert [_stored(after)] == told or not told
+            assert [_stored(after)] == published or not published
 
         return check
 
@@ -94,7 +94,7 @@ def test_a_missing_file_is_term_zero_without_a_vote() -> None:
     assert _stored(MemoryFiles()) == (0, None)
 
 
-def test_every_flipped_bit_is_refused() -> None:
+def test_every_flipped_bit_is_detected() -> None:
     disk = MemoryFiles()
     VoteFile.open(disk, PATH).store(5, "n2")
     for bit in range(8 * len(disk.read(PATH))):
@@ -105,7 +105,7 @@ def test_every_flipped_bit_is_refused() -> None:
     assert _stored(disk) == (5, "n2")
 
 
-def test_every_shortened_or_prolonged_file_is_refused() -> None:
+def test_every_shortened_or_extended_file_is_rejected() -> None:
     disk = MemoryFiles()
     VoteFile.open(disk, PATH).store(5, "n2")
     whole = disk.read(PATH)
@@ -115,7 +115,7 @@ def test_every_shortened_or_prolonged_file_is_refused() -> None:
             VoteFile.open(disk, PATH)
 
 
-def test_a_file_of_another_version_is_refused() -> None:
+def test_a_file_of_another_version_is_rejected() -> None:
     disk = MemoryFiles()
     disk.put(PATH, encode_record(0, VOTE, DATA_FORMAT_VERSION + 1, 5))
     with pytest.raises(UnsupportedFormat, match=f"has format {DATA_FORMAT_VERSION + 1}"):

@@ -1,4 +1,4 @@
-"""A queue in a few lines, as the answer of a scripted node: what a worker does can be read off."""
+"""A minimal queue behind a scripted node, which records what a worker does."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -18,7 +18,7 @@ CANCELLED = SettledTask(TaskState.CANCELLED, "cancelled")
 
 
 class FakeQueue:
-    """Grants its tasks once each; a repeated request gets the same leases again."""
+    """Grants each task once. A retried request gets the same leases again."""
 
     def __init__(self, payloads: list[bytes]) -> None:
         self.waiting = [*payloads]
@@ -30,24 +30,23 @@ class FakeQueue:
         self.failed: dict[bytes, str] = {}
         self.crashed: dict[bytes, str] = {}
         self.delays: dict[bytes, tuple[int | None, bool]] = {}
-        """Of each failure: the pause that it asked for, and whether it is final."""
-        self.given_back: list[bytes] = []
+        """The requested retry delay of each failure, and whether it is final."""
+        self.requeued: list[bytes] = []
         self.cancelled: set[bytes] = set()
-        """Tasks that somebody cancelled."""
         self.released: list[bytes] = []
-        """Of these, those whose worker has let go of them."""
-        self.refuses: str = ""
+        """The cancelled tasks that their worker has released."""
+        self.follow_up_error: str = ""
         """The error code for acks with follow-ups."""
         self.follow_ups: dict[bytes, list[EnqueuePart]] = {}
         self.progress: list[bytes] = []
         self.batches: list[int] = []
-        """Items of each ack call."""
+        """The size of each ack request."""
         self.extended: list[set[int]] = []
         self.answers = asyncio.Event()
-        """Whether outcomes are taken; none is answered while it is not set."""
+        """Acks are answered only while this is set."""
         self.answers.set()
         self.taken_away: set[bytes] = set()
-        """Tasks whose leases ran out."""
+        """Tasks whose leases have expired."""
         self._token = 100
 
     def __call__(self, received: Received) -> Action | Awaitable[Action]:
@@ -98,8 +97,8 @@ class FakeQueue:
         return CANCELLED if payload in self.cancelled else SettledTask(TaskState.LEASED)
 
     def _settle(self, item: AckItem | FailItem) -> SettledTask:
-        if isinstance(item, AckItem) and item.follow_ups and self.refuses:
-            return SettledTask(TaskState.LEASED, self.refuses)
+        if isinstance(item, AckItem) and item.follow_ups and self.follow_up_error:
+            return SettledTask(TaskState.LEASED, self.follow_up_error)
         payload = self.held.pop(item.token, None)
         if payload is None:
             return LOST
@@ -122,7 +121,7 @@ class FakeQueue:
         if payload in self.cancelled:
             self.released.append(payload)
             return CANCELLED
-        self.given_back.append(payload)
+        self.requeued.append(payload)
         return SettledTask(TaskState.READY)
 
 
@@ -136,7 +135,6 @@ class Scene:
         self.running = asyncio.create_task(worker.run())
 
     async def stop(self) -> None:
-        """Tell the worker to stop and wait for its end."""
         self.worker.stop()
         async with asyncio.timeout(30):
             await self.running
@@ -152,7 +150,7 @@ def scene(
     drain_timeout: float = 10.0,
     prefetch: int = 0,
 ) -> None:
-    """Run a body while a worker runs; its worker is stopped at the end, if it still runs."""
+    """Run `body` next to a worker, and stop the worker afterwards if it is still running."""
 
     async def main() -> None:
         queue = FakeQueue(payloads)

@@ -1,4 +1,4 @@
-"""An App on the worker loop: each task where it belongs, strangers given back."""
+"""An App on the worker loop: tasks reach their executors, and unknown tasks are requeued."""
 
 import asyncio
 import threading
@@ -13,26 +13,26 @@ from tests.support.asyncs import asynchronous, until, within
 from tests.support.fake_node import FakeCluster, Received
 from tests.unit.worker.fake_queue import FakeQueue
 
+from raftq.app.execution.outcomes import RunCrashed
+from raftq.app.hooks import Failure
+from raftq.app.serialization import envelope
 from raftq.client import AsyncClient, backoff
 from raftq.protocol.commands import Confirm, Requeue
 from raftq.protocol.errors import UnknownMethod
 from raftq.protocol.requeue_reason import from_progress
 from raftq.worker import App, Context, DoNotRetry, Hook, RetryLater, current
 from raftq.worker.executors.processes import ProcessExecutor
-from raftq.worker.hooks import Failure
 from raftq.worker.loop.app_worker import AppWorker
-from raftq.worker.loop.settings import Settings, plan_queues
-from raftq.worker.runs.outcomes import RunCrashed
-from raftq.worker.serialising import envelope
+from raftq.worker.loop.settings import WorkerSettings, plan_queues
 
-SETTINGS = Settings(target="tests.support.worker_tasks:app", queues=[("q", None)], children=1)
+SETTINGS = WorkerSettings(target="tests.support.worker_tasks:app", queues=[("q", None)], children=1)
 
 
 @asynccontextmanager
 async def working(
-    queue: FakeQueue, app: App = tasks.app, settings: Settings = SETTINGS
+    queue: FakeQueue, app: App = tasks.app, settings: WorkerSettings = SETTINGS
 ) -> AsyncGenerator[tuple[FakeCluster, AppWorker]]:
-    """Run a worker on a scripted queue, and let it end what it has."""
+    """Run a worker on a scripted queue, and drain it afterwards."""
     async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses) as client:
         cluster["n1"].fallback = queue
         runtime = AppWorker(app, client, settings, plan_queues(app, settings))
@@ -45,7 +45,7 @@ async def working(
 
 
 @asynchronous
-async def test_each_task_runs_where_it_belongs_and_its_result_is_recorded() -> None:
+async def test_each_task_runs_on_its_executor_and_its_result_is_recorded() -> None:
     mixed = (tasks.echo, tasks.echo_in_thread, tasks.echo_in_process)
     payloads = {task.payload((7,), {}, {}): task for task in mixed}
     queue = FakeQueue(list(payloads))
@@ -56,25 +56,25 @@ async def test_each_task_runs_where_it_belongs_and_its_result_is_recorded() -> N
 
 
 @asynchronous
-async def test_a_task_that_the_app_does_not_know_is_put_off_and_burns_no_attempt() -> None:
-    stranger = envelope.pack("send_newsletter", [], {}, envelope.Extras())
+async def test_unknown_task_is_requeued_with_a_delay_and_uses_no_attempt() -> None:
+    unknown = envelope.pack("send_newsletter", [], {}, envelope.Extras())
     newer = envelope.pack("echo", [b"\x01"], {"currency": b"\xa3EUR"}, envelope.Extras())
     other_type = envelope.pack("echo", [b"\xa1x"], {}, envelope.Extras())
-    strangers = [stranger, newer, other_type, b"plain text"]
-    queue = FakeQueue([*strangers])
+    unreadable = [unknown, newer, other_type, b"plain text"]
+    queue = FakeQueue([*unreadable])
     async with working(queue) as (cluster, runtime):
-        await until(lambda: len(queue.given_back) == 4)
+        await until(lambda: len(queue.requeued) == 4)
         calls = [each for each in cluster.calls if isinstance(each, Requeue)]
         assert {item.delay_ms for call in calls for item in call.items} == {10_000}
         assert not runtime.worker.is_stopping
-    assert sorted(queue.given_back) == sorted(strangers) and queue.failed == {}
+    assert sorted(queue.requeued) == sorted(unreadable) and queue.failed == {}
     reasons = [from_progress(each) for each in queue.progress]
     assert any("unexpected keyword argument 'currency'" in each for each in reasons)
     assert any("does another program use this queue?" in each for each in reasons)
 
 
 @asynchronous
-async def test_what_nobody_could_read_for_long_enough_is_dead_with_the_reason() -> None:
+async def test_task_that_stays_unreadable_is_dead_with_the_reason() -> None:
     queue = FakeQueue([b"plain text", tasks.echo.payload((1,), {}, {})])
     async with working(queue, settings=structs.replace(SETTINGS, unread_seconds=0)):
         await until(lambda: queue.failed and queue.done)
@@ -84,7 +84,7 @@ async def test_what_nobody_could_read_for_long_enough_is_dead_with_the_reason() 
 
 
 @asynchronous
-async def test_a_refused_follow_up_and_a_crash_pause_like_a_failure() -> None:
+async def test_rejected_follow_up_gets_the_backoff_of_a_failure() -> None:
     app = App(backoff=backoff("3s", jitter_percent=0))
 
     @app.task
@@ -96,20 +96,19 @@ async def test_a_refused_follow_up_and_a_crash_pause_like_a_failure() -> None:
 
     payload = first.payload((), {}, {})
     queue = FakeQueue([payload])
-    queue.refuses = "key_taken"
+    queue.follow_up_error = "key_taken"
     async with working(queue, app):
         await until(lambda: queue.failed)
     assert queue.delays[payload][0] == 3_000
 
 
 class Noting(Hook, AbstractContextManager[None]):
-    """Writes down what runs."""
+    """Records the attempts that it surrounds."""
 
     def __init__(self) -> None:
         self.seen: list[str] = []
 
     def running(self, context: Context) -> "Noting":
-        """Note a run that begins."""
         self.seen.append(f"{context.name} {context.attempt}")
         return self
 
@@ -121,7 +120,7 @@ class Noting(Hook, AbstractContextManager[None]):
 
 
 @asynchronous
-async def test_hooks_surround_each_run() -> None:
+async def test_hooks_surround_each_attempt() -> None:
     hook = Noting()
     app = App(hooks=[hook])
 
@@ -137,14 +136,13 @@ async def test_hooks_surround_each_run() -> None:
 
 
 class Pools(Hook):
-    """Opens something for each kind of task."""
+    """An async lifespan hook, which records its thread and checks its asyncio task."""
 
     def __init__(self, notes: list[str]) -> None:
         self.notes = notes
 
     @asynccontextmanager
     async def working(self, place: str) -> AsyncGenerator[None]:
-        """Note the loop, which tasks share, and the task."""
         holder = asyncio.current_task()
         self.notes.append(f"{place} on {threading.current_thread().name}")
         yield
@@ -153,21 +151,20 @@ class Pools(Hook):
 
 
 class Models(Hook):
-    """Opens something that blocks."""
+    """A blocking lifespan hook."""
 
     def __init__(self, notes: list[str]) -> None:
         self.notes = notes
 
     @contextmanager
     def working(self, place: str) -> Generator[None]:
-        """Note when it begins and ends."""
         self.notes.append(f"model in {place}")
         yield
         self.notes.append("model closed")
 
 
 @asynchronous
-async def test_hooks_open_what_tasks_need_before_the_first_and_close_it_after_the_last() -> None:
+async def test_lifespan_hooks_start_before_the_first_task_and_stop_after_the_last() -> None:
     notes: list[str] = []
     app = App(hooks=[Pools(notes), Models(notes)])
 
@@ -188,15 +185,15 @@ async def test_hooks_open_what_tasks_need_before_the_first_and_close_it_after_th
 
 
 @asynchronous
-async def test_hooks_are_told_of_failures_and_crashes_and_whether_they_were_the_last(
+async def test_failed_hook_receives_failures_and_crashes_with_is_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told: list[Failure] = []
+    reported: list[Failure] = []
 
     class Reporting(Hook):
         def failed(self, failure: Failure) -> None:
-            told.append(failure)
-            raise OSError("whatever hooks raise, the worker goes on")
+            reported.append(failure)
+            raise OSError("a failing hook must not stop the worker")
 
     app = App(hooks=[Reporting()])
 
@@ -218,19 +215,19 @@ async def test_hooks_are_told_of_failures_and_crashes_and_whether_they_were_the_
 
     queue = FakeQueue([task.payload((), {}, {}) for task in (raises, gives_up, crashes)])
     async with working(queue, app):
-        await until(lambda: len(told) == 3)
-    found = {each.name: (each.attempt, each.is_crash, each.is_last) for each in told}
+        await until(lambda: len(reported) == 3)
+    found = {each.name: (each.attempt, each.is_crash, each.is_last) for each in reported}
     expected = {
         "raises": (1, False, False),
         "gives_up": (1, False, True),
         "crashes": (1, True, False),
     }
     assert found == expected
-    assert any(each.reason.startswith("ValueError: bad") for each in told)
+    assert any(each.reason.startswith("ValueError: bad") for each in reported)
 
 
 @asynchronous
-async def test_a_hook_that_cannot_begin_ends_the_worker_before_it_leases() -> None:
+async def test_failing_lifespan_hook_stops_the_worker_before_it_leases() -> None:
     class Broken(Hook):
         @asynccontextmanager
         async def working(self, place: str) -> AsyncGenerator[None]:
@@ -251,7 +248,7 @@ async def test_a_hook_that_cannot_begin_ends_the_worker_before_it_leases() -> No
 
 
 @asynchronous
-async def test_the_apps_pause_before_a_retry_is_told_unless_somebody_said_another() -> None:
+async def test_backoff_of_the_app_applies_unless_another_is_specified() -> None:
     app = App(backoff=backoff("3s", jitter_percent=0))
 
     @app.task
@@ -276,7 +273,7 @@ async def test_the_apps_pause_before_a_retry_is_told_unless_somebody_said_anothe
 
 
 @asynchronous
-async def test_a_check_whose_word_does_not_reach_the_cluster_is_made_again() -> None:
+async def test_check_is_retried_if_its_confirmation_fails() -> None:
     app = App()
 
     @app.task(queue="other", check_queue="q")
@@ -291,9 +288,9 @@ async def test_a_check_whose_word_does_not_reach_the_cluster_is_made_again() -> 
     async with working(queue, app) as (cluster, _):
         node = cluster["n1"]
 
-        def refuse(received: Received) -> Any:
+        def reject(received: Received) -> Any:
             return UnknownMethod("?") if isinstance(received.call, Confirm) else queue(received)
 
-        node.fallback = refuse
+        node.fallback = reject
         await until(lambda: queue.failed)
     assert "UnknownMethod" in queue.failed[payload] and queue.done == {}

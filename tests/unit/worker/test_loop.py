@@ -1,6 +1,7 @@
-"""The run loop: no more than it can run, nothing lost silently, a clean end."""
+"""The worker loop leases only what it can run, loses no outcome, and stops cleanly."""
 
 import asyncio
+import gc
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -16,7 +17,7 @@ from raftq.protocol.calls import LeaseCall
 from raftq.protocol.commands import Ack, Extend
 from raftq.protocol.errors import InvalidRequest, NoLeader, OutcomeUnknown
 from raftq.worker import Run, Worker
-from raftq.worker.loop import waiting_runs
+from raftq.worker.loop import slots
 
 
 def payloads(count: int) -> list[bytes]:
@@ -41,6 +42,23 @@ def test_each_task_runs_once_and_its_result_is_recorded() -> None:
     scene(body, echo, payloads(50))
 
 
+def test_finished_attempts_are_freed_without_the_garbage_collector() -> None:
+    def count_runs() -> int:
+        return sum(type(each) is Run for each in gc.get_objects())
+
+    async def body(now: Scene) -> None:
+        await until(lambda: len(now.queue.done) == 100)
+        assert count_runs() - before < 20
+
+    gc.collect()
+    gc.disable()
+    try:
+        before = count_runs()
+        scene(body, echo, payloads(100))
+    finally:
+        gc.enable()
+
+
 def test_tasks_are_leased_for_free_slots_only() -> None:
     release = asyncio.Event()
 
@@ -59,10 +77,10 @@ def test_tasks_are_leased_for_free_slots_only() -> None:
     scene(body, wait, payloads(10), concurrency=3)
 
 
-def test_a_run_that_waits_for_others_lends_its_slot_and_the_log_names_both(
+def test_waiting_attempt_lends_its_slot_and_is_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(waiting_runs, "_TELL_SECONDS", 0.05)
+    monkeypatch.setattr(slots, "_WARN_SECONDS", 0.05)
     release, awaited = asyncio.Event(), uuid4()
 
     async def wait_for_the_last(run: Run) -> None:
@@ -133,7 +151,7 @@ def test_a_lost_lease_cancels_its_handler_and_records_nothing() -> None:
         now.worker.stop()
         await now.stop()
         assert now.queue.done == {} and now.queue.failed == {}
-        assert now.queue.given_back == [runs[1].payload]
+        assert now.queue.requeued == [runs[1].payload]
 
     scene(body, handler, payloads(2), lease=0.3)
 
@@ -160,7 +178,7 @@ def failing(error: BaseException) -> Callable[[], None]:
         (failing(ValueError("bad address")), "ValueError: bad address"),
         (failing(ValueError("x" * 9_000)), "ValueError: " + "x" * 3_988),
         (failing(ValueError("\ud800")), "ValueError: ?"),
-        (failing(Unprintable()), "Unprintable: (its text cannot be shown)"),
+        (failing(Unprintable()), "Unprintable: (the exception could not be converted to a string)"),
         (failing(SystemExit(3)), "SystemExit: 3"),
         (cancelled, "CancelledError: "),
         (failing(TimeoutError()), "TimeoutError: "),
@@ -189,21 +207,19 @@ def test_an_exception_is_a_failure_with_its_reason(act: Callable[[], None], reas
         (bytes(limits.RESULT_BYTES_MAX + 1), "PayloadTooLarge: the result has 1048577 bytes"),
     ],
 )
-def test_a_result_that_cannot_be_kept_fails_its_task_and_no_other(
-    result: bytes, reason: str
-) -> None:
+def test_unstorable_result_fails_only_its_own_task(result: bytes, reason: str) -> None:
     async def handler(run: Run) -> bytes:
         return result if run.payload == b"1" else b"ok"
 
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.done) == 3 and now.queue.failed)
         assert now.queue.failed[b"1"].startswith(reason)
-        assert now.queue.delays[b"1"] == (None, True)  # Its handler ran: no other run would help.
+        assert now.queue.delays[b"1"] == (None, True)  # The handler has already done its work.
 
     scene(body, handler, payloads(4))
 
 
-def test_results_of_one_turn_share_a_call() -> None:
+def test_results_of_one_loop_iteration_share_a_request() -> None:
     gate = asyncio.Event()
 
     async def handler(run: Run) -> None:
@@ -234,7 +250,7 @@ def test_large_results_are_split_over_calls_that_fit() -> None:
     scene(body, handler, payloads(20), concurrency=20)
 
 
-def test_a_result_is_sent_until_the_cluster_has_it() -> None:
+def test_result_is_retried_until_the_cluster_records_it() -> None:
     async def body(now: Scene) -> None:
         node, real = now.cluster["n1"], now.queue
         down = asyncio.get_running_loop().time() + 0.5
@@ -257,7 +273,7 @@ async def slow_echo(run: Run) -> bytes:
     return run.payload
 
 
-def test_a_refused_batch_is_sent_one_by_one_so_that_good_results_are_kept() -> None:
+def test_rejected_batch_is_resent_item_by_item() -> None:
     gate = asyncio.Event()
 
     async def handler(run: Run) -> bytes:
@@ -286,7 +302,7 @@ def test_a_refused_batch_is_sent_one_by_one_so_that_good_results_are_kept() -> N
 # ---------------------------------------------------------------- stopping
 
 
-def test_stop_lets_handlers_finish_and_leases_no_more() -> None:
+def test_stop_lets_handlers_finish_and_stops_leasing() -> None:
     gate = asyncio.Event()
 
     async def handler(run: Run) -> bytes:
@@ -301,13 +317,13 @@ def test_stop_lets_handlers_finish_and_leases_no_more() -> None:
         gate.set()
         await now.running
         assert set(now.queue.done) == {b"0", b"1"}
-        assert now.queue.waiting == [b"2"] and now.queue.given_back == []
+        assert now.queue.waiting == [b"2"] and now.queue.requeued == []
         assert len(now.queue.counts_asked) == asked
 
     scene(body, handler, payloads(3), concurrency=2)
 
 
-def test_what_outlasts_the_drain_is_given_back_and_not_failed() -> None:
+def test_task_that_outlasts_the_drain_is_requeued_and_not_failed() -> None:
     async def clumsy(run: Run) -> None:
         try:
             await asyncio.Event().wait()
@@ -317,7 +333,7 @@ def test_what_outlasts_the_drain_is_given_back_and_not_failed() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.held) == 2)
         await now.stop()
-        assert sorted(now.queue.given_back) == [b"0", b"1"]
+        assert sorted(now.queue.requeued) == [b"0", b"1"]
         assert now.queue.failed == {} and now.queue.held == {}
 
     scene(body, clumsy, payloads(2), drain_timeout=0.05)
@@ -335,14 +351,12 @@ def test_a_handler_that_finishes_when_cancelled_has_its_result_recorded() -> Non
         await until(lambda: len(now.queue.held) == 2)
         await now.stop()
         assert now.queue.done == dict.fromkeys((b"0", b"1"), b"finished in a hurry")
-        assert now.queue.given_back == []
+        assert now.queue.requeued == []
 
     scene(body, thorough, payloads(2), drain_timeout=0.05)
 
 
-def test_a_handler_that_ignores_cancellation_is_given_back_and_delays_the_end_only_a_little() -> (
-    None
-):
+def test_handler_that_ignores_cancellation_is_requeued_after_a_short_delay() -> None:
     gate = asyncio.Event()
 
     async def stubborn(run: Run) -> bytes:
@@ -355,10 +369,10 @@ def test_a_handler_that_ignores_cancellation_is_given_back_and_delays_the_end_on
 
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.held) == 2)
-        began = time.monotonic()
+        started_at = time.monotonic()
         await now.stop()
-        assert time.monotonic() - began < 15
-        assert sorted(now.queue.given_back) == [b"0", b"1"]
+        assert time.monotonic() - started_at < 15
+        assert sorted(now.queue.requeued) == [b"0", b"1"]
         gate.set()
         await asyncio.sleep(0.05)
         assert now.queue.done == {}
@@ -366,35 +380,35 @@ def test_a_handler_that_ignores_cancellation_is_given_back_and_delays_the_end_on
     scene(body, stubborn, payloads(2), drain_timeout=0.05)
 
 
-def test_a_second_stop_gives_everything_back_at_once() -> None:
+def test_second_stop_requeues_everything_immediately() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.held) == 4)
-        began = time.monotonic()
+        started_at = time.monotonic()
         now.worker.stop()
         await asyncio.sleep(0.02)
         now.worker.stop()
         await now.running
-        assert time.monotonic() - began < 10
-        assert len(now.queue.given_back) == 4
+        assert time.monotonic() - started_at < 10
+        assert len(now.queue.requeued) == 4
 
     scene(body, for_ever, payloads(4), drain_timeout=60)
 
 
-def test_a_cancelled_run_gives_everything_back_and_leaves_nothing_running() -> None:
+def test_cancelling_run_requeues_everything_and_leaves_nothing_running() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.held) == 4)
         before = asyncio.all_tasks()
         now.running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await now.running
-        assert len(now.queue.given_back) == 4
+        assert len(now.queue.requeued) == 4
         assert now.running in before and now.running not in asyncio.all_tasks()
 
     scene(body, for_ever, payloads(4), drain_timeout=60)
 
 
 @pytest.mark.parametrize("turns", range(8))
-def test_leases_granted_while_the_worker_stops_are_given_back_at_once(turns: int) -> None:
+def test_leases_granted_during_a_stop_are_requeued_immediately(turns: int) -> None:
     async def body(now: Scene) -> None:
         real = now.queue
         await until(lambda: real.counts_asked)
@@ -402,31 +416,31 @@ def test_leases_granted_while_the_worker_stops_are_given_back_at_once(turns: int
         await until(lambda: real.held)
         for _ in range(turns):
             await asyncio.sleep(0)
-        began = time.monotonic()
+        started_at = time.monotonic()
         now.worker.stop()
         now.worker.stop()
         await now.running
-        assert time.monotonic() - began < 10
+        assert time.monotonic() - started_at < 10
         assert real.held == {}, "leases were left behind"
-        assert len(real.given_back) + len(real.done) == 3
+        assert len(real.requeued) + len(real.done) == 3
 
     scene(body, for_ever, [], drain_timeout=60)
 
 
-def test_a_worker_that_stops_while_its_poll_waits_ends_at_once() -> None:
+def test_stop_interrupts_a_long_poll() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: now.queue.counts_asked)
-        began = time.monotonic()
+        started_at = time.monotonic()
         await now.stop()
-        assert time.monotonic() - began < 5
+        assert time.monotonic() - started_at < 5
 
     scene(body, echo, [])
 
 
-# ---------------------------------------------------------------- trouble
+# ---------------------------------------------------------------- faults
 
 
-def test_a_lease_call_that_failed_is_repeated_with_the_same_request_id() -> None:
+def test_failed_lease_call_is_retried_with_the_same_request_id() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: now.worker.runs_total == 1)
         requests = [call for call in now.cluster.calls if isinstance(call, LeaseCall)]
@@ -440,7 +454,7 @@ def test_a_lease_call_that_failed_is_repeated_with_the_same_request_id() -> None
     scene(prepare, echo, payloads(1))
 
 
-def test_a_cluster_that_is_away_costs_time_and_nothing_else() -> None:
+def test_outage_only_delays_tasks() -> None:
     async def body(now: Scene) -> None:
         node = now.cluster["n1"]
         await until(lambda: len(now.queue.done) >= 3)
@@ -469,19 +483,19 @@ def test_broken_connections_lose_no_outcome() -> None:
     scene(body, slow_echo, payloads(60))
 
 
-def test_a_failed_extension_is_tried_again_and_cancels_nobody() -> None:
+def test_failed_extension_is_retried_and_cancels_no_handler() -> None:
     async def body(now: Scene) -> None:
         real = now.queue
-        refused: list[Received] = []
+        dropped: list[Received] = []
 
         def flaky(received: Received) -> Action | Awaitable[Action]:
-            if isinstance(received.call, Extend) and len(refused) < 3:
-                refused.append(received)
+            if isinstance(received.call, Extend) and len(dropped) < 3:
+                dropped.append(received)
                 return Silent()
             return real(received)
 
         now.cluster["n1"].fallback = flaky
-        await until(lambda: len(refused) == 3 and real.extended)
+        await until(lambda: len(dropped) == 3 and real.extended)
         assert now.worker.lost_total == 0
         now.worker.stop()
         now.worker.stop()
@@ -496,24 +510,24 @@ def test_leases_are_extended_as_soon_as_the_cluster_is_back() -> None:
     async def body(now: Scene) -> None:
         real = now.queue
         clock = asyncio.get_running_loop().time
-        began_at: list[float] = []
+        sent_at: list[float] = []
 
         def away(received: Received) -> Action | Awaitable[Action]:
             if isinstance(received.call, Extend):
-                began_at.append(clock())
-                if clock() - began_at[0] < outage:
+                sent_at.append(clock())
+                if clock() - sent_at[0] < outage:
                     return NoLeader("away")
             return real(received)
 
         now.cluster["n1"].fallback = away
         await until(lambda: real.extended)
-        assert clock() - began_at[0] < outage + lease / 6
+        assert clock() - sent_at[0] < outage + lease / 6
         now.worker.abandon()
 
     scene(body, for_ever, payloads(1), lease=lease)
 
 
-def test_a_worker_whose_requests_are_refused_ends_with_the_reason() -> None:
+def test_worker_whose_requests_are_rejected_raises_the_error() -> None:
     async def body(now: Scene) -> None:
         with pytest.raises(InvalidRequest, match="no such queue name"):
             await now.running
@@ -535,7 +549,7 @@ def test_names_are_unique_even_within_a_process() -> None:
 
 
 @pytest.mark.parametrize("concurrency", [0, -1, limits.SETTLEMENTS_PER_CALL_MAX + 1])
-def test_an_impossible_concurrency_is_refused(concurrency: int) -> None:
+def test_invalid_concurrency_is_rejected(concurrency: int) -> None:
     async def main() -> None:
         with pytest.raises(InvalidRequest, match="concurrency"):
             Worker(AsyncClient("127.0.0.1:1"), "q", echo, concurrency=concurrency)

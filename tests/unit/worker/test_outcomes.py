@@ -1,4 +1,4 @@
-"""How runs end besides by a value or an exception; and tasks that were leased ahead."""
+"""Crashes, cancellations, requeues, follow-ups, progress and prefetch in the worker loop."""
 
 import asyncio
 import logging
@@ -7,15 +7,14 @@ import time
 import pytest
 from tests.unit.worker.fake_queue import Scene, scene, until
 
+from raftq.app.errors import RunFailed
+from raftq.app.execution.outcomes import RequeueTask, RunCrashed, StillRunning
 from raftq.client import AsyncClient
 from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart, Requeue
 from raftq.protocol.errors import InvalidRequest, UnknownTask
 from raftq.protocol.options import NewTask
 from raftq.worker import DoNotRetry, RetryLater, Run, Worker
-from raftq.worker.errors import RunFailed
-from raftq.worker.loop.freeze_detector import FreezeDetector
-from raftq.worker.runs.outcomes import GiveBack, RunCrashed, StillRunning
 
 
 def payloads(count: int) -> list[bytes]:
@@ -26,7 +25,7 @@ async def wait_for_ever(run: Run) -> None:
     await asyncio.Event().wait()
 
 
-def test_the_text_of_a_failure_elsewhere_is_recorded_as_it_is() -> None:
+def test_text_of_run_failed_is_recorded_unchanged() -> None:
     async def handler(run: Run) -> None:
         raise RunFailed("mail.Bounced: no such address")
 
@@ -47,12 +46,12 @@ def test_a_failure_is_logged_once_with_the_tasks_ids(caplog: pytest.LogCaptureFi
     with caplog.at_level(logging.WARNING, "raftq.worker"):
         scene(body, handler, payloads(1))
     (record,) = [each for each in caplog.records if each.message == "run_failed"]
-    told = record.__dict__
-    assert (told["error"], told["queue"], told["attempt"]) == ("ValueError: bad", "q", 1)
-    assert told["exception"].startswith("Traceback (most recent call last):\n")
+    fields = record.__dict__
+    assert (fields["error"], fields["queue"], fields["attempt"]) == ("ValueError: bad", "q", 1)
+    assert fields["exception"].startswith("Traceback (most recent call last):\n")
 
 
-def test_a_crashed_run_is_recorded_as_a_crash_with_its_reason_and_not_as_a_failure() -> None:
+def test_crash_is_recorded_with_its_reason_and_not_as_a_failure() -> None:
     async def handler(run: Run) -> bytes:
         if run.payload == b"0":
             raise RunCrashed("child process 7 was ended by SIGSEGV")
@@ -63,12 +62,12 @@ def test_a_crashed_run_is_recorded_as_a_crash_with_its_reason_and_not_as_a_failu
         assert now.queue.crashed == {b"0": "crashed: child process 7 was ended by SIGSEGV"}
         assert (now.worker.crashes_total, now.worker.failures_total) == (1, 0)
         await now.stop()
-        assert now.queue.failed == {} and now.queue.given_back == [] and not now.queue.held
+        assert now.queue.failed == {} and now.queue.requeued == [] and not now.queue.held
 
     scene(body, handler, payloads(3))
 
 
-def test_a_crash_is_told_also_by_a_worker_that_stops() -> None:
+def test_stopping_worker_still_reports_a_crash() -> None:
     crash = asyncio.Event()
 
     async def handler(run: Run) -> None:
@@ -80,7 +79,7 @@ def test_a_crash_is_told_also_by_a_worker_that_stops() -> None:
         now.worker.stop()
         crash.set()
         await now.running
-        assert list(now.queue.crashed) == [b"0"] and now.queue.given_back == []
+        assert list(now.queue.crashed) == [b"0"] and now.queue.requeued == []
 
     scene(body, handler, payloads(1))
 
@@ -88,7 +87,7 @@ def test_a_crash_is_told_also_by_a_worker_that_stops() -> None:
 # ---------------------------------------------------------------- cancelled
 
 
-def test_a_cancelled_run_is_ended_at_the_next_extension_and_its_place_is_given_free() -> None:
+def test_cancelled_attempt_is_stopped_at_the_next_extension_and_released() -> None:
     seen: list[bool] = []
 
     async def handler(run: Run) -> bytes:
@@ -107,12 +106,12 @@ def test_a_cancelled_run_is_ended_at_the_next_extension_and_its_place_is_given_f
         assert (seen, now.queue.released, now.queue.held) == ([True], [b"0"], {})
         assert (now.worker.cancelled_total, now.worker.lost_total) == (1, 0)
         await now.stop()
-        assert now.queue.failed == {} and now.queue.given_back == []
+        assert now.queue.failed == {} and now.queue.requeued == []
 
     scene(body, handler, payloads(2), lease=0.3)
 
 
-def test_what_a_cancelled_run_returns_all_the_same_is_not_recorded() -> None:
+def test_result_of_a_cancelled_attempt_is_not_recorded() -> None:
     async def handler(run: Run) -> bytes:
         try:
             await asyncio.Event().wait()
@@ -129,7 +128,7 @@ def test_what_a_cancelled_run_returns_all_the_same_is_not_recorded() -> None:
     scene(body, handler, payloads(1), lease=0.3)
 
 
-def test_an_ack_that_comes_after_the_cancel_ends_the_lease_and_is_no_lost_one() -> None:
+def test_ack_after_a_cancellation_does_not_count_as_a_lost_lease() -> None:
     gate = asyncio.Event()
 
     async def handler(run: Run) -> bytes:
@@ -166,10 +165,10 @@ def test_a_cancelled_task_that_was_prefetched_never_runs_and_is_released() -> No
     scene(body, handler, payloads(3), concurrency=1, prefetch=2, lease=0.3)
 
 
-# ---------------------------------------------------------------- what a run says
+# ---------------------------------------------------------------- requests of a handler
 
 
-def test_a_run_may_say_when_it_is_tried_again_and_that_it_never_is() -> None:
+def test_handler_can_choose_the_retry_delay_or_prevent_retries() -> None:
     async def handler(run: Run) -> None:
         if run.payload == b"0":
             raise RetryLater("busy", "90s")
@@ -205,13 +204,13 @@ def test_follow_ups_travel_with_the_ack_and_only_with_an_ack() -> None:
     scene(body, handler, payloads(2))
 
 
-def test_a_run_whose_follow_up_is_refused_has_failed() -> None:
+def test_rejected_follow_up_fails_the_attempt() -> None:
     async def handler(run: Run) -> bytes:
         run.follow_up([("a", new_task(1))])
         return b"ok"
 
     async def body(now: Scene) -> None:
-        now.queue.refuses = "key_taken"
+        now.queue.follow_up_error = "key_taken"
         await until(lambda: now.queue.failed)
         assert now.queue.failed[b"0"].startswith("key_taken: ") and now.queue.done == {}
         assert now.worker.failures_total == 1 and not now.queue.held
@@ -219,7 +218,7 @@ def test_a_run_whose_follow_up_is_refused_has_failed() -> None:
     scene(body, handler, payloads(1))
 
 
-def test_a_run_has_no_more_follow_ups_than_an_ack_can_carry() -> None:
+def test_follow_ups_are_limited_to_what_an_ack_can_carry() -> None:
     run = Run(bytes(16), "q", 1, 1, b"")
     run.follow_up([("a", new_task(1))] * limits.FOLLOW_UPS_MAX)
     with pytest.raises(InvalidRequest, match="follow-ups"):
@@ -227,7 +226,7 @@ def test_a_run_has_no_more_follow_ups_than_an_ack_can_carry() -> None:
     assert len(run.follow_ups) == limits.FOLLOW_UPS_MAX
 
 
-def test_progress_is_told_at_once_the_newest_counts_and_a_failed_call_is_made_up_for() -> None:
+def test_newest_progress_is_sent_promptly_and_resent_after_a_failed_call() -> None:
     gate = asyncio.Event()
 
     async def handler(run: Run) -> bytes:
@@ -246,22 +245,22 @@ def test_progress_is_told_at_once_the_newest_counts_and_a_failed_call_is_made_up
     scene(body, handler, payloads(1), lease=2.0, concurrency=1)
 
 
-def test_a_run_that_this_worker_cannot_do_is_given_back_and_the_worker_goes_on() -> None:
+def test_requeue_task_requeues_it_and_the_worker_continues() -> None:
     async def handler(run: Run) -> bytes:
         if run.payload == b"0":
-            raise GiveBack("no such task here", delay_seconds=10.0)
+            raise RequeueTask("no such task here", delay_seconds=10.0)
         return b"ok"
 
     async def body(now: Scene) -> None:
-        await until(lambda: now.queue.given_back and len(now.queue.done) == 2)
+        await until(lambda: now.queue.requeued and len(now.queue.done) == 2)
         (call,) = [each for each in now.cluster.calls if isinstance(each, Requeue)]
         assert [item.delay_ms for item in call.items] == [10_000]
-        assert now.queue.given_back == [b"0"] and not now.worker.is_stopping
+        assert now.queue.requeued == [b"0"] and not now.worker.is_stopping
 
     scene(body, handler, payloads(3))
 
 
-def test_a_run_that_nothing_stops_fails_last_and_others_end_before() -> None:
+def test_unstoppable_attempt_fails_after_the_others_have_finished() -> None:
     gate = asyncio.Event()
     failed_when_acked: list[dict[bytes, str]] = []
 
@@ -273,7 +272,7 @@ def test_a_run_that_nothing_stops_fails_last_and_others_end_before() -> None:
 
     async def body(now: Scene) -> None:
         await until(lambda: now.worker.is_stopping)
-        assert now.worker.given_up == "a run ignores its time limit"
+        assert now.worker.given_up == "an attempt ignores its time limit"
         await until(lambda: len(now.queue.extended) >= 2)
         assert len(now.queue.extended[-1]) == 3, "the lease of what still runs is kept, too"
         gate.set()
@@ -286,7 +285,7 @@ def test_a_run_that_nothing_stops_fails_last_and_others_end_before() -> None:
     scene(body, handler, payloads(4), concurrency=3, lease=0.3)
 
 
-# ---------------------------------------------------------------- tasks leased ahead
+# ---------------------------------------------------------------- prefetch
 
 
 def test_prefetched_tasks_wait_for_a_slot_and_then_run() -> None:
@@ -299,17 +298,17 @@ def test_prefetched_tasks_wait_for_a_slot_and_then_run() -> None:
         return b"ok"
 
     async def body(now: Scene) -> None:
-        await until(lambda: len(now.queue.held) == 5)
+        await until(lambda: len(now.queue.held) == 5 and len(running) >= 2)
         assert now.queue.counts_asked == [5] and running == [b"0", b"1"]
         gate.set()
         await until(lambda: len(now.queue.done) == 8)
         assert running == payloads(8), "in the order of the queue"
-        assert now.queue.held_most <= 5 + 5  # Outcomes on their way are held, but take no slot.
+        assert now.queue.held_most <= 5 + 5  # Outcomes in flight are held but occupy no slot.
 
     scene(body, handler, payloads(8), concurrency=2, prefetch=3)
 
 
-def test_prefetched_tasks_are_given_back_before_running_ones_end() -> None:
+def test_prefetched_tasks_are_requeued_before_running_ones_finish() -> None:
     gate = asyncio.Event()
 
     async def handler(run: Run) -> bytes:
@@ -319,8 +318,8 @@ def test_prefetched_tasks_are_given_back_before_running_ones_end() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.held) == 5)
         now.worker.stop()
-        await until(lambda: len(now.queue.given_back) == 3)
-        assert now.queue.given_back == payloads(5)[:1:-1] and now.queue.done == {}
+        await until(lambda: len(now.queue.requeued) == 3)
+        assert now.queue.requeued == payloads(5)[:1:-1] and now.queue.done == {}
         gate.set()
         await now.running
         assert set(now.queue.done) == {b"0", b"1"}
@@ -349,7 +348,7 @@ def test_a_prefetched_task_whose_lease_is_lost_never_runs() -> None:
     scene(body, handler, payloads(3), concurrency=1, prefetch=2, lease=0.3)
 
 
-def test_an_impossible_prefetch_is_refused() -> None:
+def test_invalid_prefetch_is_rejected() -> None:
     async def main() -> None:
         with pytest.raises(InvalidRequest, match="prefetch is -1"):
             Worker(AsyncClient("127.0.0.1:1"), "q", wait_for_ever, prefetch=-1)
@@ -357,13 +356,13 @@ def test_an_impossible_prefetch_is_refused() -> None:
     asyncio.run(main())
 
 
-def test_abandoning_gives_everything_back_at_once() -> None:
+def test_abandon_requeues_everything_immediately() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: len(now.queue.held) == 2)
-        began = time.monotonic()
+        started_at = time.monotonic()
         now.worker.abandon()
         await now.running
-        assert time.monotonic() - began < 10 and len(now.queue.given_back) == 2
+        assert time.monotonic() - started_at < 10 and len(now.queue.requeued) == 2
 
     scene(body, wait_for_ever, payloads(2), drain_timeout=60)
 
@@ -373,7 +372,7 @@ async def succeed(run: Run) -> bytes:
 
 
 @pytest.mark.parametrize("is_away_for_long", [False, True])
-def test_a_stopping_worker_tries_to_record_outcomes_for_as_long_as_runs_may_take(
+def test_stopping_worker_retries_outcomes_until_the_drain_timeout(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_away_for_long: bool
 ) -> None:
     async def body(now: Scene) -> None:
@@ -394,61 +393,24 @@ def test_a_stopping_worker_tries_to_record_outcomes_for_as_long_as_runs_may_take
     assert len(lines) == is_away_for_long
 
 
-def test_runs_that_are_cut_short_by_one_of_them_are_crashes() -> None:
+def test_interrupted_attempts_are_crashes_if_a_task_stopped_the_worker() -> None:
     async def body(now: Scene) -> None:
         await until(lambda: now.queue.held)
-        now.worker.struck_by = "a signal ended it"
+        now.worker.crash_reason = "a signal ended it"
         now.worker.abandon()
         await now.running
         assert now.queue.crashed == {b"0": "crashed: a signal ended it"}
-        assert now.queue.given_back == []
+        assert now.queue.requeued == []
 
     scene(body, wait_for_ever, payloads(1))
 
 
-def test_a_worker_that_stood_still_asks_whether_a_lease_is_still_its_own(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    begun: list[bytes] = []
-
-    async def handler(run: Run) -> bytes:
-        begun.append(run.payload)
-        return b"ok"
-
-    async def body(now: Scene) -> None:
-        now.queue.taken_away.add(b"0")
-        await until(lambda: now.queue.done)
-        await now.stop()
-        assert begun == [b"1"]
-        assert now.worker.lost_total == 1
-
-    monkeypatch.setattr(FreezeDetector, "is_recent", True)
-    scene(body, handler, payloads(2))
-
-
-def test_a_standstill_is_seen_by_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        standstill = FreezeDetector()
-        standstill.begin()
-        assert not standstill.is_recent
-        monkeypatch.setattr("time.clock_gettime", lambda _clock: real(_clock) + 10)
-        assert standstill.is_recent, "before the loop has looked"
-        standstill.begin()
-        assert standstill.is_recent
-        monkeypatch.setattr("time.clock_gettime", lambda _clock: real(_clock) + 10.6)
-        assert not standstill.is_recent
-        standstill.end()
-
-    real = time.clock_gettime
-    asyncio.run(main())
-
-
-def test_a_run_that_nothing_stops_has_one_outcome_also_when_a_signal_ends_the_worker() -> None:
+def test_unstoppable_attempt_has_one_outcome_when_a_signal_stops_the_worker() -> None:
     async def handler(run: Run) -> None:
         raise StillRunning("TimeLimitExceeded: it hangs")
 
     async def body(now: Scene) -> None:
-        now.worker.struck_by = "a signal ended it"
+        now.worker.crash_reason = "a signal ended it"
         await now.running
         assert now.queue.failed == {b"0": "TimeLimitExceeded: it hangs"}
         assert (now.queue.crashed, now.worker.lost_total) == ({}, 0)

@@ -1,4 +1,4 @@
-"""One run of a function: its context, its hooks, its result."""
+"""The call of a task's function, with its context, hooks and result."""
 
 import asyncio
 import functools
@@ -14,10 +14,10 @@ import pytest
 from tests.support.asyncs import asynchronous
 from tests.support.run_control import Control
 
+from raftq.app.errors import NotRunning, UnstorableResult
+from raftq.app.execution.perform import aperform, perform
+from raftq.app.tasks.task import Task
 from raftq.worker import App, Context, Hook, current
-from raftq.worker.errors import NotRunning, UnstorableResult
-from raftq.worker.runs.perform import aperform, perform
-from raftq.worker.tasks.task import Task
 
 
 def context(task: Task[..., Any], control: Control | None = None) -> Context:
@@ -25,7 +25,7 @@ def context(task: Task[..., Any], control: Control | None = None) -> Context:
 
 
 class Later:
-    """Can be awaited, and is no coroutine."""
+    """An awaitable that is not a coroutine."""
 
     def __await__(self) -> Generator[None]:
         yield
@@ -68,7 +68,7 @@ async def test_an_async_def_runs_and_its_result_becomes_bytes() -> None:
     assert double.decode_result(await aperform_call(double, 21)) == 42
 
 
-def test_a_run_knows_itself_and_afterwards_nobody_does() -> None:
+def test_context_is_current_only_during_the_attempt() -> None:
     seen: list[Context] = []
 
     @App().task
@@ -85,12 +85,12 @@ def test_a_run_knows_itself_and_afterwards_nobody_does() -> None:
     expected.extend("1m")
     control.is_lost = True
     assert (expected.deadline, expected.is_lost) == (60.0, True)
-    with pytest.raises(NotRunning, match=r"no task runs here"):
+    with pytest.raises(NotRunning, match=r"no task is running"):
         current()
 
 
 @asynchronous
-async def test_runs_at_the_same_time_know_each_their_own() -> None:
+async def test_concurrent_attempts_have_separate_contexts() -> None:
     seen: list[tuple[int, bool]] = []
 
     @App().task
@@ -103,7 +103,7 @@ async def test_runs_at_the_same_time_know_each_their_own() -> None:
     assert sorted(seen) == [(0, True), (1, True), (2, True)]
 
 
-def test_log_records_of_a_run_carry_its_ids(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_records_of_an_attempt_carry_its_ids(caplog: pytest.LogCaptureFixture) -> None:
     @App().task
     def work() -> None:
         current().logger.warning("slow", extra={"size": 3})
@@ -127,7 +127,7 @@ def test_a_coroutine_that_a_def_returns_is_awaited() -> None:
     assert work.decode_result(perform_call(work)) == "work"
 
 
-def test_a_def_that_returns_another_awaitable_is_a_mistake_and_says_so() -> None:
+def test_def_that_returns_another_awaitable_fails_with_advice() -> None:
     @App().task
     def work() -> Any:
         return Later()
@@ -136,7 +136,7 @@ def test_a_def_that_returns_another_awaitable_is_a_mistake_and_says_so() -> None
         perform_call(work)
 
 
-def test_a_result_that_cannot_be_stored_fails_the_run() -> None:
+def test_unstorable_result_fails_the_attempt() -> None:
     @App().task
     def work() -> Any:
         return threading.Lock()
@@ -146,7 +146,7 @@ def test_a_result_that_cannot_be_stored_fails_the_run() -> None:
 
 
 class Around(Hook):
-    """Notes when runs begin and end, and swallows what it can."""
+    """Records when attempts start and finish, and tries to swallow their errors."""
 
     def __init__(self, name: str, notes: list[str]) -> None:
         self.name = name
@@ -193,14 +193,14 @@ async def test_no_hook_can_turn_a_failure_into_a_success() -> None:
     assert notes.count("a leaves") == 2
 
 
-def test_a_hook_that_raises_fails_the_run_before_it_begins() -> None:
-    class Refusing(Hook):
+def test_hook_that_raises_fails_the_attempt_before_it_starts() -> None:
+    class Rejecting(Hook):
         def running(self, context: Context) -> AbstractContextManager[object]:
             raise PermissionError(context.name)
 
     ran: list[float] = []
 
-    @App(hooks=[Refusing()]).task
+    @App(hooks=[Rejecting()]).task
     def work() -> None:
         ran.append(time.monotonic())
 

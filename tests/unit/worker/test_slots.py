@@ -1,4 +1,4 @@
-"""Slots and the queues that share them: no limit is passed, and nobody is shut out."""
+"""Queues share a worker's slots without exceeding a limit or starving each other."""
 
 import pytest
 from hypothesis import given
@@ -9,7 +9,7 @@ from raftq.worker.loop.slots import Share, Slots
 
 
 def granted(slots: Slots, share: Share, count: int) -> None:
-    """Ask, and be granted so many."""
+    """Make a request that is granted `count` tasks."""
     assert slots.take(share) >= count
     slots.answered(share, count)
 
@@ -28,11 +28,11 @@ def test_what_was_not_granted_can_be_asked_for_again() -> None:
     assert slots.take(share) == 2
     slots.answered(share, 2)
     assert slots.take(share) == 0
-    slots.ended("a")
+    slots.release("a")
     assert share.wake.is_set() and slots.take(share) == 1
 
 
-def test_a_call_that_failed_keeps_its_slots_for_the_repetition() -> None:
+def test_failed_request_keeps_its_slots_for_the_retry() -> None:
     slots = Slots(5, ["a"], {})
     (share,) = slots.shares
     assert slots.take(share) == 5
@@ -78,7 +78,7 @@ def test_a_queue_at_its_limit_keeps_no_slot_from_others() -> None:
         (2, ["a"], {"a": 0}, "the limit of queue 'a' is 0"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(
+def test_invalid_settings_are_rejected(
     concurrency: int, queues: list[str], queue_limits: dict[str, int], text: str
 ) -> None:
     with pytest.raises(InvalidRequest, match=text):
@@ -87,7 +87,7 @@ def test_settings_that_cannot_work_are_refused(
 
 @given(st.data())
 def test_limits_hold_and_a_free_slot_is_always_asked_for(data: st.DataObject) -> None:
-    """Whatever comes, in whatever order: calls, answers and ends."""
+    """This holds for any order of requests, responses and releases."""
     queue_limits = data.draw(
         st.dictionaries(st.sampled_from("abc"), st.integers(1, 4), max_size=3), "limits"
     )
@@ -104,7 +104,7 @@ def test_limits_hold_and_a_free_slot_is_always_asked_for(data: st.DataObject) ->
                 slots.answered(share, count)
             case "end" if running[queue]:
                 running[queue] -= 1
-                slots.ended(queue)
+                slots.release(queue)
             case _:
                 slots.take(share)
         assert sum(each.used for each in slots.shares) <= concurrency
@@ -117,4 +117,4 @@ def test_limits_hold_and_a_free_slot_is_always_asked_for(data: st.DataObject) ->
         slots.take(share)
     idle = [each for each in slots.shares if not each.asked and each.used < each.limit]
     free = concurrency - sum(each.used for each in slots.shares)
-    assert not (idle and free), "a slot is free, a queue has room, and nobody asks"
+    assert not (idle and free), "a free slot is not requested although a queue is below its limit"

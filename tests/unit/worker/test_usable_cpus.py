@@ -1,12 +1,11 @@
-"""The CPUs that a process may use, as Linux says it in the files of control groups."""
+"""The number of usable CPUs follows from the affinity and the cgroup files."""
 
 import os
 from pathlib import Path
 
 import pytest
 
-from raftq.worker.loop.cpus import usable_cpus
-from raftq.worker.loop.settings import Settings
+from raftq.worker.loop.settings import WorkerSettings, usable_cpus
 
 GROUP_V2 = "0::/kubepods/pod1/c1\n"
 GROUP_V1 = "5:cpu,cpuacct:/docker/c1\n3:memory:/docker/c1\n"
@@ -14,18 +13,18 @@ GROUP_V1 = "5:cpu,cpuacct:/docker/c1\n3:memory:/docker/c1\n"
 
 @pytest.fixture(autouse=True)
 def many_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A machine with 64 CPUs, whatever this one has."""
+    """Simulate a host with 64 CPUs."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)), raising=False)
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
 
 
-def system(folder: Path, group: str, **files: str) -> Path:
-    """Write what a process reads of itself; files by their path under `sys/fs/cgroup`."""
+def system(directory: Path, group: str, **files: str) -> Path:
+    """Write a fake system directory. The keys of `files` are paths under `sys/fs/cgroup`."""
     for name, text in {"proc/self/cgroup": group, **files}.items():
-        path = folder / (name if name.startswith("proc") else f"sys/fs/cgroup/{name}")
+        path = directory / (name if name.startswith("proc") else f"sys/fs/cgroup/{name}")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    return folder
+    return directory
 
 
 @pytest.mark.parametrize(
@@ -44,15 +43,13 @@ def system(folder: Path, group: str, **files: str) -> Path:
                     "cpu/docker/c1/cpu.cfs_period_us": "100000\n"}, 3),
     ],
 )  # fmt: skip
-def test_the_quota_of_a_control_group_counts(
+def test_cgroup_quota_limits_the_cpus(
     tmp_path: Path, group: str, files: dict[str, str], cpus: int
 ) -> None:
     assert usable_cpus(system(tmp_path, group, **files)) == cpus
 
 
-def test_without_control_groups_the_cpus_that_the_process_may_run_on_count(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_affinity_applies_without_cgroups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {3, 5, 7}, raising=False)
     assert usable_cpus(tmp_path) == 3
     monkeypatch.delattr(os, "sched_getaffinity")  # As on macOS.
@@ -63,5 +60,5 @@ def test_a_worker_starts_as_many_children_as_it_may_use_cpus(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0}, raising=False)
-    assert Settings(target="a:app").children_max == 1
-    assert Settings(target="a:app", children=3).children_max == 3
+    assert WorkerSettings(target="a:app").children_max == 1
+    assert WorkerSettings(target="a:app", children=3).children_max == 3

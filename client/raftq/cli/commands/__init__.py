@@ -1,7 +1,4 @@
-"""The commands of `raftq`, each in the module of its name.
-
-Only the module of the command that was asked for is imported.
-"""
+"""The table of `raftq` commands. Only the module of the requested command is imported."""
 
 import os
 import sys
@@ -11,74 +8,83 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftq.cli import output, usage
+from raftq.cli import help_format, output, usage
+from raftq.cli.typer_compat import CommandLineError
 
 _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Commands": {
         "dev": ("commands.dev:dev", "Start a cluster on this machine."),
         "worker": ("commands.worker:worker", "Run the tasks of an App."),
-        "call": ("commands.call:app", "Enqueue or schedule a call of an App's task."),
-        "enqueue": ("commands.enqueue:enqueue", "Enqueue a payload of your own."),
-        "status": ("commands.task:show", "Show a task, with its result or error."),
+        "call": ("commands.call:call", "Enqueue or schedule a call of an App's task."),
+        "enqueue": ("commands.enqueue:enqueue", "Enqueue a raw payload."),
+        "status": ("commands.task_show:show", "Show a task, with its result or error."),
     },
-    "See what happens, and step in": {
-        "doctor": ("commands.doctor:doctor", "Say what is wrong, and what mends it."),
+    "Monitor and manage": {
+        "doctor": ("commands.doctor:doctor", "Find problems and suggest fixes."),
         "top": ("top.command:top", "Watch nodes and queues."),
+        "search": ("commands.search:search", "Search finished and unfinished tasks."),
+        "stats": ("commands.statistics:stats", "Show failures and run times by task name."),
+        "errors": ("commands.statistics:errors", "Show the most frequent errors."),
         "task": ("commands.task:app", "List, show, retry and cancel tasks."),
-        "queue": ("commands.queue:app", "List, pause, set and empty queues."),
-        "worker list": ("commands.worker_list:worker_list", "List workers and what they run."),
-        "events": ("commands.events:app", "Follow what becomes of tasks."),
-        "schedule": ("commands.schedule:app", "Enqueue tasks again and again."),
+        "workflow": ("commands.workflow:app", "List and show workflows."),
+        "queue": ("commands.queue:app", "List, configure, pause and purge queues."),
+        "worker list": (
+            "commands.worker_list:worker_list",
+            "List workers and their running tasks.",
+        ),
+        "events": ("commands.events:app", "Stream task events."),
+        "schedule": ("commands.schedule:app", "Manage periodic tasks."),
         "topic": ("commands.topic:app", "Publish, and bind queues to topics."),
-        "limit": ("commands.limit:app", "Limit the tasks of a key."),
-        "quota": ("commands.quota:app", "Limit what the cluster takes in."),
+        "limit": ("commands.limit:app", "Manage the limits of a limit key."),
+        "quota": ("commands.quota:app", "Manage the cluster-wide quota."),
     },
     "Run a cluster": {
         "cluster": ("commands.cluster:app", "Show, add and remove nodes."),
-        "node": ("commands.node:app", "Ask whether a node is ready."),
-        "config": ("commands.config:app", "Show which cluster commands go to."),
-        "certs": ("commands.certs:app", "Make certificates for nodes."),
-        "token": ("commands.token:app", "Make tokens for clients."),
+        "group": ("commands.group:app", "Add capacity with more Raft groups."),
+        "node": ("commands.node:app", "Check whether a node is ready."),
+        "config": ("commands.config:app", "Show the connection settings."),
+        "certs": ("commands.certs:app", "Create TLS certificates for nodes."),
+        "token": ("commands.token:app", "Create API tokens for clients."),
         "backup": ("commands.backup:app", "Take and verify backups."),
-        "restore": ("commands.restore:restore", "Make a new cluster of a backup."),
-        "recover": ("commands.restore:recover", "Make a backup of a surviving node."),
-        "inspect": ("commands.inspect:inspect", "Look into a data folder or a backup."),
-        "bench": ("bench.command:bench", "Measure this machine."),
+        "restore": ("commands.restore:restore", "Restore a backup into a new cluster."),
+        "recover": ("commands.restore:recover", "Create a backup from a surviving node."),
+        "inspect": ("commands.inspect:inspect", "Inspect a data directory or a backup."),
+        "bench": ("commands.bench:bench", "Measure this machine."),
     },
-    "Be a worker, from a script": {
-        "lease": ("commands.lease:lease", "Take tasks."),
-        "extend": ("commands.lease:extend", "Prolong a lease."),
+    "Process tasks from a script": {
+        "lease": ("commands.lease:lease", "Lease tasks."),
+        "extend": ("commands.lease:extend", "Extend a lease."),
         "ack": ("commands.lease:ack", "Record a task as done."),
-        "fail": ("commands.lease:fail", "Record a failed run."),
-        "requeue": ("commands.lease:requeue", "Give a task back."),
+        "fail": ("commands.lease:fail", "Record a failed attempt."),
+        "requeue": ("commands.lease:requeue", "Return a leased task to its queue."),
     },
-    "For work on raftq itself": {
-        "sim": ("commands.selftest:sim", "Simulate disasters in virtual time."),
-        "chaos": ("commands.selftest:chaos", "Hurt a cluster of real processes."),
+    "Test raftq itself": {
+        "sim": ("commands.selftest:sim", "Simulate faults in virtual time."),
+        "chaos": ("commands.selftest:chaos", "Inject faults into real processes."),
     },
 }
-"""Heading of the help → command → its module and function or group, and its line in the help."""
+"""Help panel → command name → (module and attribute, one-line summary)."""
 _COMMANDS: Final = {name: place for each in _GROUPS.values() for name, (place, _) in each.items()}
 
 
 def build(only: str | None = None) -> typer.Typer:
-    """Return the command line; with `only`, the part of it that this command needs."""
+    """Build the Typer application with all commands, or with just the command `only`."""
     app = _without_commands()
     for name, place in _COMMANDS.items():
         if only is None or name == only:
             module, _, attribute = place.partition(":")
             command: Any = getattr(import_module(f"raftq.cli.{module}"), attribute)
             if isinstance(command, typer.Typer):
-                # Without a name, the one command of a Typer becomes one of ours.
-                is_group = command.registered_callback or len(command.registered_commands) > 1
-                app.add_typer(command, name=name if is_group else None)
+                app.add_typer(command, name=name)
             else:
-                app.command(name)(command)
+                # `raftq call` passes unknown options on to the task.
+                settings = {"ignore_unknown_options": True} if name == "call" else None
+                app.command(name, context_settings=settings)(command)
     return app
 
 
 def _overview() -> typer.Typer:
-    """Return the commands by name alone, for the help and for suggestions; none is imported."""
+    """Build placeholder commands for the top-level help and suggestions, without importing any."""
     app = _without_commands()
     for heading, commands in _GROUPS.items():
         for name, (_, summary) in commands.items():
@@ -101,7 +107,6 @@ def _without_commands() -> typer.Typer:
 
 
 def print_version(wanted: bool) -> None:
-    """Print the version and end, if that is wanted."""
     if wanted:
         from importlib.metadata import version
 
@@ -115,31 +120,34 @@ def _root(
         typer.Option("--version", callback=print_version, is_eager=True, help="Print the version."),
     ] = False,
 ) -> None:
-    """A task queue that survives its own servers."""
+    """A fault-tolerant task queue, replicated with Raft."""
 
 
 def run(arguments: Sequence[str]) -> None:
-    """Run the command line with these arguments; ends the process."""
+    """Run the command line with these arguments and exit."""
     usage.ARGUMENTS.set(arguments)
     if list(arguments[:2]) == ["worker", "list"]:
-        arguments = ["worker list", *arguments[2:]]  # Any other word there names an App.
+        arguments = ["worker list", *arguments[2:]]  # Any other second word names an App.
     first = usage.spelling(next((each for each in arguments if each != "--"), ""))
     if first in _COMMANDS:
         app = build(first)
     else:
         app = build() if "_RAFTQ_COMPLETE" in os.environ else _overview()
-    try:
-        sys.exit(app(list(arguments), prog_name="raftq", standalone_mode=False))
-    except OSError as error:
-        from raftq.protocol.system_errors import explained
 
-        output.say(f"raftq: {explained(error)}")
+    command = typer.main.get_command(app)
+    help_format.install(command)
+    try:
+        sys.exit(command(list(arguments), prog_name="raftq", standalone_mode=False))
+    except OSError as error:
+        from raftq.common.system_errors import explained
+
+        output.notify(f"raftq: {explained(error)}")
         sys.exit(output.EXIT_FAILED)
     except typer.Abort:
-        output.say("nothing was done")
+        output.notify("nothing was done")
         sys.exit(output.EXIT_FAILED)
-    except typer.TyperException as error:
+    except CommandLineError as error:
         sentence, advice = usage.explain(error)
-        if sentence:  # A group without a command has printed its help instead.
-            output.say(f"raftq: {sentence}\n  {advice}")
+        if sentence:  # A group without a subcommand has already printed its help.
+            output.notify(f"raftq: {sentence}\n  {advice}")
         sys.exit(error.exit_code)

@@ -1,17 +1,23 @@
-"""`raftq backup`: a file with everything that a live cluster knows, and its check."""
+"""`raftq backup`: take and verify backups."""
 
 import subprocess
 import sys
+import time
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final, cast
 
 import typer
 from typer.core import TyperGroup
 
 from raftq.cli import output
-from raftq.cli.options import Addresses, AsJson, connected
+from raftq.cli.options import Addresses, AsJson, Group, connected
 from raftq.client import Consistency
 from raftq.client.arguments.times import seconds
+
+_WITHOUT_HISTORY: Final = (
+    "not included: without --history, a restore loses the records of finished tasks, evicted "
+    "outcomes, and the results of Celery and Dramatiq that moved to disk"
+)
 
 
 class _TakeByDefault(TyperGroup):
@@ -23,67 +29,123 @@ class _TakeByDefault(TyperGroup):
         return super().parse_args(ctx, args)
 
 
-app = typer.Typer(help="Backups of a live cluster.", no_args_is_help=True, cls=_TakeByDefault)
-
-
-@app.callback()
-def backup() -> None:
-    """Backups of a live cluster."""
+app = typer.Typer(
+    help="Take and verify backups of a running cluster.", no_args_is_help=True, cls=_TakeByDefault
+)
 
 
 @app.command()
 def take(
-    file: Annotated[Path, typer.Argument(help="Where the backup goes.")],
+    file: Annotated[Path, typer.Argument(help="The file to write.")],
     http: Annotated[
         str,
         typer.Option(
             show_default=False,
-            help="The HTTP address of the node to ask; default: the nodes are asked who there is, "
-            "and a follower is chosen.",
+            help="The HTTP address of the node to back up. By default a follower is chosen.",
         ),
     ] = "",
     consistency: Annotated[
         Consistency,
-        typer.Option(help="stale asks one node only, and works without a majority."),
+        typer.Option(help="With stale, one node answers alone, which works without a quorum."),
     ] = Consistency.LINEARIZABLE,
-    overwrite: Annotated[bool, typer.Option(help="Replace a file of that name.")] = False,
+    overwrite: Annotated[bool, typer.Option(help="Replace the file if it exists.")] = False,
+    history: Annotated[
+        bool, typer.Option("--history", help="Also save the history of tasks, as FILE.history.")
+    ] = False,
     address: Addresses = "",
     timeout: Annotated[
-        str, typer.Option(help="How long all of it may take, with every repetition.")
+        str, typer.Option(help="The time limit for the backup of a group, including retries.")
     ] = "10m",
     as_json: AsJson = False,
+    group: Group = None,
 ) -> None:
-    """Save the cluster's state at one log index to a file, verified; `raftq backup FILE` for short.
+    """Save a verified backup of the cluster to a file. `raftq backup FILE` is a shortcut.
 
-    It holds every write that was acknowledged before the command began. The file gets its name
-    only when it is whole and on the disk.
+    The backup contains every write that was acknowledged before the command started. The file gets
+    its final name only when it is complete and synced to disk.
+
+    Some data is only in the history, and is lost without --history: the records of finished tasks,
+    outcomes that were evicted from memory, and results of Celery and Dramatiq that moved to disk.
+
+    Each extra Raft group N is saved as FILE.groupN. If one fails, the others are still saved.
     """
+
+    def save(file: Path, number: int | None) -> dict[str, object]:
+        summary = _save(file, number, http, consistency, overwrite, history, address, timeout)
+        if not as_json:
+            output.print_fields(summary if history else summary | {"history": _WITHOUT_HISTORY})
+        return summary
+
+    summary, status = save(file, group), 0
+    extra = cast("list[int]", summary.get("extra_groups", [])) if group is None else []
+    saved: list[dict[str, object]] = []
+    for number in extra:
+        target = file.with_name(f"{file.name}.group{number}")
+        try:
+            if http:
+                text = "--http names one node, which holds only its own group"
+                output.abort(text, "omit it, or pass --group 0", output.EXIT_FAILED)
+            if not as_json:
+                print()
+            saved.append({"group": number, **save(target, number)})
+        except typer.Exit as error:
+            if error.exit_code == output.EXIT_INTERRUPTED:
+                raise
+            status = error.exit_code
+            again = f"`raftq backup {target} --group {number}` saves it alone"
+            output.notify(f"raftq: group {number} was NOT saved; {again}")
+    if as_json:
+        output.print_json(summary | {"groups": saved} if extra else summary)
+    raise typer.Exit(status)
+
+
+def _save(
+    file: Path,
+    group: int | None,
+    http: str,
+    consistency: Consistency,
+    overwrite: bool,
+    history: bool,
+    address: str,
+    timeout: str,
+) -> dict[str, object]:
+    """Save one group and return the summary, or exit with an error."""
     from raftq.cli.backup_download import Choice, download
 
-    if file.exists() and not overwrite:
-        output.say(f"raftq: {file} exists; name another file, or give --overwrite")
-        raise typer.Exit(output.EXIT_USAGE)
+    history_file = file.parent / f"{file.name}.history"
+    for each in (file, history_file) if history else (file,):
+        if each.exists() and not overwrite:
+            output.notify(f"raftq: {each} exists; choose another file or pass --overwrite")
+            raise typer.Exit(output.EXIT_USAGE)
+    with output.exit_on_error():
+        deadline = time.monotonic() + seconds(timeout)
 
     def choose() -> Choice:
         if http:
             return [http]
-        found = connected(address, timeout, lambda client: client.cluster())
-        # Followers first: the leader has enough to do.
+        found = connected(address, timeout, lambda client: client.cluster(), group=group)
+        # Prefer followers, to keep the load off the leader.
         nodes = sorted(found.nodes, key=lambda node: node.role != "follower")
         return [node.http_address for node in nodes if node.reachable and node.http_address]
 
-    facts = download(file, choose, consistency.value, seconds(timeout), address)
-    if as_json:
-        output.print_json(facts)
-    else:
-        output.print_facts(facts)
+    def complete(metadata: dict[str, object]) -> dict[str, object]:
+        if not history:
+            return {}
+        from raftq.cli.history_download import download_history
+
+        return download_history(file, metadata, address, deadline - time.monotonic(), group)
+
+    summary = download(file, choose, consistency.value, seconds(timeout), address, complete)
+    if overwrite and not history:
+        history_file.unlink(missing_ok=True)  # It belonged to the backup that was replaced.
+    return summary
 
 
 @app.command()
 def verify(
     file: Annotated[Path, typer.Argument(help="The backup.")], as_json: AsJson = False
 ) -> None:
-    """Read every bit of a backup and print what is in it; exit code 1 if anything is wrong."""
+    """Check and summarize a backup and any FILE.history. Exits with status 1 if one is damaged."""
     command = [sys.executable, "-m", "raftq.node.verify", *(["--json"] if as_json else [])]
     finished = subprocess.run([*command, "--", str(file)], check=False)
     raise typer.Exit(finished.returncode)

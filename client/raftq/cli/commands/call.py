@@ -1,84 +1,122 @@
 """`raftq call`: enqueue or schedule a call of an App's function."""
 
 import os
-from typing import Annotated, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Any, Final
 from uuid import UUID
 
 import typer
 
 from raftq.cli import config_file, output, times
-from raftq.cli.call_arguments import as_annotated, json_or_text, split_words
-from raftq.cli.commands.enqueue import repeat_with
-from raftq.cli.options import Addresses, AsJson, Timeout, connected
+from raftq.cli.bulk_enqueue import FirstLine, JsonLines, enqueue_lines, lines_to_enqueue
+from raftq.cli.call_arguments import Given, as_annotated, json_or_text, split_words, with_line
+from raftq.cli.commands.enqueue import retry_advice
+from raftq.cli.json_lines import Line
+from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
 from raftq.cli.task_text import error_lines, value_text
+from raftq.cli.waiting import final_status
 from raftq.client import AsyncClient, EnqueuedTask, NewTask, Schedule, TaskStatus
 from raftq.client.arguments.times import milliseconds, seconds
-from raftq.protocol.envelope import call_payload
 from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.wire.envelope import call_payload
 
-app = typer.Typer()
-_AGAIN: Final = "Again and again"
+if TYPE_CHECKING:
+    from raftq.app.tasks.task import Task
+
+_PERIODIC: Final = "Periodic calls"
 
 
-def _option(metavar: str, text: str, *names: str, panel: str | None = None) -> Any:
-    return typer.Option(*names, metavar=metavar, help=text, rich_help_panel=panel)
-
-
-@app.command(context_settings={"ignore_unknown_options": True})
 def call(
-    name: Annotated[str, typer.Argument(help="The task's function.")],
+    name: Annotated[str, typer.Argument(help="The name of the task.")],
     words: Annotated[
         list[str] | None,
-        typer.Argument(metavar="ARGUMENTS", help="Text or JSON; by name as --copies 2."),
+        typer.Argument(
+            metavar="ARGUMENTS",
+            help="Strings or JSON values. Pass keyword arguments as --copies 2.",
+        ),
     ] = None,
     target: Annotated[
         str | None,
-        _option("MODULE:APP", "Default: RAFTQ_APP, or app in raftq.toml.", "--app", "-A"),
+        option(
+            "MODULE:APP", "The App. Defaults to RAFTQ_APP, or `app` in raftq.toml.", "--app", "-A"
+        ),
     ] = None,
-    queue: Annotated[str | None, _option("NAME", "Default: the task's.", "--queue", "-q")] = None,
-    id: Annotated[str | None, _option("UUID", "Repeat with the same id after a doubt.")] = None,
-    priority: Annotated[int | None, _option("N", "0 (first) to 9.")] = None,
-    delay: Annotated[str | None, _option("DURATION", "Earliest start from now.")] = None,
-    at: Annotated[str | None, _option("INSTANT", "The same, like 2026-12-24T18:00.")] = None,
-    wait: Annotated[str | None, _option("DURATION", "Wait so long, and print its result.")] = None,
-    every: Annotated[str | None, _option("DURATION", "Like 10m.", panel=_AGAIN)] = None,
-    cron: Annotated[str | None, _option("TIMES", "Like '30 8 * * *'.", panel=_AGAIN)] = None,
-    timezone: Annotated[str, _option("ZONE", "Of --cron.", panel=_AGAIN)] = "UTC",
+    queue: Annotated[
+        str | None, option("NAME", "The queue. Defaults to the task's queue.", "--queue", "-q")
+    ] = None,
+    id: Annotated[
+        str | None, option("UUID", "The task id. Retrying with the same id is idempotent.")
+    ] = None,
+    priority: Annotated[int | None, option("N", "From 0 (highest) to 9 (lowest).")] = None,
+    delay: Annotated[
+        str | None, option("DURATION", "Start no earlier than this long from now.")
+    ] = None,
+    at: Annotated[
+        str | None, option("TIMESTAMP", "Start no earlier than this, such as 2026-12-24T18:00.")
+    ] = None,
+    wait: Annotated[
+        str | None, option("DURATION", "Wait up to this long and print the result.")
+    ] = None,
+    every: Annotated[
+        str | None, option("DURATION", "An interval, such as 10m.", rich_help_panel=_PERIODIC)
+    ] = None,
+    cron: Annotated[
+        str | None,
+        option("TIMES", "A cron expression, such as '30 8 * * *'.", rich_help_panel=_PERIODIC),
+    ] = None,
+    timezone: Annotated[
+        str, option("ZONE", "The time zone of --cron.", rich_help_panel=_PERIODIC)
+    ] = "UTC",
     schedule: Annotated[
-        str | None, _option("NAME", "Of the schedule; default: the task's.", panel=_AGAIN)
+        str | None,
+        option(
+            "NAME", "The schedule's name. Defaults to the task's name.", rich_help_panel=_PERIODIC
+        ),
     ] = None,
+    jsonl: JsonLines = None,
+    jsonl_from: FirstLine = None,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Enqueue a call, like `raftq call send a@example.org --copies 2`, and print its id.
+    """Enqueue a task call and print its id: `raftq call send a@example.org --copies 2`.
 
-    With --app the arguments are checked here, and the task gets its declared queue, keys and
-    secrets. Without, its worker checks them. All that stands behind `--` is for the function.
+    With --app, the arguments are validated here, and the task gets its declared queue, keys and
+    secrets. Otherwise the worker validates them. Everything after `--` is passed to the function.
+
+    With --jsonl, each line is one call: an object of keyword arguments, an array of positional
+    arguments, or a single value.
     """
     repeats = bool(every or cron or schedule)
     if repeats and (bool(every) == bool(cron) or id or delay or at or wait):
-        output.refuse("a schedule has --every or --cron, and none of --id, --delay, --at, --wait")
-    with output.errors_in_words():
+        output.abort(
+            "a schedule needs either --every or --cron, and cannot have --id, --delay, --at "
+            "or --wait"
+        )
+    if jsonl is not None and (repeats or wait):
+        output.abort("--jsonl cannot be combined with --wait or a schedule")
+    lines = lines_to_enqueue(jsonl, jsonl_from)
+    with output.exit_on_error():
         args, kwargs = split_words(words or [])
-        told = {"queue": queue, "id": id, "priority": priority, "delay": delay}
-        options: dict[str, Any] = {key: each for key, each in told.items() if each is not None}
+        given = {"queue": queue, "id": id, "priority": priority, "delay": delay}
+        options: dict[str, Any] = {key: each for key, each in given.items() if each is not None}
         if at:
-            options["not_before"] = times.read_instant(at)
+            options["not_before"] = times.read_timestamp(at)
         wait_seconds = seconds(wait or 0)
         target = target or config_file.app_of(os.environ)
-        drafted = _by_app(target, name, args, kwargs, options) if target else None
+        declared = _declared(target, name) if target else None
+        drafted = _by_app(declared, args, kwargs, options) if declared and lines is None else None
     advice: dict[str, str] = {}
 
     async def enqueue(client: AsyncClient) -> EnqueuedTask | TaskStatus:
         queue, task = drafted or await _by_name(client, name, args, kwargs, options)
         if not id:
-            advice.update(repeat_with(UUID(bytes=task.id)))
+            advice.update(retry_advice(UUID(bytes=task.id)))
         (made,) = await client.enqueue_many(queue, [task])
         if not wait:
             return made
-        output.say(f"waiting for {made.uuid}")
-        return await client.result(made.id, wait=wait_seconds)
+        output.notify(f"waiting for {made.uuid}")
+        return await final_status(client, made.id, wait_seconds)
 
     async def repeat(client: AsyncClient) -> None:
         queue, task = drafted or await _by_name(client, name, args, kwargs, options)
@@ -94,18 +132,39 @@ def call(
         )
         await _set(client, schedule or name, wanted, may_replace=bool(schedule), as_json=as_json)
 
-    if repeats:
+    async def enqueue_each(client: AsyncClient, lines: list[Line]) -> None:
+        client.new_task(b"", **_without_queue(options))  # Reports an invalid option only once.
+        chosen = "" if declared else queue or await _only_queue(client)
+
+        def make(line: Line, line_id: UUID) -> tuple[str, NewTask]:
+            arguments = with_line(args, kwargs, line.parse())
+            own = options | {"id": line_id}
+            if declared:
+                return _by_app(declared, *arguments, own)
+            return chosen, _unvalidated(client, name, *arguments, own)
+
+        await enqueue_lines(client, lines, make, id, as_json)
+
+    if lines is not None:
+        connected(address, timeout, lambda client: enqueue_each(client, lines))
+    elif repeats:
         connected(address, timeout, repeat)
     else:
-        _tell(connected(address, timeout, enqueue, advice=advice), as_json)
+        _print_outcome(connected(address, timeout, enqueue, advice=advice), as_json)
+
+
+def _declared(target: str, name: str) -> "Task[..., Any]":
+    from raftq.app.application.loading import load_app
+
+    return load_app(target).named(name)
 
 
 def _by_app(
-    target: str, name: str, args: list[str], kwargs: dict[str, str], options: dict[str, Any]
+    task: "Task[..., Any]",
+    args: Sequence[Given],
+    kwargs: Mapping[str, Given],
+    options: dict[str, Any],
 ) -> tuple[str, NewTask]:
-    from raftq.worker.apps.loading import load_app
-
-    task = load_app(target).named(name)
     draft = task.options(**options).make_draft(*as_annotated(task.arguments, args, kwargs))
     return draft.queue, draft.new_task
 
@@ -113,17 +172,33 @@ def _by_app(
 async def _by_name(
     client: AsyncClient, name: str, args: list[str], kwargs: dict[str, str], options: dict[str, Any]
 ) -> tuple[str, NewTask]:
-    queue = options.pop("queue", None) or await _only_queue(client)
+    queue = options.get("queue") or await _only_queue(client)
+    return queue, _unvalidated(client, name, args, kwargs, options)
+
+
+def _unvalidated(
+    client: AsyncClient,
+    name: str,
+    args: Sequence[Given],
+    kwargs: Mapping[str, Given],
+    options: dict[str, Any],
+) -> NewTask:
     named = {key: json_or_text(each) for key, each in kwargs.items()}
     payload = call_payload(name, [json_or_text(each) for each in args], named)
-    return queue, client.new_task(payload, **options)
+    return client.new_task(payload, **_without_queue(options))
+
+
+def _without_queue(options: dict[str, Any]) -> dict[str, Any]:
+    return {key: each for key, each in options.items() if key != "queue"}
 
 
 async def _only_queue(client: AsyncClient) -> str:
     queues = {name for each in await client.workers() if each.about for name in each.about.queues}
     if len(queues) != 1:
-        why = f"workers take {', '.join(sorted(queues))}" if queues else "no worker runs"
-        raise InvalidRequest(f"the task's queue is not known, for {why}: give --app or --queue")
+        why = f"workers serve {', '.join(sorted(queues))}" if queues else "no worker is running"
+        raise InvalidRequest(
+            f"cannot determine the task's queue because {why}; pass --app or --queue"
+        )
     return queues.pop()
 
 
@@ -132,17 +207,21 @@ async def _set(
 ) -> None:
     for each in () if may_replace else await client.schedules():
         if each.name == name and each.schedule.payload != wanted.payload:
-            advice = f"--schedule NAME makes a further one; --schedule {name} replaces it"
-            output.refuse(f"the schedule {name} makes another call", advice, output.EXIT_CONFLICT)
+            advice = f"--schedule NAME creates another schedule; --schedule {name} replaces it"
+            output.abort(
+                f"the schedule {name} already exists with a different call",
+                advice,
+                output.EXIT_CONFLICT,
+            )
     is_changed = await client.put_schedule(name, wanted)
     at_ms = (await client.schedule(name)).next_at_ms
     if as_json:
         output.print_json({"schedule": name, "is_changed": is_changed, "next_at_ms": at_ms})
     else:
-        print(f"{name} set, next {times.instant(at_ms, times.now_ms()) if at_ms else 'never'}")
+        print(f"{name} set, next {times.timestamp(at_ms, times.now_ms()) if at_ms else 'never'}")
 
 
-def _tell(task: EnqueuedTask | TaskStatus, as_json: bool) -> None:
+def _print_outcome(task: EnqueuedTask | TaskStatus, as_json: bool) -> None:
     if as_json:
         output.print_json(output.json_of(task))
     elif isinstance(task, EnqueuedTask):
@@ -152,6 +231,6 @@ def _tell(task: EnqueuedTask | TaskStatus, as_json: bool) -> None:
     if isinstance(task, TaskStatus) and task.state != "done":
         if task.finished_at_ms is None:
             advice = f"`raftq task why {task.uuid}`"
-            output.refuse(f"the task is still {task.state}", advice, output.EXIT_TIMEOUT)
+            output.abort(f"the task is still {task.state}", advice, output.EXIT_TIMEOUT)
         lines = [f"    {line}" for error in task.errors[-1:] for line in error_lines(error)]
-        output.refuse("\n".join([f"the task is {task.state}", *lines]), code=output.EXIT_FAILED)
+        output.abort("\n".join([f"the task is {task.state}", *lines]), code=output.EXIT_FAILED)

@@ -1,17 +1,18 @@
-"""`raftq cluster`: the cluster as a whole."""
+"""`raftq cluster`: show the cluster and change its membership."""
 
 from typing import Annotated
 
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import Addresses, AsJson, Timeout, connected
+from raftq.cli.group_findings import in_group
+from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected
 from raftq.cli.survey import finding_text, survey
 from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, UnavailableError
 from raftq.protocol.replies import ClusterStatus, NodeStatus
 
-app = typer.Typer(help="The cluster as a whole.", invoke_without_command=True)
+app = typer.Typer(help="Show the cluster and change its membership.", invoke_without_command=True)
 _COLUMNS = ("id", "role", "native", "http", "peer")
 
 
@@ -21,38 +22,43 @@ def default(
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
+    group: Group = None,
 ) -> None:
-    """Show the cluster, if no other command is given."""
+    """Show the cluster's status if no subcommand is given."""
     if context.invoked_subcommand is None:
-        status(address, timeout, as_json)
+        status(address, timeout, as_json, group)
+    elif group is not None:
+        output.abort(f"put --group after `{context.invoked_subcommand}`")
 
 
 @app.command()
-def status(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
-    """Show the nodes of the cluster, who leads, and how far the answering node is.
+def status(
+    address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False, group: Group = None
+) -> None:
+    """Show the nodes, the leader and the log position of the answering node.
 
-    Exit code 4 if there is no leader.
+    Exits with status 4 if there is no leader.
     """
 
     async def body(client: AsyncClient) -> ClusterStatus:
         try:
             return await client.cluster()
         except UnavailableError as error:
-            reasons = (await survey(address)).findings
+            reasons = [] if group else (await survey(address)).findings
             if len(reasons) < 2:
                 raise
             lines = "".join(f"\n  {each.text}" for each in reasons)
             raise type(error)(f"no node answers:{lines}") from None
 
-    found = connected(address, timeout, body)
+    found = connected(address, timeout, body, group=group)
     _show(found, as_json=as_json)
-    for each in found.findings:
+    for each in [in_group(x, group) if group else x for x in found.findings]:
         if not (as_json and each.is_note):
-            output.say(finding_text(each))
-    if not found.findings:  # Older nodes tell none.
+            output.notify(finding_text(each))
+    if not found.findings:  # Older nodes report no findings.
         for node in found.nodes:
             if node.trouble:
-                output.say(f"{node.id}: {node.trouble}")
+                output.notify(f"{node.id}: {node.trouble}")
     if found.leader is None:
         raise typer.Exit(output.EXIT_UNAVAILABLE)
 
@@ -60,18 +66,19 @@ def status(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = 
 @app.command()
 def add(
     node: Annotated[str, typer.Argument(metavar="ID", help="The new node's id.")],
-    peer_address: Annotated[
-        str, typer.Argument(metavar="HOST:PORT", help="Where the other nodes reach it.")
-    ],
+    peer_address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Its peer address.")],
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
+    group: Group = None,
 ) -> None:
-    """Add a node, or give a member another address.
+    """Add a node, or change a member's address.
 
-    The node becomes a voter when it has caught up. Repeating the command changes nothing.
+    The node becomes a voter when it has caught up. The command is idempotent.
     """
-    found = connected(address, timeout, lambda client: client.add_member(node, peer_address))
+    found = connected(
+        address, timeout, lambda client: client.add_member(node, peer_address), group=group
+    )
     _show(found, as_json=as_json)
 
 
@@ -79,54 +86,63 @@ def add(
 def remove(
     node: Annotated[str, typer.Argument(metavar="ID", help="The member's id.")],
     if_member: Annotated[
-        bool, typer.Option("--if-member", help="End with 0 if it is none, as after a first try.")
+        bool, typer.Option("--if-member", help="Succeed even if the node is not a member.")
     ] = False,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
+    group: Group = None,
 ) -> None:
-    """Remove a member; its process stops. Repeating the command changes nothing.
+    """Remove a member, which stops its process.
 
-    Refused if the leader would reach no majority of the voters that are left.
+    The request is rejected if the leader could not reach a quorum of the remaining voters.
     """
 
     async def body(client: AsyncClient) -> ClusterStatus:
         members = [each.id for each in (await client.cluster()).nodes]
         if node not in members and not if_member:
-            text = f"there is no {node}; members are {', '.join(members)}"
-            output.refuse(text, code=output.EXIT_NOT_FOUND)
+            text = f"{node} is not a member; the members are {', '.join(members)}"
+            output.abort(text, code=output.EXIT_NOT_FOUND)
         return await client.remove_member(node)
 
-    _show(connected(address, timeout, body), as_json=as_json)
+    _show(connected(address, timeout, body, group=group), as_json=as_json)
 
 
 @app.command("transfer-leader")
 def transfer_leader(
     node: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="Who shall lead; without it, anyone.")
+        str | None, typer.Argument(metavar="[ID]", help="The new leader. Defaults to any voter.")
     ] = None,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
+    group: Group = None,
 ) -> None:
-    """Hand leadership to another voter."""
-    found = connected(address, timeout, lambda client: client.transfer_leadership(node))
+    """Transfer leadership to another voter."""
+    found = connected(
+        address, timeout, lambda client: client.transfer_leadership(node), group=group
+    )
     _show(found, as_json=as_json)
 
 
 @app.command("reset-time")
-def reset_time(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
-    """Set the cluster's time back to its clocks, after these were ahead."""
-    _show(connected(address, timeout, lambda client: client.reset_time()), as_json=as_json)
+def reset_time(
+    address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False, group: Group = None
+) -> None:
+    """Reset the cluster's wall time after its nodes' clocks were ahead."""
+    _show(
+        connected(address, timeout, lambda client: client.reset_time(), group=group),
+        as_json=as_json,
+    )
 
 
 def _show(found: ClusterStatus, *, as_json: bool) -> None:
-    facts = output.json_of(found)
+    fields = output.json_of(found)
     if as_json:
-        output.print_json(facts)
+        output.print_json(fields)
         return
-    del facts["nodes"], facts["findings"], facts["time_ahead_ms"], facts["disk_free_bytes"]
-    output.print_facts(facts | {"leader": found.leader or Toned("none", "bad")})
+    del fields["nodes"], fields["findings"], fields["time_ahead_ms"], fields["disk_free_bytes"]
+    output.print_fields(fields | {"leader": found.leader or Toned("none", "bad")})
     print()
     rows = [(x.id, _role(x), x.native_address, x.http_address, x.peer_address) for x in found.nodes]
     output.print_table(_COLUMNS, rows, drop=("http", "peer"))
@@ -134,5 +150,5 @@ def _show(found: ClusterStatus, *, as_json: bool) -> None:
 
 def _role(node: NodeStatus) -> Toned:
     if not node.reachable:
-        return Toned("away", "bad")
+        return Toned("unreachable", "bad")
     return Toned(node.role if node.is_voter else "learner", "warning" if node.trouble else "plain")

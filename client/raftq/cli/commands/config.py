@@ -1,34 +1,29 @@
-"""`raftq config`: what is known about the cluster, and who said so."""
+"""`raftq config`: show the connection settings and their sources."""
 
 import os
 
 import typer
 
 from raftq.cli import output
-from raftq.cli.config_file import Setting, client_settings
+from raftq.cli.config_file import SourcedValue, client_settings
 from raftq.cli.options import Addresses, AsJson
 from raftq.protocol.errors import RaftqError
 
-app = typer.Typer(help="How the command line reaches the cluster.", no_args_is_help=True)
-
-
-@app.callback()
-def config() -> None:
-    """How the command line reaches the cluster."""
+app = typer.Typer(help="Show how the command line connects to the cluster.", no_args_is_help=True)
 
 
 @app.command()
 def show(address: Addresses = "", as_json: AsJson = False) -> None:
-    """Show addresses, token file and CA, and where each comes from; never a token.
+    """Show the addresses, token file and CA, and the source of each. Never prints a token.
 
-    Options go before the environment, which goes before raftq.toml in this folder, else
-    ~/.config/raftq/config.toml. Nothing is asked of the cluster.
+    Options override the environment, which overrides raftq.toml in the current directory or, if
+    that does not exist, ~/.config/raftq/config.toml. The cluster is not contacted.
     """
     try:
         settings = client_settings(address, os.environ)
     except RaftqError as error:
         output.fail(error)
-    found: dict[str, Setting] = {
+    found: dict[str, SourcedValue] = {
         "addresses": settings.addresses,
         "token_file": settings.token_file,
         "tls_ca": settings.tls_ca,

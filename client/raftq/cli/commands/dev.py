@@ -4,82 +4,140 @@ import signal
 import tempfile
 import time
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
 from raftq.cli import output
-from raftq.cli.local_cluster import SIGNALS, LocalCluster, raise_keyboard_interrupts, taken_port
+from raftq.local_cluster import (
+    SIGNALS,
+    LocalCluster,
+    NodeProcess,
+    raise_keyboard_interrupts,
+    taken_port,
+)
+
+_RESTART_DELAY_SECONDS: Final = 2.0
+"""Long enough for the other nodes to elect a new leader first."""
+_STARTS_MAX: Final = 3
+_BASE_PORT_MAX: Final = 65_500
+_PORTS_PER_GROUP: Final = 100
+_JOIN_SECONDS: Final = 30.0
+_CLOSED_STATES: Final = ("draining", "retired")
 
 
 def dev(
     nodes: Annotated[int, typer.Option(help="Number of nodes: 1, 3 or 5.")] = 3,
     base_port: Annotated[
         int,
-        typer.Option(min=1, max=65_500, help="Ports: native this +1…, HTTP +11…, peers +21…."),
+        typer.Option(
+            min=1,
+            max=_BASE_PORT_MAX,
+            help="Native ports start at this +1, HTTP ports at +11, peer ports at +21.",
+        ),
     ] = 7600,
     data_dir: Annotated[
-        Path | None, typer.Option(help="Keep the data here; default: a folder that goes away.")
+        Path | None, typer.Option(help="Keep the data here. Defaults to a temporary directory.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as JSON.")] = False,
+    groups: Annotated[
+        int,
+        typer.Option(min=1, max=8, help="Number of Raft groups. Each one's ports are 100 higher."),
+    ] = 1,
 ) -> None:
-    """Start a local cluster, say how to talk to it, and run until Ctrl-C."""
+    """Start a local cluster and run it until Ctrl-C.
+
+    A node that is killed is restarted after two seconds, so you can try out a failover.
+    """
     if nodes not in (1, 3, 5):
-        output.refuse(f"nodes is {nodes}; allowed is 1, 3 or 5")
+        output.abort(f"--nodes is {nodes}; expected 1, 3 or 5")
     raise_keyboard_interrupts()
     with tempfile.TemporaryDirectory(prefix="raftq-dev-") as temporary:
-        cluster = LocalCluster(data_dir or Path(temporary), nodes, base_port)
-        port = taken_port(cluster)
-        if port is not None:
-            output.refuse(
+        directory = data_dir or Path(temporary)
+        while (directory / f"group{groups}").is_dir():  # An earlier run has added this group.
+            groups += 1
+        if base_port + _PORTS_PER_GROUP * (groups - 1) > _BASE_PORT_MAX:
+            output.abort(f"--base-port is too high for {groups} groups")
+        clusters = [LocalCluster(directory, nodes, base_port)] + [
+            LocalCluster(directory / f"group{n}", nodes, base_port + _PORTS_PER_GROUP * n)
+            for n in range(1, groups)
+        ]
+        for port in filter(None, map(taken_port, clusters)):
+            output.abort(
                 f"port {port} is taken; choose others with --base-port", code=output.EXIT_FAILED
             )
         try:
-            cluster.start()
-            _explain(cluster, as_json)
-            _watch(cluster)
+            for cluster in clusters:
+                cluster.start()
+            if groups > 1:
+                output.run(lambda: _join(clusters))
+            _print_instructions(clusters, as_json)
+            _watch(clusters)
         except KeyboardInterrupt:
-            output.say("stopping; a second Ctrl-C kills the nodes")
+            output.notify("stopping; a second Ctrl-C kills the nodes")
         except RuntimeError as error:
-            output.refuse(str(error), code=output.EXIT_FAILED)
+            output.abort(str(error), code=output.EXIT_FAILED)
         finally:
-            _stop(cluster)
+            _stop(clusters)
 
 
-def _stop(cluster: LocalCluster) -> None:
-    """Stop every node, whatever else is asked for meanwhile."""
+async def _join(clusters: list[LocalCluster]) -> None:
+    """Add the extra groups, except those that the user has drained or retired in an earlier run."""
+    from raftq.client import AsyncClient
+
+    async with AsyncClient(clusters[0].addresses, timeout=_JOIN_SECONDS) as client:
+        closed = [x.number for x in (await client.groups()).groups if x.state in _CLOSED_STATES]
+        for number, cluster in enumerate(clusters[1:], 1):
+            if number not in closed:
+                await client.add_group(cluster.addresses)
+
+
+def _stop(clusters: list[LocalCluster]) -> None:
+    """Stop every node. A second interrupt kills them."""
     try:
-        cluster.stop()
+        for cluster in clusters:
+            cluster.stop()
     except KeyboardInterrupt:
         for number in SIGNALS:
             signal.signal(number, signal.SIG_IGN)
-        cluster.kill_all()
+        for cluster in clusters:
+            cluster.kill_all()
 
 
-def _explain(cluster: LocalCluster, as_json: bool) -> None:
-    leader = cluster.wait_leader()
+def _fields(cluster: LocalCluster) -> dict[str, object]:
+    nodes = [
+        {"id": node.id, "native": node.native, "http": node.http, "log": str(node.log)}
+        for node in cluster.nodes
+    ]
+    return {"addresses": cluster.addresses, "leader": cluster.wait_leader().id, "nodes": nodes}
+
+
+def _print_instructions(clusters: list[LocalCluster], as_json: bool) -> None:
+    cluster = clusters[0]
     if as_json:
-        nodes = [
-            {"id": node.id, "native": node.native, "http": node.http, "log": str(node.log)}
-            for node in cluster.nodes
-        ]
-        facts = {"addresses": cluster.addresses, "leader": leader.id, "nodes": nodes}
-        output.print_json(facts)
+        groups = [{"group": number, **_fields(each)} for number, each in enumerate(clusters)]
+        output.print_json(_fields(cluster) | ({"groups": groups} if clusters[1:] else {}))
         return
+    leader = cluster.wait_leader()
     http = cluster.nodes[0].http
     print(f"{len(cluster.nodes)} nodes are running, {leader.id} leads. Ctrl-C stops them.\n")
-    for node in cluster.nodes:
-        print(f"  {node.id}  native {node.native}  http http://{node.http}  log {node.log}")
+    for number, each in enumerate(clusters):
+        if number:
+            print(f"\nGroup {number} shares the queues of `App(spread=[...])`:\n")
+        for node in each.nodes:
+            addresses = f"native {node.native}  http http://{node.http}"
+            print(f"  {node.id}  pid {node.pid}  {addresses}  log {node.log}")
     print(
         f"""
-Look at them: http://{http}/
+Dashboard: http://{http}/
+Try a failover (the node is restarted): kill -9 {leader.pid}
 
-Talk to them from another shell:
+Connect from another shell:
 
   export RAFTQ_ADDRESSES={cluster.addresses}
   raftq cluster status
 
-With an App, like mail.py of the README:
+With an App, such as mail.py in the README:
 
   raftq worker mail:app
   raftq call send a@example.org --app mail:app --wait 10s
@@ -95,12 +153,52 @@ Without one:
     )
 
 
-def _watch(cluster: LocalCluster) -> None:
-    """Wait for Ctrl-C; say it when a node ends, and let the others go on."""
-    reported: set[str] = set()
+class NodeRestarter:
+    """Restarts a node that was killed, unless the node cannot start.
+
+    A node that exits with an error status has logged a problem that a restart will not fix, so it
+    stays down. So does a node that dies `_STARTS_MAX` times in a row before it answers a request.
+    """
+
+    def __init__(self, node: NodeProcess, group: int = 0) -> None:
+        self._node = node
+        self._group = f" of group {group}" if group else ""
+        self._restart_at: float | None = None
+        self._unconfirmed_starts = 0
+        self._has_given_up = False
+
+    def poll(self, now: float) -> None:
+        node = self._node
+        if self._has_given_up:
+            return
+        if node.is_running:
+            if self._unconfirmed_starts and node.get("/readyz") is not None:
+                self._unconfirmed_starts = 0
+        elif self._restart_at is None:
+            self._on_exit(now)
+        elif now >= self._restart_at:
+            self._restart_at = None
+            self._unconfirmed_starts += 1
+            node.start()
+            output.notify(f"{node.id}{self._group} restarted, pid {node.pid}")
+
+    def _on_exit(self, now: float) -> None:
+        node = self._node
+        status = node.stop()  # This also kills a snapshot writer that the node left behind.
+        how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+        if status > 0 or self._unconfirmed_starts >= _STARTS_MAX:
+            self._has_given_up = True
+            output.notify(f"{node.id}{self._group} {how} and will not be restarted; see {node.log}")
+        else:
+            self._restart_at = now + _RESTART_DELAY_SECONDS
+            delay = f"{_RESTART_DELAY_SECONDS:g}s"
+            output.notify(f"{node.id}{self._group} {how}; restarting it in {delay}")
+
+
+def _watch(clusters: list[LocalCluster]) -> None:
+    """Restart killed nodes until Ctrl-C."""
+    restarters = [NodeRestarter(node, n) for n, each in enumerate(clusters) for node in each.nodes]
     while True:
         time.sleep(0.2)
-        for node in cluster.nodes:
-            if not node.is_running and node.id not in reported:
-                reported.add(node.id)
-                output.say(f"{node.id} ended; see {node.log}")
+        for restarter in restarters:
+            restarter.poll(time.monotonic())

@@ -1,47 +1,106 @@
-"""`raftq doctor`: what is wrong with nodes and queues, and the commands that mend it."""
+"""`raftq doctor`: find problems with nodes and queues, and suggest fixes."""
 
+import asyncio
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 import typer
 
 from raftq.cli import output, terminal, times
+from raftq.cli.group_findings import UNAVAILABLE, in_group, installation_findings
+from raftq.cli.group_survey import GroupReport, survey_groups
 from raftq.cli.options import Addresses, AsJson, Timeout, connected
 from raftq.cli.survey import Survey, finding_text, survey
-from raftq.client import AsyncClient, QueueStatus, RaftqError
+from raftq.client import AsyncClient, QueueStatus, RaftqError, RequestError
+from raftq.client.arguments.times import seconds
+from raftq.protocol.groups import GroupState
+from raftq.protocol.placement import HOME
 from raftq.protocol.replies import Finding
 
 _LATE_MS: Final = 5 * 60_000
 
 
 def doctor(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
-    """Ask every node and look at every queue; say what is wrong, and what mends it.
+    """Check every node and queue, and report problems with advice on how to fix them.
 
-    Changes nothing. Ends with 0 if all is well, with 4 if no leader answers, else with 1.
+    Changes nothing. Exits with status 0 if the cluster is healthy, 4 if no leader answers in one
+    of its Raft groups, and 1 for any other problem, which includes dead tasks and tasks that fail
+    often.
     """
 
-    async def body(client: AsyncClient) -> Survey:
-        found = await survey(address)
-        if any(each.leader for each in found.answers):
-            try:
-                found.findings.extend(x for each in await client.queues() for x in _of_queue(each))
-            except RaftqError as error:
-                found.findings.append(Finding(error.code, f"no queue can be read: {error}", ""))
-        return found
+    async def body(client: AsyncClient) -> tuple[Survey, int]:
+        home = await survey(address)
+        if any(each.leader for each in home.answers):
+            home.findings.extend(await _work_findings(client.group(HOME)))
+        elif home.answers:
+            with suppress(RaftqError):
+                await client.cluster()  # The handshake reports whether there are other groups.
+        if not client.directory.has_groups:
+            return home, 1
+        return home, await _check_groups(client, address, seconds(timeout), home)
 
-    answers, findings = connected(address, timeout, body)
+    (answers, findings), groups = connected(address, timeout, body)
     leader = next((each.leader for each in answers if each.leader), None)
     is_well = leader is not None and all(each.is_note for each in findings)
     if as_json:
         output.print_json({"is_well": is_well, "findings": [output.json_of(x) for x in findings]})
     else:
         if is_well:
-            print(f"all is well: {output.counted(len(answers), 'node')}, {leader} leads")
+            leads = f", {leader} leads" if groups == 1 else f" in {groups} groups"
+            print(f"all is well: {output.counted(len(answers), 'node')}{leads}")
         for each in sorted(findings, key=lambda each: each.is_note):
             _print(each)
     if not is_well:
-        raise typer.Exit(output.EXIT_FAILED if leader else output.EXIT_UNAVAILABLE)
+        is_available = leader and all(each.code != UNAVAILABLE for each in findings)
+        raise typer.Exit(output.EXIT_FAILED if is_available else output.EXIT_UNAVAILABLE)
+
+
+async def _check_groups(client: AsyncClient, address: str, timeout: float, home: Survey) -> int:
+    """Add the nodes and findings of the extra groups to `home`. Return the number of groups."""
+
+    async def check(group: GroupReport) -> Survey:
+        answers, found = await survey(address, group.addresses)
+        if group.error is None:
+            work = await _work_findings(client.group(group.number))
+            found += [each for each in work if each.code != "paused"]  # Home has reported it.
+        return Survey(answers, [in_group(each, group.number) for each in found])
+
+    try:
+        reports = await survey_groups(client, timeout)
+    except RaftqError as error:
+        home.findings.append(Finding(error.code, f"cannot list the groups: {error}", ""))
+        return 1
+    home.findings.extend(installation_findings(reports))
+    extra = [each for each in reports[1:] if each.state is not GroupState.RETIRED]
+    for answers, found in await asyncio.gather(*map(check, extra)):
+        home.findings.extend(found)
+        if any(each.leader for each in home.answers):  # Their leaders cannot replace home's.
+            home.answers.extend(answers)
+    return 1 + len(extra)
+
+
+async def _work_findings(client: AsyncClient) -> list[Finding]:
+    try:
+        found = [x for each in await client.queues() for x in _queue_findings(each)]
+    except RaftqError as error:
+        return [Finding(error.code, f"cannot list the queues: {error}", "")]
+    return found + await _task_findings(client)
+
+
+async def _task_findings(client: AsyncClient) -> list[Finding]:
+    try:
+        found = await client.findings()
+    except RaftqError as error:
+        # An older node or a token's role is not a problem of the cluster.
+        is_note = isinstance(error, RequestError)
+        text = f"failing tasks and schedules were not checked: {output.error_sentence(error)}"
+        return [Finding("not_checked", text, "", is_note=is_note)]
+    findings = [Finding(each.code, each.text, each.advice) for each in found.findings]
+    if found.coverage.notice:
+        findings.append(Finding("incomplete_history", found.coverage.notice, "", is_note=True))
+    return findings
 
 
 def _print(finding: Finding) -> None:
@@ -52,11 +111,15 @@ def _print(finding: Finding) -> None:
         tone = "plain"
 
 
-def _of_queue(found: QueueStatus) -> Iterator[Finding]:
+def _queue_findings(found: QueueStatus) -> Iterator[Finding]:
     name, now = found.queue, times.now_ms()
     if dead := found.counts.get("dead"):
         text = f"queue {name} has {output.counted(dead, 'dead task')}"
         yield Finding("dead_tasks", text, f"`raftq task list -q {name} -s dead`")
+    if found.retrying:
+        text = f"queue {name} has {output.counted(found.retrying, 'task')} waiting for a retry"
+        advice = f"`raftq search -q {name} -s retrying`"
+        yield Finding("retrying_tasks", text, advice, is_note=True)  # One retry is normal.
     waited_ms = now - (found.oldest_ready_at_ms or now)
     if found.settings.paused:
         advice = f"`raftq queue resume {name}`"

@@ -1,4 +1,4 @@
-"""`raftq enqueue`: one task, with everything that a task can be told."""
+"""`raftq enqueue`: enqueue tasks with raw payloads."""
 
 from typing import Annotated, Any, Final, cast
 from uuid import UUID
@@ -6,14 +6,23 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output, times, usage
-from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes
+from raftq.cli.bulk_enqueue import FirstLine, JsonLines, enqueue_lines, lines_to_enqueue
+from raftq.cli.json_lines import Line, looks_like_json_lines
+from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes, option
 from raftq.cli.settings_text import read_backoff
-from raftq.client import AsyncClient, EnqueuedTask, OnConflict, OnParentFailure, TaskKeywords
+from raftq.client import (
+    AsyncClient,
+    EnqueuedTask,
+    NewTask,
+    OnConflict,
+    OnParentFailure,
+    TaskKeywords,
+)
 from raftq.protocol import limits
 
 _ADVICE: Final[output.Advice] = {
-    "conflict": "use another id, or the same payload, queue and options",
-    "unknown_task": "a task can depend only on tasks that there are; check --depends-on",
+    "conflict": "use a different id, or the same payload, queue and options",
+    "unknown_task": "a task can only depend on existing tasks; check --depends-on",
 }
 
 
@@ -21,124 +30,126 @@ def enqueue(
     queue: Annotated[str, typer.Argument(help="The queue.")],
     payload: Annotated[str, typer.Argument(help="The payload as text; - reads stdin.")] = "-",
     id: Annotated[
-        str | None, typer.Option(metavar="UUID", help="Repeat with the same id after a doubt.")
+        str | None, option("UUID", "The task id. Retrying with the same id is idempotent.")
     ] = None,
     name: Annotated[
-        str | None, typer.Option(help="What it is called in lists and metrics, like invoice.")
+        str | None, typer.Option(help="The name shown in lists and metrics, such as invoice.")
     ] = None,
     priority: Annotated[
-        int, typer.Option(metavar="N", help="0 (first) to 9.")
+        int, option("N", "From 0 (highest) to 9 (lowest).")
     ] = limits.PRIORITY_DEFAULT,
     delay: Annotated[
-        str, typer.Option(metavar="DURATION", help="Earliest start from now, like 30s.")
+        str, option("DURATION", "Start no earlier than this long from now, such as 30s.")
     ] = "0",
     at: Annotated[
         str | None,
-        typer.Option(
-            metavar="INSTANT",
-            help="Earliest start as an instant, like 2026-12-24T18:00; the later counts.",
+        option(
+            "TIMESTAMP",
+            "Start no earlier than this, such as 2026-12-24T18:00. With --delay, the "
+            "later time applies.",
         ),
     ] = None,
     expires: Annotated[
-        str | None,
-        typer.Option(metavar="DURATION", help="Dropped if it was not started in this time."),
+        str | None, option("DURATION", "Expire the task unless it starts within this time.")
     ] = None,
     expires_at: Annotated[
-        str | None,
-        typer.Option(metavar="INSTANT", help="The same as an instant; the earlier counts."),
+        str | None, option("TIMESTAMP", "Like --expires, as a timestamp. The earlier one applies.")
     ] = None,
     attempts_max: Annotated[
         int | None,
-        typer.Option(
-            metavar="N", help="Failures until it is dead; default: the queue's (5 unless set)."
+        option(
+            "N",
+            "Failed attempts before the task is dead. Defaults to the queue's setting (5).",
+            "--max-attempts",
+            "--attempts-max",
         ),
     ] = None,
     crashes_max: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
-            help="Deaths of its worker until it is dead; default: the queue's (10 unless set).",
+        option(
+            "N",
+            "Worker crashes before the task is dead. Defaults to the queue's setting (10).",
+            "--max-crashes",
+            "--crashes-max",
         ),
     ] = None,
     backoff: Annotated[
         str | None,
-        typer.Option(
-            metavar="BACKOFF",
-            help="The pause before a retry, like 5s, which doubles, or '1s linear max 10m jitter "
-            "20'; default: the queue's.",
+        option(
+            "BACKOFF",
+            "The delay before a retry, such as 5s (doubling) or '1s linear max 10m "
+            "jitter 20'. Defaults to the queue's setting.",
         ),
     ] = None,
     unique_key: Annotated[
-        str | None, typer.Option(metavar="KEY", help="At most one live task of the cluster has it.")
+        str | None, option("KEY", "Allow only one unfinished task with this key.")
     ] = None,
     on_conflict: Annotated[
         OnConflict | None,
-        typer.Option(
-            metavar="WHAT",
-            help="If another has the unique key: reject, the default, existing (print that "
-            "one's id) or replace.",
-            show_default=False,
+        option(
+            "POLICY",
+            "If the unique key is taken: reject (the default), existing (print the "
+            "existing task's id) or replace.",
         ),
     ] = None,
     unique_for: Annotated[
         str | None,
-        typer.Option(
-            metavar="DURATION",
-            help="How long the unique key is taken; default: until the task is over.",
-        ),
+        option("DURATION", "How long the unique key is held. Defaults to until the task finishes."),
     ] = None,
     order_key: Annotated[
-        str | None, typer.Option(metavar="KEY", help="Tasks of one key run one after the other.")
+        str | None, option("KEY", "Run tasks with this key one at a time, in order.")
     ] = None,
     limit_key: Annotated[
-        str | None,
-        typer.Option(metavar="KEY", help="Counts for the limit of this key; see `raftq limit`."),
+        str | None, option("KEY", "Apply the limits of this key; see `raftq limit`.")
     ] = None,
     fair_key: Annotated[
+        str | None, option("KEY", "Share the queue between keys by their weights.")
+    ] = None,
+    debounce: Annotated[
         str | None,
-        typer.Option(metavar="KEY", help="Keys of a queue take turns, as their weights say."),
+        option("DURATION", "Wait this long, during which a newer task can replace this one."),
+    ] = None,
+    debounce_key: Annotated[
+        str | None, option("KEY", "Replace the waiting tasks with this key. Needs --debounce.")
+    ] = None,
+    debounce_max: Annotated[
+        str | None,
+        option("DURATION", "The longest total wait of a key. Defaults to ten times --debounce."),
     ] = None,
     depends_on: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="TASK_ID",
-            help="It waits for this task to be over; repeatable.",
-            show_default=False,
-        ),
+        list[str] | None, option("TASK_ID", "Wait until this task has finished. Repeatable.")
     ] = None,
     on_parent_failure: Annotated[
         OnParentFailure | None,
-        typer.Option(
-            metavar="WHAT",
-            help="If one of those does not succeed: cancel, the default, run or wait.",
-            show_default=False,
-        ),
+        option("POLICY", "If a parent does not succeed: cancel (the default), run or wait."),
     ] = None,
     result_ttl: Annotated[
         str | None,
-        typer.Option(
-            metavar="DURATION", help="How long its outcome is kept; default: the queue's."
-        ),
+        option("DURATION", "How long the outcome is kept. Defaults to the queue's setting."),
     ] = None,
     confirm_within: Annotated[
         str | None,
-        typer.Option(
-            metavar="DURATION", help="Only prepare it: it waits so long for `raftq task confirm`."
-        ),
+        option("DURATION", "Block the task for up to this long, until `raftq task confirm`."),
     ] = None,
     check_queue: Annotated[
         str | None,
-        typer.Option(
-            metavar="NAME",
-            help="Where it goes if it was not confirmed in time; default: it expires.",
+        option(
+            "NAME", "The queue for a task that is not confirmed in time. By default it expires."
         ),
     ] = None,
+    jsonl: JsonLines = None,
+    jsonl_from: FirstLine = None,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Add a task to a queue and print its id."""
-    told: dict[str, object] = {
+    """Add a task to a queue and print its id.
+
+    With --jsonl, each line is the payload of one task, and the options apply to all of them.
+    """
+    if jsonl is not None and payload != "-":
+        output.abort("pass either a payload or --jsonl, not both")
+    given: dict[str, object] = {
         "id": id,
         "name": name,
         "expires": expires,
@@ -150,28 +161,41 @@ def enqueue(
         "order_key": order_key,
         "limit_key": limit_key,
         "fair_key": fair_key,
+        "debounce": debounce,
+        "debounce_key": debounce_key,
+        "debounce_max": debounce_max,
         "depends_on": depends_on or None,
         "on_parent_failure": on_parent_failure,
         "result_ttl": result_ttl,
         "confirm_within": confirm_within,
         "check_queue": check_queue,
     }
-    options: dict[str, Any] = {key: value for key, value in told.items() if value is not None}
-    options |= {"priority": priority, "delay": delay}
-    with output.errors_in_words():
+    options: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
+    options |= {"priority": priority, "delay": None if delay == "0" else delay}
+    with output.exit_on_error():
         if at is not None:
-            options["not_before"] = times.read_instant(at)
+            options["not_before"] = times.read_timestamp(at)
         if expires_at is not None:
-            options["expires_at"] = times.read_instant(expires_at)
+            options["expires_at"] = times.read_timestamp(expires_at)
         if backoff is not None:
             options["backoff"] = read_backoff(backoff)
-    _add(queue, given_bytes(payload), cast(TaskKeywords, options), address, timeout, as_json)
+    keywords = cast(TaskKeywords, options)
+    lines = lines_to_enqueue(jsonl, jsonl_from)
+    if lines is not None:
+        connected(
+            address, timeout, lambda client: _add_lines(client, queue, lines, keywords, id, as_json)
+        )
+        return
+    data = given_bytes(payload)
+    _add(queue, data, keywords, address, timeout, as_json)
+    if payload == "-" and looks_like_json_lines(data):
+        output.notify("the whole input became one task; `--jsonl -` enqueues one task per line")
 
 
-def repeat_with(id: UUID) -> output.Advice:
-    """Return what to do when it is not known whether the task with this new id was enqueued."""
+def retry_advice(id: UUID) -> output.Advice:
+    """Return the advice for an enqueue with a generated id whose outcome is unknown."""
     again = usage.command_line("--id", str(id))
-    return {"outcome_unknown": f"it may be enqueued; this cannot make it two:\n    {again}"}
+    return {"outcome_unknown": f"it may have been enqueued; this retry is safe:\n    {again}"}
 
 
 def _add(
@@ -182,7 +206,7 @@ def _add(
     async def add(client: AsyncClient) -> EnqueuedTask:
         if "id" not in options:
             options["id"] = new = UUID(bytes=client.new_id())
-            advice.update(repeat_with(new))
+            advice.update(retry_advice(new))
         return await client.enqueue(queue, payload, **options)
 
     task = connected(address, timeout, add, advice=advice)
@@ -191,4 +215,22 @@ def _add(
     else:
         print(UUID(bytes=task.id))
         if not task.created:
-            output.say(f"it was there already, {task.state}")
+            output.notify(f"the task already exists and is {task.state}")
+
+
+async def _add_lines(
+    client: AsyncClient,
+    queue: str,
+    lines: list[Line],
+    options: TaskKeywords,
+    id: str | None,
+    as_json: bool,
+) -> None:
+    client.new_task(b"", **options)  # An invalid option is reported once, not for every line.
+
+    def make(line: Line, line_id: UUID) -> tuple[str, NewTask]:
+        line.parse()
+        own: TaskKeywords = {**options, "id": line_id}
+        return queue, client.new_task(line.text, **own)
+
+    await enqueue_lines(client, lines, make, id, as_json)

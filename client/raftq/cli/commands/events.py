@@ -1,4 +1,4 @@
-"""`raftq events`: what becomes of tasks, while it happens."""
+"""`raftq events`: stream task events and the audit log."""
 
 import asyncio
 import sys
@@ -8,112 +8,126 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftq.cli import output, terminal, times
-from raftq.cli.options import Addresses, AsJson, Timeout, connected
+from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
 from raftq.cli.task_text import toned
-from raftq.protocol.errors import Conflict, UnavailableError
+from raftq.protocol.errors import Conflict, InvalidRequest, UnavailableError
 from raftq.protocol.events import Position, TaskEvent
+from raftq.protocol.placement import HOME, spread_group
 from raftq.protocol.replies import Change
 from raftq.protocol.vocabulary import states_of
 
 if TYPE_CHECKING:
     from raftq.client import AsyncClient, Events
 
-app = typer.Typer(help="What becomes of tasks, while it happens.", no_args_is_help=True)
+app = typer.Typer(help="Stream task events and the audit log.", no_args_is_help=True)
 _WIDTH_WITH_TIME: Final = 70
 _ADVICE: Final = {
-    "events_lost": "look at the present state with `raftq queue` or `raftq task`, then follow "
-    "without --after, or behind the index that the node named"
+    "events_lost": "check the current state with `raftq queue` or `raftq task`, then retry without "
+    "--after, or with the index that the node reported"
 }
-
-
-@app.callback()
-def events() -> None:
-    """What becomes of tasks, while it happens."""
 
 
 @app.command()
 def tail(
-    queue: Annotated[str | None, typer.Option(help="Of this queue only.")] = None,
-    name: Annotated[str | None, typer.Option(help="Of tasks with this name only.")] = None,
-    task: Annotated[str | None, typer.Option(metavar="ID", help="Of this task only.")] = None,
+    queue: Annotated[str | None, typer.Option(help="Only this queue.")] = None,
+    name: Annotated[str | None, typer.Option(help="Only tasks with this name.")] = None,
+    task: Annotated[str | None, option("ID", "Only this task.")] = None,
     state: Annotated[
-        list[str] | None, typer.Option(help="Into these states only, between commas.")
+        list[str] | None, typer.Option(help="Only these states, separated by commas.")
     ] = None,
     after: Annotated[
         str | None,
-        typer.Option(
-            metavar="POSITION",
-            help="Behind a log index, like 17, or one of its events, like 17-3; default: now.",
+        option(
+            "POSITION",
+            "Start after a log index (17), an event (17-3), or a position in each Raft group "
+            "(0:17,1:42-3). Defaults to now.",
         ),
     ] = None,
-    count: Annotated[
-        int | None, typer.Option(min=1, help="End after so many events; default: never.")
-    ] = None,
+    count: Annotated[int | None, typer.Option(min=1, help="Exit after this many events.")] = None,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Print each task that comes into a state, as it does.
+    """Print an event whenever a task enters a state.
 
-    Goes on at another node when one fails, without a gap. Interrupted, it says where to go on with
-    --after; each node keeps the newest events only.
+    If a node fails, the stream continues on another without a gap. When interrupted, the command
+    prints the --after position from which to resume. Nodes keep only recent events.
     """
 
     async def follow(client: "AsyncClient") -> None:
-        begins = None if after is None else Position.parse(after)
+        positions = _parse_positions(after) if after and ":" in after else None
+        start = None if after is None or positions else Position.parse(after)
         wanted = client.events(
             queue=queue,
             task_id=task,
             name=name,
             states=states_of(state or ()),
-            after_index=None if begins is None else begins.log_index,
-            after_number=None if begins is None else begins.number,
+            after_index=None if start is None else start.log_index,
+            after_number=None if start is None else start.number,
+            positions=positions,
         )
         try:
             async with wanted:
                 await _print(wanted, count, as_json)
         except asyncio.CancelledError:
-            if wanted.position is not None:
-                output.say(f"go on with --after {wanted.position.text}")
+            if len(wanted.positions) > 1:
+                texts = [f"{group}:{at.text}" for group, at in sorted(wanted.positions.items())]
+                output.notify(f"resume with --after {','.join(texts)}")
+            elif wanted.position is not None:
+                output.notify(f"resume with --after {wanted.position.text}")
             raise
 
     connected(address, timeout, follow, advice=_ADVICE)
 
 
+def _parse_positions(text: str) -> dict[int, Position]:
+    parts = [each.partition(":") for each in text.split(",")]
+    if not all(group.isdecimal() and len(group) <= 2 for group, _, _ in parts):
+        raise InvalidRequest(f"invalid positions {text!r:.60}: expected a list such as 0:17,1:42-3")
+    return {int(group): Position.parse(position) for group, _, position in parts}
+
+
 @app.command()
 def changes(
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with new ones.")] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep printing new changes.")
+    ] = False,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Print who changed what, when, from where. Each node keeps the newest; its log has all."""
-    seen: dict[str, int] = {}
-    away: set[str] = set()
+    """Print the audit log: who changed what, when and from where.
 
-    async def news(client: "AsyncClient", node: str) -> list[Change]:
+    Each node keeps its recent changes in memory. Its log has all of them.
+    """
+    seen: dict[str, int] = {}
+    unreachable: set[str] = set()
+
+    async def fetch_changes(client: "AsyncClient", node: str) -> list[Change]:
         try:
             found = await client.changes(node, after=seen.get(node, 0))
         except (Conflict, UnavailableError) as error:
-            if node not in away:
-                output.say(f"changes through {node} are missing: {error}")
-            away.add(node)
+            if node not in unreachable:
+                output.notify(f"cannot read the changes of {node}: {error}")
+            unreachable.add(node)
             return []
-        away.discard(node)
+        unreachable.discard(node)
         seen.update((node, each.number) for each in found)
         return found
 
     async def body(client: "AsyncClient") -> None:
         while True:
             found = [
-                x for node in (await client.cluster()).nodes for x in await news(client, node.id)
+                x
+                for node in (await client.cluster()).nodes
+                for x in await fetch_changes(client, node.id)
             ]
             for each in sorted(found, key=lambda each: each.number):
                 if as_json:
                     output.print_json(output.json_of(each))
                 else:
                     did = output.safe(f"{each.operation} {each.what}: {each.outcome}")
-                    print(times.short_instant(each.at_ms), each.who, each.host, did, flush=True)
+                    print(times.short_timestamp(each.at_ms), each.who, each.host, did, flush=True)
             if not follow:
                 return
             await asyncio.sleep(1)
@@ -124,20 +138,21 @@ def changes(
 async def _print(wanted: "Events", count: int | None, as_json: bool) -> None:
     printed = 0
     async for event in wanted:
+        group = (spread_group(event.task_id) or HOME) if len(wanted.positions) > 1 else None
         if as_json:
-            output.print_json(output.json_of(event))
+            output.print_json(output.json_of(event) | ({} if group is None else {"group": group}))
         else:
-            print(_line(event), flush=True)
+            print(_line(event, "" if group is None else f"{group}:"), flush=True)
         printed += 1
         if printed == count:
             return
 
 
-def _line(event: TaskEvent) -> str:
+def _line(event: TaskEvent, group: str = "") -> str:
     at = datetime.fromtimestamp(event.at_ms / 1_000).astimezone()
     width, name = terminal.width_of(sys.stdout), output.safe(event.name or "")
     if width is None:
-        when = f"{at.isoformat(' ', 'milliseconds')}  {event.position.text:<10}"
+        when = f"{at.isoformat(' ', 'milliseconds')}  {group + event.position.text:<10}"
         return f"{when}  {event.state:<9}  {event.queue}  {event.uuid}  {name}".rstrip()
     what = f"{name} ({event.queue})" if name else event.queue
     when = f"{at:%H:%M:%S} " if width >= _WIDTH_WITH_TIME else ""

@@ -1,4 +1,4 @@
-"""`raftq inspect`: what is in a node's files, read by the storage's own program."""
+"""`raftq inspect`: run `raftq.storage.inspect` in a subprocess."""
 
 import subprocess
 import sys
@@ -11,10 +11,10 @@ from raftq.cli.options import AsJson
 
 
 def inspect(
-    path: Annotated[Path, typer.Argument(help="A data folder, or a file in one.")],
+    path: Annotated[Path, typer.Argument(help="A data directory, a file in one, or a backup.")],
     as_json: AsJson = False,
 ) -> None:
-    """Print what is in a node's files; changes nothing."""
+    """Print the contents of a node's files without changing them."""
     command = [sys.executable, "-m", "raftq.storage.inspect", *(["--json"] if as_json else [])]
     finished = subprocess.run([*command, "--", str(path)], check=False)
     raise typer.Exit(finished.returncode)

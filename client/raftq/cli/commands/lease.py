@@ -1,4 +1,4 @@
-"""The commands of a worker: lease, ack, fail, requeue, extend."""
+"""The commands for processing tasks from a script: lease, ack, fail, requeue and extend."""
 
 import os
 from typing import Annotated
@@ -12,27 +12,30 @@ from raftq.cli.output import printable
 from raftq.client import AsyncClient, LeasedTask, TaskState
 from raftq.client.arguments.error_messages import did_you_mean
 
-Token = Annotated[int, typer.Argument(help="The lease's token, as `raftq lease` printed it.")]
+Token = Annotated[int, typer.Argument(help="The fencing token that `raftq lease` printed.")]
 
 
 def lease(
     queues: Annotated[list[str], typer.Argument(help="Queues, tried in this order.")],
     worker: Annotated[
-        str, typer.Option(show_default=False, help="The worker's name; default: a new one.")
+        str, typer.Option(show_default=False, help="The worker name. Defaults to shell-PID.")
     ] = "",
-    count: Annotated[int, typer.Option(help="The most tasks wanted.")] = 1,
-    lease: Annotated[str, typer.Option(help="How long they are yours.")] = "30s",
-    wait: Annotated[str, typer.Option(help="How long to wait for the first one.")] = "0",
+    count: Annotated[int, typer.Option(help="The maximum number of tasks.")] = 1,
+    lease: Annotated[str, typer.Option(help="The duration of the lease.")] = "30s",
+    wait: Annotated[str, typer.Option(help="How long to wait for a task.")] = "0",
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Take tasks; print token, attempt, id and payload of each. Nothing ready: exit code 3."""
+    """Lease tasks and print the fencing token, attempt, id and payload of each.
+
+    Exits with status 3 if no task is ready.
+    """
     name = worker or f"shell-{os.getpid()}"
 
     async def body(client: AsyncClient) -> tuple[list[LeasedTask], str]:
         found = await client.lease(queues, worker=name, count=count, lease=lease, wait=wait)
-        return found, "" if found or as_json else await _nothing(client, queues)
+        return found, "" if found or as_json else await _explain_empty(client, queues)
 
     leases, why = connected(address, timeout, body)
     if as_json:
@@ -44,13 +47,13 @@ def lease(
         ]
         output.print_table(("token", "attempt", "task", "payload"), rows)
     else:
-        output.say(why)
+        output.notify(why)
     if not leases:
         raise typer.Exit(output.EXIT_NOT_FOUND)
 
 
-async def _nothing(client: AsyncClient, queues: list[str]) -> str:
-    """Say that nothing is ready, and whether a queue may be mistyped."""
+async def _explain_empty(client: AsyncClient, queues: list[str]) -> str:
+    """Return the message for an empty lease, pointing out queue names that may be mistyped."""
     names = [each.queue for each in await client.queues()]
     unknown = [
         f"there is no queue {each!r}{did_you_mean(each, names)}"
@@ -67,46 +70,48 @@ def ack(
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Record a task as done, with a result if there is one."""
+    """Record a task as done, optionally with a result."""
     data = None if result is None else given_bytes(result)
-    _settled(connected(address, timeout, lambda client: client.ack(token, data)), as_json)
+    _print_state(connected(address, timeout, lambda client: client.ack(token, data)), as_json)
 
 
 def fail(
     token: Token,
-    error: Annotated[str, typer.Argument(help="Why it failed.")],
+    error: Annotated[str, typer.Argument(help="The error message.")],
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Record a failed run; the task is tried again or is dead."""
-    _settled(connected(address, timeout, lambda client: client.fail(token, error)), as_json)
+    """Record a failed attempt. The task is retried, or becomes dead after its last attempt."""
+    _print_state(connected(address, timeout, lambda client: client.fail(token, error)), as_json)
 
 
 def requeue(
     token: Token,
-    delay: Annotated[str, typer.Option(help="Earliest next start from now.")] = "0",
+    delay: Annotated[
+        str, typer.Option(help="Start again no earlier than this long from now.")
+    ] = "0",
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Give a task back; no attempt is burnt."""
+    """Return a leased task to its queue without using up an attempt."""
     state = connected(address, timeout, lambda client: client.requeue(token, delay=delay))
-    _settled(state, as_json)
+    _print_state(state, as_json)
 
 
 def extend(
     token: Token,
-    lease: Annotated[str, typer.Option(help="How long it is yours, from now.")] = "30s",
+    lease: Annotated[str, typer.Option(help="The new duration, measured from now.")] = "30s",
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Prolong a lease."""
-    _settled(connected(address, timeout, lambda client: client.extend(token, lease)), as_json)
+    """Extend a lease."""
+    _print_state(connected(address, timeout, lambda client: client.extend(token, lease)), as_json)
 
 
-def _settled(state: TaskState, as_json: bool) -> None:
+def _print_state(state: TaskState, as_json: bool) -> None:
     if as_json:
         output.print_json({"state": state})
     else:

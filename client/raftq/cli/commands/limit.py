@@ -1,11 +1,11 @@
-"""`raftq limit`: what holds for all tasks of a limit key together."""
+"""`raftq limit`: the concurrency and rate limits of limit keys."""
 
 from typing import Annotated
 
 import typer
 
 from raftq.cli import output, settings_text
-from raftq.cli.options import Addresses, AsJson, Timeout, connected
+from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
 from raftq.cli.settings_text import rate_text
 from raftq.client import AsyncClient, KeyLimit, LimitStatus
 from raftq.client.arguments.error_messages import did_you_mean
@@ -14,19 +14,14 @@ from raftq.client.arguments.rates import rate_of
 Key = Annotated[str, typer.Argument(help="The limit key.")]
 
 app = typer.Typer(
-    help="Limits of keys: how many tasks of one key run at a time, and how fast they start.",
+    help="Limit how many tasks with one key run at a time, and how fast they start.",
     no_args_is_help=True,
 )
 
 
-@app.callback()
-def limit() -> None:
-    """Limits of keys: how many tasks of one key run at a time, and how fast they start."""
-
-
 @app.command("list")
 def list_all(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
-    """List the limit keys that are set or in use: what holds, and who waits."""
+    """List the limit keys that are configured or in use, with their leased and waiting tasks."""
     found = connected(address, timeout, lambda client: client.limits())
     if as_json:
         output.print_json({"limits": [output.json_of(each) for each in found]})
@@ -34,37 +29,29 @@ def list_all(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson 
         columns = ("key", "concurrency", "rate", "leased", "waiting")
         output.print_table(columns, [_row(each) for each in found])
     else:
-        output.say("no limit key is set or in use")
+        output.notify("no limit key is set or in use")
 
 
 @app.command("set")
 def set_limit(
     key: Key,
     concurrency: Annotated[
-        str | None,
-        typer.Option(metavar="N", help="Tasks of the key that may be leased at a time; none: any."),
+        str | None, option("N", "The maximum number of leased tasks, or 'none'.")
     ] = None,
     rate: Annotated[
         str | None,
-        typer.Option(
-            metavar="RATE",
-            help="How fast tasks of the key may be leased, like 10/s or '100/5m burst 20'; none: "
-            "no bound.",
-        ),
+        option("RATE", "The maximum lease rate, such as 10/s or '100/5m burst 20', or 'none'."),
     ] = None,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Set what holds for a key in all queues. What is not given stays as it is."""
+    """Set the limits of a key across all queues. Omitted options keep their values."""
     if concurrency is rate is None:
-        output.refuse("say what to set: --concurrency, --rate, or both")
-    with output.errors_in_words():
+        output.abort("nothing to set: pass --concurrency, --rate or both")
+    with output.exit_on_error():
         changes = settings_text.bounds(
-            {
-                "concurrency": (concurrency, settings_text.read_count),
-                "rate": (rate, rate_of),
-            }
+            {"concurrency": (concurrency, settings_text.read_count), "rate": (rate, rate_of)}
         )
 
     async def body(client: AsyncClient) -> tuple[bool, KeyLimit]:
@@ -79,20 +66,20 @@ def set_limit(
         return
     output.print_table(("key", "concurrency", "rate"), [(key, *_bounds(wanted))])
     if not is_changed:
-        output.say("it was so already")
+        output.notify("nothing changed")
 
 
 @app.command()
 def remove(
     key: Key, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
 ) -> None:
-    """Remove the limit of a key; tasks that wait for it go on."""
+    """Remove the limits of a key, which unblocks the tasks that wait for it."""
 
     async def body(client: AsyncClient) -> bool:
         keys = [each.key for each in await client.limits() if each.limit != KeyLimit()]
         if key not in keys:
             near = did_you_mean(key, keys)
-            output.refuse(
+            output.abort(
                 f"no limit is set for {key!r}{near}; `raftq limit list` shows all",
                 code=output.EXIT_NOT_FOUND,
             )

@@ -1,4 +1,4 @@
-"""`raftq node`: one node, asked over HTTP."""
+"""`raftq node`: check a single node over HTTP."""
 
 import os
 from typing import Annotated
@@ -10,12 +10,7 @@ from raftq.cli.config_file import client_settings
 from raftq.cli.options import AsJson
 from raftq.cli.readiness import DEFAULT_HTTP, DEFAULT_SECONDS, report
 
-app = typer.Typer(help="One node.", no_args_is_help=True)
-
-
-@app.callback()
-def node() -> None:
-    """One node."""
+app = typer.Typer(help="Check a single node.", no_args_is_help=True)
 
 
 @app.command()
@@ -23,13 +18,16 @@ def ready(
     http: Annotated[
         str, typer.Option(envvar="RAFTQ_HTTP", help="The node's HTTP address.")
     ] = DEFAULT_HTTP,
-    timeout: Annotated[float, typer.Option(min=0.001, max=600, help="Seconds.")] = DEFAULT_SECONDS,
+    timeout: Annotated[
+        float, typer.Option(min=0.001, max=600, help="In seconds.")
+    ] = DEFAULT_SECONDS,
     as_json: AsJson = False,
 ) -> None:
-    """Exit with 0 if a node serves calls, with 1 if not; for health checks.
+    """Exit with status 0 if a node is ready to serve requests, and 1 otherwise.
 
-    No token is needed. With RAFTQ_TLS_CA, or tls_ca in raftq.toml, TLS is spoken.
+    Intended for health checks, so no token is needed. Uses TLS if RAFTQ_TLS_CA or tls_ca in
+    raftq.toml is set.
     """
-    with output.errors_in_words():
+    with output.exit_on_error():
         tls_ca = client_settings("", os.environ).tls_ca.value
     raise typer.Exit(report(http, timeout, tls_ca, as_json=as_json))

@@ -1,4 +1,4 @@
-"""`raftq queue`: queues, their settings, and what can be done with all tasks of one."""
+"""`raftq queue`: list and configure queues, and run bulk actions on their tasks."""
 
 from typing import Annotated, Any, Final, cast
 
@@ -13,8 +13,9 @@ from raftq.cli.confirm_bulk import (
     with_bulk_options,
     with_filter_options,
 )
-from raftq.cli.options import Addresses, AsJson, Timeout, connected
-from raftq.cli.settings_text import settings_words
+from raftq.cli.descendants import Effect
+from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected, option
+from raftq.cli.settings_text import settings_fields
 from raftq.cli.suggestions import no_queue, require_queue
 from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, FilterKeywords, QueueKeywords, QueueSettings, QueueStatus
@@ -24,15 +25,15 @@ from raftq.protocol import limits
 
 Name = Annotated[str, typer.Argument(help="The queue.")]
 Names = Annotated[list[str], typer.Argument(help="The queues.")]
-Create = Annotated[bool, typer.Option("--create", help="Make the queue if there is none.")]
+Create = Annotated[bool, typer.Option("--create", help="Create the queue if it does not exist.")]
 WAITING = ("ready", "leased", "scheduled", "blocked", "dead")
-_NONE: Final = "; none: no bound."
+_NONE: Final = ", or 'none'."
 
 
 class _ShowByDefault(TyperGroup):
     """Reads `raftq queue NAME` as `raftq queue show NAME`.
 
-    Of two words in a row the first is a mistyped command, and is left to be told so.
+    If two positional arguments come first, the first is reported as a mistyped command.
     """
 
     def parse_args(self, ctx: typer.Context, args: list[str]) -> list[str]:  # type: ignore[override]  # Typer's own context is one
@@ -46,54 +47,66 @@ class _ShowByDefault(TyperGroup):
 
 
 app = typer.Typer(
-    help="Queues: what is in them, and their settings.", no_args_is_help=True, cls=_ShowByDefault
+    help="List, configure, pause and purge queues.", no_args_is_help=True, cls=_ShowByDefault
 )
 
 
-@app.callback()
-def queue() -> None:
-    """Queues: what is in them, and their settings."""
-
-
 @app.command("list")
-def list_all(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
-    """List all queues with the tasks that are in them, and how long the first one waits."""
-    found = connected(address, timeout, lambda client: client.queues())
+def list_all(
+    address: Addresses = "",
+    timeout: Timeout = "10s",
+    as_json: AsJson = False,
+    group: Group = None,
+) -> None:
+    """List all queues with their task counts and the age of the oldest ready task.
+
+    `retrying` counts the ready, scheduled and blocked tasks that have had a failed attempt.
+    """
+    found = connected(address, timeout, lambda client: client.queues(), group=group)
     if as_json:
         output.print_json({"queues": [output.json_of(each) for each in found]})
     elif found:
-        columns = ("queue", *WAITING, "done", "oldest", "")
+        columns = ("queue", *WAITING, "done", "retrying", "oldest", "")
         rows = [_row(each) for each in sorted(found, key=lambda each: each.queue)]
-        output.print_table(columns, rows, drop=("done", "blocked", "scheduled"), shorten=("queue",))
+        output.print_table(
+            columns, rows, drop=("done", "blocked", "scheduled", "retrying"), shorten=("queue",)
+        )
     else:
-        output.say("there is no queue yet; `raftq enqueue QUEUE PAYLOAD` makes one")
+        output.notify("there is no queue yet; `raftq enqueue QUEUE PAYLOAD` creates one")
 
 
 def _row(found: QueueStatus) -> tuple[object, ...]:
     counts = {state: found.counts.get(state, 0) for state in (*WAITING, "done")}
     shown = [Toned(n, "bad" if n and state == "dead" else "plain") for state, n in counts.items()]
     paused = Toned("paused", "warning") if found.settings.paused else ""
-    return found.queue, *shown, oldest(found), paused
+    retrying = Toned(found.retrying, "warning" if found.retrying else "plain")
+    return found.queue, *shown, retrying, oldest(found), paused
 
 
 def _settings(found: QueueStatus) -> dict[str, object]:
-    words = settings_words(found.settings)
+    words = settings_fields(found.settings)
     if found.expires_unused_ms:
         words["expires-unused"] = times.duration(found.expires_unused_ms)
+    if found.history_ms is not None:
+        words["history"] = times.duration(found.history_ms)
     return words
 
 
 def oldest(found: QueueStatus) -> str:
-    """Return how long the task that is given out next has been ready."""
+    """Return how long the next task to be leased has been ready."""
     at = found.oldest_ready_at_ms
     return "" if at is None else times.span(times.now_ms() - at)
 
 
 @app.command()
 def show(
-    name: Name, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
+    name: Name,
+    address: Addresses = "",
+    timeout: Timeout = "10s",
+    as_json: AsJson = False,
+    group: Group = None,
 ) -> None:
-    """Show a queue: its tasks by state, and its settings; `raftq queue NAME` for short."""
+    """Show a queue's task counts and settings. `raftq queue NAME` is a shortcut."""
 
     async def body(client: AsyncClient) -> QueueStatus:
         found = await client.queues()
@@ -102,94 +115,97 @@ def show(
             no_queue(name, [*names, *("list", "set", "pause", "resume")])
         return found[names.index(name)]
 
-    found = connected(address, timeout, body)
+    found = connected(address, timeout, body, group=group)
     if as_json:
         output.print_json(output.json_of(found))
         return
-    facts: dict[str, object] = {"queue": name, "enqueued": found.enqueued, **found.counts}
-    facts["payloads"] = settings_text.rough_size(found.payload_bytes)
+    fields: dict[str, object] = {"queue": name, "enqueued": found.enqueued, **found.counts}
+    fields["retrying"] = found.retrying
+    fields["payloads"] = settings_text.rough_size(found.payload_bytes)
     if found.oldest_ready_at_ms is not None:
-        facts["oldest ready"] = times.instant(found.oldest_ready_at_ms, times.now_ms())
-    output.print_facts(facts)
+        fields["oldest ready"] = times.timestamp(found.oldest_ready_at_ms, times.now_ms())
+    output.print_fields(fields)
     print("\nsettings (`raftq queue set`)")
     settings = _settings(found)
-    output.print_facts({f"  {key}": value for key, value in settings.items()})
+    output.print_fields({f"  {key}": value for key, value in settings.items()})
 
 
 @app.command("set")
 def set_queue(
     name: Annotated[str, typer.Argument(help="The queue.")],
     concurrency: Annotated[
-        str | None, typer.Option(metavar="N", help="Tasks that may be leased at a time" + _NONE)
+        str | None, option("N", "The maximum number of leased tasks" + _NONE)
     ] = None,
     rate: Annotated[
         str | None,
-        typer.Option(
-            metavar="RATE",
-            help="How fast tasks may be leased, like 10/s or '100/5m burst 20'" + _NONE,
-        ),
+        option("RATE", "The maximum lease rate, such as 10/s or '100/5m burst 20'" + _NONE),
     ] = None,
     attempts_max: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
+        option(
+            "N",
+            "Failed attempts before a task is dead.",
+            "--max-attempts",
+            "--attempts-max",
             min=1,
             max=limits.ATTEMPTS_MAX_LIMIT,
-            help="Failures after which a task is dead.",
         ),
     ] = None,
     crashes_max: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
+        option(
+            "N",
+            "Worker crashes before a task is dead.",
+            "--max-crashes",
+            "--crashes-max",
             min=1,
             max=limits.CRASHES_MAX_LIMIT,
-            help="Deaths of its worker after which a task is dead.",
         ),
     ] = None,
     backoff: Annotated[
         str | None,
-        typer.Option(
-            metavar="BACKOFF",
-            help="The pause before a retry, like 5s or '1s linear max 10m jitter 20'.",
-        ),
+        option("BACKOFF", "The delay before a retry, such as 5s or '1s linear max 10m jitter 20'."),
     ] = None,
-    result_ttl: Annotated[
-        str | None, typer.Option(metavar="DURATION", help="How long outcomes are kept.")
-    ] = None,
+    result_ttl: Annotated[str | None, option("DURATION", "How long outcomes are kept.")] = None,
     ageing: Annotated[
         str | None,
-        typer.Option(
-            metavar="DURATION",
-            help="Waiting that counts as much as one step of priority; 0: none does.",
-        ),
+        option("DURATION", "The waiting time that is worth one priority level. 0 disables ageing."),
     ] = None,
     tasks_max: Annotated[
-        str | None, typer.Option(metavar="N", help="Unfinished tasks that it may hold" + _NONE)
+        str | None,
+        option("N", "The maximum number of unfinished tasks" + _NONE, "--max-tasks", "--tasks-max"),
     ] = None,
     payload_bytes_max: Annotated[
         str | None,
-        typer.Option(
-            metavar="SIZE", help="Payload bytes of its unfinished tasks, like 64MiB" + _NONE
+        option(
+            "SIZE",
+            "The maximum total payload size of unfinished tasks, such as 64MiB" + _NONE,
+            "--max-payload-bytes",
+            "--payload-bytes-max",
         ),
     ] = None,
-    enqueue_rate: Annotated[
-        str | None, typer.Option(metavar="RATE", help="How fast tasks may be enqueued" + _NONE)
-    ] = None,
+    enqueue_rate: Annotated[str | None, option("RATE", "The maximum enqueue rate" + _NONE)] = None,
     fair_weight: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="KEY=N",
-            show_default=False,
-            help="The share of a fair key, 1 unless set; repeatable, and others stay. "
-            "none: all are 1.",
+        option(
+            "KEY=N",
+            "The weight of a fair key (1 by default). Repeatable; other keys keep "
+            "theirs. 'none' resets all weights.",
         ),
     ] = None,
     expires_unused: Annotated[
         str | None,
-        typer.Option(
-            metavar="DURATION",
-            help="Delete it, with its tasks, when nobody has used it for so long; none: never.",
+        option(
+            "DURATION",
+            "Delete the queue and its tasks when it has been unused for this long, or 'none'.",
+        ),
+    ] = None,
+    history: Annotated[
+        str | None,
+        option(
+            "DURATION",
+            "How long the history keeps finished tasks. 0 records nothing, and 'default' selects "
+            "the nodes' setting.",
         ),
     ] = None,
     create: Create = False,
@@ -197,9 +213,9 @@ def set_queue(
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Change settings of a queue, and show them. What is not given stays as it is.
+    """Change a queue's settings and show them. Omitted options keep their values.
 
-    They hold in the whole cluster at once, and survive every node.
+    Settings are replicated and apply to the whole cluster immediately.
     """
     bounds = {
         "concurrency": (concurrency, settings_text.read_count),
@@ -215,19 +231,23 @@ def set_queue(
         "result_ttl": result_ttl,
         "ageing": ageing,
     }
-    with output.errors_in_words():
+    with output.exit_on_error():
         changes: dict[str, Any] = settings_text.bounds(bounds)
         changes |= {key: value for key, value in plain.items() if value is not None}
+        if history is not None:
+            changes["history"] = None if history.strip().lower() == "default" else history
         if backoff is not None:
             changes["backoff"] = settings_text.read_backoff(backoff)
-        settings_text.read_weights(fair_weight or [], {})  # Refused before anything is asked.
+        settings_text.read_weights(fair_weight or [], {})  # Validate before connecting.
     if not changes and not fair_weight:
-        output.refuse("say what to set, like --concurrency 5; `raftq queue set -h` shows all")
+        output.abort(
+            "nothing to set: pass an option such as --concurrency 5; see `raftq queue set -h`"
+        )
 
     async def body(client: AsyncClient) -> tuple[bool, QueueStatus]:
         found = {each.queue: each.settings for each in await client.queues()}
         if name not in found and not create:
-            no_queue(name, list(found), advice="--create makes it")
+            no_queue(name, list(found), advice="--create creates it")
         if fair_weight:
             present = found.get(name, QueueSettings()).fair_weights
             changes["fair_weights"] = settings_text.read_weights(fair_weight, present)
@@ -236,16 +256,16 @@ def set_queue(
 
     is_changed, found = connected(address, timeout, body)
     if as_json:
-        facts = {
+        fields = {
             "queue": name,
             "is_changed": is_changed,
             "settings": output.json_of(found.settings),
         }
-        output.print_json(facts)
+        output.print_json(fields)
         return
-    output.print_facts(_settings(found))
+    output.print_fields(_settings(found))
     if not is_changed:
-        output.say("it was so already")
+        output.notify("nothing changed")
 
 
 @app.command()
@@ -256,24 +276,24 @@ def pause(
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Let nothing of a queue be leased. Enqueues, and the end of runs, go on."""
-    _hold(names, True, create, address, timeout, as_json)
+    """Stop leasing tasks from queues. Enqueues and running tasks are not affected."""
+    _set_paused(names, True, create, address, timeout, as_json)
 
 
 @app.command()
 def resume(
     names: Names, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
 ) -> None:
-    """Let tasks of a paused queue be leased again."""
-    _hold(names, False, False, address, timeout, as_json)
+    """Resume leasing tasks from paused queues."""
+    _set_paused(names, False, False, address, timeout, as_json)
 
 
-def _hold(
+def _set_paused(
     names: list[str], paused: bool, create: bool, address: str, timeout: str, as_json: bool
 ) -> None:
     async def body(client: AsyncClient) -> list[bool]:
         if not create:
-            advice = "--create makes it" if paused else ""
+            advice = "--create creates it" if paused else ""
             for name in names:
                 await require_queue(client, name, advice=advice)
         return [await client.set_queue(name, paused=paused) for name in names]
@@ -289,7 +309,7 @@ def _hold(
             }
         )
         return
-    now, before = ("paused", "was paused already") if paused else ("runs", "was not paused")
+    now, before = ("paused", "was already paused") if paused else ("resumed", "was not paused")
     for name, each in zip(names, changed, strict=True):
         print(f"{name} {now if each else before}")
 
@@ -298,7 +318,7 @@ def _hold(
 def delete(
     name: Name, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
 ) -> None:
-    """Delete a queue and its settings. Refused while it has unfinished or dead tasks."""
+    """Delete a queue and its settings. Fails while it has unfinished or dead tasks."""
 
     async def body(client: AsyncClient) -> None:
         await require_queue(client, name)
@@ -312,36 +332,47 @@ def delete(
         print(f"{name} deleted")
 
 
-# ---------------------------------------------------------------- many tasks
-
-
 @app.command()
 @with_bulk_options
 def purge(name: Name, *, options: BulkOptions) -> None:
-    """Cancel all tasks that wait in a queue. Those that run, and dead ones, stay."""
+    """Cancel all waiting tasks in a queue. Running and dead tasks are kept."""
     change_many("cancelled", lambda client, dry: client.purge(name, dry_run=dry), options, name)
 
 
 @app.command()
 @with_bulk_options
 @with_filter_options("queue", "states")
-def redrive(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
-    """Let dead tasks of a queue begin anew, with no failures.
+def retry(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
+    """Retry the dead tasks of a queue, with their failure counts reset.
 
-    One whose unique key another task has taken since stays dead.
+    The descendants that their deaths cancelled resume. A task stays dead if another task has since
+    taken its unique key.
     """
     where["queue"] = name
-    change_many("redriven", lambda client, dry: client.redrive(dry_run=dry, **where), options, name)
+    change_many(
+        "retried",
+        lambda client, dry: client.redrive(dry_run=dry, **where),
+        options,
+        name,
+        (Effect.RESUME, where),
+    )
+
+
+app.command("redrive", help="An alias of `raftq queue retry`.")(retry)
 
 
 @app.command()
 @with_bulk_options
 @with_filter_options("queue", "states")
 def discard(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
-    """Give dead tasks of a queue up for good."""
+    """Permanently discard the dead tasks of a queue. Their descendants can no longer resume."""
     where["queue"] = name
     change_many(
-        "discarded", lambda client, dry: client.discard(dry_run=dry, **where), options, name
+        "discarded",
+        lambda client, dry: client.discard(dry_run=dry, **where),
+        options,
+        name,
+        (Effect.LOSE, where),
     )
 
 
@@ -350,12 +381,12 @@ def discard(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
 @with_filter_options("queue")
 def move(
     name: Name,
-    to: Annotated[str, typer.Argument(metavar="TO", help="The queue where they go.")],
+    to: Annotated[str, typer.Argument(metavar="TO", help="The destination queue.")],
     *,
     where: FilterKeywords,
     create: Create = False,
     options: BulkOptions,
 ) -> None:
-    """Put tasks of a queue that wait, and dead ones, into another; ready ones go to its back."""
+    """Move waiting and dead tasks to another queue. Ready tasks go to the back of it."""
     where["queue"] = name
     change_many("moved", move_action(to, create, where), options, name)

@@ -1,7 +1,4 @@
-"""`raftq restore` and `raftq recover`: nodes made of a backup, and a backup made of a node.
-
-Both work on files of stopped nodes and run as programs of the node's own code.
-"""
+"""`raftq restore` and `raftq recover`, which run modules of `raftq.node` in a subprocess."""
 
 import subprocess
 import sys
@@ -16,33 +13,40 @@ from raftq.cli.options import AsJson
 def restore(
     file: Annotated[Path, typer.Argument(help="The backup.")],
     cluster: Annotated[
-        str,
-        typer.Option(help="All members of the new cluster, as raftqd takes them: id=host:port,…"),
+        str, typer.Option(help="All members of the new cluster, as for raftqd: id=host:port,…")
     ],
     node_id: Annotated[
-        str, typer.Option(show_default=False, help="The node to be restored here.")
+        str, typer.Option(show_default=False, help="The id of the node to restore.")
     ] = "",
     data_dir: Annotated[
-        str, typer.Option(show_default=False, help="Its data folder, empty or not there yet.")
+        str,
+        typer.Option(
+            show_default=False, help="Its data directory, which must be empty or missing."
+        ),
     ] = "",
     node: Annotated[
         list[str] | None,
-        typer.Option(show_default=False, help="Several nodes at once: ID=DIR for each."),
+        typer.Option(show_default=False, help="ID=DIR. Repeat to restore several nodes at once."),
     ] = None,
     cluster_id: Annotated[
         str,
         typer.Option(
             show_default=False,
-            help="The new cluster's id, as the restore of its first node printed it; leave it out "
-            "for that one.",
+            help="The cluster id that was printed when the first node was restored. Omit it "
+            "for the first node.",
         ),
     ] = "",
+    no_history: Annotated[
+        bool, typer.Option("--no-history", help="Do not restore FILE.history, even if it exists.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Make empty data folders into nodes of a new cluster that begins with a backup.
+    """Restore a backup into the empty data directories of a new cluster.
 
-    Restore every member before you start the first. The new cluster and the old one never mix, and
-    workers of the old one cannot settle anything in the new one.
+    Restore every member before you start any. The new cluster has its own id, so its nodes never
+    connect to the old cluster, and leases from the old cluster cannot be settled in the new one.
+
+    If the backup was taken with --history, FILE.history beside it is restored too.
     """
     named = {
         "--cluster": cluster,
@@ -52,24 +56,25 @@ def restore(
     }
     options = [f"{name}={value}" for name, value in named.items() if value]
     options += [f"--node={each}" for each in node or ()]
+    options += ["--no-history"] if no_history else []
     _run("restore", [*options, *_json(as_json), "--", str(file)])
 
 
 def recover(
-    data_dir: Annotated[Path, typer.Argument(help="The data folder of a stopped node.")],
+    data_dir: Annotated[Path, typer.Argument(help="The data directory of a stopped node.")],
     file: Annotated[
         Path | None,
-        typer.Argument(help="Where the backup goes; without it, only say what is there."),
+        typer.Argument(help="The backup file to write. Without it, only a report is printed."),
     ] = None,
     yes_lose_data: Annotated[
         bool, typer.Option("--yes-lose-data", help="Do not ask for confirmation.")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """UNSAFE: save what one survivor has when the majority of a cluster is lost for good.
+    """UNSAFE: create a backup from one surviving node after a majority is permanently lost.
 
-    Acknowledged tasks that had not reached this node are lost. Read
-    docs/operating/lost-majority.md first. The data folder stays as it is.
+    Acknowledged tasks that had not reached this node are lost. Read docs/operating/backup.md
+    first. The data directory is not modified.
     """
     flags = ["--yes-lose-data"] if yes_lose_data else []
     paths = [str(data_dir), *([] if file is None else [str(file)])]

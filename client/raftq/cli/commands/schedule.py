@@ -1,4 +1,4 @@
-"""`raftq schedule`: tasks that are enqueued again and again."""
+"""`raftq schedule`: manage periodic tasks."""
 
 from datetime import datetime
 from typing import Annotated, Any, Final
@@ -8,35 +8,32 @@ from zoneinfo import ZoneInfo
 import typer
 
 from raftq.cli import output, times
+from raftq.cli.history_text import ADVICE, report_coverage
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes
 from raftq.cli.settings_text import read_backoff
-from raftq.cli.task_text import call_facts, call_words, options_words
+from raftq.cli.task_text import call_fields, call_json, error_line, options_fields, toned
 from raftq.client import AsyncClient, MissedRuns, OnConflict, Overlap, Schedule, ScheduleStatus
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.protocol import limits
 from raftq.protocol.errors import UnknownSchedule
+from raftq.protocol.history import ScheduleRuns
 
 Name = Annotated[str, typer.Argument(help="The schedule.")]
 Names = Annotated[list[str], typer.Argument(help="The schedules.")]
 Cron = Annotated[
     str | None,
     typer.Option(
-        help="Minute, hour, day of the month, month, day of the week, like '30 8 * * MON-FRI'."
+        help="A cron expression (minute, hour, day, month, weekday), such as '30 8 * * MON-FRI'."
     ),
 ]
-Every = Annotated[str | None, typer.Option(help="The time between two ticks, like 10m.")]
+Every = Annotated[str | None, typer.Option(help="The interval between ticks, such as 10m.")]
 Zone = Annotated[
-    str, typer.Option("--timezone", "-z", help="Of the cron expression, like Europe/Berlin.")
+    str, typer.Option("--timezone", "-z", help="The time zone of --cron, such as Europe/Berlin.")
 ]
-Count = Annotated[int, typer.Option("--count", "-n", min=1, max=1_000, help="How many ticks.")]
+Count = Annotated[int, typer.Option("--count", "-n", min=1, max=1_000, help="The number of ticks.")]
 _TICKS_SHOWN: Final = 5
 
-app = typer.Typer(help="Tasks that are enqueued again and again.", no_args_is_help=True)
-
-
-@app.callback()
-def schedule() -> None:
-    """Tasks that are enqueued again and again."""
+app = typer.Typer(help="Manage schedules, which enqueue a task periodically.", no_args_is_help=True)
 
 
 @app.command("set")
@@ -48,22 +45,29 @@ def set_one(
     every: Every = None,
     timezone: Zone = "UTC",
     missed: Annotated[
-        MissedRuns, typer.Option(help="What if the cluster was down at ticks.")
+        MissedRuns, typer.Option(help="How many missed ticks to run after an outage.")
     ] = MissedRuns.ONE,
     overlap: Annotated[
-        Overlap, typer.Option(help="What if the task of the tick before is not over.")
+        Overlap, typer.Option(help="What to do if the previous task has not finished.")
     ] = Overlap.ALLOW,
-    jitter: Annotated[str, typer.Option(help="Up to how much later each task starts.")] = "0",
-    paused: Annotated[bool, typer.Option("--paused", help="Let it stand still.")] = False,
-    priority: Annotated[int, typer.Option(help="0 (first) to 9.")] = limits.PRIORITY_DEFAULT,
+    jitter: Annotated[str, typer.Option(help="The maximum random delay of each task.")] = "0",
+    paused: Annotated[bool, typer.Option("--paused", help="Create it paused.")] = False,
+    priority: Annotated[
+        int, typer.Option(help="From 0 (highest) to 9 (lowest).")
+    ] = limits.PRIORITY_DEFAULT,
     expires: Annotated[
-        str | None, typer.Option(help="A task is dropped if it was not started in this time.")
+        str | None, typer.Option(help="Expire a task unless it starts within this time.")
     ] = None,
     attempts_max: Annotated[
-        int | None, typer.Option(help="Failures until a task is dead; default: the queue's.")
+        int | None,
+        typer.Option(
+            "--max-attempts",
+            "--attempts-max",
+            help="Failed attempts before a task is dead. Defaults to the queue's setting.",
+        ),
     ] = None,
     backoff: Annotated[
-        str | None, typer.Option(help="The pause before a retry; see `raftq enqueue`.")
+        str | None, typer.Option(help="The delay before a retry; see `raftq enqueue`.")
     ] = None,
     unique_key: Annotated[str | None, typer.Option(help="See `raftq enqueue`.")] = None,
     on_conflict: Annotated[
@@ -76,11 +80,8 @@ def set_one(
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Have a task enqueued again and again; replaces the schedule of this name.
-
-    Setting what is set already changes nothing.
-    """
-    told: dict[str, object] = {
+    """Create or replace a schedule. Setting an identical schedule again changes nothing."""
+    given: dict[str, object] = {
         "expires": expires,
         "attempts_max": attempts_max,
         "unique_key": unique_key,
@@ -89,8 +90,8 @@ def set_one(
         "limit_key": limit_key,
         "fair_key": fair_key,
     }
-    options: dict[str, Any] = {key: value for key, value in told.items() if value is not None}
-    with output.errors_in_words():
+    options: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
+    with output.exit_on_error():
         if backoff is not None:
             options["backoff"] = read_backoff(backoff)
     times: dict[str, Any] = {"cron": cron, "every": every, "timezone": timezone}
@@ -104,11 +105,13 @@ def set_one(
         return is_changed, await client.schedule(name)
 
     is_changed, found = connected(address, timeout, change)
-    _tell([(is_changed, found)], "set", "was set so already", as_json)
+    _print_changes([(is_changed, found)], "set", "unchanged", as_json)
 
 
-def _tell(changed: list[tuple[bool, ScheduleStatus]], now: str, before: str, as_json: bool) -> None:
-    """Say what became of schedules, and when they tick next."""
+def _print_changes(
+    changed: list[tuple[bool, ScheduleStatus]], now: str, before: str, as_json: bool
+) -> None:
+    """Print whether each schedule changed, and its next tick."""
     if as_json:
         rows = [
             {"schedule": each.name, "is_changed": is_changed, "next_at_ms": each.next_at_ms}
@@ -117,23 +120,24 @@ def _tell(changed: list[tuple[bool, ScheduleStatus]], now: str, before: str, as_
         output.print_json({"schedules": rows})
         return
     for is_changed, each in changed:
-        print(f"{each.name} {now if is_changed else before}, {_next_words(each)}")
+        action = now if is_changed else before
+        suffix = (
+            "" if each.schedule.paused and "paused" in action else f", {_describe_next_tick(each)}"
+        )
+        print(f"{each.name} {action}{suffix}")
 
 
-def _next_words(found: ScheduleStatus) -> str:
+def _describe_next_tick(found: ScheduleStatus) -> str:
     if found.schedule.paused:
         return "paused"
     if found.next_at_ms is None:
         return "has no further tick"
-    return f"next {times.instant(found.next_at_ms, times.now_ms())}"
-
-
-# ---------------------------------------------------------------- looking
+    return f"next {times.timestamp(found.next_at_ms, times.now_ms())}"
 
 
 @app.command("list")
 def list_all(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
-    """List all schedules, and when each ticks next."""
+    """List all schedules with their next tick."""
     found = connected(address, timeout, lambda client: client.schedules())
     if as_json:
         output.print_json({"schedules": [_json(each) for each in found]})
@@ -146,7 +150,43 @@ def list_all(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson 
             shorten=("schedule", "queue", "when"),
         )
     else:
-        output.say("there is no schedule yet; `raftq schedule set` makes one")
+        output.notify("there is no schedule yet; `raftq schedule set` creates one")
+
+
+@app.command()
+def runs(
+    name: Name, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
+) -> None:
+    """Show the last 20 runs of a schedule with their outcomes, newest first."""
+
+    async def body(client: AsyncClient) -> ScheduleRuns:
+        found = await client.schedule_runs(name)
+        if not found.runs:
+            names = [each.name for each in await client.schedules()]
+            if name not in names:
+                raise UnknownSchedule(f"there is no schedule {name!r}{did_you_mean(name, names)}")
+        return found
+
+    found = connected(address, timeout, body, advice=ADVICE)
+    if as_json:
+        output.print_json(output.json_of(found))
+    elif found.runs:
+        rows = [
+            (
+                times.short_timestamp(each.tick_at_ms),
+                toned(each.state or "unknown"),
+                each.finished_at_ms
+                and f"{times.span(each.finished_at_ms - each.tick_at_ms)} later",
+                each.uuid,
+                error_line(each.error),
+            )
+            for each in found.runs
+        ]
+        columns = ("tick", "state", "finished", "task", "error")
+        output.print_table(columns, rows, drop=("finished", "task"), cut_last=True)
+    else:
+        output.notify(f"no run of {name} is recorded")
+    report_coverage(found.coverage)
 
 
 def _row(found: ScheduleStatus) -> tuple[object, ...]:
@@ -164,16 +204,16 @@ def _row(found: ScheduleStatus) -> tuple[object, ...]:
 def show(
     name: Name, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
 ) -> None:
-    """Show a schedule: what it enqueues when, and how it went."""
-    found = connected(address, timeout, lambda client: _known(client, name))
+    """Show a schedule's task, timing and history."""
+    found = connected(address, timeout, lambda client: _require_schedule(client, name))
     if as_json:
         output.print_json(_json(found))
     else:
-        output.print_facts(schedule_words(found))
+        output.print_fields(schedule_fields(found))
 
 
-async def _known(client: AsyncClient, name: str) -> ScheduleStatus:
-    """Return a schedule; of a mistyped name, the error suggests the right one."""
+async def _require_schedule(client: AsyncClient, name: str) -> ScheduleStatus:
+    """Return a schedule. If it does not exist, the error suggests a similar name."""
     try:
         return await client.schedule(name)
     except UnknownSchedule:
@@ -184,7 +224,7 @@ async def _known(client: AsyncClient, name: str) -> ScheduleStatus:
 
 @app.command("next")
 def show_next(
-    name: Annotated[str | None, typer.Argument(help="The schedule; or try --cron out.")] = None,
+    name: Annotated[str | None, typer.Argument(help="The schedule. Omit it with --cron.")] = None,
     cron: Cron = None,
     timezone: Zone = "UTC",
     count: Count = _TICKS_SHOWN,
@@ -192,26 +232,26 @@ def show_next(
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Show the next ticks of a schedule, or those that a cron expression would have."""
+    """Show the next ticks of a schedule or of a cron expression."""
     from raftq.server.schedules import first_tick, upcoming
 
     if (name is None) == (cron is None):
-        raise typer.BadParameter("give a schedule, or --cron with an expression to try out")
+        raise typer.BadParameter("pass either a schedule's name or --cron with an expression")
     if name is not None:
-        found = connected(address, timeout, lambda client: _known(client, name))
+        found = connected(address, timeout, lambda client: _require_schedule(client, name))
         asked, following = found.schedule, found.next_at_ms or 0
     else:
         asked = Schedule(queue="q", payload=b"", cron=cron, timezone=timezone)
-        with output.errors_in_words():
+        with output.exit_on_error():
             following = first_tick(asked, times.now_ms())
-    with output.errors_in_words():
+    with output.exit_on_error():
         ticks = upcoming(asked, following, count) if following else []
     if as_json:
         output.print_json({"timezone": asked.timezone, "next_at_ms": ticks})
     elif ticks:
         _print_ticks(ticks, asked.timezone)
     else:
-        output.say(f"{name} is paused" if asked.paused else f"{name} has no further tick")
+        output.notify(f"{name} is paused" if asked.paused else f"{name} has no further tick")
 
 
 def _print_ticks(ticks: list[int], timezone: str) -> None:
@@ -221,46 +261,43 @@ def _print_ticks(ticks: list[int], timezone: str) -> None:
         print(f"{shown}  {'due' if tick <= now else f'in {times.span(tick - now)}'}")
 
 
-# ---------------------------------------------------------------- changing
-
-
 @app.command()
 def pause(
     names: Names, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
 ) -> None:
-    """Let schedules stand still: no tick is fired, and none is made up for later."""
+    """Pause schedules. Ticks that pass during the pause are skipped, not caught up."""
 
     async def body(client: AsyncClient) -> list[tuple[bool, ScheduleStatus]]:
         for name in names:
-            await _known(client, name)
+            await _require_schedule(client, name)
         return [(await client.pause_schedule(name), await client.schedule(name)) for name in names]
 
-    _tell(connected(address, timeout, body), "stands still", "stood still already", as_json)
+    _print_changes(connected(address, timeout, body), "paused", "was already paused", as_json)
 
 
 @app.command()
 def resume(
     names: Names, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
 ) -> None:
-    """Let schedules go on with the next tick after now."""
+    """Resume schedules, starting with the next future tick."""
 
     async def body(client: AsyncClient) -> list[tuple[bool, ScheduleStatus]]:
         for name in names:
-            await _known(client, name)
+            await _require_schedule(client, name)
         return [(await client.resume_schedule(name), await client.schedule(name)) for name in names]
 
-    _tell(connected(address, timeout, body), "goes on", "was not paused", as_json)
+    _print_changes(connected(address, timeout, body), "resumed", "was not paused", as_json)
 
 
 @app.command()
 def delete(
     names: Names, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
 ) -> None:
-    """Delete schedules; tasks that they enqueued stay."""
+    """Delete schedules. Tasks that they have already enqueued are kept."""
 
     async def body(client: AsyncClient) -> None:
         for name in names:
-            await _known(client, name)
+            await _require_schedule(client, name)
         for name in names:
             await client.delete_schedule(name)
 
@@ -273,55 +310,53 @@ def delete(
 
 
 def _json(found: ScheduleStatus) -> dict[str, Any]:
-    """Return a schedule and how it went as one JSON object."""
     status = output.json_of(found)
     del status["schedule"]
-    facts = output.json_of(found.schedule) | call_facts(found.schedule.payload)
-    if facts["payload_base64"] is None:  # It has secrets.
-        facts["payload"] = None
-    return {"schedule": status.pop("name"), **facts, **status}
+    fields = output.json_of(found.schedule) | call_json(found.schedule.payload)
+    if fields["payload_base64"] is None:  # The payload contains secrets.
+        fields["payload"] = None
+    return {"schedule": status.pop("name"), **fields, **status}
 
 
 def when(schedule: Schedule) -> str:
-    """Return at which times a schedule ticks."""
     if schedule.every_ms is not None:
         return f"every {times.duration(schedule.every_ms)}"
     return f"{schedule.cron} ({schedule.timezone})"
 
 
-def schedule_words(found: ScheduleStatus) -> dict[str, object]:
-    """Return a schedule for a person: what it has, with times that can be read."""
+def schedule_fields(found: ScheduleStatus) -> dict[str, object]:
+    """Return the fields that `raftq schedule show` prints."""
     schedule, now = found.schedule, times.now_ms()
-    words: dict[str, object] = {
+    fields: dict[str, object] = {
         "schedule": found.name,
         "queue": schedule.queue,
-        **call_words(schedule.payload),
+        **call_fields(schedule.payload),
         "when": when(schedule),
         "missed": schedule.missed,
         "overlap": schedule.overlap,
-        **_task_words(schedule),
+        **_task_option_fields(schedule),
         "next": "paused" if schedule.paused else "never",
         "runs": found.runs,
         "skipped": found.skipped,
     }
     if found.next_at_ms is not None:
-        words["next"] = times.instant(found.next_at_ms, now)
+        fields["next"] = times.timestamp(found.next_at_ms, now)
     if found.last_tick_at_ms is not None:
-        words["last tick"] = times.instant(found.last_tick_at_ms, now)
+        fields["last tick"] = times.timestamp(found.last_tick_at_ms, now)
     if found.last_task is not None:
-        words["last task"] = str(UUID(bytes=found.last_task))
-    return words
+        fields["last task"] = str(UUID(bytes=found.last_task))
+    return fields
 
 
-def _task_words(schedule: Schedule) -> dict[str, object]:
-    """Return what was said about the tasks beyond what is usual."""
-    words: dict[str, object] = {}
+def _task_option_fields(schedule: Schedule) -> dict[str, object]:
+    """Return the task options that differ from the defaults."""
+    fields: dict[str, object] = {}
     if schedule.jitter_ms:
-        words["jitter"] = times.duration(schedule.jitter_ms)
+        fields["jitter"] = times.duration(schedule.jitter_ms)
     if schedule.priority != limits.PRIORITY_DEFAULT:
-        words["priority"] = schedule.priority
+        fields["priority"] = schedule.priority
     if schedule.attempts_max:
-        words["attempts max"] = schedule.attempts_max
+        fields["max attempts"] = schedule.attempts_max
     if schedule.options is not None:
-        words |= options_words(schedule.options)
-    return words
+        fields |= options_fields(schedule.options)
+    return fields

@@ -1,4 +1,4 @@
-"""`raftq sim` and `raftq chaos`: tests of raftq itself, which run as programs of their own."""
+"""`raftq sim` and `raftq chaos`, which replace this process with raftq's own test programs."""
 
 import os
 import sys
@@ -10,23 +10,28 @@ from raftq.cli.options import AsJson
 
 
 def sim(
-    seeds: Annotated[int, typer.Option(help="Runs, spread over all scenarios.")] = 200,
+    seeds: Annotated[
+        int, typer.Option(help="The number of runs, spread over all scenarios.")
+    ] = 200,
     first: Annotated[int, typer.Option(help="The first seed.")] = 0,
     seed: Annotated[int | None, typer.Option(help="Replay one seed and print its trace.")] = None,
-    scenario: Annotated[str | None, typer.Option(help="Only this one; see --list.")] = None,
+    scenario: Annotated[
+        str | None, typer.Option(help="Run only this scenario; see --list.")
+    ] = None,
     nodes: Annotated[int | None, typer.Option(help="Only clusters of this size: 3 or 5.")] = None,
     mutate: Annotated[
         str | None,
-        typer.Option(help="Switch a safeguard off until a check notices; `all` tries each."),
+        typer.Option(help="Disable a safeguard and run until a check fails. `all` tries each one."),
     ] = None,
-    budget: Annotated[int, typer.Option(help="Runs that a mutation may survive.")] = 200,
-    jobs: Annotated[int, typer.Option(help="Processes.")] = 1,
+    budget: Annotated[int, typer.Option(help="The maximum number of runs per mutation.")] = 200,
+    jobs: Annotated[int, typer.Option(help="The number of processes.")] = 1,
     as_json: AsJson = False,
     names: Annotated[bool, typer.Option("--list", help="Print scenarios and mutations.")] = False,
 ) -> None:
-    """Simulate clusters in virtual time, with seeded disasters, and judge them by the promises.
+    """Simulate clusters in virtual time with seeded faults, and check raftq's guarantees.
 
-    Ends with 1 if a promise was broken, or a mutation survived. Ctrl-C prints what is done so far.
+    Exits with status 1 if a guarantee is violated or a mutation survives. Ctrl-C prints the results
+    so far.
     """
     wanted = {
         "--seeds": seeds,
@@ -43,35 +48,41 @@ def sim(
         command += [] if value is None else [name, str(value)]
     command += ["--json"] if as_json else []
     command += ["--list"] if names else []
-    os.execv(sys.executable, command)  # Ctrl-C reaches the run itself, which tells what it has.
+    os.execv(sys.executable, command)  # Ctrl-C then reaches the simulator directly.
 
 
 def chaos(
     fault: Annotated[
-        list[str] | None, typer.Option(help="Only this one; may be repeated. See --list.")
+        list[str] | None, typer.Option(help="Inject only this fault; see --list. Repeatable.")
     ] = None,
     workers: Annotated[
-        bool, typer.Option("--workers", help="Hurt workers of misbehaving tasks, and no nodes.")
+        bool, typer.Option("--workers", help="Inject faults into workers instead of nodes.")
     ] = False,
-    minutes: Annotated[float, typer.Option(help="How long workers are hurt.")] = 5.0,
-    rounds: Annotated[int, typer.Option(help="Rounds of each fault.")] = 1,
-    seconds: Annotated[float | None, typer.Option(help="Begin no round after this time.")] = None,
-    short: Annotated[bool, typer.Option("--short", help="A few faults only.")] = False,
-    seed: Annotated[str | None, typer.Option(help="Of what is left to chance.")] = None,
+    groups: Annotated[
+        bool, typer.Option("--groups", help="Inject faults into three Raft groups instead of one.")
+    ] = False,
+    minutes: Annotated[
+        float, typer.Option(help="The duration of a --workers or --groups run.")
+    ] = 5.0,
+    rounds: Annotated[int, typer.Option(help="The number of rounds per fault.")] = 1,
+    seconds: Annotated[
+        float | None, typer.Option(help="Start no new round after this time.")
+    ] = None,
+    short: Annotated[bool, typer.Option("--short", help="Inject only a few faults.")] = False,
+    seed: Annotated[str | None, typer.Option(help="Random seed.")] = None,
     loopback: Annotated[
-        bool, typer.Option("--loopback", help="Make no namespaces and disks, also if root may.")
+        bool, typer.Option("--loopback", help="Use no network namespaces or disks, even as root.")
     ] = False,
     keep: Annotated[
-        str | None, typer.Option(help="Where evidence is kept; a new folder if not given.")
+        str | None, typer.Option(help="The directory for logs and data. Defaults to a new one.")
     ] = None,
     as_json: AsJson = False,
     names: Annotated[bool, typer.Option("--list", help="Print the faults.")] = False,
 ) -> None:
-    """Hurt a cluster of real processes in every way, under load, and judge it by the promises.
+    """Inject faults into a cluster of real processes under load, and check raftq's guarantees.
 
-    Network namespaces and disks need root; without, what needs neither is run, and the rest is
-    named. With --workers the nodes stay well, and workers are hurt. Ends with 1 if a promise was
-    broken, with 3 if nothing could be tried.
+    Network and disk faults need root. Without it, they are skipped and listed. Exits with status 1
+    if a guarantee is violated, and 3 if no fault could be injected.
     """
     wanted = {
         "--minutes": minutes,
@@ -87,10 +98,11 @@ def chaos(
         command += ["--fault", each]
     switches = {
         "--workers": workers,
+        "--groups": groups,
         "--short": short,
         "--loopback": loopback,
         "--json": as_json,
         "--list": names,
     }
     command += [name for name, is_on in switches.items() if is_on]
-    os.execv(sys.executable, command)  # Signals reach the run itself, which cleans up.
+    os.execv(sys.executable, command)  # Signals then reach the program that cleans up.

@@ -1,54 +1,56 @@
-"""`raftq task`: single tasks, by their ids, and many, by what they have in common."""
+"""`raftq task`: inspect and change tasks, selected by id or by filter."""
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Annotated, Any
 from uuid import UUID
 
+import msgspec
 import typer
 
 from raftq.cli import output, times
+from raftq.cli.call_arguments import json_or_text
 from raftq.cli.commands.task_list import list_names, list_tasks
+from raftq.cli.commands.task_show import Freshness, Id, show
 from raftq.cli.confirm_bulk import (
     BulkOptions,
     change_each,
     change_many,
+    given_ids,
+    print_total,
     with_bulk_options,
     with_filter_options,
 )
-from raftq.cli.options import Addresses, AsJson, Timeout, connected
+from raftq.cli.descendants import Effect
+from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes, option
+from raftq.cli.step_text import signal_names
 from raftq.cli.suggestions import explain_unknown, read_id
 from raftq.cli.task_text import (
-    call_facts,
-    call_words,
-    error_line,
-    error_lines,
-    reason_words,
-    task_words,
+    reason_text,
 )
-from raftq.client import AsyncClient, Consistency, FilterKeywords, TaskStatus, UnknownTask
-from raftq.client.arguments.times import seconds
+from raftq.client import (
+    AsyncClient,
+    Consistency,
+    FilterKeywords,
+    InvalidRequest,
+    TaskState,
+    UnknownTask,
+)
 from raftq.protocol import limits
-from raftq.protocol.errors import RequestError
+from raftq.protocol.steps import Wait
+from raftq.protocol.wire.json_form import messagepack_of
 
-Id = Annotated[str, typer.Argument(metavar="TASK_ID", help="The task's id.")]
 Ids = Annotated[
     list[str] | None,
-    typer.Argument(metavar="TASK_ID", help="Ids of tasks, or - for a list on stdin."),
+    typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin."),
 ]
-Freshness = Annotated[Consistency, typer.Option(help="stale asks one node only.")]
 
-app = typer.Typer(help="Tasks: look at them and step in.", no_args_is_help=True)
-
-
-@app.callback()
-def task() -> None:
-    """Tasks: look at them and step in."""
+app = typer.Typer(help="List, show, retry and cancel tasks.", no_args_is_help=True)
 
 
-async def of_task(
+async def with_task(
     client: AsyncClient, text: str, body: Callable[[UUID], Coroutine[Any, Any, Any]]
 ) -> Any:
-    """Do something with a task; of one that there is not, suggest the nearest."""
+    """Call `body` with a task id. If the task does not exist, the error suggests a similar id."""
     id = await read_id(client, text)
     try:
         return await body(id)
@@ -56,65 +58,7 @@ async def of_task(
         raise await explain_unknown(client, id, error) from None
 
 
-@app.command()
-def show(
-    task_id: Id,
-    wait: Annotated[
-        str, typer.Option(metavar="DURATION", help="Wait up to so long for it to be over.")
-    ] = "0",
-    no_arguments: Annotated[
-        bool, typer.Option("--no-arguments", help="Show the name only, not the call or payload.")
-    ] = False,
-    consistency: Freshness = Consistency.LINEARIZABLE,
-    address: Addresses = "",
-    timeout: Timeout = "10s",
-    as_json: AsJson = False,
-) -> None:
-    """Show a task: its call, state, attempts, result, reasons of failure; `raftq status` for short.
-
-    What was called is kept until the task has succeeded, and of dead ones.
-    """
-
-    async def body(client: AsyncClient) -> tuple[TaskStatus, bytes | None]:
-        async def read(id: UUID) -> TaskStatus:
-            if seconds(wait):
-                return await client.result(id, wait=wait, consistency=consistency)
-            return await client.task(id, consistency=consistency)
-
-        found: TaskStatus = await of_task(client, task_id, read)
-        if no_arguments:
-            return found, None
-        try:
-            return found, await client.payload(found.id, consistency=consistency)
-        except RequestError:
-            return found, None  # A node of an older version does not tell it.
-
-    found, payload = connected(address, timeout, body)
-    if as_json:
-        output.print_json(output.json_of(found) | call_facts(payload))
-        return
-    facts, called = task_words(found), call_words(payload)
-    if "call" in called:
-        facts.pop("name", None)
-    output.print_facts({"id": facts.pop("id"), **called, **facts})
-    newest = found.errors[-1] if found.errors else ""
-    if found.history:
-        print("\nattempts that did not succeed")
-        columns = ("attempt", "end", "worker", "began", "took", "error")
-        rows = [
-            (
-                each.number,
-                each.end,
-                each.worker,
-                times.short_instant(each.began_at_ms),
-                times.span(each.ended_at_ms - each.began_at_ms),
-                "" if each.error == newest else error_line(each.error),
-            )
-            for each in found.history
-        ]
-        output.print_table(columns, rows, drop=("began",), shorten=("worker",), cut_last=True)
-    if newest:
-        print("\nthe last error", *error_lines(newest), sep="\n")
+app.command()(show)
 
 
 @app.command()
@@ -125,10 +69,10 @@ def why(
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Say what holds a task back; the first reason is the one that must go first."""
+    """Explain why a task is not running. The first reason must be resolved first."""
 
     async def body(client: AsyncClient) -> Any:
-        return await of_task(client, task_id, lambda id: client.why(id, consistency=consistency))
+        return await with_task(client, task_id, lambda id: client.why(id, consistency=consistency))
 
     found = connected(address, timeout, body)
     if as_json:
@@ -136,7 +80,7 @@ def why(
         return
     print(found.state)
     for each in found.reasons:
-        output.print_facts({each.rule: reason_words(each)})
+        output.print_fields({each.rule: reason_text(each)})
 
 
 @app.command()
@@ -144,36 +88,32 @@ def edit(
     task_id: Id,
     delay: Annotated[
         str | None,
-        typer.Option(
-            metavar="DURATION", help="Its earliest start from now, like 10m; 0 is at once."
-        ),
+        option("DURATION", "Start this long from now, such as 10m. 0 starts it immediately."),
     ] = None,
     at: Annotated[
-        str | None,
-        typer.Option(metavar="INSTANT", help="The same as an instant, like 2026-12-24T18:00."),
+        str | None, option("TIMESTAMP", "Start at this time, such as 2026-12-24T18:00.")
     ] = None,
     priority: Annotated[
-        int | None,
-        typer.Option(metavar="N", min=0, max=limits.PRIORITY_MAX, help="0 (first) to 9."),
+        int | None, option("N", "From 0 (highest) to 9 (lowest).", min=0, max=limits.PRIORITY_MAX)
     ] = None,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Change when a waiting task begins, or its priority. What is not given stays as it is."""
+    """Change a waiting task's start time or priority. Omitted options keep their values."""
     if (delay, at, priority) == (None, None, None):
-        output.refuse("say what to change: --delay, --at or --priority")
-    with output.errors_in_words():
-        moment = None if at is None else times.read_instant(at)
+        output.abort("nothing to change: pass --delay, --at or --priority")
+    with output.exit_on_error():
+        moment = None if at is None else times.read_timestamp(at)
 
     async def body(client: AsyncClient) -> Any:
-        return await of_task(
+        return await with_task(
             client,
             task_id,
             lambda id: client.edit(id, delay=delay, not_before=moment, priority=priority),
         )
 
-    advice = {"conflict": "only a task that waits can be changed; `raftq task show` tells more"}
+    advice = {"conflict": "only a waiting task can be changed; `raftq task show` shows its state"}
     state = connected(address, timeout, body, advice=advice)
     if as_json:
         output.print_json({"state": state})
@@ -183,69 +123,214 @@ def edit(
 
 @app.command()
 def confirm(
-    task_ids: Annotated[list[str], typer.Argument(metavar="TASK_ID", help="Ids of tasks.")],
+    task_ids: Annotated[list[str], typer.Argument(metavar="TASK_ID", help="Task ids.")],
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Let tasks go on that were enqueued with --confirm-within."""
+    """Unblock tasks that were enqueued with --confirm-within."""
     change_each(task_ids, lambda client, id: client.confirm(id), address, timeout, as_json)
+
+
+@app.command()
+def signal(
+    task_id: Id,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The signal's name.")],
+    value: Annotated[
+        str | None,
+        typer.Argument(metavar="[VALUE]", help="A JSON value, or - to read it from stdin."),
+    ] = None,
+    address: Addresses = "",
+    timeout: Timeout = "10s",
+    as_json: AsJson = False,
+) -> None:
+    """Send a signal to a task: `raftq task signal TASK_ID approved '{"by": "Ada"}'`.
+
+    A signal that the task does not wait for yet is kept until it does.
+    """
+    with output.exit_on_error():
+        data = b"" if value is None else messagepack_of(_json_value(value), "the value")
+
+    async def send(client: AsyncClient, id: UUID) -> Wait | None:
+        wait = (await client.steps(id)).wait
+        await client.signal(id, name, data)
+        return wait
+
+    advice = {
+        "unknown_method": "signals need newer nodes; upgrade them",
+        "outcome_unknown": "it may have arrived; check `raftq task show` before you send it again",
+    }
+    wait: Wait | None = connected(
+        address,
+        timeout,
+        lambda client: with_task(client, task_id, lambda id: send(client, id)),
+        advice=advice,
+    )
+    is_awaited = wait is not None and name in wait.signals
+    if as_json:
+        output.print_json({"signal": name, "was_awaited": is_awaited})
+        return
+    print(f"{name} sent")
+    if not is_awaited:
+        other = f"; it waits for {signal_names(wait)}" if wait and wait.signals else ""
+        output.notify(f"the signal is kept, because the task was not waiting for it{other}")
+
+
+def _json_value(text: str) -> object:
+    # Falling back to a string would let a typing error in an object wake the task for good.
+    try:
+        return msgspec.json.decode(given_bytes(text))
+    except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
+        output.abort(
+            f"invalid value: {error}", """write JSON, such as 42, '"text"' or '{"a": 1}'"""
+        )
 
 
 @app.command()
 @with_bulk_options
 @with_filter_options()
 def cancel(task_ids: Ids = None, *, where: FilterKeywords, options: BulkOptions) -> None:
-    """Cancel tasks, by their ids, or all that match the options.
+    """Cancel tasks by id, or all tasks that match the filter options.
 
-    Those that wait are not run any more. The result of one that runs is refused from now on, and
-    its worker hears it. Dead ones are given up.
+    Waiting tasks never run, and dead tasks are discarded. The worker of a running task is notified,
+    and its result is rejected. Neither the tasks nor their descendants can resume afterwards.
     """
-    if _chosen_by_id(task_ids, where, options):
+    if _chosen_by_id(task_ids, where):
+        if options.dry_run:
+            output.abort("--dry-run works with filter options, not with ids")
         change_each(
             task_ids or [],
             lambda client, id: client.cancel(id),
             options.address,
             options.timeout,
             options.as_json,
+            Effect.LOSE,
         )
         return
     queue = where.get("queue")
     change_many(
-        "cancelled", lambda client, dry: client.cancel_where(dry_run=dry, **where), options, queue
+        "cancelled",
+        lambda client, dry: client.cancel_where(dry_run=dry, **where),
+        options,
+        queue,
+        (Effect.LOSE, where),
     )
 
 
 @app.command()
 @with_bulk_options
 @with_filter_options()
-def retry(task_ids: Ids = None, *, where: FilterKeywords, options: BulkOptions) -> None:
-    """Let dead tasks begin anew, by their ids, or all that match the options.
+def retry(
+    task_ids: Ids = None,
+    edits: Annotated[
+        list[str] | None,
+        option(
+            "KEY=VALUE",
+            "Replace an argument of a dead task. KEY is a keyword, or a position from 0. VALUE is "
+            "JSON, or else a string. Repeatable.",
+            "--arg",
+        ),
+    ] = None,
+    from_step: Annotated[
+        str | None,
+        option("STEP", "Forget this step of a dead task and all later ones, and run them again."),
+    ] = None,
+    *,
+    where: FilterKeywords,
+    options: BulkOptions,
+) -> None:
+    """Retry dead tasks by id, or all dead tasks that match the filter options.
 
-    A scheduled one that is named by its id begins now.
+    A task continues after its last recorded step, and the descendants that its death cancelled
+    resume. A scheduled task that is selected by id becomes ready immediately, unless it is
+    suspended in a step.
     """
-    if _chosen_by_id(task_ids, where, options):
+    values: dict[str, object] = {}
+    for each in edits or ():
+        key, has_value, value = each.partition("=")
+        if not (key and has_value):
+            output.abort("--arg expects KEY=VALUE, such as 0=42 or address=ada@example.org")
+        values[key] = json_or_text(value)
+    if (values or from_step is not None) and not task_ids:
+        flag = "--arg" if values else "--from-step"
+        output.abort(f"{flag} works with task ids, not with filter options")
+    if not _chosen_by_id(task_ids, where):
+        change_many(
+            "retried",
+            lambda client, dry: client.redrive(dry_run=dry, **where),
+            options,
+            where.get("queue"),
+            (Effect.RESUME, where),
+        )
+    elif options.dry_run:
+        _count_retries(given_ids(task_ids or []), options)
+    else:
         change_each(
             task_ids or [],
-            lambda client, id: client.retry(id),
+            lambda client, id: _retry(client, id, values, from_step),
             options.address,
             options.timeout,
             options.as_json,
+            Effect.RESUME,
         )
-        return
-    queue = where.get("queue")
-    change_many(
-        "redriven", lambda client, dry: client.redrive(dry_run=dry, **where), options, queue
-    )
 
 
-def _chosen_by_id(ids: list[str] | None, where: FilterKeywords, options: BulkOptions) -> bool:
-    """Whether ids choose the tasks; ends the command unless exactly one way to choose is used."""
+def _count_retries(texts: Sequence[str], options: BulkOptions) -> None:
+    """Print how many of some tasks are dead, and how many descendants their retry would resume."""
+
+    async def body(client: AsyncClient) -> tuple[int, int]:
+        found = [await with_task(client, text, client.task) for text in texts]
+        dead = list({each.uuid for each in found if each.state is TaskState.DEAD})
+        return len(dead), await Effect.RESUME.affected(client, dead)
+
+    dead, resumes = connected(options.address, options.timeout, body)
+    print_total(dead, "would be retried", options, (Effect.RESUME, resumes) if resumes else None)
+
+
+async def _retry(
+    client: AsyncClient, id: UUID, values: dict[str, object], from_step: str | None
+) -> TaskState:
+    if not values:
+        return await client.retry(id, from_step=from_step)
+    found = await client.arguments(id)
+    args, kwargs = found.args, found.kwargs
+    for key, value in values.items() if found.is_editable else ():  # `retry` reports why it is not.
+        if not key.isdecimal():
+            kwargs[key] = value
+        elif int(key) < len(args):
+            args[int(key)] = value
+        else:
+            count = output.counted(len(args), "positional argument")
+            raise InvalidRequest(f"there is no argument {key}: the call has {count}, from 0")
+    return await client.retry(id, args=args, kwargs=kwargs, from_step=from_step)
+
+
+@app.command()
+def erase(
+    task_ids: Annotated[
+        list[str], typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin.")
+    ],
+    address: Addresses = "",
+    timeout: Timeout = "10s",
+    as_json: AsJson = False,
+) -> None:
+    """Permanently delete the call, result, errors and logs of finished tasks on every node.
+
+    Cancel an unfinished or dead task first. Existing backups are not changed.
+    """
+
+    async def erase_one(client: AsyncClient, id: UUID) -> str:
+        await client.erase(id)
+        return "erased"
+
+    change_each(task_ids, erase_one, address, timeout, as_json)
+
+
+def _chosen_by_id(ids: list[str] | None, where: FilterKeywords) -> bool:
+    """Return whether tasks are selected by id. Exit unless either ids or a filter are given."""
     if bool(ids) == bool(where):
         both = "not both" if ids else "for example --queue mail"
-        output.refuse(f"choose tasks by their ids, or by options, {both}")
-    if ids and options.dry_run:
-        output.refuse("--dry-run counts tasks that options choose, not ids")
+        output.abort(f"select tasks by id or by filter options, {both}")
     return bool(ids)
 
 

@@ -1,4 +1,4 @@
-"""`raftq task list` and `names`: which tasks there are."""
+"""`raftq task list` and `raftq task names`."""
 
 from typing import Annotated, Final
 from uuid import UUID
@@ -6,35 +6,39 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output, times
-from raftq.cli.confirm_bulk import with_filter_options
-from raftq.cli.options import Addresses, AsJson, Timeout, connected
+from raftq.cli.confirm_bulk import RETRYING, with_filter_options
+from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected
 from raftq.cli.suggestions import require_queue
 from raftq.cli.task_text import error_line, toned
 from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, FilterKeywords, TaskPage, TaskStatus
 from raftq.protocol import limits
+from raftq.protocol.commands import WAITING
 from raftq.protocol.errors import UnknownMethod
 
 _LIMIT: Final = 50
-_COLUMNS: Final = ("task", "name", "queue", "state", "tries", "time", "worker", "newest error")
+_COLUMNS: Final = ("task", "name", "queue", "state", "attempts", "time", "worker", "newest error")
 
 
-@with_filter_options()
+@with_filter_options(allows_retrying=True)
 def list_tasks(
     where: FilterKeywords,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="The most tasks shown.")] = (
-        _LIMIT
-    ),
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=1, help="The maximum number of tasks.")
+    ] = (_LIMIT),
     everything: Annotated[bool, typer.Option("--all", help="Show all that match.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Only count those that match.")] = False,
     ids: Annotated[bool, typer.Option("--ids", help="Print ids only, for other commands.")] = False,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
+    group: Group = None,
 ) -> None:
-    """List the tasks that match all options, newest first.
+    """List the tasks that match all filter options, newest first.
 
-    For programs, with --json or --ids, they come in the order of their enqueue.
+    With --json or --ids, tasks are listed in the order in which they were enqueued. The state
+    `retrying` selects the waiting tasks that have had a failed attempt. `raftq search` also finds
+    the tasks that are only in the history.
     """
     most = None if everything else 0 if count else limit
 
@@ -42,18 +46,18 @@ def list_tasks(
         is_for_people = not (as_json or ids or count)
         try:
             found = await _read(client, where, most, counts=count, newest_first=is_for_people)
-        except UnknownMethod:  # A node of an older version knows one order.
+        except UnknownMethod:  # Older nodes cannot list the newest first.
             found = await _read(client, where, most, counts=count, newest_first=False)
         if not found.matched and "queue" in where:
             await require_queue(client, where["queue"])
         return found
 
-    found = connected(address, timeout, body)
+    found = connected(address, timeout, body, group=group)
     if count:
-        _tell_count(found.matched, as_json)
+        _print_count(found.matched, as_json)
     elif as_json:
-        facts = [output.json_of(each) for each in found.tasks]
-        output.print_json({"tasks": facts, "has_more": found.next_after is not None})
+        listed = [output.json_of(each) for each in found.tasks]
+        output.print_json({"tasks": listed, "has_more": found.next_after is not None})
     elif ids:
         for each in found.tasks:
             print(UUID(bytes=each.id))
@@ -63,17 +67,17 @@ def list_tasks(
         output.print_table(
             _COLUMNS,
             rows,
-            drop=("worker", "queue", "time", "tries"),
+            drop=("worker", "queue", "time", "attempts"),
             shorten=("name", "queue", "worker"),
             cut_last=True,
         )
     else:
-        output.say("no task matches")
+        output.notify("no task matches")
     if found.next_after is not None and not count and not as_json:
-        output.say(f"there are more than {limit}: --limit N or --all shows them")
+        output.notify(f"there are more than {limit}: --limit N or --all shows them")
 
 
-def _tell_count(matched: int, as_json: bool) -> None:
+def _print_count(matched: int, as_json: bool) -> None:
     if as_json:
         output.print_json({"matched": matched})
     else:
@@ -88,7 +92,9 @@ async def _read(
     counts: bool,
     newest_first: bool,
 ) -> TaskPage:
-    """Return so many tasks as one page; None means all, and 0 with `counts` only their number."""
+    """Read up to `most` tasks (None for all) into one page. With `counts`, only count them."""
+    if RETRYING in (where.get("states") or ()):
+        return await _read_retrying(client, where, None if counts else most, newest_first)
     tasks: list[TaskStatus] = []
     matched = 0
     after: int | None = 0
@@ -102,6 +108,24 @@ async def _read(
         matched += page.matched
         after = page.next_after
     return TaskPage(tasks, matched, after)
+
+
+async def _read_retrying(
+    client: AsyncClient, where: FilterKeywords, most: int | None, newest_first: bool
+) -> TaskPage:
+    """Read as `_read` does. A node's filter does not know this state, so the client applies it."""
+    others = [each for each in where.get("states") or () if each != RETRYING]
+    wider: FilterKeywords = {**where, "states": list(dict.fromkeys([*others, *WAITING]))}
+    tasks: list[TaskStatus] = []
+    after: int | None = 0
+    while after is not None and (most is None or len(tasks) <= most):
+        page = await client.tasks_page(
+            after=after, count_max=limits.TASKS_PER_SWEEP_MAX, newest_first=newest_first, **wider
+        )
+        tasks += [x for x in page.tasks if x.state in others or x.failures or x.crashes]
+        after = page.next_after
+    has_more = most is not None and len(tasks) > most
+    return TaskPage(tasks[:most], len(tasks), tasks[:most][-1].sequence if has_more else None)
 
 
 def _row(found: TaskStatus, now: int) -> tuple[object, ...]:
@@ -118,26 +142,26 @@ def _row(found: TaskStatus, now: int) -> tuple[object, ...]:
 
 
 def _time(found: TaskStatus, now: int) -> str:
-    """Return how long a task runs or waits, or when it begins or ended."""
+    """Return how long a task has been running or waiting, or when it starts or finished."""
     if found.finished_at_ms is not None:
-        words, at_ms = "{} ago", found.finished_at_ms
+        template, at_ms = "{} ago", found.finished_at_ms
     elif found.leased_at_ms is not None:
-        words, at_ms = "runs {}", found.leased_at_ms
+        template, at_ms = "running {}", found.leased_at_ms
     elif found.state == "scheduled":
-        words, at_ms = "in {}", found.not_before_at_ms
+        template, at_ms = "in {}", found.not_before_at_ms
     else:
-        words, at_ms = "waits {}", max(found.enqueued_at_ms, min(found.not_before_at_ms, now))
-    return words.format(times.span(abs(now - at_ms)).split(" ")[0])
+        template, at_ms = "waiting {}", max(found.enqueued_at_ms, min(found.not_before_at_ms, now))
+    return template.format(times.span(abs(now - at_ms)).split(" ")[0])
 
 
 def list_names(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
-    """Count tasks by their names: runs, failures, and the mean time to wait and to run."""
+    """Show statistics by task name: attempts, failures, and the mean wait and run times."""
     found = connected(address, timeout, lambda client: client.task_names())
     if as_json:
         output.print_json({"names": [output.json_of(each) for each in found]})
         return
     if not found:
-        output.say("no task has a name yet; an App gives one, and `raftq enqueue --name`")
+        output.notify("no task has a name yet; an App or `raftq enqueue --name` sets one")
         return
     rows = [
         (
@@ -151,5 +175,5 @@ def list_names(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJso
         )
         for each in found
     ]
-    columns = ("name", "open", "dead", "runs", "failed", "wait", "run")
+    columns = ("name", "open", "dead", "attempts", "failed", "wait", "run")
     output.print_table(columns, rows, drop=("open",), shorten=("name",))

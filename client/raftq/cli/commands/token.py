@@ -1,4 +1,4 @@
-"""`raftq token`: the secrets with which clients are let in."""
+"""`raftq token`: create API tokens."""
 
 from datetime import UTC, datetime, timedelta
 from typing import Annotated
@@ -6,47 +6,39 @@ from typing import Annotated
 import typer
 
 from raftq.cli import output
-from raftq.cli.options import AsJson, require_name
+from raftq.cli.options import AsJson, option, require_name
 from raftq.client.arguments.times import seconds
-from raftq.protocol.credentials import new_token, token_hash
-from raftq.protocol.grants import Grant, patterns_of, roles_of
-from raftq.protocol.roles import Role
+from raftq.protocol.auth.credentials import new_token, token_hash
+from raftq.protocol.auth.grants import Grant, patterns_of, roles_of
+from raftq.protocol.auth.roles import Role
 
 _SECONDS_MAX = 100 * 365 * 86_400
 
-app = typer.Typer(help="Tokens of clients.", no_args_is_help=True)
-
-
-@app.callback()
-def token() -> None:
-    """Tokens of clients."""
+app = typer.Typer(help="Create API tokens for clients.", no_args_is_help=True)
 
 
 @app.command()
 def new(
     name: Annotated[
         str | None,
-        typer.Argument(help="Whose it is, for logs and for revoking; default: its role."),
+        typer.Argument(help="A name for logs and for revoking it. Defaults to its role."),
     ] = None,
     role: Annotated[
-        list[str] | None,
-        typer.Option(help=f"{', '.join(Role)}; repeatable. Default: admin, who may do all."),
+        list[str] | None, typer.Option(help=f"{', '.join(Role)}. Repeatable. Defaults to admin.")
     ] = None,
     queue: Annotated[
         list[str] | None,
-        typer.Option(metavar="PATTERN", help="Only for these queues, like 'mail.*'; repeatable."),
+        option("PATTERN", "Restrict it to these queues, such as 'mail.*'. Repeatable."),
     ] = None,
-    expires: Annotated[
-        str | None, typer.Option(metavar="DURATION", help="How long it counts, like 90d.")
-    ] = None,
+    expires: Annotated[str | None, option("DURATION", "How long it is valid, such as 90d.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Make a token, print it once, and print the line that lets it in.
+    """Create an API token, and print it once together with its line for the tokens file.
 
-    The client gets the token, in RAFTQ_TOKEN or in a file named by RAFTQ_TOKEN_FILE. Every node
-    gets the line, in the file that its setting tokens_file names; the line is no secret.
+    Give the token to the client, in RAFTQ_TOKEN or in the file named by RAFTQ_TOKEN_FILE. Add the
+    line to the tokens_file of every node. The line is not secret.
     """
-    with output.errors_in_words():
+    with output.exit_on_error():
         roles, queues = roles_of(",".join(role or ["admin"])), patterns_of(",".join(queue or ["*"]))
         until = (
             None
@@ -57,8 +49,8 @@ def new(
     require_name("name", name)
     secret = new_token()
     grant = Grant(name, token_hash(secret), roles, queues, until)
-    facts = {"name": name, "token": secret, "line": grant.line}
+    fields = {"name": name, "token": secret, "line": grant.line}
     if as_json:
-        output.print_json(facts)
+        output.print_json(fields)
     else:
-        output.print_facts(facts)
+        output.print_fields(fields)

@@ -1,12 +1,15 @@
 """`raftq worker`: run an App's tasks."""
 
 import asyncio
+from enum import StrEnum, auto
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, cast
 
 import typer
 
+from raftq.app.execution.logs import Level, Style, configure_logs
 from raftq.cli import output
+from raftq.cli.options import option
 from raftq.client.arguments.sizes import size_bytes
 from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.times import seconds
@@ -15,103 +18,133 @@ from raftq.protocol.errors import InvalidRequest, RaftqError
 from raftq.worker.loop.settings import (
     DRAIN_SECONDS_DEFAULT,
     UNREAD_SECONDS_DEFAULT,
-    Settings,
+    WorkerSettings,
     parse_queue,
 )
-from raftq.worker.runs.logs import Level, Style, configure_logs
 from raftq.worker.supervision.supervisor import supervise
 
 
+# Older versions of Typer accept an enum as a choice, but not a `Literal`.
+class _LevelChoice(StrEnum):
+    DEBUG = auto()
+    INFO = auto()
+    WARNING = auto()
+    ERROR = auto()
+
+
+class _StyleChoice(StrEnum):
+    AUTO = auto()
+    JSON = auto()
+    TEXT = auto()
+
+
 def worker(
-    app: Annotated[str, typer.Argument(help="The App, like mail:app for `app` in mail.py.")],
+    app: Annotated[
+        str | None, typer.Argument(help="The App, such as mail:app for `app` in mail.py.")
+    ] = None,
+    app_option: Annotated[
+        str | None, option("MODULE:APP", "The App, given as in Celery.", "--app", "-A")
+    ] = None,
     queue: Annotated[
         list[str] | None,
-        typer.Option(
+        option(
+            "NAME",
+            "A queue, or NAME:LIMIT to run at most LIMIT of its tasks at a time. "
+            "Several queues, repeated or separated by commas, are tried in order. "
+            "Defaults to all of the App's queues.",
             "--queue",
             "-q",
-            show_default=False,
-            help="NAME, or NAME:LIMIT for at most LIMIT at a time; several, between commas or "
-            "repeated, are tried in this order. Default: all queues of the App's tasks.",
+            "-Q",
         ),
     ] = None,
     include: Annotated[
         list[str] | None,
-        typer.Option(
-            "--include",
-            "-I",
-            metavar="MODULE",
-            show_default=False,
-            help="Import this module, too, for the tasks that it declares; may be repeated.",
-        ),
+        option("MODULE", "Also import this module for its tasks. Repeatable.", "--include", "-I"),
     ] = None,
     concurrency: Annotated[
-        int, typer.Option("--concurrency", "-c", min=1, help="Tasks at a time in each process.")
+        int, typer.Option("--concurrency", "-c", min=1, help="Concurrent tasks per process.")
     ] = 16,
     processes: Annotated[int, typer.Option(min=1, help="Worker processes.")] = 1,
     threads: Annotated[
         int | None,
-        typer.Option(min=1, help="Threads of each process, for def tasks; default: concurrency."),
+        typer.Option(
+            min=1, help="Threads per process for non-async tasks. Defaults to --concurrency."
+        ),
     ] = None,
     children: Annotated[
         int | None,
         typer.Option(
             min=1,
-            help="Child processes of each process, for tasks that want one; default: usable CPUs.",
+            help="Child processes per process, for tasks that run in one. Defaults to the "
+            "usable CPUs.",
         ),
     ] = None,
     prefetch: Annotated[
         int | None,
         typer.Option(
             min=0,
-            help="Tasks that each process leases ahead of a free slot. Default: what the next "
-            "0.1 s need, while runs are short.",
+            help="Tasks that each process prefetches. By default, 0.1 s of work is "
+            "prefetched while tasks are short.",
         ),
     ] = None,
     lease: Annotated[
-        str, typer.Option(help="How long a task is a dead worker's before another gets it.")
+        str, typer.Option(help="The lease duration: how soon a dead worker's task is retried.")
     ] = f"{limits.LEASE_MS_DEFAULT // 1_000}s",
     drain: Annotated[
-        str, typer.Option(help="How long runs may take to end when the worker stops.")
+        str, typer.Option(help="How long running tasks may take to finish at shutdown.")
     ] = f"{DRAIN_SECONDS_DEFAULT:g}s",
     unread: Annotated[
         str,
         typer.Option(
-            help="How long a task that this App cannot read, like a newer one's, is given back "
-            "before it is dead."
+            help="How long a task that this App cannot decode, for example from a newer "
+            "version, is requeued before it is dead."
         ),
     ] = f"{UNREAD_SECONDS_DEFAULT / 3_600:g}h",
     child_tasks_max: Annotated[
-        int | None, typer.Option(min=1, help="Replace a child process after so many tasks.")
+        int | None,
+        typer.Option(
+            "--max-child-tasks",
+            "--child-tasks-max",
+            min=1,
+            help="Replace a child process after this many tasks.",
+        ),
     ] = None,
     child_memory_max: Annotated[
         str | None,
-        typer.Option(
-            metavar="SIZE",
-            help="Replace a child process that has so much, like 2GiB; 500 is 500MiB.",
+        option(
+            "SIZE",
+            "Replace a child process that uses this much memory, such as 2GiB. A plain "
+            "number is MiB.",
+            "--max-child-memory",
+            "--child-memory-max",
         ),
     ] = None,
     reload: Annotated[
-        bool, typer.Option("--reload", help="Start again when a Python file here changes.")
+        bool, typer.Option("--reload", help="Restart when a Python file in this directory changes.")
     ] = False,
     log_level: Annotated[
-        Level, typer.Option(case_sensitive=False, help="What is logged, and what is worse.")
-    ] = "info",
+        _LevelChoice, typer.Option(case_sensitive=False, help="The minimum log level.")
+    ] = _LevelChoice.INFO,
     log_style: Annotated[
-        Style, typer.Option(help="auto is text on a terminal, else json.")
-    ] = "auto",
+        _StyleChoice, typer.Option(help="auto selects text on a terminal and json otherwise.")
+    ] = _StyleChoice.AUTO,
     log_runs: Annotated[
-        bool, typer.Option("--log-runs", "-v", help="Log a line for each run that succeeds, too.")
+        bool, typer.Option("--log-runs", "-v", help="Also log each successful attempt.")
     ] = False,
 ) -> None:
-    """Run the tasks of an App until a signal ends it.
+    """Run the tasks of an App until stopped by a signal.
 
-    The first SIGTERM or Ctrl-C lets runs end, the second gives the tasks back at once. SIGHUP
-    loads the code anew. The cluster is the App's own, else the one of RAFTQ_ADDRESSES. Ends with 0
-    if every run was recorded or given back. `raftq worker list` shows the workers.
+    The first SIGTERM or Ctrl-C lets running tasks finish, and the second requeues them immediately.
+    SIGHUP reloads the code. The worker connects to the App's addresses, or else to RAFTQ_ADDRESSES.
+    It exits with status 0 if every attempt was settled. `raftq worker list` shows running workers.
     """
+    target = app or app_option
+    if not target or (app and app_option):
+        problem = "the App is given twice" if target else "missing argument 'app'"
+        output.abort(problem, "use `raftq worker mail:app` or `raftq worker -A mail:app`")
     try:
-        settings = Settings(
-            target=",".join([app, *filter(None, _listed(include))]),
+        settings = WorkerSettings(
+            target=",".join([target, *filter(None, _listed(include))]),
             queues=[parse_queue(each) for each in _listed(queue)],
             concurrency=concurrency,
             threads=threads,
@@ -123,9 +156,9 @@ def worker(
             tasks_max=child_tasks_max,
             memory_max_bytes=None
             if child_memory_max is None
-            else read_option("--child-memory-max", child_memory_max, _memory_bytes),
-            log_level=log_level,
-            log_style=log_style,
+            else read_option("--max-child-memory", child_memory_max, _memory_bytes),
+            log_level=cast(Level, log_level.value),
+            log_style=cast(Style, log_style.value),
             log_runs=log_runs,
         )
         code = _run(settings, processes, reload)
@@ -135,7 +168,7 @@ def worker(
 
 
 def _listed(given: list[str] | None) -> list[str]:
-    """Return the values of an option, which may have several between commas, as in Celery."""
+    """Split a repeatable option whose values may also be separated by commas, as in Celery."""
     return [name.strip() for each in given or [] for name in each.strip(", ").split(",")]
 
 
@@ -146,7 +179,7 @@ def _memory_bytes(text: str) -> int:
     return size
 
 
-def _run(settings: Settings, processes: int, reload: bool) -> int:
+def _run(settings: WorkerSettings, processes: int, reload: bool) -> int:
     if reload:
         from raftq.worker.supervision.file_watching import require_watchfiles, supervise_and_reload
 

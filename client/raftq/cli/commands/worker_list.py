@@ -1,4 +1,4 @@
-"""`raftq worker list`: the workers that the cluster knows, and what they run."""
+"""`raftq worker list`: list workers and their running tasks."""
 
 from collections.abc import Sequence
 from typing import Annotated, Final
@@ -7,7 +7,7 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output, times
-from raftq.cli.options import Addresses, AsJson, Timeout, connected
+from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected
 from raftq.cli.terminal import Toned
 from raftq.client import WorkerStatus
 from raftq.protocol import limits
@@ -20,29 +20,30 @@ def worker_list(
         str | None, typer.Option("--queue", "-q", help="Only the workers of this queue.")
     ] = None,
     tasks: Annotated[
-        bool, typer.Option("--tasks", help="A row for each task that they run, with its id.")
+        bool, typer.Option("--tasks", help="Show one row per running task, with its id.")
     ] = False,
     addresses: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
+    group: Group = None,
 ) -> None:
-    """List the worker processes, idle ones too, and what each has run for how long.
+    """List the worker processes, including idle ones, and their running tasks.
 
-    One that is `silent` holds leases and does not announce itself: it is gone, or is no
+    A `silent` worker holds leases but does not announce itself. It has either died or is not a
     `raftq worker` of this version.
     """
-    found = connected(addresses, timeout, lambda client: client.workers())
+    found = connected(addresses, timeout, lambda client: client.workers(), group=group)
     workers = [each for each in found if queue is None or queue in _queues(each)]
     if as_json:
         output.print_json({"workers": [output.json_of(each) for each in workers]})
     elif not workers:
         which = "" if queue is None else f" of queue {queue!r}"
-        output.say(f"there are no workers{which}; `raftq worker MODULE:APP` starts one")
+        output.notify(f"there are no workers{which}; `raftq worker MODULE:APP` starts one")
     elif tasks:
         _print_tasks(workers, times.now_ms())
     else:
         output.print_table(
-            ("host", "process", "app", "version", "queues", "busy", "up", "runs"),
+            ("host", "process", "app", "version", "queues", "busy", "up", "running"),
             [_row(each, times.now_ms()) for each in workers],
             drop=("app", "version", "process"),
             shorten=("host", "version", "queues"),
@@ -80,7 +81,7 @@ def _row(worker: WorkerStatus, now: int) -> list[object]:
 def _print_tasks(workers: Sequence[WorkerStatus], now: int) -> None:
     held = [(task, each.worker) for each in workers for task in each.tasks]
     if not held:
-        output.say(f"no task runs; {output.counted(len(workers), 'idle worker')}")
+        output.notify(f"no task is running; {output.counted(len(workers), 'idle worker')}")
         return
     output.print_table(
         ("id", "name", "queue", "for", "worker"),
@@ -99,4 +100,4 @@ def _print_tasks(workers: Sequence[WorkerStatus], now: int) -> None:
         cut_last=True,
     )
     if more := sum(each.leased for each in workers) - len(held):
-        output.say(f"and {more:,} more; `raftq task list --state leased` shows all")
+        output.notify(f"and {more:,} more; `raftq task list --state leased` shows all")

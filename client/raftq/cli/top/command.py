@@ -1,4 +1,4 @@
-"""`raftq top`: who leads, how far each node is, and what the queues do."""
+"""`raftq top`: a live view of the leader, replication lag and queues."""
 
 import asyncio
 import os
@@ -10,40 +10,40 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.config_file import client_settings
-from raftq.cli.options import Addresses, AsJson, connected
-from raftq.cli.top.sampling import Looks, Nodes, View, as_json, look
+from raftq.cli.options import Addresses, AsJson, connected, option
+from raftq.cli.top.groups import Sampler
+from raftq.cli.top.sampling import NodeConnections, TopView, as_json
 from raftq.client import AsyncClient, RaftqError
 from raftq.client.arguments.times import seconds
 from raftq.client.transport.credentials import credentials
 
-_PATIENCE_SECONDS: Final = 2.0
+_TIMEOUT_SECONDS: Final = 2.0
 _PIPE_COLUMNS: Final = 1_000
-"""Where nobody looks at a screen, nothing is cut."""
+"""Wide enough that output to a pipe is never truncated."""
 _INTERVAL_MIN_SECONDS: Final = 0.2
 
 
 def top(
     interval: Annotated[
-        str,
-        typer.Option("--interval", "-i", metavar="DURATION", help="The time between two looks."),
+        str, option("DURATION", "The refresh interval.", "--interval", "-i")
     ] = "1s",
     once: Annotated[
-        bool, typer.Option("--once", help="Look for one interval, print it, and end.")
+        bool, typer.Option("--once", help="Sample one interval, print it and exit.")
     ] = False,
     address: Addresses = "",
     json: AsJson = False,
 ) -> None:
-    """Watch the cluster: leader, how far each node is behind, and of each queue depth, rates and
-    how long the oldest task has been ready. Ctrl-C ends it.
+    """Watch the leader, replication lag, and each queue's depth, rates and oldest ready task.
 
-    Rates are those of the last five seconds. Every node is asked itself, and what it says may be
-    stale, so that this works without a majority as well. Where the output is no terminal, it is as
-    with --once; with --json, it is a line for each look.
+    Rates cover the last five seconds. Each node is queried directly with stale reads, so this also
+    works without a quorum. Output to a pipe implies --once, and --json prints one line per sample.
+    With several Raft groups, it shows a row for each and adds up their queues.
+    Press Ctrl-C to exit.
     """
-    with output.errors_in_words():
+    with output.exit_on_error():
         pause = max(seconds(interval), _INTERVAL_MIN_SECONDS)
         settings = client_settings(address, os.environ)
-        nodes = Nodes(credentials(*settings.credentials(os.environ)))
+        nodes = NodeConnections(credentials(*settings.credentials(os.environ)))
     is_live = not once and not json and sys.stdout.isatty()
 
     async def body(client: AsyncClient) -> None:
@@ -53,24 +53,26 @@ def top(
             else:
                 await _print(client, nodes, pause, json=json, once=once or not json)
         except asyncio.CancelledError:
-            pass  # Ctrl-C: there is no other way to end it.
+            pass  # Ctrl-C is the normal way to exit.
         finally:
             await nodes.close()
 
-    connected(address, f"{_PATIENCE_SECONDS:g}s", body)
+    connected(address, f"{_TIMEOUT_SECONDS:g}s", body)
 
 
-async def _views(client: AsyncClient, nodes: Nodes, pause: float) -> AsyncIterator[View]:
-    looks = Looks()
+async def _views(
+    client: AsyncClient, nodes: NodeConnections, pause: float
+) -> AsyncIterator[TopView]:
+    sampler = Sampler(client, nodes, _TIMEOUT_SECONDS)
     while True:
-        yield looks.add(await look(client, nodes, _PATIENCE_SECONDS))
+        yield await sampler.view()
         await asyncio.sleep(pause)
 
 
 async def _print(
-    client: AsyncClient, nodes: Nodes, pause: float, *, json: bool, once: bool
+    client: AsyncClient, nodes: NodeConnections, pause: float, *, json: bool, once: bool
 ) -> None:
-    """Print a look for each interval, or the second one, which is the first that has rates."""
+    """Print every sample, or with `once` only the second, which is the first that has rates."""
     is_first = True
     async for view in _views(client, nodes, pause):
         if is_first and once:
@@ -91,24 +93,24 @@ async def _print(
             return
 
 
-async def _show(client: AsyncClient, nodes: Nodes, pause: float) -> None:
-    """Draw each look over the one before; while no node answers, say so and go on."""
+async def _show(client: AsyncClient, nodes: NodeConnections, pause: float) -> None:
+    """Redraw the screen for every sample. While no node answers, show a warning and continue."""
     from rich.console import Console
     from rich.live import Live
 
     from raftq.cli.top.screen import draw
 
     console = Console()
-    looks = Looks()
-    newest = looks.add(await look(client, nodes, _PATIENCE_SECONDS))
+    sampler = Sampler(client, nodes, _TIMEOUT_SECONDS)
+    newest = await sampler.view()
     with Live(
         draw(newest, *console.size), console=console, screen=True, auto_refresh=False
     ) as live:
         while True:
             await asyncio.sleep(pause)
-            trouble = None
+            warning = None
             try:
-                newest = looks.add(await look(client, nodes, _PATIENCE_SECONDS))
+                newest = await sampler.view()
             except RaftqError as error:
-                trouble = f"no node answers: {output.safe(error.message)}"
-            live.update(draw(newest, *console.size, trouble), refresh=True)
+                warning = f"no node answers: {output.safe(error.message)}"
+            live.update(draw(newest, *console.size, warning), refresh=True)

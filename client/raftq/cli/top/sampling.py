@@ -1,4 +1,4 @@
-"""What `raftq top` shows: one look at the cluster, and rates from several."""
+"""Sample the cluster for `raftq top`, and compute rates from consecutive samples."""
 
 import asyncio
 import time
@@ -10,7 +10,7 @@ from typing import Final, cast
 from raftq.cli import times
 from raftq.client import AsyncClient, Consistency, QueueStatus
 from raftq.client.transport.connection import Connection, open_connection
-from raftq.client.transport.credentials import Credentials
+from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.endpoints import Address, parse_addresses
 from raftq.protocol.calls import ClusterCall
 from raftq.protocol.errors import RaftqError
@@ -18,7 +18,7 @@ from raftq.protocol.replies import ClusterStatus, NodeStatus
 
 WAITING: Final = ("scheduled", "blocked", "ready")
 _RATES_OVER_SECONDS: Final = 5.0
-_LOOKS_MAX: Final = 100
+_SAMPLES_MAX: Final = 100
 
 
 _ASK_SECONDS: Final = 0.75
@@ -26,32 +26,27 @@ _ASK_SECONDS: Final = 0.75
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """A node as it sees itself, or, if it does not answer here, as another one sees it."""
+    """A node's own status or, if it does not answer, its status as reported by another node."""
 
     id: str
     role: str
     is_voter: bool
     applied_index: int | None
-    """None: it did not answer."""
+    """None if the node did not answer."""
     behind: int | None
-    """Committed entries that it has not applied."""
+    """The number of committed entries that it has not applied."""
 
 
-class Nodes:
-    """Connections to all nodes, each for itself. Close it.
+class NodeConnections:
+    """One direct connection to each node, with a timeout of `seconds`. The caller closes it."""
 
-    Args:
-        credentials: What nodes ask of this client, and it of them.
-        seconds: How long a node has to answer.
-    """
-
-    def __init__(self, credentials: Credentials, seconds: float = _ASK_SECONDS) -> None:
+    def __init__(self, credentials: ClientCredentials, seconds: float = _ASK_SECONDS) -> None:
         self._credentials = credentials
         self._seconds = seconds
         self._connections: dict[Address, Connection] = {}
 
     async def ask(self, members: Sequence[NodeStatus]) -> list[ClusterStatus | None]:
-        """Return what each member says of itself; None of one that does not answer."""
+        """Return each member's own status, or None for a member that does not answer."""
         return list(await asyncio.gather(*(self._ask(each.native_address) for each in members)))
 
     async def _ask(self, native_address: str) -> ClusterStatus | None:
@@ -80,18 +75,17 @@ class Nodes:
         self._connections.pop(address, None)
 
     async def close(self) -> None:
-        """Close the connections."""
         for connection in list(self._connections.values()):
             connection.close()
-        await asyncio.sleep(0)  # Let the transports tell their connections that they are closed.
+        await asyncio.sleep(0)  # Let the transports run their close callbacks.
 
 
 def views(
     members: Sequence[NodeStatus], answers: Sequence[ClusterStatus | None]
 ) -> tuple[list[NodeView], int]:
-    """Return how each member is, and the newest index of which any knows that it is committed."""
-    told = [each for each in answers if each is not None]
-    committed = max((each.commit_index for each in told), default=0)
+    """Return the view of each member, and the highest commit index that any of them reported."""
+    responses = [each for each in answers if each is not None]
+    committed = max((each.commit_index for each in responses), default=0)
     return [
         _view(member, answer, committed) for member, answer in zip(members, answers, strict=True)
     ], committed
@@ -106,13 +100,10 @@ def _view(member: NodeStatus, answer: ClusterStatus | None, committed: int) -> N
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
-    """The cluster at one moment."""
-
+class ClusterSample:
     at: float
     """Monotonic seconds."""
     at_ms: int
-    """Wall clock of this machine."""
     cluster_id: str
     leader: str | None
     term: int
@@ -123,7 +114,7 @@ class Look:
 
 @dataclass(frozen=True, slots=True)
 class QueueView:
-    """A queue at one moment, with the rates since some moments before."""
+    """A queue's current counts and recent rates."""
 
     name: str
     counts: dict[str, int]
@@ -131,74 +122,75 @@ class QueueView:
     enqueued_per_second: float
     done_per_second: float
     oldest_ready_ms: int | None
-    """How long the task that is given out next has been ready."""
+    """How long the next task to be leased has been ready."""
+    retrying: int = 0
 
     @property
     def depth(self) -> int:
-        """Tasks that wait or run."""
         return sum(self.counts.get(state, 0) for state in (*WAITING, "leased"))
 
     def count(self, state: str) -> int:
-        """Return the tasks of a state."""
-        return self.counts.get(state, 0)
+        return self.retrying if state == "retrying" else self.counts.get(state, 0)
 
 
 @dataclass(frozen=True, slots=True)
-class View:
-    """What is shown."""
-
-    look: Look
+class TopView:
+    sample: ClusterSample
     queues: list[QueueView]
-    """Those with the most to do first."""
+    """The busiest queues come first."""
+    groups: "dict[int, TopView | str]" = field(default_factory=dict[int, "TopView | str"])
+    """With several groups, each one's own view, or why it has none and is missing from `queues`."""
 
     def count(self, state: str) -> int:
-        """Return the tasks of a state in all queues."""
         return sum(each.count(state) for each in self.queues)
 
     @property
     def depth(self) -> int:
-        """Tasks that wait or run, in all queues."""
         return sum(each.depth for each in self.queues)
 
     @property
     def enqueued_per_second(self) -> float:
-        """Of all queues."""
         return sum(each.enqueued_per_second for each in self.queues)
 
     @property
     def done_per_second(self) -> float:
-        """Of all queues."""
         return sum(each.done_per_second for each in self.queues)
 
     @property
     def oldest_ready_ms(self) -> int | None:
-        """How long any task has been ready, at most."""
         return max((each.oldest_ready_ms or 0 for each in self.queues), default=None)
 
 
 @dataclass
-class Looks:
-    """The newest looks, from which rates follow."""
+class SampleHistory:
+    """The recent samples, from which rates are computed."""
 
-    _looks: deque[Look] = field(default_factory=lambda: deque(maxlen=_LOOKS_MAX))
+    _samples: deque[ClusterSample] = field(default_factory=lambda: deque(maxlen=_SAMPLES_MAX))
 
-    def add(self, look: Look) -> View:
-        """Add a look, and return what is shown then."""
-        self._looks.append(look)
-        while len(self._looks) > 2 and look.at - self._looks[0].at > _RATES_OVER_SECONDS:
-            self._looks.popleft()
-        first = self._looks[0]
+    def add(self, sample: ClusterSample) -> TopView:
+        self._samples.append(sample)
+        while len(self._samples) > 2 and sample.at - self._samples[0].at > _RATES_OVER_SECONDS:
+            self._samples.popleft()
+        first = self._samples[0]
         before = {each.queue: each for each in first.queues}
-        seconds = look.at - first.at
-        shown = [_queue(each, before.get(each.queue), seconds, look.at_ms) for each in look.queues]
-        shown.sort(key=lambda each: (-each.depth, -each.enqueued_per_second, each.name))
-        return View(look, shown)
+        seconds = sample.at - first.at
+        shown = [
+            _queue(each, before.get(each.queue), seconds, sample.at_ms) for each in sample.queues
+        ]
+        shown.sort(key=urgency)
+        return TopView(sample, shown)
+
+
+def urgency(queue: QueueView) -> tuple[int, int, float, str]:
+    """Order queues so that a short screen shows backlogs and dead tasks before tasks for later."""
+    needs_attention = sum(map(queue.count, ("ready", "leased", "retrying", "dead")))
+    return -needs_attention, -queue.depth, -queue.enqueued_per_second, queue.name
 
 
 def _queue(found: QueueStatus, before: QueueStatus | None, seconds: float, at_ms: int) -> QueueView:
     oldest = found.oldest_ready_at_ms
     done = found.counts.get("done", 0)
-    # A queue that was not there has begun with nothing.
+    # A new queue starts from zero.
     enqueued_before = 0 if before is None else before.enqueued
     done_before = 0 if before is None else before.counts.get("done", 0)
     return QueueView(
@@ -208,29 +200,26 @@ def _queue(found: QueueStatus, before: QueueStatus | None, seconds: float, at_ms
         _rate(found.enqueued - enqueued_before, seconds),
         _rate(done - done_before, seconds),
         None if oldest is None else max(at_ms - oldest, 0),
+        found.retrying,
     )
 
 
 def _rate(difference: int, seconds: float) -> float:
-    """Return a rate; what became less was read from a node that lags, or left for another queue."""
+    """Return a rate. A counter can drop when a node lags or tasks are moved, which counts as 0."""
     return max(difference, 0) / seconds if seconds else 0.0
 
 
-async def look(client: AsyncClient, nodes: Nodes, timeout: float) -> Look:
-    """Look at the cluster once; every node is asked, and nothing goes through the log.
-
-    Raises:
-        RaftqError: No node answers.
-    """
+async def take_sample(client: AsyncClient, nodes: NodeConnections, timeout: float) -> ClusterSample:
+    """Query every node once, without writing to the log. Raises RaftqError if none answers."""
     found, queues = await asyncio.gather(
         client.cluster(timeout=timeout),
-        # Stale: it must also work without a majority, which is when people look.
+        # A stale read works without a quorum, which is when `top` is needed most.
         client.queues(consistency=Consistency.STALE, timeout=timeout),
     )
     answers = await nodes.ask(found.nodes)
     shown, committed = views(found.nodes, answers)
     newest = max((found, *(each for each in answers if each is not None)), key=lambda it: it.term)
-    return Look(
+    return ClusterSample(
         time.monotonic(),
         times.now_ms(),
         found.cluster_id,
@@ -242,15 +231,14 @@ async def look(client: AsyncClient, nodes: Nodes, timeout: float) -> Look:
     )
 
 
-def as_json(view: View) -> dict[str, object]:
-    """Return what is shown, for programs."""
-    look = view.look
-    return {
-        "at_ms": look.at_ms,
-        "cluster_id": look.cluster_id,
-        "leader": look.leader,
-        "term": look.term,
-        "commit_index": look.commit_index,
+def as_json(view: TopView) -> dict[str, object]:
+    sample = view.sample
+    fields: dict[str, object] = {
+        "at_ms": sample.at_ms,
+        "cluster_id": sample.cluster_id,
+        "leader": sample.leader,
+        "term": sample.term,
+        "commit_index": sample.commit_index,
         "nodes": [
             {
                 "id": node.id,
@@ -259,7 +247,7 @@ def as_json(view: View) -> dict[str, object]:
                 "applied_index": node.applied_index,
                 "behind": node.behind,
             }
-            for node in look.nodes
+            for node in sample.nodes
         ],
         "depth": view.depth,
         "enqueued_per_second": round(view.enqueued_per_second, 1),
@@ -272,7 +260,15 @@ def as_json(view: View) -> dict[str, object]:
                 "enqueued_per_second": round(each.enqueued_per_second, 1),
                 "done_per_second": round(each.done_per_second, 1),
                 "oldest_ready_ms": each.oldest_ready_ms,
+                "retrying": each.retrying,
             }
             for each in view.queues
         ],
     }
+    if view.groups:
+        fields["is_complete"] = not any(isinstance(each, str) for each in view.groups.values())
+        fields["groups"] = [
+            {"group": number, **({"error": each} if isinstance(each, str) else as_json(each))}
+            for number, each in view.groups.items()
+        ]
+    return fields

@@ -1,4 +1,4 @@
-"""How `raftq top` looks: a line on the cluster, its nodes, its queues."""
+"""Draw the screen of `raftq top`: a summary line, the nodes and the queues."""
 
 from collections.abc import Mapping
 from datetime import datetime
@@ -10,57 +10,66 @@ from rich.text import Text
 
 from raftq.cli import times
 from raftq.cli.output import safe
-from raftq.cli.top.sampling import NodeView, QueueView, View
+from raftq.cli.top.sampling import NodeView, QueueView, TopView
 
 _LINES_AROUND: Final = 8
-"""Of the screen, beside nodes and queues."""
+"""The lines of the screen that are not node or queue rows."""
 _QUEUES_MIN: Final = 3
 _BEHIND_MUCH: Final = 10_000
-"""Entries; a follower in a busy cluster is some hundreds behind all the time."""
-_STATES: Final = {"sched.": "scheduled"}
-"""Where a column has not the name of its state."""
-_COLUMNS: Final = ("ready", "leased", "sched.", "blocked", "dead", "in/s", "done/s", "oldest")
-_DISPENSABLE: Final = ("blocked", "sched.", "leased", "oldest", "dead")
-"""Columns that a narrow screen does without, in this order."""
+"""In log entries. A follower in a busy cluster is always a few hundred behind."""
+_STATES: Final = {"sched.": "scheduled", "retry": "retrying"}
+"""The states of columns whose headings are abbreviated."""
+_COLUMNS: Final = (
+    "ready",
+    "leased",
+    "sched.",
+    "blocked",
+    "retry",
+    "dead",
+    "in/s",
+    "done/s",
+    "oldest",
+)
+_DISPENSABLE: Final = ("blocked", "sched.", "leased", "oldest", "retry", "dead")
+"""The columns to omit on a narrow screen, in this order."""
 _GAP: Final = "  "
 _NAME_MIN: Final = 14
 
 
-def draw(view: View, width: int, height: int | None, trouble: str | None = None) -> RenderableType:
-    """Return the view.
-
-    Args:
-        view: What is shown.
-        width: Columns of the screen.
-        height: Lines of the screen; None shows all queues.
-        trouble: Why the view is old, if it is.
-    """
+def draw(
+    view: TopView, width: int, height: int | None, warning: str | None = None
+) -> RenderableType:
+    """Render a view. A `height` of None shows all queues. `warning` explains a stale view."""
     shown = view.queues
+    silent = ", ".join(str(n) for n, each in view.groups.items() if isinstance(each, str))
+    if silent and warning is None:
+        warning = f"no answer from group {silent}: the totals are incomplete"
     if height is not None:
-        room = height - len(view.look.nodes) - _LINES_AROUND
-        shown = shown[: max(room, _QUEUES_MIN)]
+        available = height - len(view.groups or view.sample.nodes) - _LINES_AROUND
+        shown = shown[: max(available, _QUEUES_MIN)]
     parts: list[RenderableType] = [_header(view)]
-    if trouble is not None:
-        parts.append(Text(trouble, "bold red", no_wrap=True, overflow="ellipsis"))
-    parts += [Text(), _nodes(view.look.nodes), Text(), _queues(view, shown, width)]
+    if warning is not None:
+        parts.append(Text(warning, "bold red", no_wrap=True, overflow="ellipsis"))
+    members = _groups(view) if view.groups else _nodes(view.sample.nodes)
+    parts += [Text(), members, Text(), _queues(view, shown, width)]
     hidden = len(view.queues) - len(shown)
     if hidden:
-        parts.append(Text(f"and {hidden:,} more with less to do", "dim"))
+        parts.append(Text(f"and {hidden:,} less busy queues", "dim"))
     return Group(*parts)
 
 
-def _header(view: View) -> Text:
-    look = view.look
+def _header(view: TopView) -> Text:
+    sample = view.sample
     text = Text(no_wrap=True, overflow="ellipsis")
     text.append("raftq ", "bold")
-    text.append(f"{safe(look.cluster_id)[:8]}  ")
-    if look.leader is None:
+    text.append(f"{safe(sample.cluster_id)[:8]}  ")
+    if sample.leader is None:
         text.append("no leader", "bold red")
     else:
-        text.append(f"leader {look.leader}")
-    text.append(f"  term {look.term}  index {look.commit_index:,}  ")
+        text.append(f"leader {sample.leader}")
+    text.append(f"  term {sample.term}  index {sample.commit_index:,}  ")
     text.append(f"depth {number(view.depth)}  ")
-    text.append(datetime.fromtimestamp(look.at_ms / 1_000).strftime("%H:%M:%S"), "dim")
+    text.append(datetime.fromtimestamp(sample.at_ms / 1_000).strftime("%H:%M:%S"), "dim")
     return text
 
 
@@ -85,14 +94,42 @@ def _nodes(nodes: list[NodeView]) -> Table:
     return table
 
 
-def _queues(view: View, shown: list[QueueView], width: int) -> Table:
-    """Return the queues; on a narrow screen without some columns, and with names cut."""
+def _groups(view: TopView) -> Table:
+    """Return a row for each group, since the nodes of many groups would fill the screen."""
+    table = _table()
+    table.add_column("group")
+    table.add_column("leader")
+    for name in ("nodes", "behind", "depth", "in/s", "done/s"):
+        table.add_column(name, justify="right")
+    for group, each in view.groups.items():
+        if isinstance(each, str):
+            table.add_row(str(group), Text("no answer", "bold red"))
+            continue
+        nodes = each.sample.nodes
+        lags = [node.behind for node in nodes if node.behind is not None]
+        behind = max(lags, default=0)
+        table.add_row(
+            str(group),
+            each.sample.leader or Text("no leader", "bold red"),
+            Text(f"{len(lags)}/{len(nodes)}", "bold red" if len(lags) < len(nodes) else ""),
+            Text(f"{behind:,}", "yellow" if behind > _BEHIND_MUCH else ""),
+            number(each.depth),
+            rate(each.enqueued_per_second),
+            rate(each.done_per_second),
+        )
+    return table
+
+
+def _queues(view: TopView, shown: list[QueueView], width: int) -> Table:
+    """Return the queue table. A narrow screen omits columns and truncates names."""
     columns = {name: _cells(name, view, shown) for name in _COLUMNS}
+    if not view.count("retrying"):
+        del columns["retry"]
     for name in _DISPENSABLE:
-        if _name_room(columns, width) >= _NAME_MIN:
+        if _name_width(columns, width) >= _NAME_MIN:
             break
-        del columns[name]
-    room = max(_name_room(columns, width), _NAME_MIN)
+        columns.pop(name, None)
+    available = max(_name_width(columns, width), _NAME_MIN)
     table = _table()
     table.add_column("queue", no_wrap=True)
     for name in columns:
@@ -102,15 +139,17 @@ def _queues(view: View, shown: list[QueueView], width: int) -> Table:
     )
     for at, each in enumerate(shown, 1):
         cells = {name: Text(values[at]) for name, values in columns.items()}
+        if each.retrying and "retry" in cells:
+            cells["retry"].stylize("yellow")
         if each.count("dead") and "dead" in cells:
             cells["dead"].stylize("red")
-        table.add_row(_name(each, room), *cells.values())
+        table.add_row(_name(each, available), *cells.values())
     return table
 
 
-def _cells(column: str, view: View, shown: list[QueueView]) -> list[str]:
-    """Return a column: of all queues together, then of each."""
-    rows: list[View | QueueView] = [view, *shown]
+def _cells(column: str, view: TopView, shown: list[QueueView]) -> list[str]:
+    """Return the cells of a column: the total, followed by each queue."""
+    rows: list[TopView | QueueView] = [view, *shown]
     if column == "in/s":
         return [rate(each.enqueued_per_second) for each in rows]
     if column == "done/s":
@@ -120,18 +159,17 @@ def _cells(column: str, view: View, shown: list[QueueView]) -> list[str]:
     return [number(each.count(_STATES.get(column, column))) for each in rows]
 
 
-def _name_room(columns: Mapping[str, list[str]], width: int) -> int:
-    """Return how many characters are left for names."""
+def _name_width(columns: Mapping[str, list[str]], width: int) -> int:
     taken = sum(max(len(each) for each in (name, *cells)) for name, cells in columns.items())
     return width - taken - len(_GAP) * len(columns)
 
 
-def _name(queue: QueueView, room: int) -> Text:
-    mark = " paused" if queue.is_paused else ""
+def _name(queue: QueueView, available: int) -> Text:
+    suffix = " paused" if queue.is_paused else ""
     name = safe(queue.name)
-    left = room - len(mark)
+    left = available - len(suffix)
     text = Text(name if len(name) <= left else f"{name[: left - 1]}…")
-    text.append(mark, "yellow")
+    text.append(suffix, "yellow")
     return text
 
 
@@ -150,14 +188,13 @@ def number(count: int) -> str:
 
 
 def rate(per_second: float) -> str:
-    """Return a rate, with a decimal where it tells something."""
     if per_second == 0:
         return "0"
     return f"{per_second:.1f}" if per_second < 100 else number(round(per_second))
 
 
 def age(milliseconds: int | None) -> str:
-    """Return how long something waits, in at most seven characters."""
+    """Format a waiting time in at most seven characters."""
     if not milliseconds:
         return ""
     return times.span(milliseconds)

@@ -1,1 +1,1 @@
-"""What callers write, as it is sent: options of tasks, filters, rates, backoffs, instants."""
+"""Conversion of user-facing arguments, such as durations and task options, to their wire form."""

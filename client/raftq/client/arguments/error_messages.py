@@ -1,7 +1,7 @@
-"""What is wrong with a keyword or its value, in the words of the caller who gave it.
+"""Error messages for invalid options, phrased with the names that the caller used.
 
-A misspelt keyword is refused with the nearest that there is. What the decoder says of a value is
-translated: `Expected `int` <= 43200000 - at `$[3]`` becomes `lease is too long: at most 12h`.
+A misspelled keyword is rejected with a suggestion. Decoder errors are translated:
+`Expected `int` <= 43200000 - at `$[3]`` becomes `lease is too long: at most 12h`.
 """
 
 import re
@@ -10,11 +10,12 @@ from typing import Any, Final, TypeVar, cast
 
 from msgspec import Struct
 
+from raftq.client.arguments.spellings import DOCUMENTED_SPELLINGS
 from raftq.client.arguments.times import in_words
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.fields import NAME_PATTERN
 from raftq.protocol.vocabulary import PATTERN_WORDS
-from raftq.protocol.vocabulary import own_word as own_word
+from raftq.protocol.vocabulary import translate_option_name as translate_option_name
 
 T = TypeVar("T")
 
@@ -39,49 +40,45 @@ _KEYWORDS: Final = {
     "expires_after_ms": "expires",
     "unique_ms": "unique_for",
     "not_before_at_ms": "not_before",
+    **DOCUMENTED_SPELLINGS,
 }
-"""Fields that are called otherwise; of others only the unit is left out."""
-_AROUND: Final = frozenset(
+"""Wire fields whose keyword has a different name. Other fields only lose their unit suffix."""
+_CONTAINER_FIELDS: Final = frozenset(
     {"tasks", "options", "items", "parts", "follow_ups", "changes", "schedule", "limit", "quota"}
 )
-"""Fields that hold what has keywords, and are none."""
+"""Fields that only contain other fields and are not keywords themselves."""
 
 
-def in_callers_words(
+def rephrase_for_caller(
     error: InvalidRequest | PayloadTooLarge, call: Struct
 ) -> InvalidRequest | PayloadTooLarge:
-    """Return what the codec raised for a call, as its caller is to read it."""
+    """Rephrase a codec error for the caller."""
     if isinstance(error, PayloadTooLarge):
         return PayloadTooLarge(error.message.partition(" (")[0], **error.facts)
-    return InvalidRequest(refusal(error.message, call), **error.facts)
+    return InvalidRequest(describe_invalid_value(error.message, call), **error.facts)
 
 
-def refusal(text: str, sent: Struct) -> str:
-    """Return what is wrong with a value, by its keyword; the text as it is if it names no place.
-
-    Args:
-        text: What `msgspec` said of the encoded value.
-        sent: What was encoded.
-    """
+def describe_invalid_value(text: str, sent: Struct) -> str:
+    """Rephrase msgspec's error about `sent` with keyword names, if the error contains a path."""
     found = _PROBLEM.search(text)
     if found is None:
         return text
-    names, value = _place(sent, found["path"])
+    names, value = _follow_path(sent, found["path"])
     is_time = bool(names) and names[-1].endswith("_ms")
-    said = [_keyword(name) for name in names if name not in _AROUND]
+    keywords = [_keyword(name) for name in names if name not in _CONTAINER_FIELDS]
     what = _problem(found["what"].replace("\\\\", "\\"), value, is_time)
-    return f"{': '.join(said[:2]) or 'the call'} {what}"
+    return f"{': '.join(keywords[:2]) or 'the call'} {what}"
 
 
 def _problem(what: str, value: object, is_time: bool) -> str:
     if bound := _BOUND.match(what):
-        number, is_most = int(bound["bound"]), bound["sign"] == "<="
-        edge = "at most" if is_most else "at least"
+        number, is_upper = int(bound["bound"]), bound["sign"] == "<="
+        edge = "at most" if is_upper else "at least"
         if is_time:
-            return f"is too {'long' if is_most else 'short'}: {edge} {in_words(number)}"
+            return f"is too {'long' if is_upper else 'short'}: {edge} {in_words(number)}"
         unit = {"str": "characters", "bytes": "bytes"}.get(bound["type"])
         if unit:
-            return f"is too {'long' if is_most else 'short'}: {edge} {number} {unit}"
+            return f"is too {'long' if is_upper else 'short'}: {edge} {number} {unit}"
         return f"must {'have' if bound['length'] else 'be'} {edge} {number}"
     if (pattern := _PATTERN.match(what)) and pattern["pattern"] in PATTERN_WORDS:
         return f"is {_short(value)}; a name has {PATTERN_WORDS[pattern['pattern']]}"
@@ -94,12 +91,12 @@ def _keyword(field: str) -> str:
     return _KEYWORDS.get(field, field.removesuffix("_ms").removesuffix("_after"))
 
 
-def _place(value: Any, path: str) -> tuple[list[str], object]:
-    """Return the names of the fields on the way to a place in a value, and what stands there."""
+def _follow_path(value: Any, path: str) -> tuple[list[str], object]:
+    """Follow a msgspec error path; return the field names along it and the value at its end."""
     names: list[str] = []
     for step in _STEP.finditer(path):
         if isinstance(value, Struct):
-            # The tag of a message stands before its fields.
+            # A message's tag precedes its fields.
             tags = value.__struct_config__.tag is not None
             names.append(step["field"] or value.__struct_fields__[int(step["index"]) - tags])
             value = getattr(value, names[-1], None)
@@ -114,51 +111,53 @@ def _short(value: object) -> str:
 
 
 def checked_name(what: str, name: object) -> str:
-    """Return a name; raise InvalidRequest if it is none that queues and tasks can have."""
+    """Return `name` if it is a valid queue name, or raise InvalidRequest."""
     if not isinstance(name, str) or not re.match(NAME_PATTERN, name):
         raise InvalidRequest(f"{what} is {_short(name)}; a name has {PATTERN_WORDS[NAME_PATTERN]}")
     return name
 
 
 def either(name: str, value: T, alias: str, other: T | None, default: T | None = None) -> T:
-    """Return an option that has two names; raise InvalidRequest if they say different things."""
+    """Return the value of an option with an alias; raise InvalidRequest if the two conflict."""
     if other is None:
         return value
     if value not in (default, other):
-        raise InvalidRequest(f"{alias} is another name of {name}; give only one of them")
+        raise InvalidRequest(f"{alias} is an alias of {name}; pass only one of them")
     return other
 
 
 _NOT_NEEDED: Final = {
-    "bind": "leave `self` out; `raftq.current()` tells a task of its run",
-    "pass_context": "`raftq.current()` tells a task of its run",
-    "acks_late": "a task is always acknowledged after its run",
-    "reject_on_worker_lost": "the task of a worker that dies is always given out again",
-    "track_started": "a task that runs always has the state 'leased'",
-    "ignore_result": "return None; 'result_ttl' says how long an outcome is kept",
-    "store_results": "results are always kept; 'result_ttl' says how long",
+    "bind": "omit `self`; `raftq.current()` returns the task's context",
+    "pass_context": "`raftq.current()` returns the context of the running task",
+    "acks_late": "a task is always acknowledged after it has run",
+    "reject_on_worker_lost": "a task is always redelivered if its worker dies",
+    "track_started": "a running task always has the state 'leased'",
+    "ignore_result": "return None; 'result_ttl' sets how long an outcome is kept",
+    "store_results": "results are always kept; 'result_ttl' sets how long",
 }
-"""Their options that have no counterpart, and what to do."""
+"""Options of other task queues that have no equivalent here, with advice for each."""
 
 
-def refuse_unknown(given: Iterable[str], known: Iterable[str], where: str) -> None:
-    """Raise InvalidRequest if a keyword is none of those that are known, with the right one."""
+def reject_unknown_options(given: Iterable[str], known: Iterable[str], where: str) -> None:
+    """Raise InvalidRequest, with a suggestion, if any keyword is unknown."""
     names = sorted(known)
     for keyword in given:
         if keyword not in names:
-            right = own_word(keyword)
-            meant = f"; here it is {right!r}" if right in names else did_you_mean(keyword, names)
-            if keyword.endswith("retries") and right in names:
-                meant += ", which counts the first run too"
+            names = [x for x in names if DOCUMENTED_SPELLINGS.get(x) not in names]
+            ours = translate_option_name(keyword)
+            ours = ours if ours in names else DOCUMENTED_SPELLINGS.get(ours, ours)
+            hint = f"; here it is {ours!r}" if ours in names else did_you_mean(keyword, names)
+            if keyword.endswith("retries") and ours in names:
+                hint += ", which also counts the first attempt"
             if keyword in _NOT_NEEDED:
-                meant = f"; {_NOT_NEEDED[keyword]}"
-            advice = meant or f"; there are {', '.join(names)}"
+                hint = f"; {_NOT_NEEDED[keyword]}"
+            advice = hint or f"; the options are {', '.join(names)}"
             raise InvalidRequest(f"{where} has no option {keyword!r}{advice}")
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """Return ` (did you mean …?)`, or nothing if no known name is near."""
-    import difflib  # Here, because every command would pay for it at its start.
+    """Return ` (did you mean …?)`, or an empty string if no known name is similar."""
+    import difflib  # A top-level import would slow down the start of every command.
 
     near = difflib.get_close_matches(name, list(known), 1)
     return f" (did you mean {near[0]!r}?)" if near else ""

@@ -1,24 +1,24 @@
-"""Which tasks: the filter of lists and sweeps as keywords."""
+"""The keywords that select tasks for listings and bulk actions."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeAlias, TypedDict
 
-from raftq.client.arguments.error_messages import refuse_unknown
-from raftq.client.arguments.times import Moment, instant_ms
+from raftq.client.arguments.error_messages import reject_unknown_options
+from raftq.client.arguments.times import Moment, timestamp_ms
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.vocabulary import states_of
 
 StateName: TypeAlias = TaskState | str
-"""A state or its name, in any case; several names between commas."""
+"""A state, its case-insensitive name, or several names separated by commas."""
 
 
 class FilterKeywords(TypedDict, total=False):
-    """Which tasks: those that match everything that is given."""
+    """Criteria that select tasks. A task must match all that are given."""
 
     queue: str
     name: str
-    """Of the task; that of an App's is its function's."""
+    """The task's name. In an App, it is the name of the function."""
     states: StateName | Sequence[StateName]
     unique_key: str
     order_key: str
@@ -28,20 +28,15 @@ class FilterKeywords(TypedDict, total=False):
     enqueued_before: Moment
     enqueued_after: Moment
     error_contains: str
-    """Text in the newest error."""
+    """A substring of the most recent error."""
 
 
 def task_filter(keywords: FilterKeywords) -> TaskFilter:
-    """Return a filter.
-
-    Raises:
-        InvalidRequest: There is no such criterion, or a value is not written as it must be.
-    """
-    refuse_unknown(keywords, FilterKeywords.__annotations__, "a filter of tasks")
+    reject_unknown_options(keywords, FilterKeywords.__annotations__, "a filter of tasks")
     fields: dict[str, Any] = {}
     for keyword, value in keywords.items():
         if keyword in ("enqueued_before", "enqueued_after"):
-            fields[f"{keyword}_ms"] = instant_ms(value)  # type: ignore[arg-type]  # By its name.
+            fields[f"{keyword}_ms"] = timestamp_ms(value)  # type: ignore[arg-type]
         else:
             fields[keyword] = value
     if "states" in fields:
@@ -50,6 +45,5 @@ def task_filter(keywords: FilterKeywords) -> TaskFilter:
 
 
 def task_states(states: StateName | Iterable[StateName]) -> list[TaskState]:
-    """Return the states that one text or several name; see `states_of`."""
     is_one = isinstance(states, str) or not hasattr(states, "__iter__")
     return states_of([states] if is_one else states)

@@ -1,4 +1,4 @@
-"""Rates and backoffs as people write them: `"10/s"`, `"100/5m burst 20"`, `"5s"`."""
+"""Parsers of rates and backoffs, such as `"10/s"`, `"100/5m burst 20"` and `"5s"`."""
 
 import math
 import re
@@ -13,9 +13,8 @@ from raftq.protocol.options import Backoff, Rate
 from raftq.protocol.vocabulary import one_of
 
 RateText: TypeAlias = Rate | str
-"""`Rate`, or text like `"10/s"`, `"100/5m"` and `"100/5m burst 20"`."""
 BackoffText: TypeAlias = Backoff | Duration
-"""`Backoff`, the first pause, which then doubles, or text like `"1s linear max 10m jitter 20"`."""
+"""A `Backoff`, an initial delay that doubles, or a string like "1s linear max 10m jitter 20"."""
 BackoffName: TypeAlias = BackoffKind | Literal["fixed", "linear", "exponential"]
 
 _RATE: Final = re.compile(
@@ -31,24 +30,19 @@ _BACKOFF: Final = re.compile(
 
 
 def rate_of(rate: RateText) -> Rate:
-    """Return a rate.
-
-    Raises:
-        InvalidRequest: It is not written like one.
-    """
     if isinstance(rate, Rate):
         return rate
     match = _RATE.fullmatch(" ".join(str(rate).split()))
     if match is not None and match["per"][-1].isalpha():
         part = match["part"] or ""
         count, scale = int(match["whole"] + part), 10 ** len(part)
-        common = math.gcd(count, scale)  # Half a task in a second is one in two seconds.
+        common = math.gcd(count, scale)  # 0.5 per second is 1 per 2 seconds.
         for per in (match["per"], f"1{match['per']}"):
             with suppress(InvalidRequest):
                 per_ms = milliseconds(per) * scale // common
                 return Rate(count // common, per_ms, int(match["burst"] or 1))
     raise InvalidRequest(
-        f"{rate!r} is no rate; write how many in what time, like '10/s', '100/5m' or "
+        f"invalid rate {rate!r}: expected a count per interval, such as '10/s', '100/5m' or "
         "'100/5m burst 20'"
     )
 
@@ -60,40 +54,40 @@ def backoff(
     max: Duration = timedelta(minutes=10),
     jitter_percent: int = 20,
 ) -> Backoff:
-    """Return how the pauses before retries grow.
+    """Return a backoff policy, which determines the delay before each retry.
+
+    Example:
+        >>> backoff("2s", "linear", max="1m").max_ms
+        60000
 
     Args:
-        base: The pause after the first failure.
-        kind: `fixed`: always the same; `linear`: base * n; `exponential`: doubled each time.
-        max: The longest pause.
-        jitter_percent: How much of a pause may be taken away, so that tasks which failed together
-            do not come back together.
+        base: The delay after the first failure.
+        kind: "fixed", "linear" (`base` times the failures) or "exponential" (the default).
+        max: The longest delay. Defaults to 10 minutes.
+        jitter_percent: The maximum random reduction of a delay, so that tasks that failed together
+            are not retried together. Defaults to 20.
 
     Raises:
-        InvalidRequest: There is no such kind.
+        InvalidRequest: `kind` or a duration is invalid.
     """
     known = one_of(BackoffKind, kind, "kind of backoff")
     return Backoff(milliseconds(base), known, milliseconds(max), jitter_percent)
 
 
 def backoff_of(text: BackoffText) -> Backoff:
-    """Return a backoff; of a duration, that which begins with it and doubles.
-
-    Raises:
-        InvalidRequest: It is not written like one.
-    """
+    """Parse a backoff, or raise InvalidRequest. A plain duration doubles with each failure."""
     if isinstance(text, Backoff):
         return text
     match = _BACKOFF.fullmatch(" ".join(text.split())) if isinstance(text, str) else None
-    said = {name: part for name, part in match.groupdict().items() if part} if match else {}
-    usual = Backoff()
+    parts = {name: part for name, part in match.groupdict().items() if part} if match else {}
+    default = Backoff()
     try:
-        base_ms = milliseconds(said.get("base", text))
-        max_ms = milliseconds(said["max"]) if "max" in said else max(base_ms, usual.max_ms)
+        base_ms = milliseconds(parts.get("base", text))
+        max_ms = milliseconds(parts["max"]) if "max" in parts else max(base_ms, default.max_ms)
     except InvalidRequest:
         raise InvalidRequest(
-            f"{text!r} is no backoff; write the first pause, and if you like the kind, the longest "
-            "pause and the jitter in percent, like '5s' or '1s linear max 10m jitter 20'"
+            f"invalid backoff {text!r}: expected an initial delay with an optional kind, maximum "
+            "and jitter in percent, such as '5s' or '1s linear max 10m jitter 20'"
         ) from None
-    kind = BackoffKind(said.get("kind", usual.kind).lower())
-    return Backoff(base_ms, kind, max_ms, int(said.get("jitter", usual.jitter_percent)))
+    kind = BackoffKind(parts.get("kind", default.kind).lower())
+    return Backoff(base_ms, kind, max_ms, int(parts.get("jitter", default.jitter_percent)))

@@ -1,4 +1,4 @@
-"""Sizes as people write them: `1048576`, `"64MiB"`, `"1.5 GB"`."""
+"""Parsing and formatting of sizes, such as `1048576`, `"64MiB"` and `"1.5 GB"`."""
 
 import re
 from typing import Final, TypeAlias
@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 from raftq.protocol.errors import InvalidRequest
 
 Size: TypeAlias = int | str
-"""Bytes as a number, or a number with a unit: a KiB is 1,024 bytes, a kB 1,000."""
+"""A number of bytes, or a string with a unit. A KiB is 1,024 bytes, and a kB is 1,000."""
 
 _PREFIXES: Final = "KMGT"
 _SIZE: Final = re.compile(
@@ -17,21 +17,17 @@ _SIZE: Final = re.compile(
 
 
 def size_bytes(size: Size) -> int:
-    """Return a size in bytes.
-
-    Raises:
-        InvalidRequest: It is not written like one, or leaves open which unit is meant.
-    """
+    """Return a size in bytes; raise InvalidRequest if it is malformed or its unit is ambiguous."""
     match = _SIZE.fullmatch(str(size).strip())
     if match is None:
         raise InvalidRequest(
-            f"{size!r} is no size; write bytes, or a number with a unit, like '64MiB' or '1.5GB'"
+            f"invalid size {size!r}: expected bytes or a number with a unit, such as '64MiB'"
         )
     if match["prefix"] is None:
         return int(match["whole"])
     if match["unit"] is None:
-        begun = match[0].upper()
-        raise InvalidRequest(f"{size!r} is no size; write '{begun}iB' or '{begun}B'")
+        stem = match[0].upper()
+        raise InvalidRequest(f"invalid size {size!r}: expected '{stem}iB' or '{stem}B'")
     base = 1_000 if match["unit"].upper() == "B" else 1_024
     unit = base ** (_PREFIXES.index(match["prefix"].upper()) + 1)
     part = match["part"] or ""
@@ -39,7 +35,7 @@ def size_bytes(size: Size) -> int:
 
 
 def size_in_words(size: int) -> str:
-    """Return bytes as people write them, in the greatest unit that they are a multiple of."""
+    """Format a size in the largest unit that divides it exactly."""
     for power in range(len(_PREFIXES), 0, -1):
         for base, unit in ((1_024, "iB"), (1_000, "B")):
             count, rest = divmod(size, base**power)

@@ -1,17 +1,19 @@
-"""New tasks: every option of a task as a keyword, with durations and instants as people write them.
+"""Construction of new tasks from keyword options.
 
-A task that is told nothing beyond priority, delay and attempts carries no options at all: the
-cluster keeps such tasks in less memory.
+A task with nothing but a priority, delay and attempt limit has no `TaskOptions` at all, because the
+cluster stores such tasks in less memory.
 """
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias, TypedDict
 
-from raftq.client.arguments.error_messages import either, refuse_unknown
+from raftq.client.arguments.debounce import check_expiry, debounce_times
+from raftq.client.arguments.error_messages import either, reject_unknown_options
 from raftq.client.arguments.ids import AnyId, task_id, task_ids
 from raftq.client.arguments.rates import BackoffText, backoff_of
-from raftq.client.arguments.times import Duration, Moment, instant_ms, milliseconds
+from raftq.client.arguments.spellings import one_spelling
+from raftq.client.arguments.times import Duration, Moment, milliseconds, timestamp_ms
 from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import InvalidRequest
@@ -24,177 +26,189 @@ ParentFailureName: TypeAlias = OnParentFailure | Literal["cancel", "run", "wait"
 Parts: TypeAlias = (
     Mapping[str, Sequence[NewTask | bytes]] | Sequence[tuple[str, Sequence[NewTask | bytes]]]
 )
-"""Queues, and the tasks of each, in order; plain bytes become tasks with defaults."""
+"""Tasks by queue, in order. A plain payload becomes a task with the default options."""
 
 
-class UnnamedKeywords(TypedDict, total=False):
-    """What a task can be told where `name` is taken, as by its schedule."""
+class CommonKeywords(TypedDict, total=False):
+    """The task options that an App accepts in the same form as a client."""
+
+    priority: int
+    delay: Duration | None
+    max_attempts: int
+    max_crashes: int
+    backoff: BackoffText
+    expires: Duration
+    on_conflict: ConflictName
+    unique_for: Duration
+    on_parent_failure: ParentFailureName
+    result_ttl: Duration
+    debounce: Duration
+    debounce_max: Duration
+    # The released spellings.
+    attempts_max: int
+    crashes_max: int
+
+
+class UnnamedKeywords(CommonKeywords, total=False):
+    """The task options without `name`, for methods that have a `name` of their own."""
 
     id: AnyId | None
-    """Enqueued again, it is the same task; made unless given."""
-    priority: int
-    """0 (first) to 9."""
-    delay: Duration | None
-    """Earliest start, from now."""
     not_before: Moment | None
-    """Earliest start; of `delay` and this the later counts."""
     at: Moment | None
-    """Another name of `not_before`."""
-    attempts_max: int
-    """Failures after which it is dead; the queue's setting unless given."""
-    crashes_max: int
-    """Deaths of its worker after which it is dead; the queue's setting unless given."""
-    backoff: BackoffText
-    """The pause before a retry; the queue's setting unless given."""
-    expires: Duration
-    """Dropped if it was not started by then, from now."""
     expires_at: Moment
-    """The same as an instant; the earlier counts."""
     unique_key: str
-    """At most one live task of the cluster has it."""
-    on_conflict: ConflictName
-    """What if another has the unique key: `reject`, `existing` (answer with that) or `replace`."""
-    unique_for: Duration
-    """How long the unique key is taken from now on, whatever becomes of the task."""
     order_key: str
-    """Tasks of one key run one after the other, in order."""
     limit_key: str
-    """Counts for the limit of this key; see `set_limit`."""
     fair_key: str
-    """Keys of a queue take turns; see `set_queue(fair_weights=…)`."""
+    debounce_key: str
     depends_on: AnyId | Sequence[AnyId]
-    """It waits for these to be over."""
-    on_parent_failure: ParentFailureName
-    """What if one of them does not succeed: `cancel`, `run` or `wait`."""
-    result_ttl: Duration
-    """How long its outcome is kept; the queue's setting unless given."""
 
 
 class PreparedKeywords(UnnamedKeywords, total=False):
-    """What a task can be told, without what makes it a prepared one."""
+    """The task options without those of two-phase enqueues."""
 
     name: str | None
-    """What kind of task it is, like `invoice`: lists show it, and filter and count by it."""
 
 
 class TaskKeywords(PreparedKeywords, total=False):
-    """What a task can be told."""
+    """The options of a task. None counts as omitted.
+
+    Attributes:
+        id: The task's id. Enqueueing the same id again is idempotent. Defaults to a new UUIDv7.
+        name: The kind of task, such as "invoice", by which tasks are listed, filtered and counted.
+        priority: From 0 (first) to 9. Defaults to 5.
+        delay, not_before: The earliest start, relative to now or as a timestamp. The later one
+            applies. `at` is an alias of `not_before`.
+        max_attempts: Failed attempts before the task is dead. Defaults to the queue's setting.
+        max_crashes: Worker crashes before the task is dead. Defaults to the queue's setting.
+        backoff: The delay before a retry. Defaults to the queue's setting.
+        expires, expires_at: The latest start, relative to now or as a timestamp. The earlier one
+            applies. A task that has not started by then expires.
+        unique_key: At most one unfinished task in the cluster has this key.
+        on_conflict: What to do if the key is taken: "reject", "existing" (return the task that has
+            it) or "replace".
+        unique_for: How long the unique key stays taken, regardless of the task's state.
+        order_key: Tasks with this key run one at a time, in order.
+        limit_key: The task counts against the limit of this key; see `set_limit`.
+        fair_key: Tasks of a queue are served round-robin by this key; see `set_queue`.
+        debounce, debounce_key: The task waits for `debounce`, replaces the waiting tasks with its
+            key, and runs after the running one. A replaced task is cancelled, and its status has
+            `replaced_by`. Pass both or neither.
+        debounce_max: The latest start, measured from the oldest of the replaced tasks. Defaults to
+            ten times `debounce`.
+        depends_on: The parent tasks that must finish first.
+        on_parent_failure: What to do if a parent does not succeed: "cancel", "run" or "wait".
+        result_ttl: How long the outcome is kept. Defaults to the queue's setting.
+        confirm_within, check_queue: Make this a two-phase enqueue; see `prepare`.
+    """
 
     confirm_within: Duration
-    """It is only prepared, and must be confirmed in this time."""
     check_queue: str | None
-    """Where it goes if it was not confirmed in time; unless given it expires."""
 
 
 def given_options(keywords: Mapping[str, Any], keeps_none: Container[str] = ()) -> dict[str, Any]:
-    """Return options by their documented names; one that is None counts as not given.
-
-    Args:
-        keywords: As the caller wrote them.
-        keeps_none: Options for which None has a meaning of its own.
-    """
+    """Resolve the alias `at`, and drop options that are None unless they are in `keeps_none`."""
     given = {key: each for key, each in keywords.items() if each is not None or key in keeps_none}
     if "at" in given:
         given["not_before"] = either("not_before", given.get("not_before"), "at", given.pop("at"))
     return given
 
 
-def _as_it_is(value: object) -> object:
+def _unchanged(value: object) -> object:
     return value
 
 
 def above_zero(value: Any) -> Any:
-    """Return a number, which is not 0: on the wire that would stand for an option not given.
-
-    Raises:
-        ValueError: It is 0.
-    """
+    """Return a number, or raise ValueError for 0, which on the wire means "not specified"."""
     if value == 0:
-        raise ValueError("it must be more than 0; leave it out for the default")
+        raise ValueError("it must be more than 0; omit it to use the default")
     return value
 
 
 def attempts_max(keywords: Mapping[str, Any]) -> int:
-    """Return the attempts that a task may have, as they are sent.
-
-    Raises:
-        InvalidRequest: There would be none.
-    """
-    if keywords.get("attempts_max") is None:
+    """Return the attempt limit for the wire, where 0 selects the queue's setting."""
+    documented, released = keywords.get("max_attempts"), keywords.get("attempts_max")
+    if documented is None and released is None:
         return 0
-    found: int = read_option("attempts_max", keywords["attempts_max"], above_zero)
+    keyword = "attempts_max" if documented is None else "max_attempts"
+    value = one_spelling("max_attempts", documented, released)
+    found: int = read_option(keyword, value, above_zero)
     return found
 
 
-def _some_time(duration: Duration) -> int:
+def _positive_ms(duration: Duration) -> int:
     found: int = above_zero(milliseconds(duration))
     return found
 
 
 _Option: TypeAlias = tuple[str, Callable[[Any], Any]]
 _OPTIONS: Final[Mapping[str, _Option]] = {
-    "name": ("name", _as_it_is),
+    "name": ("name", _unchanged),
+    "max_crashes": ("crashes_max", above_zero),
     "crashes_max": ("crashes_max", above_zero),
     "backoff": ("backoff", backoff_of),
-    "expires": ("expires_after_ms", _some_time),
-    "expires_at": ("expires_at_ms", instant_ms),
-    "unique_key": ("unique_key", _as_it_is),
+    "expires": ("expires_after_ms", _positive_ms),
+    "expires_at": ("expires_at_ms", timestamp_ms),
+    "unique_key": ("unique_key", _unchanged),
     "on_conflict": ("on_conflict", partial(one_of, OnConflict)),
-    "unique_for": ("unique_ms", _some_time),
-    "order_key": ("order_key", _as_it_is),
-    "limit_key": ("limit_key", _as_it_is),
-    "fair_key": ("fair_key", _as_it_is),
+    "unique_for": ("unique_ms", _positive_ms),
+    "order_key": ("order_key", _unchanged),
+    "limit_key": ("limit_key", _unchanged),
+    "fair_key": ("fair_key", _unchanged),
     "depends_on": ("depends_on", task_ids),
     "on_parent_failure": ("on_parent_failure", partial(one_of, OnParentFailure)),
-    "result_ttl": ("result_ttl_ms", _some_time),
-    "confirm_within": ("confirm_within_ms", _some_time),
-    "check_queue": ("check_queue", _as_it_is),
+    "result_ttl": ("result_ttl_ms", _positive_ms),
+    "confirm_within": ("confirm_within_ms", _positive_ms),
+    "check_queue": ("check_queue", _unchanged),
 }
-"""Keyword → field of TaskOptions, and how its value is read."""
-_PLAIN: Final = frozenset({"id", "priority", "delay", "not_before", "at", "attempts_max"})
-TASK_KEYWORDS: Final = _PLAIN | _OPTIONS.keys()
+"""Maps a keyword to its field of `TaskOptions` and the parser of its value."""
+_PLAIN: Final = frozenset(
+    {"id", "priority", "delay", "not_before", "at", "max_attempts", "attempts_max"}
+)
+_DEBOUNCE: Final = frozenset({"debounce", "debounce_key", "debounce_max"})
+TASK_KEYWORDS: Final = _PLAIN | _DEBOUNCE | _OPTIONS.keys()
 
 
 def make_task(id: bytes, payload: bytes, keywords: TaskKeywords) -> NewTask:
-    """Return a task; an id among the keywords goes before the other.
-
-    Raises:
-        InvalidRequest: There is no such option, or a value is not written as it must be.
-    """
+    """Build a task, or raise InvalidRequest. An `id` among the keywords overrides `id`."""
     if not keywords:
         return NewTask(id, payload)
     given = given_options(keywords)
     not_before = given.get("not_before")
+    delay = "debounce" if "debounce" in given else "delay"
     return NewTask(
         read_option("id", given["id"], task_id) if "id" in given else id,
         payload,
         given.get("priority", limits.PRIORITY_DEFAULT),
-        read_option("delay", given.get("delay", 0), milliseconds),
+        read_option(delay, given.get(delay, 0), milliseconds),
         attempts_max(keywords),
-        0 if not_before is None else read_option("not_before", not_before, instant_ms),
+        0 if not_before is None else read_option("not_before", not_before, timestamp_ms),
         task_options(keywords),
     )
 
 
 def task_options(keywords: Mapping[str, Any]) -> TaskOptions | None:
-    """Return what goes beyond a plain task; None if nothing does.
-
-    Raises:
-        InvalidRequest: There is no such option, or a value is not written as it must be.
-    """
+    """Return the options beyond those of a plain task, or None; raise InvalidRequest if invalid."""
     fields: dict[str, Any] = {}
     for keyword, value in keywords.items():
         option = _OPTIONS.get(keyword)
         if keyword not in TASK_KEYWORDS:
-            refuse_unknown([keyword], TASK_KEYWORDS, "a task")
+            reject_unknown_options([keyword], TASK_KEYWORDS, "a task")
         elif option is not None and value is not None:
             fields[option[0]] = read_option(keyword, value, option[1])
+    if "max_crashes" in keywords:
+        one_spelling("max_crashes", keywords["max_crashes"], keywords.get("crashes_max"))
+    if not _DEBOUNCE.isdisjoint(keywords) and any(keywords.get(x) is not None for x in _DEBOUNCE):
+        times = debounce_times(keywords)
+        check_expiry(times, fields.get("expires_after_ms", 0))
+        if keywords.get("debounce_key") is None:
+            raise InvalidRequest("debounce needs a debounce_key, which the calls to merge share")
+        fields.update(debounce_key=keywords["debounce_key"], debounce_max_ms=times.max_ms)
     return TaskOptions(**fields) if fields else None
 
 
 def read_option(keyword: str, value: object, read: Callable[[Any], Any]) -> Any:
-    """Return the value of an option as it is sent; raise InvalidRequest, with its name, if it is
-    not written as it must be."""
+    """Parse the value of an option, or raise an InvalidRequest that names the option."""
     try:
         return read(value)
     except InvalidRequest as error:
@@ -204,7 +218,7 @@ def read_option(keyword: str, value: object, read: Callable[[Any], Any]) -> Any:
 
 
 def enqueue_parts(parts: Parts, new_ids: Callable[[int], list[bytes]]) -> list[EnqueuePart]:
-    """Return tasks by queue as they are sent; queues without tasks are left out."""
+    """Convert tasks by queue to their wire form, omitting queues without tasks."""
     pairs = parts.items() if isinstance(parts, Mapping) else parts
     return [EnqueuePart(queue, new_tasks(tasks, new_ids)) for queue, tasks in pairs if tasks]
 
@@ -212,7 +226,6 @@ def enqueue_parts(parts: Parts, new_ids: Callable[[int], list[bytes]]) -> list[E
 def new_tasks(
     tasks: Sequence[NewTask | bytes], new_ids: Callable[[int], list[bytes]]
 ) -> list[NewTask]:
-    """Return tasks; plain bytes become tasks with defaults."""
     if len(tasks) == 1 and isinstance(tasks[0], NewTask):
         return [tasks[0]]
     ids = iter(new_ids(sum([isinstance(task, bytes) for task in tasks])))

@@ -1,8 +1,7 @@
-"""Durations and instants as people write them.
+"""Parsing and formatting of durations and timestamps.
 
 A duration is `30`, `"500ms"`, `"5 min"`, `"1h30m"`, `"2d 5h"`, `"1:30:00"`, `"PT5M"` or a
-timedelta. What could mean two things is refused: `"1M"`, `"1h30"`, `"1:30"`. An instant is a
-datetime with a time zone, the same as ISO 8601 text, or milliseconds since 1970.
+timedelta. Ambiguous forms such as `"1M"`, `"1h30"` and `"1:30"` are rejected.
 """
 
 import math
@@ -16,17 +15,17 @@ from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 
 Duration: TypeAlias = float | str | timedelta
-"""Seconds as a number, a number with a unit, or a timedelta."""
+"""A number of seconds, a string with units, or a timedelta."""
 
 _UNITS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 _SIZES: Final = (604_800.0, *reversed(_UNITS.values()))
-"""Seconds of a week, a day and so on, in the order of the groups of each form."""
+"""The seconds in a week, a day and so on, in the order of the groups of each pattern."""
 _NUMBER: Final = r"(\d+(?:\.\d+)?|\.\d+)"
 _WORDS: Final = (
     "w|wks?|weeks?",
     "d|days?",
     "h|hrs?|hours?",
-    "(?-i:m)|mins?|minutes?",  # A capital M is a month to many.
+    "(?-i:m)|mins?|minutes?",  # A capital M often means a month.
     "s|secs?|seconds?",
     "ms|msecs?|millis|milliseconds?",
 )
@@ -40,10 +39,11 @@ _FORMS: Final = (
 
 
 def seconds(duration: Duration) -> float:
-    """Return a duration in seconds.
+    """Convert a duration to seconds; raise InvalidRequest if it is malformed or negative.
 
-    Raises:
-        InvalidRequest: It is negative, not finite, or not written like a duration.
+    Example:
+        >>> seconds("1m30s")
+        90.0
     """
     if isinstance(duration, timedelta):
         value = duration.total_seconds()
@@ -54,11 +54,11 @@ def seconds(duration: Duration) -> float:
             value = float(duration)
         except (TypeError, ValueError, OverflowError):
             raise InvalidRequest(
-                f"{duration!r} is no duration; it is a number of seconds, a text like '30s' or a "
+                f"invalid duration {duration!r}: expected seconds, a string such as '30s', or a "
                 "timedelta"
             ) from None
     if value < 0 or not math.isfinite(value):
-        raise InvalidRequest(f"{duration!r} is no duration; it must be finite and not negative")
+        raise InvalidRequest(f"invalid duration {duration!r}: it must be finite and not negative")
     return value
 
 
@@ -70,7 +70,7 @@ def _seconds_of(text: str) -> float:
             parts = zip(match.groups(), _SIZES, strict=False)
             return sum(float(count) * size for count, size in parts if count)
     raise InvalidRequest(
-        f"{text!r} is no duration; write a number with ms, s, m, h or d, like '30s' or '1h30m'"
+        f"invalid duration {text!r}: expected a number with ms, s, m, h or d, such as '1h30m'"
     )
 
 
@@ -78,13 +78,13 @@ def milliseconds(duration: Duration) -> int:
     """Return a duration in whole milliseconds, rounded up."""
     if type(duration) is int and duration >= 0:
         return 1_000 * duration
-    # Rounded first: 0.29 s is 290 ms and not, as floats have it, 290.00000000000006. Not to more
-    # digits: those of a year are exact to some millionths of a millisecond only.
+    # Round first, so that 0.29 s is 290 ms and not 290.00000000000006. Four digits is the limit,
+    # because a float holds a year only to a few millionths of a millisecond.
     return math.ceil(round(seconds(duration) * 1_000, 4))
 
 
 def in_words(milliseconds: int) -> str:
-    """Return a duration as people write it, in the greatest unit that it is a multiple of."""
+    """Format a duration in the largest unit that divides it exactly."""
     for unit, size in reversed(_UNITS.items()):
         count, rest = divmod(milliseconds, round(size * 1_000))
         if count and not rest:
@@ -93,15 +93,11 @@ def in_words(milliseconds: int) -> str:
 
 
 Moment: TypeAlias = datetime | int | str
-"""A datetime with a time zone, text like `"2026-12-24T18:00+01:00"`, or milliseconds since 1970."""
+"""An aware datetime, a string such as "2026-12-24T18:00+01:00", or milliseconds since 1970."""
 
 
-def instant_ms(moment: Moment) -> int:
-    """Return an instant in milliseconds since 1970.
-
-    Raises:
-        InvalidRequest: It has no time zone, or is before 1970.
-    """
+def timestamp_ms(moment: Moment) -> int:
+    """Convert a timestamp to milliseconds since 1970, or raise InvalidRequest."""
     if isinstance(moment, str):
         with suppress(ValueError):
             moment = datetime.fromisoformat(moment.strip())
@@ -115,7 +111,7 @@ def instant_ms(moment: Moment) -> int:
         value = round(moment.timestamp() * 1_000)
     if type(value) is not int or not 0 < value <= limits.INSTANT_MS_MAX:
         raise InvalidRequest(
-            f"{moment!r} is no instant; write a datetime with a time zone, or milliseconds "
+            f"invalid timestamp {moment!r}: expected a datetime with a time zone, or milliseconds "
             "since 1970"
         )
     return value

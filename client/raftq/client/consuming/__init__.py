@@ -1,1 +1,1 @@
-"""For blocking programs with a loop of their own, like other frameworks' workers."""
+"""Building blocks for consumers of tasks: raftq's workers and the bridges to other frameworks."""

@@ -1,32 +1,29 @@
-"""A cluster, as one line of a program's settings names it."""
+"""The URL with which a framework's settings specify a cluster."""
 
 import os
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from typing import Final, Self
-from urllib.parse import parse_qsl, unquote
 
-from raftq.client.arguments.error_messages import refuse_unknown
 from raftq.client.arguments.times import Duration
 from raftq.client.blocking_client import Client
-from raftq.client.transport.credentials import DEFAULT_ADDRESSES, client_credentials
+from raftq.client.transport.credentials import DEFAULT_ADDRESSES, url_credentials
+from raftq.client.transport.urls import parse_url
 from raftq.protocol import limits
-from raftq.protocol.errors import InvalidRequest
 
-_URL: Final = re.compile(r"(?:\w+://)?(?:(?:[^:@/]*:)?([^@/]*)@)?([^/?]*)([^?]*)\??(.*)", re.DOTALL)
-_AT_IN_ITS_PLACE: Final = re.compile(r"\w+://[^@/?]*@[^@]*\Z")
 _CONNECT_SECONDS: Final = 3.0
 _clients: Final[dict[tuple[int, "ClusterUrl"], Client]] = {}
-"""By process id. A child keeps its parent's: their end would close what the parent uses."""
+"""By process id. A forked child keeps its parent's clients, because finalizing them would close
+connections that the parent uses."""
 
 
 @dataclass(frozen=True, repr=False)
 class ClusterUrl:
     """`raftq://:TOKEN@n1:7601,n2:7601/PREFIX?tls_ca=FILE&timeout=30s&lease=30s`.
 
-    What it leaves out comes from the environment, as for an App. The prefix keeps the queues,
-    topics and values of programs apart that share a cluster.
+    Omitted parts come from the environment, as for an App. The prefix separates the queues, topics
+    and keys of programs that share a cluster.
     """
 
     addresses: str
@@ -38,26 +35,19 @@ class ClusterUrl:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read a URL, or several between semicolons, which name nodes of one cluster.
+        """Parse one URL, or several for nodes of the same cluster, separated by semicolons.
 
         Raises:
-            InvalidRequest: It has an option that there is not, or a token that is not escaped.
+            InvalidRequest: The URL is malformed or has an unknown option.
         """
-        for each in text.split(";"):  # Else a part of the token would be shown as an address.
-            if "@" in each and not _AT_IN_ITS_PLACE.match(each.strip()):
-                raise InvalidRequest(
-                    "write raftq://:TOKEN@HOST:PORT, with / ? @ ; in the token as %2F %3F %40 %3B"
-                )
-        urls = [found for each in text.split(";") if (found := _URL.fullmatch(each.strip()))]
-        token, path, query = (next(filter(None, (x[at] for x in urls)), "") for at in (1, 3, 4))
-        options = dict(parse_qsl(query))
-        refuse_unknown(options, ("tls_ca", "timeout", "lease"), "a raftq URL")
-        addresses = ",".join(dict.fromkeys(each[2] for each in urls if each[2]))
-        return cls(addresses, unquote(token), path.strip("/"), **options)
+        url = parse_url(text, any_scheme=True)
+        defaults = url if url.hosts else parse_url(os.environ.get("RAFTQ_ADDRESSES", ""))
+        addresses = ",".join(dict.fromkeys(url.hosts))
+        options = {**defaults.options, **url.options}
+        return cls(addresses, url.token, url.prefix or defaults.prefix, **options)
 
     @staticmethod
     def without_token(text: str) -> str:
-        """Return a URL as others may see it."""
         return re.sub(r"//[^@/]*@", "//", text)
 
     def __repr__(self) -> str:
@@ -65,13 +55,16 @@ class ClusterUrl:
 
     @property
     def client(self) -> Client:
-        """The one of this process, for all its threads; nobody closes it."""
+        """The client that all threads of this process share. It is never closed."""
         key = (os.getpid(), self)
         if key not in _clients:
-            token, tls_ca = client_credentials(os.environ)
+            url = parse_url(
+                self.addresses or os.environ.get("RAFTQ_ADDRESSES") or DEFAULT_ADDRESSES
+            )
+            token, tls_ca = url_credentials(replace(url, token=self.token or url.token), os.environ)
             made = Client(
-                self.addresses or os.environ.get("RAFTQ_ADDRESSES") or DEFAULT_ADDRESSES,
-                token=self.token or token,
+                url.hosts,
+                token=token,
                 tls_ca=self.tls_ca or tls_ca,
                 timeout=self.timeout,
                 connect_timeout=_CONNECT_SECONDS,
@@ -80,7 +73,8 @@ class ClusterUrl:
         return _clients[key]
 
     def name(self, text: str) -> str:
-        """Return what any text is called as a queue or a key: itself, if that is allowed."""
+        """Return a valid, prefixed queue or key name. Invalid names are sanitized and get a
+        hash."""
         text = f"{self.prefix}.{text}" if self.prefix else text
         allowed = re.sub(r"[^A-Za-z0-9._-]", "-", text)
         if allowed == text and len(text) <= limits.NAME_CHARACTERS_MAX:

@@ -1,1 +1,1 @@
-"""The methods of the asyncio client, by what they are for; `AsyncClient` is made of these."""
+"""The methods of `AsyncClient`, grouped by purpose. The examples use a blocking `Client`."""

@@ -1,75 +1,133 @@
-"""What the client's methods share: making a call, its deadline, its typed answer."""
+"""What all client methods share: sending a call with a deadline and returning a typed reply."""
 
+import asyncio
 import threading
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Coroutine, Sequence
 from random import Random
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from raftq.client.arguments.ids import AnyId, task_ids
 from raftq.client.arguments.times import Duration, seconds
-from raftq.client.transport.retries import Transport
+from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.routing import is_routed, route
+from raftq.client.transport.endpoints import Endpoints
+from raftq.client.transport.retries import CallTransport
 from raftq.client.transport.task_ids import TaskIds
 from raftq.protocol import limits
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Cancel, Confirm
-from raftq.protocol.errors import error_from_code
+from raftq.protocol.errors import (
+    Conflict,
+    RequestError,
+    UnknownMethod,
+    error_from_code,
+)
 from raftq.protocol.fields import TaskState
+from raftq.protocol.groups import NEEDS_ALL_GROUPS, OTHER_GROUP
+from raftq.protocol.placement import HOME
 from raftq.protocol.replies import Done, Enqueued, Reply, Settled, SettledTask, Swept, TaskStatus
 from raftq.protocol.topics import Published
 from raftq.protocol.values import Sum
 
 R = TypeVar("R", bound=Reply)
-_OF_WRITES: Final = (Enqueued, Settled, Done, Swept, Published, Sum)
-_REFUSALS = {
-    "lease_lost": "the lease is over or was never granted; its task is not this worker's any more",
-    "cancelled": "the task was cancelled while it ran: stop, for its result is refused",
+Router = Callable[[Directory, Call, float, object | None], Coroutine[Any, Any, object]]
+_WRITE_REPLIES: Final = (Enqueued, Settled, Done, Swept, Published, Sum)
+FALLBACK_SECONDS: Final = 30.0
+"""How long an older kind of call is used after a node has rejected the newer one as unknown."""
+_ITEM_ERRORS = {
+    "lease_lost": "the lease has ended or was never granted; this worker no longer owns the task",
+    "cancelled": "the task was cancelled while it ran; stop it, because its result is rejected",
     "unknown_task": "there is no such task",
-    "forgotten_task": "the task finished, and its outcome is not kept any more",
-    "outcome_unknown": "the lease is over; what ended it is not known any more",
-    "key_taken": "the unique key of a follow-up is another live task's",
-    "invalid_request": "a follow-up cannot be enqueued: too many, too late, or no such parent",
+    "forgotten_task": "the task has finished and its outcome has expired; see result_ttl",
+    "outcome_unknown": "the lease has ended, and the cluster no longer knows how",
+    "key_taken": "another unfinished task has the unique key of a follow-up",
+    "invalid_request": "cannot enqueue the follow-ups: too many, too late, or an unknown parent",
 }
 
 
-class ClientBase:
-    """Makes calls; `AsyncClient` is made of classes that build on this one."""
+def loop_time() -> float:
+    """Return the running event loop's time, which may be simulated, or else the system's."""
+    loop = asyncio._get_running_loop()  # pyright: ignore[reportPrivateUsage] - in `asyncio.__all__`
+    return time.monotonic() if loop is None else loop.time()
 
-    def _begin(
-        self, transport: Transport, timeout: Duration, random: Random, wall_ms: Callable[[], int]
+
+class ClientBase:
+    def _initialize(
+        self,
+        transport: CallTransport,
+        timeout: Duration,
+        random: Random,
+        wall_ms: Callable[[], int],
     ) -> None:
         self._transport = transport
         self._timeout = seconds(timeout)
         self._ids = TaskIds(wall_ms, random)
         self._newest_index: dict[int, int] = {}
-        """The newest log index that each thread heard of; those of ended ones are used again."""
+        """The highest log index that each thread has seen. Thread ids are reused."""
+        self._thread_id: Callable[[], int] = threading.get_ident
+        self._route: Router = route
+        home = RaftGroup(HOME, Endpoints([], random, loop_time), transport)
+        self._use_directory(Directory(home, None, random, loop_time))
+
+    def _use_directory(self, directory: Directory) -> None:
+        self.directory = directory
+        """The Raft groups that this client knows. This is internal."""
+        self._home = directory.home.endpoints
+
+    def _use_transport(self, transport: CallTransport, router: Router) -> None:
+        """Redirect a copy of a client, which any thread may use, but only one at a time."""
+        self._transport, self._route, self._thread_id = transport, router, int
 
     def new_id(self) -> bytes:
-        """Return a new UUIDv7, greater than those before; safe on any thread."""
+        """Return the 16 bytes of a new UUIDv7 that is greater than all earlier ones.
+        Thread-safe."""
         return self._ids.new()
 
     @property
     def last_index(self) -> int:
-        """The newest log index of which an answer told this client, of a write or of a read.
+        """The highest log index in any reply that this client has received.
 
-        A stale read that gives it as `min_index` sees all that this client wrote and read, and
-        any node can answer it. It may travel to other programs.
+        Pass it as `min_index` to a stale read, even in another program. Any node can then serve the
+        read, and it reflects everything that this client has written or read.
         """
         return max(self._newest_index.values(), default=0)
 
+    def _seconds(self, timeout: Duration | None) -> float:
+        return self._timeout if timeout is None else seconds(timeout)
+
     async def _call(self, call: Call, kind: type[R], timeout: Duration | None) -> R:
-        """Return the answer to a call, which is of this kind."""
         limit = self._timeout if timeout is None else seconds(timeout)
-        reply = await self._transport.call(call, limit)
+        # Until the home group reports other groups, every call goes to it alone. A call during
+        # which that happens is then routed too.
+        home, reply = self._home, None
+        if not (home.has_groups and is_routed(call)):
+            try:
+                reply = await self._transport.call(call, limit)
+            except RequestError as error:
+                if "unknown field `debounce_key`" in error.message:  # It comes from an older node.
+                    raise Conflict("debouncing needs a newer cluster; upgrade all nodes") from None
+                if not self._may_need_groups(call, error):
+                    raise
+        if home.has_groups and is_routed(call):
+            reply = await self._route(self.directory, call, limit, reply)
         if type(reply) is TaskStatus:
             index = reply.applied_index
-        elif isinstance(reply, _OF_WRITES):
+        elif isinstance(reply, _WRITE_REPLIES):
             index = reply.index
         else:
             return cast(R, reply)
-        thread = threading.get_ident()
+        thread = self._thread_id()
         if index > self._newest_index.get(thread, 0):
             self._newest_index[thread] = index
         return cast(R, reply)
+
+    def _may_need_groups(self, call: Call, error: RequestError) -> bool:
+        """Return whether another group may be able to execute what the home group rejected."""
+        is_redirect = OTHER_GROUP in error.message or NEEDS_ALL_GROUPS in error.message
+        if is_redirect and self._home.seeds:  # A client of a single group has no seeds.
+            self._home.has_groups = True
+        return self._home.has_groups and is_routed(call)
 
     async def _control(
         self,
@@ -77,7 +135,7 @@ class ClientBase:
         ids: Sequence[AnyId],
         timeout: Duration | None,
     ) -> list[SettledTask]:
-        """Do one thing with each of many tasks, as many in each call as it may carry."""
+        """Apply a command to any number of tasks, in batches of the maximum size."""
         settled: list[SettledTask] = []
         all_ids = task_ids(ids)
         for at in range(0, len(all_ids), limits.TASKS_PER_CONTROL_MAX):
@@ -86,11 +144,20 @@ class ClientBase:
         return settled
 
 
+def is_unknown_call(error: RequestError) -> bool:
+    """Return whether an older node rejected a call because it does not know that kind of call.
+
+    When a new follower forwards the call to an old leader, the leader fails to decode the call's
+    tag, which is its first element.
+    """
+    return isinstance(error, UnknownMethod) or error.message.endswith("at `$[0]`")
+
+
 def single(items: Sequence[SettledTask]) -> TaskState:
     """Return the state of the only item, or raise its error."""
     item = items[0]
     if item.state is None or item.error_code:
         code, state = item.error_code, item.state
-        text = _REFUSALS.get(code, f"the task is {state}, which does not allow it")
+        text = _ITEM_ERRORS.get(code, f"the task is {state}, so this operation is not allowed")
         raise error_from_code(code, text, {} if state is None else {"state": str(state)})
     return item.state

@@ -1,53 +1,68 @@
-"""Methods that cancel, edit, retry and move tasks, one by its id or many by a filter.
+"""Methods that cancel, edit, retry and move tasks, by id or by a filter.
 
-What many tasks need is done in parts, each in one log entry, until none is left of those that there
-were when the first part was done.
+A bulk action runs in batches of one log entry each. It covers the tasks that existed when its first
+batch was applied.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Unpack
+from uuid import UUID
 
 import msgspec
 
 from raftq.client.arguments.error_messages import either
 from raftq.client.arguments.filters import FilterKeywords, task_filter
-from raftq.client.arguments.ids import AnyId, task_id
-from raftq.client.arguments.times import Duration, Moment, instant_ms, milliseconds
+from raftq.client.arguments.ids import AnyId, task_id, task_ids
+from raftq.client.arguments.times import Duration, Moment, milliseconds, timestamp_ms
 from raftq.client.methods.base import ClientBase, single
-from raftq.protocol.calls import TaskCall, TasksCall
+from raftq.protocol.calls import PayloadCall, ResumesCall, TaskCall, TasksCall
 from raftq.protocol.commands import WAITING, Cancel, Edit, Sweep, swept_states
-from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken
-from raftq.protocol.fields import OVER_FOR_GOOD, SweepAction, TaskState
+from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, UnknownMethod
+from raftq.protocol.fields import TERMINAL_STATES, SweepAction, TaskState
+from raftq.protocol.history import RetryTask
 from raftq.protocol.options import TaskFilter
-from raftq.protocol.replies import Settled, SettledTask, Swept, TaskPage, TaskStatus
+from raftq.protocol.replies import (
+    Done,
+    Resumes,
+    Settled,
+    SettledTask,
+    Swept,
+    TaskPage,
+    TaskPayload,
+    TaskStatus,
+)
+from raftq.protocol.steps import StepList, StepsCall
+from raftq.protocol.wire.edited_calls import TaskArguments, arguments_of, edited_payload
 
-_PART_TASKS: Final = 200
-"""Other callers wait while a part is applied: some milliseconds for so many."""
+_BATCH_TASKS: Final = 200
+"""Other calls wait while a batch is applied, which takes a few milliseconds at this size."""
 
 
 class ControlMethods(ClientBase):
-    """Cancels, edits, moves, redrives and discards tasks."""
-
     on_swept: Callable[[int], None] | None = None
-    """If set, is told after each part of a change of many tasks how many it has changed so far."""
+    """If set, it is called after each batch of a bulk action with the count of tasks changed."""
 
     async def cancel(self, id: AnyId, *, timeout: Duration | None = None) -> TaskState:
-        """Cancel a task; repeating it is harmless.
+        """Cancel a task and return its new state. This is idempotent.
 
-        One that waits is not run any more. One that runs is cancelled at once as well: its result
-        is refused, and its worker learns it when it next prolongs the lease. A dead task is given
-        up.
+        A waiting task never runs, and a dead task is discarded. A running task is cancelled at
+        once: its result is rejected, and its worker finds out when it next extends the lease.
+        A task that was cancelled by the death of an ancestor can no longer resume afterwards.
+
+        Example:
+            >>> client.cancel(client.enqueue("mail", b"hello").uuid).value
+            'cancelled'
 
         Raises:
-            UnknownTask: There is none.
-            Conflict: It is done or expired.
+            UnknownTask: No task has this id.
+            Conflict: The task is done or expired.
         """
         return single(await self.cancel_many([id], timeout=timeout))
 
     async def cancel_many(
         self, ids: Sequence[AnyId], *, timeout: Duration | None = None
     ) -> list[SettledTask]:
-        """Cancel tasks; each is judged on its own (see its `error_code`)."""
+        """Cancel tasks independently; return the `state` and `error_code` of each, in order."""
         return await self._control(Cancel, ids, timeout)
 
     async def edit(
@@ -60,60 +75,136 @@ class ControlMethods(ClientBase):
         priority: int | None = None,
         timeout: Duration | None = None,
     ) -> TaskState:
-        """Change a task that waits; what is not given stays as it is.
+        """Change the start time or priority of a waiting task, and return its state.
 
         Args:
-            id: Of the task.
-            delay: Its earliest start from now; 0 is at once.
-            not_before: The same as an instant; only one of the two.
-            at: Another name of `not_before`.
-            priority: 0 (first) to 9.
-            timeout: For this call.
+            id: The task. Options that are omitted keep their values.
+            delay: The earliest start, relative to now. 0 makes the task ready immediately.
+            not_before: The earliest start as a timestamp, instead of `delay`. `at` is an alias.
+            priority: From 0 (first) to 9.
 
         Raises:
-            UnknownTask: There is none.
-            Conflict: It runs, or is over.
+            UnknownTask: No task has this id.
+            Conflict: The task is running or has finished.
         """
         not_before = either("not_before", not_before, "at", at)
         call = Edit(
             task_id(id),
             None if delay is None else milliseconds(delay),
-            None if not_before is None else instant_ms(not_before),
+            None if not_before is None else timestamp_ms(not_before),
             priority,
         )
         return single((await self._call(call, Settled, timeout)).items)
 
-    async def retry(self, id: AnyId, *, timeout: Duration | None = None) -> TaskState:
-        """Let a dead task begin anew, with no failures, or a scheduled one begin now.
+    async def arguments(self, id: AnyId, *, timeout: Duration | None = None) -> TaskArguments:
+        """Return the `args` and `kwargs` of an unfinished or dead task, to edit them for `retry`.
 
-        Of a task that waits for something else, or runs, nothing changes: repeating it is harmless.
-
-        Args:
-            id: Of the task.
-            timeout: For each of the calls that it takes.
+        They are JSON values, and secrets are `"***"`. Both are empty unless `is_editable` is true.
 
         Raises:
-            UnknownTask: There is none.
-            KeyTaken: Its unique key is another live task's.
-            Conflict: It is done, cancelled or expired.
+            UnknownTask: No task has this id.
+        """
+        found = await self._call(PayloadCall(task_id(id)), TaskPayload, timeout)
+        return arguments_of(found.payload)
+
+    async def retry(
+        self,
+        id: AnyId,
+        *,
+        args: Sequence[object] | None = None,
+        kwargs: Mapping[str, object] | None = None,
+        from_step: str | None = None,
+        timeout: Duration | None = None,
+    ) -> TaskState:
+        """Retry a dead task with its failure count reset, or start a scheduled task now.
+
+        Returns the task's state. Other unfinished tasks, including suspended ones, do not change,
+        so this is idempotent. The descendants that the task's death cancelled resume; `resumes`
+        counts them. `timeout` applies to each of up to three requests.
+
+        Args:
+            id: The task.
+            args: Replaces all positional arguments of a dead task. An unchanged value, or `"***"`,
+                keeps the stored argument. Others are sent as JSON values, which the worker
+                converts to the annotated types; if it cannot, the task is dead again.
+            kwargs: Replaces all keyword arguments in the same way.
+            from_step: Forget this step of a dead task and all later ones, so that they run again.
+                By default, the task resumes after its last recorded step.
+
+        Raises:
+            UnknownTask: No task has this id.
+            KeyTaken: Another unfinished task has taken its unique key.
+            Conflict: The task is done, cancelled or expired. With edits or `from_step`, it is not
+                dead.
+            InvalidRequest: The arguments cannot be edited (see `arguments`), or there is no such
+                step.
         """
         call = TaskCall(task_id(id))
+        is_edited, payload = args is not None or kwargs is not None, None
+        if is_edited:
+            if isinstance(args, str | bytes):
+                raise InvalidRequest("args must be a list of all positional arguments")
+            stored = (await self._call(PayloadCall(call.task_id), TaskPayload, timeout)).payload
+            payload = None if stored is None else edited_payload(stored, args, kwargs)
+        if is_edited or from_step is not None:
+            await self._call(RetryTask(call.task_id, payload, from_step), Done, timeout)
+            return (await self._call(call, TaskStatus, timeout)).state
         found = await self._call(call, TaskStatus, timeout)
-        if found.state is TaskState.SCHEDULED:
+        if found.state is TaskState.SCHEDULED and not await self._is_suspended(found, timeout):
             return await self.edit(id, delay=0, timeout=timeout)
         if found.state is TaskState.DEAD:
             only = TaskFilter(queue=found.queue, states=[TaskState.DEAD])
             at = found.sequence
-            await self._call(Sweep(SweepAction.REDRIVE, only, at - 1, at), Swept, timeout)
+            swept = await self._call(Sweep(SweepAction.REDRIVE, only, at - 1, at), Swept, timeout)
             found = await self._call(call, TaskStatus, timeout)
+            if swept.tasks:  # A fast worker may already have finished it.
+                return found.state
             if found.state is TaskState.DEAD:
-                raise KeyTaken("the task stays dead: its unique key is another live task's")
-        if found.state in OVER_FOR_GOOD:
-            facts = {"state": str(found.state)}
-            raise Conflict(f"the task is {found.state}, which does not allow it", **facts)
+                raise KeyTaken("cannot retry the task: another unfinished task has its unique key")
+        if found.is_resumable:
+            which = f" {UUID(bytes=found.cause.id)}" if found.cause else ""
+            text = f"the task is cancelled, and resumes when you retry its dead ancestor{which}"
+            raise Conflict(text, state=str(found.state))
+        if found.state in TERMINAL_STATES:
+            raise Conflict(f"cannot retry a task that is {found.state}", state=str(found.state))
         return found.state
 
-    # ------------------------------------------------------------ many tasks
+    async def _is_suspended(self, task: TaskStatus, timeout: Duration | None) -> bool:
+        """Return whether a task waits in a step. Starting it now would make that wait time out."""
+        if not task.token:  # It has never run.
+            return False
+        try:
+            return (await self._call(StepsCall(task.id), StepList, timeout)).wait is not None
+        except UnknownMethod:  # Older nodes have no steps.
+            return False
+
+    async def resumes(
+        self,
+        ids: Sequence[AnyId] | None = None,
+        *,
+        timeout: Duration | None = None,
+        **where: Unpack[FilterKeywords],
+    ) -> Resumes:
+        """Count the cancelled descendants that a retry of dead tasks would resume.
+
+        Example:
+            >>> client.resumes(queue="mail")
+            Resumes(dead=0, descendants=0, resumable=0)
+
+        Args:
+            ids: Up to 10,000 tasks that would be retried together. Only the dead ones count.
+            where: Instead of `ids`, the filter of `retry_where`. Defaults to all dead tasks.
+
+        Returns:
+            The number of `dead` tasks, of the `descendants` that would resume, and of the
+            `resumable` ones that a discard would cancel permanently.
+        """
+        if ids is not None and where:
+            raise InvalidRequest("select tasks by id or by a filter, not both")
+        if ids is not None and not ids:
+            return Resumes(0, 0)
+        call = ResumesCall(task_filter(where), task_ids(ids or []))
+        return await self._call(call, Resumes, timeout)
 
     async def cancel_where(
         self,
@@ -122,39 +213,46 @@ class ControlMethods(ClientBase):
         timeout: Duration | None = None,
         **where: Unpack[FilterKeywords],
     ) -> int:
-        """Cancel all tasks that match and are not over, and dead ones; return how many.
+        """Cancel all unfinished and dead tasks that match a filter, and return their number.
+
+        If it raises an error, some batches may have been applied. Call it again to do the rest.
+
+        Example:
+            >>> _ = client.enqueue_many("mail", [b"a", b"b"])
+            >>> client.cancel_where(queue="mail", states="ready")
+            2
 
         Args:
-            dry_run: Only count them.
-            timeout: For each of the calls that it takes.
-            where: See `FilterKeywords`; at least one is needed.
-
-        Raises:
-            OutcomeUnknown: A part of it may be done; repeating it does the rest.
-            RaftqError: The same, of the parts before.
+            dry_run: Only count the tasks. Defaults to False.
+            timeout: The time limit of each batch.
+            where: At least one criterion of `FilterKeywords`.
         """
-        return await self._sweep(SweepAction.CANCEL, where, dry_run, timeout)
+        return await self._bulk_action(SweepAction.CANCEL, where, dry_run, timeout)
 
     async def purge(
         self, queue: str, *, dry_run: bool = False, timeout: Duration | None = None
     ) -> int:
-        """Cancel all tasks that wait in a queue; return how many. See `cancel_where`."""
+        """Cancel all waiting tasks of a queue and return their number; `dry_run` only counts."""
         where: FilterKeywords = {"queue": queue, "states": WAITING}
-        return await self._sweep(SweepAction.CANCEL, where, dry_run, timeout)
+        return await self._bulk_action(SweepAction.CANCEL, where, dry_run, timeout)
 
-    async def redrive(
+    async def retry_where(
         self,
         *,
         dry_run: bool = False,
         timeout: Duration | None = None,
         **where: Unpack[FilterKeywords],
     ) -> int:
-        """Let dead tasks begin anew, with no failures, where they were; return how many.
+        """Retry dead tasks in their queues with their failure counts reset; return their number.
 
-        One whose unique key another has taken since stays dead. Without a filter it is all dead
-        tasks. The rest is as of `cancel_where`.
+        A task whose unique key has since been taken stays dead. The arguments are those of
+        `cancel_where`, but without a filter all dead tasks are retried. `redrive` is an alias.
         """
-        return await self._sweep(SweepAction.REDRIVE, where, dry_run, timeout, needs_filter=False)
+        return await self._bulk_action(
+            SweepAction.REDRIVE, where, dry_run, timeout, needs_filter=False
+        )
+
+    redrive = retry_where
 
     async def discard(
         self,
@@ -163,8 +261,8 @@ class ControlMethods(ClientBase):
         timeout: Duration | None = None,
         **where: Unpack[FilterKeywords],
     ) -> int:
-        """Give dead tasks up for good; return how many. See `cancel_where`."""
-        return await self._sweep(SweepAction.DISCARD, where, dry_run, timeout)
+        """Discard matching dead tasks and return their number. See `cancel_where` for arguments."""
+        return await self._bulk_action(SweepAction.DISCARD, where, dry_run, timeout)
 
     async def move(
         self,
@@ -174,13 +272,13 @@ class ControlMethods(ClientBase):
         timeout: Duration | None = None,
         **where: Unpack[FilterKeywords],
     ) -> int:
-        """Put tasks that wait, and dead ones, into another queue; return how many.
+        """Move matching waiting and dead tasks to `to_queue`, and return their number.
 
-        Those that are ready go to its back. See `cancel_where`.
+        Ready tasks go to the back of the queue. The other arguments are those of `cancel_where`.
         """
-        return await self._sweep(SweepAction.MOVE, where, dry_run, timeout, to_queue)
+        return await self._bulk_action(SweepAction.MOVE, where, dry_run, timeout, to_queue)
 
-    async def _sweep(
+    async def _bulk_action(
         self,
         action: SweepAction,
         where: FilterKeywords,
@@ -190,33 +288,33 @@ class ControlMethods(ClientBase):
         *,
         needs_filter: bool = True,
     ) -> int:
-        chosen = task_filter(where)
-        if needs_filter and chosen == TaskFilter():
+        selection = task_filter(where)
+        if needs_filter and selection == TaskFilter():
             raise InvalidRequest(
-                f"say which tasks to {action}, like queue='mail'; without it, it would be all "
-                "tasks of the cluster"
+                f"specify which tasks to {action}, such as queue='mail'; an empty filter would "
+                "match every task in the cluster"
             )
         if dry_run:
-            return await self._count(action, chosen, timeout)
-        swept = 0
+            return await self._count(action, selection, timeout)
+        changed = 0
         after: int | None = 0
         until = 0
         while after is not None:
-            sweep = Sweep(action, chosen, after, until, _PART_TASKS, to_queue)
+            sweep = Sweep(action, selection, after, until, _BATCH_TASKS, to_queue)
             part = await self._call(sweep, Swept, timeout)
-            swept += part.tasks
+            changed += part.tasks
             if self.on_swept is not None:
-                self.on_swept(swept)
+                self.on_swept(changed)
             after, until = part.next_after, part.until
-        return swept
+        return changed
 
     async def _count(
-        self, action: SweepAction, chosen: TaskFilter, timeout: Duration | None
+        self, action: SweepAction, selection: TaskFilter, timeout: Duration | None
     ) -> int:
-        states = swept_states(action, chosen)
+        states = swept_states(action, selection)
         if not states:
             return 0
-        narrowed = msgspec.structs.replace(chosen, states=states)
+        narrowed = msgspec.structs.replace(selection, states=states)
         counted = 0
         after: int | None = 0
         while after is not None:

@@ -1,4 +1,4 @@
-"""Methods that enqueue tasks, at once or in two steps."""
+"""Methods that enqueue tasks, directly or in two phases."""
 
 from collections.abc import Sequence
 from typing import Unpack
@@ -22,17 +22,11 @@ from raftq.protocol.replies import Enqueued, EnqueuedTask, SettledTask
 
 
 class EnqueueMethods(ClientBase):
-    """Enqueues tasks."""
-
     def new_task(self, payload: bytes, **options: Unpack[TaskKeywords]) -> NewTask:
-        """Return a task for `enqueue_many`; it gets a UUIDv7 unless an id is given.
-
-        Args:
-            payload: What the worker gets.
-            options: See `TaskKeywords`.
+        """Build a task for `enqueue_many` or `enqueue_parts`, with the options of `enqueue`.
 
         Raises:
-            InvalidRequest: There is no such option, or a value is not written as it must be.
+            InvalidRequest: An option is unknown or has an invalid value.
         """
         return make_task(self._ids.new(), payload, options)
 
@@ -44,19 +38,25 @@ class EnqueueMethods(ClientBase):
         timeout: Duration | None = None,
         **options: Unpack[TaskKeywords],
     ) -> EnqueuedTask:
-        """Add one task; when this returns, it is on the disks of a majority.
+        """Enqueue one task. When this returns, a majority of the nodes has it on disk.
+
+        Example:
+            >>> task = client.enqueue("mail", b"hello", delay="5m", max_attempts=3)
+            >>> client.task(task.uuid).state.value
+            'scheduled'
 
         Args:
-            queue: The queue's name.
-            payload: What the worker gets.
-            timeout: For this call.
-            options: See `TaskKeywords`; give an `id` to be able to repeat the whole call safely.
+            queue: The name of the queue, which is created if it does not exist.
+            payload: The bytes that the worker receives.
+            options: See `TaskKeywords`. Pass an `id` to make the whole call safe to retry.
+
+        Returns:
+            The task's `uuid` (`id` as bytes), its `state`, and whether this call `created` it.
 
         Raises:
-            KeyTaken: Another live task has the unique key.
-            QueueFull, RateLimited: A quota is used up, and was until the deadline.
-            OutcomeUnknown: It may be enqueued; repeat with the same id.
-            RaftqError: See docs/reference/errors.md.
+            KeyTaken: Another unfinished task has the unique key.
+            QueueFull, RateLimited: A quota was exhausted until the deadline.
+            OutcomeUnknown: The task may have been enqueued. Retry with the same id.
         """
         task = make_task(self._ids.new(), payload, options)
         return (await self._call(Enqueue(queue, [task]), Enqueued, timeout)).tasks[0]
@@ -64,7 +64,14 @@ class EnqueueMethods(ClientBase):
     async def enqueue_many(
         self, queue: str, tasks: Sequence[NewTask | bytes], *, timeout: Duration | None = None
     ) -> list[EnqueuedTask]:
-        """Add tasks, all or none, in order; plain bytes become tasks with defaults."""
+        """Enqueue tasks atomically and in order, with the results and errors of `enqueue`.
+
+        Each task is either the result of `new_task` or a payload, which gets the default options.
+
+        Example:
+            >>> len(client.enqueue_many("mail", [b"a", client.new_task(b"b", priority=0)]))
+            2
+        """
         new = new_tasks(tasks, self._ids.many)
         if not new:
             return []
@@ -73,21 +80,16 @@ class EnqueueMethods(ClientBase):
     async def enqueue_parts(
         self, parts: Parts, *, timeout: Duration | None = None
     ) -> list[EnqueuedTask]:
-        """Add tasks to several queues, all or none; a task may depend on one before it.
+        """Enqueue tasks on several queues atomically, and return one result per task, in order.
 
         Args:
-            parts: Queue → tasks, or pairs of these; a queue may come again.
-            timeout: For this call.
-
-        Returns:
-            What became of each, in the order of the parts and their tasks.
+            parts: A mapping from queue to tasks, or a list of pairs in which a queue may occur more
+                than once. A task may depend on an earlier one.
         """
         sent = enqueue_parts(parts, self._ids.many)
         if not sent:
             return []
         return (await self._call(EnqueueParts(sent), Enqueued, timeout)).tasks
-
-    # ------------------------------------------------------------ in two steps
 
     async def prepare(
         self,
@@ -99,23 +101,25 @@ class EnqueueMethods(ClientBase):
         timeout: Duration | None = None,
         **options: Unpack[PreparedKeywords],
     ) -> EnqueuedTask:
-        """Add a task that no worker gets before it is confirmed.
+        """Enqueue a task that no worker receives until it is confirmed, and return it.
 
-        Prepare it, commit in a database of yours, confirm. If the program dies between, the task
-        expires, or its check goes to a worker that looks at that database.
+        Prepare the task, commit your database transaction, then call `confirm`. The other arguments
+        and the errors are those of `enqueue`.
+
+        Example:
+            >>> task = client.prepare("mail", b"hello", confirm_within="1m")
+            >>> client.confirm(task.uuid).value
+            'ready'
 
         Args:
-            queue: Where it goes when it is confirmed.
-            payload: What the worker gets.
-            confirm_within: How long it waits for that.
-            check_queue: Where it goes if it was not confirmed in time: a worker there decides
-                between `confirm` and `cancel`. Without one the task expires.
-            timeout: For this call.
-            options: As of `enqueue`.
+            confirm_within: How long the task waits for its confirmation.
+            check_queue: The queue that receives the task if it is not confirmed in time. A worker
+                there checks the database and calls `confirm` or `cancel`. By default the task
+                expires instead.
         """
         keywords: TaskKeywords = {
             **options,
-            # Read here: None would count as not given, and the task would run unconfirmed.
+            # Validate it here: None would count as omitted, and the task would run unconfirmed.
             "confirm_within": read_option("confirm_within", confirm_within, seconds),
             "check_queue": check_queue,
         }
@@ -123,16 +127,16 @@ class EnqueueMethods(ClientBase):
         return (await self._call(Enqueue(queue, [task]), Enqueued, timeout)).tasks[0]
 
     async def confirm(self, id: AnyId, *, timeout: Duration | None = None) -> TaskState:
-        """Let a prepared task go on; repeating it is harmless.
+        """Confirm a prepared task so that it can run, and return its state. This is idempotent.
 
         Raises:
-            UnknownTask: There is none.
-            Conflict: It expired, was cancelled or is dead.
+            UnknownTask: No task has this id.
+            Conflict: The task is expired, cancelled or dead.
         """
         return single(await self.confirm_many([id], timeout=timeout))
 
     async def confirm_many(
         self, ids: Sequence[AnyId], *, timeout: Duration | None = None
     ) -> list[SettledTask]:
-        """Let prepared tasks go on; each is judged on its own (see its `error_code`)."""
+        """Confirm tasks independently; return the `state` and `error_code` of each, in order."""
         return await self._control(Confirm, ids, timeout)

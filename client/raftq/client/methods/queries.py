@@ -1,17 +1,13 @@
-"""Methods that read tasks, queues, settings, schedules and the cluster.
+"""Methods that read tasks, queues, settings, schedules and the cluster's status."""
 
-Reads are linearizable unless they say otherwise: they see every write that was acknowledged before
-they began, on any node.
-"""
-
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import TypeVar, Unpack
 
 from raftq.client.arguments.filters import FilterKeywords, task_filter
 from raftq.client.arguments.ids import AnyId, task_id
+from raftq.client.arguments.spellings import one_spelling
 from raftq.client.arguments.times import Duration, seconds
-from raftq.client.methods.base import ClientBase
+from raftq.client.methods.base import ClientBase, loop_time
 from raftq.protocol import limits
 from raftq.protocol.calls import (
     Call,
@@ -30,7 +26,7 @@ from raftq.protocol.calls import (
     WorkersCall,
 )
 from raftq.protocol.errors import UnknownSchedule
-from raftq.protocol.fields import OVER, Consistency
+from raftq.protocol.fields import FINISHED_STATES, Consistency
 from raftq.protocol.options import Quota
 from raftq.protocol.replies import (
     ClusterStatus,
@@ -56,8 +52,6 @@ PAGE_TASKS = 100
 
 
 class QueryMethods(ClientBase):
-    """Reads what the cluster holds."""
-
     async def task(
         self,
         id: AnyId,
@@ -66,17 +60,15 @@ class QueryMethods(ClientBase):
         min_index: int = 0,
         timeout: Duration | None = None,
     ) -> TaskStatus:
-        """Return a task's state and result.
+        """Return the status of a task, including its result and errors.
 
         Args:
-            id: Of the task.
-            consistency: How fresh the answer must be.
-            min_index: The answer is at least as new as this log index; see `last_index`.
-            timeout: For this call.
+            id: The task.
+            min_index: The reply reflects at least this log index; see `last_index`. Defaults to 0.
 
         Raises:
-            ForgottenTask: It finished, and its outcome is not kept any more.
-            UnknownTask: There is none; also after a very long time.
+            ForgottenTask: The task has finished and its outcome has expired.
+            UnknownTask: No task has this id, or its tombstone has expired too.
         """
         call = TaskCall(task_id(id), consistency, min_index)
         return await self._call(call, TaskStatus, timeout)
@@ -90,27 +82,19 @@ class QueryMethods(ClientBase):
         min_index: int = 0,
         timeout: Duration | None = None,
     ) -> TaskStatus:
-        """Wait for a task to be over, and return its state and result as `task` does.
+        """Wait for a task to finish, and return its status with the arguments and errors of `task`.
 
         Args:
-            id: Of the task.
-            wait: How long to wait at most; the task's state tells whether it was over by then.
-            consistency: As of `task`.
-            min_index: As of `task`.
-            timeout: For the calls that it takes, on top of `wait`.
-
-        Raises:
-            ForgottenTask: It finished, and its outcome is not kept any more.
-            UnknownTask: There is none; also after a very long time.
+            wait: The longest time to wait, in addition to `timeout`. Defaults to 0. The returned
+                state shows whether the task finished in time.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds(wait)
+        deadline = loop_time() + seconds(wait)
         while True:
-            left_ms = max(round((deadline - loop.time()) * 1_000), 0)
+            left_ms = max(round((deadline - loop_time()) * 1_000), 0)
             wait_ms = min(left_ms, limits.WAIT_MS_MAX)
             call = ResultCall(task_id(id), wait_ms, consistency, min_index)
             status = await self._call(call, TaskStatus, timeout)
-            if status.state in OVER or wait_ms == left_ms:
+            if status.state in FINISHED_STATES or wait_ms == left_ms:
                 return status
 
     async def why(
@@ -120,10 +104,10 @@ class QueryMethods(ClientBase):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> Why:
-        """Return the rules that hold a task back, the one that must go first at the front.
+        """Return the reasons why a task is not running, starting with the first to resolve.
 
         Raises:
-            UnknownTask: There is none.
+            UnknownTask: No task has this id.
         """
         return await self._call(WhyCall(task_id(id), consistency), Why, timeout)
 
@@ -134,11 +118,10 @@ class QueryMethods(ClientBase):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> bytes | None:
-        """Return what a task asks for; None if it is over for good, when it is not kept any more.
+        """Return a task's payload, or None if the task is done, cancelled or expired.
 
         Raises:
-            ForgottenTask: It finished, and its outcome is not kept any more.
-            UnknownTask: There is none.
+            ForgottenTask, UnknownTask: As for `task`.
         """
         call = PayloadCall(task_id(id), consistency)
         return (await self._call(call, TaskPayload, timeout)).payload
@@ -147,24 +130,24 @@ class QueryMethods(ClientBase):
         self,
         *,
         after: int = 0,
-        count_max: int = PAGE_TASKS,
+        max_count: int | None = None,
+        count_max: int | None = None,
         newest_first: bool = False,
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
         **where: Unpack[FilterKeywords],
     ) -> TaskPage:
-        """Return one page of the tasks that match, in the order of their enqueue.
+        """Return one page of matching tasks, in the order in which they were enqueued.
 
         Args:
-            after: Where it begins: 0, or `next_after` of the page before.
-            count_max: The most tasks of it; 0 only counts.
-            newest_first: Whether the order is reversed.
-            consistency: How fresh the answer must be.
-            timeout: For this call.
-            where: See `FilterKeywords`; all tasks without it.
+            after: 0 (the default) for the first page, then `next_after` of the previous page.
+            max_count: The page size, 100 by default. 0 only counts. Formerly `count_max`.
+            newest_first: Reverse the order. Defaults to False.
+            where: Criteria of `FilterKeywords`. By default all tasks match.
         """
         kind = NewestTasksCall if newest_first else TasksCall
-        call = kind(task_filter(where), after, count_max, consistency)
+        count = one_spelling("max_count", max_count, count_max)
+        call = kind(task_filter(where), after, PAGE_TASKS if count is None else count, consistency)
         return await self._call(call, TaskPage, timeout)
 
     async def tasks(
@@ -175,15 +158,9 @@ class QueryMethods(ClientBase):
         timeout: Duration | None = None,
         **where: Unpack[FilterKeywords],
     ) -> AsyncIterator[TaskStatus]:
-        """Iterate over all tasks that match, in the order of their enqueue.
+        """Iterate over all matching tasks, with the arguments of `tasks_page`.
 
-        They are read in pages, each as new as the moment in which it was read.
-
-        Args:
-            newest_first: Whether the order is reversed.
-            consistency: How fresh each page must be.
-            timeout: For each page.
-            where: See `FilterKeywords`; all tasks without it.
+        Pages are read on demand, so the result is not a snapshot. `timeout` applies to each page.
         """
         after: int | None = 0
         while after is not None:
@@ -204,11 +181,11 @@ class QueryMethods(ClientBase):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> list[NameStatus]:
-        """Return the counts of tasks and of their runs for each name."""
+        """Return task and attempt counts for each task name."""
         return (await self._call(NamesCall(consistency), NameList, timeout)).names
 
     async def workers(self, *, timeout: Duration | None = None) -> list[WorkerStatus]:
-        """Return the workers that live or hold leases, and what each of them runs."""
+        """Return the workers that are alive or hold leases, with the tasks that they run."""
         pages = self._pages(lambda after: WorkersCall(after=after), WorkerList, timeout)
         return [each async for page in pages for each in page.workers]
 
@@ -219,7 +196,13 @@ class QueryMethods(ClientBase):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> QueueStatus:
-        """Return a queue's counts and settings."""
+        """Return a queue's settings and its task counts by state.
+
+        Example:
+            >>> _ = client.enqueue("mail", b"hello")
+            >>> client.queue("mail").counts["ready"]
+            1
+        """
         return await self._call(QueueCall(name, consistency), QueueStatus, timeout)
 
     async def queues(
@@ -228,14 +211,14 @@ class QueryMethods(ClientBase):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> list[QueueStatus]:
-        """Return all queues, the oldest first."""
+        """Return the status of every queue, oldest first."""
         pages = self._pages(lambda after: QueuesCall(consistency, after), QueueList, timeout)
         return [each async for page in pages for each in page.queues]
 
     async def _pages(
         self, call: Callable[[str | None], Call], kind: type[P], timeout: Duration | None
     ) -> AsyncIterator[P]:
-        """Yield the pages of a list; `call` asks for the one behind a name or key."""
+        """Yield the pages of a list. `call` builds the request for the page after a given key."""
         after: str | None = None
         while True:
             page = await self._call(call(after), kind, timeout)
@@ -250,7 +233,7 @@ class QueryMethods(ClientBase):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> Quota:
-        """Return the quota of the cluster."""
+        """Return the cluster-wide quota."""
         return (await self._call(SettingsCall(consistency), Settings, timeout)).quota
 
     async def limits(
@@ -259,7 +242,7 @@ class QueryMethods(ClientBase):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> list[LimitStatus]:
-        """Return the limit keys that are set or in use."""
+        """Return the limit keys that have a limit or are in use."""
         pages = self._pages(lambda after: SettingsCall(consistency, after), Settings, timeout)
         return [each async for page in pages for each in page.limits]
 
@@ -269,7 +252,7 @@ class QueryMethods(ClientBase):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> list[ScheduleStatus]:
-        """Return all schedules, by name."""
+        """Return all schedules, sorted by name."""
         pages = self._pages(
             lambda after: SchedulesCall(None, consistency, after), ScheduleList, timeout
         )
@@ -282,16 +265,12 @@ class QueryMethods(ClientBase):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> ScheduleStatus:
-        """Return a schedule.
-
-        Raises:
-            UnknownSchedule: There is none of this name.
-        """
+        """Return the status of a schedule, or raise `UnknownSchedule`."""
         found = await self._call(SchedulesCall(name, consistency), ScheduleList, timeout)
         if not found.schedules:
             raise UnknownSchedule(f"there is no schedule {name!r}", schedule=name)
         return found.schedules[0]
 
     async def cluster(self, *, timeout: Duration | None = None) -> ClusterStatus:
-        """Return what one node knows about the cluster."""
+        """Return one node's view of the cluster: its members, leader, term and findings."""
         return await self._call(ClusterCall(), ClusterStatus, timeout)

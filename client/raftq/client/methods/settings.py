@@ -1,16 +1,14 @@
-"""Methods that set queues, limits, quotas and schedules.
-
-All of it is replicated, counts from the log entry that carries it, and survives every node.
-"""
+"""Methods that configure queues, limits, quotas and schedules. All settings are replicated."""
 
 from collections.abc import Mapping
 from typing import Any, Literal, TypeAlias, TypedDict, Unpack
 
 import msgspec
 
-from raftq.client.arguments.error_messages import either, refuse_unknown
+from raftq.client.arguments.error_messages import either, reject_unknown_options
 from raftq.client.arguments.rates import BackoffText, RateText, backoff_of, rate_of
 from raftq.client.arguments.sizes import Size, size_bytes
+from raftq.client.arguments.spellings import RELEASED_SPELLINGS, one_spelling, reject_both_spellings
 from raftq.client.arguments.task_options import (
     UnnamedKeywords,
     attempts_max,
@@ -40,67 +38,76 @@ OverlapName: TypeAlias = Overlap | Literal["allow", "skip", "replace"]
 
 
 class QueueKeywords(TypedDict, total=False):
-    """What a queue can be told; None takes a bound away."""
+    """The settings of a queue. None removes a limit.
+
+    Attributes:
+        paused: While true, no task is leased. Tasks can still be enqueued and settled.
+        concurrency: The maximum number of tasks that are leased at a time.
+        rate: The maximum rate at which tasks are leased, such as "10/s".
+        max_attempts, max_crashes, backoff: The defaults for tasks that specify none.
+        result_ttl: How long outcomes are kept.
+        ageing: The waiting time that counts as one step of priority. 0 disables ageing.
+        max_tasks, max_payload_bytes: The limits on the number and size of unfinished tasks.
+        enqueue_rate: The maximum rate at which tasks are enqueued.
+        fair_weights: The share of each fair key. Other keys have a weight of 1.
+        expires_unused: After this time without a worker or an enqueue, the queue is deleted with
+            its tasks and bindings.
+        history: How long finished tasks stay in the history. 0 records nothing, and None selects
+            the nodes' setting.
+    """
 
     paused: bool
-    """While true nothing of it is leased; enqueues and settlements go on."""
     concurrency: int | None
-    """Tasks that may be leased at a time."""
     rate: RateText | None
-    """How fast tasks may be leased."""
+    max_attempts: int
+    max_crashes: int
+    backoff: BackoffText
+    result_ttl: Duration
+    ageing: Duration
+    max_tasks: int | None
+    max_payload_bytes: Size | None
+    enqueue_rate: RateText | None
+    fair_weights: Mapping[str, int]
+    expires_unused: Duration | None
+    history: Duration | None
+    # The released spellings.
     attempts_max: int
     crashes_max: int
-    backoff: BackoffText
-    """The pause before a retry of tasks that say nothing of their own."""
-    result_ttl: Duration
-    """How long outcomes are kept."""
-    ageing: Duration
-    """Waiting that counts as much as one step of priority; 0 means that none does."""
     tasks_max: int | None
-    """Unfinished tasks that it may hold."""
     payload_bytes_max: Size | None
-    """Payload bytes of its unfinished tasks."""
-    enqueue_rate: RateText | None
-    """How fast tasks may be enqueued."""
-    fair_weights: Mapping[str, int]
-    """Share of each fair key; a key that is not here has 1."""
-    expires_unused: Duration | None
-    """After so long without a worker or an enqueue it is deleted, with its tasks and bindings."""
 
 
 class SettingsMethods(QueryMethods):
-    """Sets queues, limits, quotas and schedules."""
-
     async def set_queue(
         self, name: str, *, timeout: Duration | None = None, **changes: Unpack[QueueKeywords]
     ) -> bool:
-        """Change settings of a queue, which is created if it is new.
+        """Change the settings of a queue, creating it if necessary; return whether any changed.
+
+        Example:
+            >>> client.set_queue("mail", concurrency=4, rate="10/s", max_attempts=5)
+            True
 
         Args:
-            name: Of the queue.
-            timeout: For this call.
-            changes: See `QueueKeywords`; what is not named stays as it is.
-
-        Returns:
-            Whether anything was different before.
+            name: The queue.
+            changes: See `QueueKeywords`. Settings that are omitted keep their values.
         """
         call = SetQueue(name, queue_changes(changes))
         return (await self._call(call, Done, timeout)).is_changed
 
     async def delete_queue(self, name: str, *, timeout: Duration | None = None) -> bool:
-        """Delete a queue with its settings and bindings; return whether there was one.
+        """Delete a queue with its settings and bindings, and return whether it existed.
 
         Raises:
-            Conflict: It has unfinished or dead tasks, or a schedule.
+            Conflict: It has unfinished or dead tasks, a schedule, or bindings and a running worker.
         """
         return (await self._call(DeleteQueue(name), Done, timeout)).is_changed
 
     async def pause(self, queue: str, *, timeout: Duration | None = None) -> bool:
-        """Let nothing of a queue be leased; return whether it was running."""
+        """Stop leasing tasks from a queue, and return whether it was running."""
         return await self.set_queue(queue, paused=True, timeout=timeout)
 
     async def resume(self, queue: str, *, timeout: Duration | None = None) -> bool:
-        """Let tasks of a queue be leased again; return whether it was paused."""
+        """Resume leasing tasks from a queue, and return whether it was paused."""
         return await self.set_queue(queue, paused=False, timeout=timeout)
 
     async def set_limit(
@@ -111,12 +118,10 @@ class SettingsMethods(QueryMethods):
         rate: RateText | None = None,
         timeout: Duration | None = None,
     ) -> bool:
-        """Set what holds for all tasks of a limit key together, in whatever queues they are.
+        """Limit all tasks with a limit key, across queues, and return whether the limit changed.
 
-        Without `concurrency` and `rate` the limit is removed.
-
-        Returns:
-            Whether it was different before.
+        `concurrency` limits the tasks that are leased at a time, and `rate` how fast they are
+        leased. If both are omitted, the limit is removed.
         """
         limit = KeyLimit(concurrency, None if rate is None else rate_of(rate))
         return (await self._call(SetLimit(key, limit), Done, timeout)).is_changed
@@ -124,22 +129,25 @@ class SettingsMethods(QueryMethods):
     async def set_quota(
         self,
         *,
+        max_tasks: int | None = None,
+        max_payload_bytes: Size | None = None,
         tasks_max: int | None = None,
         payload_bytes_max: Size | None = None,
         enqueue_rate: RateText | None = None,
         timeout: Duration | None = None,
     ) -> bool:
-        """Set what the whole cluster may hold and take in; what is not given has no quota.
+        """Replace the cluster-wide quota, and return whether it changed. Omitted means unlimited.
 
-        Returns:
-            Whether it was different before.
+        Args:
+            max_tasks: The limit on unfinished tasks. Formerly `tasks_max`.
+            max_payload_bytes: The limit on their payloads. Formerly `payload_bytes_max`.
+            enqueue_rate: The maximum rate of enqueues, such as "1000/s".
         """
         rate = None if enqueue_rate is None else rate_of(enqueue_rate)
-        size = None if payload_bytes_max is None else size_bytes(payload_bytes_max)
-        call = SetQuota(Quota(tasks_max, size, rate))
+        tasks = one_spelling("max_tasks", max_tasks, tasks_max)
+        size = one_spelling("max_payload_bytes", max_payload_bytes, payload_bytes_max)
+        call = SetQuota(Quota(tasks, None if size is None else size_bytes(size), rate))
         return (await self._call(call, Done, timeout)).is_changed
-
-    # ------------------------------------------------------------ schedules
 
     async def set_schedule(
         self,
@@ -160,35 +168,38 @@ class SettingsMethods(QueryMethods):
         timeout: Duration | None = None,
         **options: Unpack[UnnamedKeywords],
     ) -> bool:
-        """Have a task enqueued again and again; replaces the schedule of this name.
+        """Create or replace a schedule that enqueues a task periodically; return whether it
+        changed.
+
+        Example:
+            >>> client.set_schedule("digest", "mail", b"daily", cron="0 8 * * *")
+            True
 
         Args:
-            name: Of the schedule.
-            queue: Where its tasks go.
-            payload: What the worker gets, each time the same.
-            cron: Minute, hour, day of the month, month, day of the week.
-            every: The time between two; either this or `cron`.
-            timezone: Of `cron`, as the IANA names it.
-            missed: What if ticks passed while the cluster was down: `skip`, `one` or `all`.
-            overlap: What if the task of the tick before is not over: `allow`, `skip` or `replace`.
-            jitter: Up to how much later a task may start.
-            paused: Whether it stands still.
-            task_name: The name of its tasks.
-            tz: Another name of `timezone`.
-            catch_up: Another name of `missed`.
-            timeout: For this call.
-            options: Of each task; `id`, `delay` and `not_before` have no meaning here.
-
-        Returns:
-            Whether it was different before; setting what is set changes nothing.
+            name: The name of the schedule.
+            queue: The queue of its tasks.
+            payload: The payload of every task.
+            cron: A cron expression: minute, hour, day of the month, month and day of the week.
+            every: The interval between ticks. Specify either this or `cron`.
+            timezone: The IANA time zone of `cron`, "UTC" by default. `tz` is an alias.
+            missed: Which ticks to make up after downtime: "skip", "one" (the default) or "all".
+                `catch_up` is an alias.
+            overlap: What to do if the previous task has not finished: "allow" (the default), "skip"
+                or "replace".
+            jitter: The maximum random delay of each task. Defaults to 0.
+            paused: Whether the schedule is paused. Defaults to False.
+            task_name: The name of its tasks. Defaults to none.
+            options: The `TaskKeywords` of each task, except `id`, `delay` and `not_before`.
 
         Raises:
-            InvalidRequest: The text of `cron` or `timezone` is none.
+            InvalidRequest: `cron`, `timezone` or an option is invalid.
         """
         given = given_options(options)
-        unfit = sorted({"id", "delay", "not_before"} & given.keys())
-        if unfit:
-            raise InvalidRequest(f"the tasks of a schedule have no {unfit[0]}; ticks tell when")
+        unsupported = sorted({"id", "delay", "not_before"} & given.keys())
+        if unsupported:
+            raise InvalidRequest(
+                f"{unsupported[0]} cannot be set on a schedule; each tick determines it"
+            )
         schedule = Schedule(
             queue=queue,
             payload=payload,
@@ -212,61 +223,51 @@ class SettingsMethods(QueryMethods):
     async def put_schedule(
         self, name: str, schedule: Schedule, *, timeout: Duration | None = None
     ) -> bool:
-        """Set a schedule as it is sent; see `set_schedule`."""
+        """Store a `Schedule` object as `set_schedule` does, and return whether it changed."""
         return (await self._call(SetSchedule(name, schedule), Done, timeout)).is_changed
 
     async def pause_schedule(self, name: str, *, timeout: Duration | None = None) -> bool:
-        """Let a schedule stand still; return whether it was running.
-
-        Raises:
-            UnknownSchedule: There is none of this name.
-        """
-        return await self._hold_schedule(name, True, timeout)
+        """Pause a schedule and return whether it was running, or raise `UnknownSchedule`."""
+        return await self._set_schedule_paused(name, True, timeout)
 
     async def resume_schedule(self, name: str, *, timeout: Duration | None = None) -> bool:
-        """Let a schedule go on with the next tick after now; return whether it stood still.
+        """Resume a schedule at its next tick and return whether it was paused; see `schedule`."""
+        return await self._set_schedule_paused(name, False, timeout)
 
-        Raises:
-            UnknownSchedule: There is none of this name.
-        """
-        return await self._hold_schedule(name, False, timeout)
-
-    async def _hold_schedule(self, name: str, paused: bool, timeout: Duration | None) -> bool:
+    async def _set_schedule_paused(self, name: str, paused: bool, timeout: Duration | None) -> bool:
         found = await self.schedule(name, timeout=timeout)
         changed = msgspec.structs.replace(found.schedule, paused=paused)
         return await self.put_schedule(name, changed, timeout=timeout)
 
     async def delete_schedule(self, name: str, *, timeout: Duration | None = None) -> bool:
-        """Delete a schedule; tasks that it enqueued stay. Return whether there was one."""
+        """Delete a schedule and return whether it existed. The tasks that it enqueued remain."""
         return (await self._call(DeleteSchedule(name), Done, timeout)).is_changed
 
 
-_READ: Mapping[str, Any] = {
+_PARSERS: Mapping[str, Any] = {
     "rate": rate_of,
     "enqueue_rate": rate_of,
     "backoff": backoff_of,
     "result_ttl": milliseconds,
     "ageing": milliseconds,
     "expires_unused": milliseconds,
+    "history": milliseconds,
     "payload_bytes_max": size_bytes,
     "fair_weights": dict,
 }
 _FIELDS: Mapping[str, str] = {
-    name: f"{name}_ms" for name, read in _READ.items() if read is milliseconds
+    name: f"{name}_ms" for name, read in _PARSERS.items() if read is milliseconds
 }
 
 
 def queue_changes(keywords: QueueKeywords) -> QueueChanges:
-    """Return changes of a queue's settings.
-
-    Raises:
-        InvalidRequest: There is no such setting, or a value is not written as it must be.
-    """
-    refuse_unknown(keywords, QueueKeywords.__annotations__, "a queue")
+    reject_unknown_options(keywords, QueueKeywords.__annotations__, "a queue")
+    reject_both_spellings(keywords)
     fields: dict[str, Any] = {}
     for keyword, value in keywords.items():
-        read = _READ.get(keyword)
+        setting = RELEASED_SPELLINGS.get(keyword, keyword)
+        read = _PARSERS.get(setting)
         if value is not None and read is not None:
             value = read_option(keyword, value, read)
-        fields[_FIELDS.get(keyword, keyword)] = value
+        fields[_FIELDS.get(setting, setting)] = value
     return QueueChanges(**fields)

@@ -1,4 +1,4 @@
-"""Methods for topics: publish once, and each queue that listens gets a task."""
+"""Methods for topics: a task is published once, and each matching binding receives a copy."""
 
 from typing import Unpack, cast
 
@@ -23,8 +23,6 @@ from raftq.protocol.topics import (
 
 
 class TopicMethods(QueryMethods):
-    """Publishes, and binds queues to topics."""
-
     async def publish(
         self,
         topic: str,
@@ -33,16 +31,18 @@ class TopicMethods(QueryMethods):
         timeout: Duration | None = None,
         **options: Unpack[TaskKeywords],
     ) -> list[Copy]:
-        """Enqueue a task for each listener of a topic, all or none; see `enqueue` for errors.
+        """Enqueue a copy of a task for each listener of a topic, atomically; return the copies.
+
+        Example:
+            >>> _ = client.bind("billing", "orders.*")
+            >>> [copy.queue for copy in client.publish("orders.created", b"42")]
+            ['billing']
 
         Args:
-            topic: Words between dots, like `orders.created`.
-            payload: What each worker gets.
-            timeout: For this call.
-            options: Of each copy. With the same `id` again, no listener gets a second one.
-
-        Returns:
-            One task for each listener; none if nobody listens.
+            topic: Words separated by dots.
+            payload: The payload of each copy.
+            options: The `TaskKeywords` of each copy. A retry with the same `id` creates no
+                duplicates. The errors are those of `enqueue`.
         """
         call = Publish(topic, make_task(self._ids.new(), payload, options))
         return (await self._call(call, Published, timeout)).tasks
@@ -55,14 +55,17 @@ class TopicMethods(QueryMethods):
         timeout: Duration | None = None,
         **options: Unpack[PreparedKeywords],
     ) -> bool:
-        """Let a queue listen to topics from now on; return whether that is new.
+        """Bind a queue to the topics that match a pattern, and return whether that is a change.
+
+        Topics, values and expiring queues are available once the leader knows that every member
+        supports them. Until then, calls raise `NotReady` at their timeout. A worker whose bindings
+        are rejected logs `bindings_pending`, runs its other tasks and retries.
 
         Args:
-            queue: It is created if it is new.
-            pattern: A topic in which `*` stands for one word, and `#` for any number.
-            timeout: For this call.
-            options: Of its copies, unless their publisher says otherwise. With a `name`, it gets a
-                copy of its own beside other listeners in the same queue.
+            queue: The queue, which is created if it does not exist.
+            pattern: A topic in which `*` matches one word and `#` any number of words.
+            options: Defaults for the copies, which the publisher can override. A binding with a
+                `name` receives its own copy, in addition to other listeners on the same queue.
         """
         task = make_task(b"", b"", cast(TaskKeywords, options))
         if task.id or task.not_before_at_ms:
@@ -73,13 +76,13 @@ class TopicMethods(QueryMethods):
         return await self.put_binding(binding, timeout=timeout)
 
     async def put_binding(self, binding: Binding, *, timeout: Duration | None = None) -> bool:
-        """Do what `bind` does, with what `bindings` returns."""
+        """Store a `Binding` object as `bind` does, and return whether that is a change."""
         return (await self._call(Bind(*structs.astuple(binding)), Done, timeout)).is_changed
 
     async def unbind(
         self, queue: str, pattern: str, *, name: str | None = None, timeout: Duration | None = None
     ) -> bool:
-        """Remove a binding; return whether there was one. Its tasks stay."""
+        """Remove a binding and return whether it existed. The tasks that it received remain."""
         return (await self._call(Unbind(queue, pattern, name), Done, timeout)).is_changed
 
     async def bindings(
@@ -88,6 +91,6 @@ class TopicMethods(QueryMethods):
         consistency: Consistency = Consistency.LINEARIZABLE,
         timeout: Duration | None = None,
     ) -> list[Binding]:
-        """Return all bindings, by their queues."""
+        """Return all bindings, ordered by queue."""
         pages = self._pages(lambda after: BindingsCall(consistency, after), BindingList, timeout)
         return [each async for page in pages for each in page.bindings]

@@ -1,15 +1,17 @@
-"""Methods for values: what tasks tell each other beside their results."""
+"""Methods for the key-value store."""
 
 from collections.abc import Sequence
 
 from raftq.client.arguments.times import Duration, milliseconds
-from raftq.client.methods.base import ClientBase
+from raftq.client.methods.base import FALLBACK_SECONDS, ClientBase, is_unknown_call, loop_time
 from raftq.protocol import limits
+from raftq.protocol.errors import RequestError
 from raftq.protocol.replies import Done
 from raftq.protocol.values import (
     NUMBER_MAX,
     AddToValue,
     DeleteValues,
+    SetResult,
     SetValue,
     Sum,
     ValueList,
@@ -18,14 +20,14 @@ from raftq.protocol.values import (
 
 
 class FoundValues(dict[str, bytes]):
-    """Values by their keys."""
+    """The values that were found, by key."""
 
     index: int = 0
-    """Whoever gives it as `after` misses no newer value."""
+    """Pass this as `after` to receive exactly the values that were written since."""
 
 
 class ValueMethods(ClientBase):
-    """Keeps and reads values."""
+    _result_fallback_until = 0.0
 
     async def set_value(
         self,
@@ -36,20 +38,60 @@ class ValueMethods(ClientBase):
         if_absent: bool = False,
         timeout: Duration | None = None,
     ) -> bool:
-        """Keep a value; return whether it was written.
+        """Store a value, and return whether it was written.
+
+        While the leader is short of disk space or memory, it rejects values over 1 MiB.
+
+        Example:
+            >>> client.set_value("greeting", b"hello", ttl="1h")
+            True
+            >>> client.values(["greeting", "missing"])
+            {'greeting': b'hello'}
 
         Args:
             key: Up to 256 characters.
             value: Up to 8 MiB.
-            ttl: For how long; None is until it is deleted.
-            if_absent: Leave a value that is there as it is.
-            timeout: For this call.
+            ttl: How long to keep the value. None keeps it until it is deleted. It may remain
+                readable for up to a second longer.
+            if_absent: Do not overwrite an existing value. Defaults to False.
 
         Raises:
-            QueueFull: The cluster keeps as many values as it can.
+            QueueFull: The key-value store is full.
         """
         call = SetValue(key, _ttl_ms(ttl), value, if_absent)
         return (await self._call(call, Done, timeout)).is_changed
+
+    async def set_result(
+        self,
+        key: str,
+        value: bytes,
+        *,
+        ttl: Duration | None,
+        if_absent: bool = False,
+        timeout: Duration | None = None,
+    ) -> bool:
+        """Store a value that may move from the nodes' memory to their history on disk.
+
+        The arguments, the return value and the errors are those of `set_value`, and `values` and
+        `delete_values` work as usual. A value can move once it is two minutes old. `if_absent` and
+        `add_to_value` then treat it as missing, so never use this for locks or counters. Nodes of
+        an older version keep the value in memory.
+
+        Example:
+            >>> client.set_result("report-7", b"42", ttl="1d")
+            True
+            >>> client.values("report-7")
+            {'report-7': b'42'}
+        """
+        if loop_time() >= self._result_fallback_until:
+            try:
+                call = SetResult(key, _ttl_ms(ttl), value, if_absent)
+                return (await self._call(call, Done, timeout)).is_changed
+            except RequestError as error:
+                if not is_unknown_call(error):
+                    raise
+                self._result_fallback_until = loop_time() + FALLBACK_SECONDS
+        return await self.set_value(key, value, ttl=ttl, if_absent=if_absent, timeout=timeout)
 
     async def add_to_value(
         self,
@@ -61,13 +103,14 @@ class ValueMethods(ClientBase):
         at_most: int = NUMBER_MAX,
         timeout: Duration | None = None,
     ) -> int | None:
-        """Add to a counter, which begins at 0, and keep it for `ttl` from now.
+        """Add `amount` to a counter that starts at 0, and keep the counter for `ttl` from now.
 
         Returns:
-            The sum; None if it would be out of the bounds, and nothing changed.
+            The new sum. If it would be below `at_least` or above `at_most`, nothing changes and the
+                result is None.
 
         Raises:
-            Conflict: The value is no decimal number.
+            Conflict: The stored value is not a decimal number.
         """
         call = AddToValue(key, amount, _ttl_ms(ttl), at_least, at_most)
         return (await self._call(call, Sum, timeout)).number
@@ -75,7 +118,7 @@ class ValueMethods(ClientBase):
     async def delete_values(
         self, keys: str | Sequence[str], *, timeout: Duration | None = None
     ) -> None:
-        """Delete the values that these keys have."""
+        """Delete the values of one or more keys. Missing keys are ignored."""
         left = _listed(keys)
         while some := left[: limits.VALUES_PER_CALL_MAX]:
             await self._call(DeleteValues(some), Done, timeout)
@@ -89,13 +132,13 @@ class ValueMethods(ClientBase):
         wait: Duration = 0,
         timeout: Duration | None = None,
     ) -> FoundValues:
-        """Return the values that these keys have.
+        """Return the values of those keys that exist.
 
         Args:
-            keys: Any number.
-            after: Only those written since an earlier answer, whose `index` this is.
-            wait: How long to wait until one of the first thousand has one; five minutes at most.
-            timeout: For this call, on top of `wait`.
+            keys: One key, or any number of them.
+            after: Return only values written since the reply with this `index`. Defaults to 0.
+            wait: How long to wait until one of the first 1,000 keys has a value, in addition to
+                `timeout`. Defaults to 0, and is at most five minutes.
         """
         found, left, wait_ms = FoundValues(), _listed(keys), milliseconds(wait)
         while some := left[: limits.VALUES_PER_CALL_MAX]:

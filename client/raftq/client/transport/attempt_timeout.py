@@ -1,10 +1,10 @@
-"""When an attempt at a node is given up, so that the call is tried elsewhere.
+"""Decides when to abandon a request at one node, so that it can be retried at another.
 
-A node that hangs is left after `ATTEMPT_SECONDS`. One that lives and has not answered has too much
-to do, or cannot reach the others. A call that is sent again is then more work for everybody, while
-the first answer comes late and is thrown away: a cluster that is slow for a moment would never get
-out of it. So a leader that lives is given `_LEADER_FACTOR` times as long, because another node
-could only pass the call on to it, and each further try is given twice as long as the one before.
+A node that hangs is abandoned after `ATTEMPT_SECONDS`. A node that is alive but has not replied is
+overloaded or cut off from its peers. Resending then adds work while the late reply is discarded, so
+a briefly slow cluster would never recover. A live leader therefore gets `LEADER_FACTOR` times as
+long, since another node could only forward the call to it, and each further attempt gets twice as
+long as the previous one.
 """
 
 import asyncio
@@ -17,109 +17,99 @@ from raftq.client.transport.endpoints import Address
 from raftq.protocol.errors import CommitTimeout
 
 ATTEMPT_SECONDS: Final = 0.75
-"""How long a node may be silent when an answer is due."""
-_LOOK_SECONDS: Final = ATTEMPT_SECONDS / 2
-"""A node that was asked for a sign of life at one look has given it at the next."""
-_LEADER_FACTOR: Final = 8
+"""How long a node may be silent when a reply is due."""
+_CHECK_SECONDS: Final = ATTEMPT_SECONDS / 2
+"""A live node that is pinged at one check has responded by the next."""
+LEADER_FACTOR: Final = 8
 _DOUBLED_MAX: Final = 8
 _EARLY_SECONDS: Final = 0.001
-"""How early a timer may come."""
+"""How early a timer may fire."""
 
 
-class Line(Protocol):
-    """What is asked of the connection to the node."""
-
+class Pingable(Protocol):
     @property
-    def heard_at(self) -> float:
-        """When the node last said anything."""
-        ...
+    def last_received_at(self) -> float: ...
 
-    def ask_for_life(self) -> None:
-        """Have the node say something."""
-        ...
+    def ping(self) -> None: ...
 
 
-class _Try(Struct, gc=False):
+class _PendingAttempt(Struct, gc=False):
     due_at: float
-    """When the node could first have answered."""
+    """The earliest time at which the node could have replied."""
     limit_seconds: float
-    """How long after that a node that lives has, if it does not lead."""
+    """The time allowed after `due_at` for a live node that is not the leader."""
     deadline: float
 
 
 class AttemptTimeouts:
-    """Ends tries at one node with `CommitTimeout` when they are not worth waiting for any longer.
+    """Fails the overdue requests at one node with `CommitTimeout`.
 
-    One timer serves all of them: one for each would be a tenth of what a call costs its client.
-
-    Args:
-        line: The connection.
-        leads: Tells whether the node is known to lead.
-        address: The node's.
+    One timer serves all requests, because a timer each would be a tenth of the cost of a call.
+    `leads` returns whether the node is known to be the leader.
     """
 
-    def __init__(self, line: Line, leads: Callable[[], bool], address: Address) -> None:
+    def __init__(self, connection: Pingable, leads: Callable[[], bool], address: Address) -> None:
         self._loop = asyncio.get_running_loop()
-        self._line = line
+        self._connection = connection
         self._leads = leads
         self._address = address
-        self._tries: dict[asyncio.Future[object], _Try] = {}
-        self._asked_at = 0.0
+        self._attempts: dict[asyncio.Future[object], _PendingAttempt] = {}
+        self._pinged_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
-    def begin(
+    def track(
         self, answer: "asyncio.Future[object]", due_at: float, deadline: float, given_up: int
     ) -> None:
-        """Watch over a try; `end` it when its answer came, or nobody waits for it any more.
+        """Track a request. Call `untrack` when it has been answered or abandoned.
 
         Args:
-            answer: What the try waits for.
-            due_at: When the node could first answer: now, or at the end of the call's own wait.
-            deadline: The caller's.
-            given_up: How many tries of this call were given up before.
+            answer: The future of the reply.
+            due_at: When the node could first reply: now, or at the end of the call's own wait.
+            deadline: The caller's deadline.
+            given_up: The number of earlier attempts of this call that were abandoned.
         """
         limit_seconds = ATTEMPT_SECONDS * (1 << min(given_up, _DOUBLED_MAX) if given_up else 1)
-        self._tries[answer] = _Try(due_at, limit_seconds, deadline)
-        self._look_by(min(due_at + _LOOK_SECONDS, deadline))
+        self._attempts[answer] = _PendingAttempt(due_at, limit_seconds, deadline)
+        self._schedule_check(min(due_at + _CHECK_SECONDS, deadline))
 
-    def end(self, answer: "asyncio.Future[object]") -> None:
-        """Forget a try."""
-        del self._tries[answer]
+    def untrack(self, answer: "asyncio.Future[object]") -> None:
+        del self._attempts[answer]
 
-    def _look_by(self, at: float) -> None:
+    def _schedule_check(self, at: float) -> None:
         if self._timer is not None:
             if self._timer.when() <= at:
                 return
             self._timer.cancel()
-        self._timer = self._loop.call_at(at, self._look)
+        self._timer = self._loop.call_at(at, self._check)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         self._timer = None
         is_silent = self._is_silent()
         now = self._loop.time() + _EARLY_SECONDS
-        factor = _LEADER_FACTOR if self._leads() else 1
-        for answer, each in self._tries.items():
+        factor = LEADER_FACTOR if self._leads() else 1
+        for answer, each in self._attempts.items():
             due_at, limit_seconds, deadline = each.due_at, each.limit_seconds, each.deadline
-            first_look_at = due_at + _LOOK_SECONDS
-            is_due = now >= first_look_at
-            is_used_up = now >= due_at + factor * limit_seconds
-            if now >= deadline or is_used_up or (is_silent and is_due):
+            first_check_at = due_at + _CHECK_SECONDS
+            is_due = now >= first_check_at
+            is_overdue = now >= due_at + factor * limit_seconds
+            if now >= deadline or is_overdue or (is_silent and is_due):
                 self._give_up(answer)
             else:
-                self._look_by(min(now + _LOOK_SECONDS if is_due else first_look_at, deadline))
+                self._schedule_check(
+                    min(now + _CHECK_SECONDS if is_due else first_check_at, deadline)
+                )
 
     def _is_silent(self) -> bool:
-        """Tell whether the node did not even answer a question for a sign of life; ask it if it
-        said nothing since the last look and an answer is due."""
-        now, heard_at = self._loop.time(), self._line.heard_at
-        look_before = now + _EARLY_SECONDS - _LOOK_SECONDS
-        if heard_at > look_before:
+        """Return whether the node has ignored a ping. Ping it if it is quiet and a reply is due."""
+        now, last_received_at = self._loop.time(), self._connection.last_received_at
+        previous_check_at = now + _EARLY_SECONDS - _CHECK_SECONDS
+        if last_received_at > previous_check_at:
             return False
-        if heard_at <= self._asked_at:
-            return self._asked_at <= look_before
-        if any(each.due_at <= look_before for each in self._tries.values()):
-            self._asked_at = now
-            self._line.ask_for_life()
+        if last_received_at <= self._pinged_at:
+            return self._pinged_at <= previous_check_at
+        if any(each.due_at <= previous_check_at for each in self._attempts.values()):
+            self._pinged_at = now
+            self._connection.ping()
         return False
 
     def _give_up(self, answer: "asyncio.Future[object]") -> None:

@@ -1,7 +1,7 @@
-"""Tokens and TLS of clients, and the environment variables that set them.
+"""A client's API token and TLS settings, and the environment variables that provide them.
 
-Credentials are never among a command's arguments: those stand in shell histories, and every user
-of the machine can read them.
+No command has a flag for the token, because arguments appear in shell histories and are visible to
+every user of the host.
 """
 
 import os
@@ -11,40 +11,32 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from raftq.client.transport.urls import UrlParts
+from raftq.common.text_files import BYTE_ORDER_MARK, NotUtf8, content_lines, decode_text
 from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.text_files import BYTE_ORDER_MARK, NotUtf8, content_lines, decode_text
 
 SYSTEM_CA: Final = "system"
-"""As `tls_ca`: trust whom this machine trusts."""
+"""The value of `tls_ca` that selects the system's trust store."""
 
 
 @dataclass(frozen=True, slots=True)
-class Credentials:
-    """A token, and the TLS of the connections; a token is never shown."""
-
+class ClientCredentials:
     token: str | None = field(default=None, repr=False)
     tls: ssl.SSLContext | None = None
 
-    def connecting(self, host: str) -> dict[str, Any]:
-        """Return further arguments for asyncio's `create_connection` to an address of a host."""
+    def connection_arguments(self, host: str) -> dict[str, Any]:
+        """Return the TLS arguments of asyncio's `create_connection` for a host."""
         return {} if self.tls is None else {"ssl": self.tls, "server_hostname": host}
 
 
-def credentials(token: str | None, tls_ca: "str | os.PathLike[str] | None") -> Credentials:
-    """Return credentials, checked.
-
-    Args:
-        token: As `raftq token new` printed it.
-        tls_ca: A file with the CA of the nodes' certificates, or `"system"`; turns TLS on.
-
-    Raises:
-        InvalidRequest: The token has impossible characters, or the file is no CA.
-    """
+def credentials(token: str | None, tls_ca: "str | os.PathLike[str] | None") -> ClientCredentials:
+    """Validate a token and load a CA file or "system"; raise InvalidRequest if either is
+    invalid."""
     token = token and token.removeprefix(BYTE_ORDER_MARK)
     if token is not None and not (token.isascii() and token.isprintable() and " " not in token):
-        # Not quoted: it is a secret, if not a good one.
-        raise InvalidRequest("the token has characters that no token has; is it cut or quoted?")
-    return Credentials(token or None, None if tls_ca is None else _tls(tls_ca))
+        # Do not quote the token: even a malformed one is a secret.
+        raise InvalidRequest("the token has invalid characters; check that it was copied exactly")
+    return ClientCredentials(token or None, None if tls_ca is None else _tls(tls_ca))
 
 
 def _tls(tls_ca: "str | os.PathLike[str]") -> ssl.SSLContext:
@@ -57,7 +49,7 @@ def _tls(tls_ca: "str | os.PathLike[str]") -> ssl.SSLContext:
 
 
 DEFAULT_ADDRESSES: Final = "127.0.0.1:7601,127.0.0.1:7602,127.0.0.1:7603"
-"""Where `raftq dev` starts its nodes."""
+"""The addresses of the nodes that `raftq dev` starts."""
 TOKEN_VARIABLE: Final = "RAFTQ_TOKEN"
 TOKEN_FILE_VARIABLE: Final = "RAFTQ_TOKEN_FILE"
 TLS_CA_VARIABLE: Final = "RAFTQ_TLS_CA"
@@ -65,16 +57,22 @@ _TOKEN_FILE_BYTES_MAX: Final = 4_096
 
 
 def client_credentials(environment: Mapping[str, str]) -> tuple[str | None, str | None]:
-    """Return (token, tls_ca) for a client; a token in the environment goes before one in a file.
+    """Return (token, tls_ca) from the environment. RAFTQ_TOKEN overrides RAFTQ_TOKEN_FILE.
 
     Raises:
-        InvalidRequest: The token's file cannot be read.
+        InvalidRequest: The token file cannot be read.
     """
     token = environment.get(TOKEN_VARIABLE, "").removeprefix(BYTE_ORDER_MARK).strip()
     path = environment.get(TOKEN_FILE_VARIABLE, "")
     if not token and path:
         token = _read(Path(path))
     return token or None, environment.get(TLS_CA_VARIABLE) or None
+
+
+def url_credentials(url: UrlParts, environment: Mapping[str, str]) -> tuple[str | None, str | None]:
+    """Return (token, tls_ca) from a URL, with `client_credentials` as the fallback."""
+    token = url.token or client_credentials(environment)[0]
+    return token, url.tls_ca or environment.get(TLS_CA_VARIABLE) or None
 
 
 def _read(path: Path) -> str:

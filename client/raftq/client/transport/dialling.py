@@ -1,20 +1,22 @@
-"""The steps to a node before the hello: its name, TCP, TLS; and what is said when one fails.
+"""The steps before the handshake (DNS, TCP and TLS), and the errors that describe their failure.
 
-Each step has a timeout of its own. So a node that hangs is left as soon as it is silent, and one
-that is far away is reached, though all its round trips together take longer.
+Each step has its own timeout. A node that hangs is thus abandoned quickly, while a distant node is
+still reached even if its round trips add up to more than the timeout.
 """
 
 import asyncio
+import os
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
-from raftq.client.transport.credentials import Credentials
-from raftq.protocol.addresses import Address, address_text
-from raftq.protocol.connecting import connect, resolve, why_no_answer
+from raftq.client.transport.credentials import ClientCredentials
+from raftq.common.addresses import Address, address_text
+from raftq.common.connecting import connect, resolve, timeout_reason
 from raftq.protocol.errors import NoLeader
 
 T = TypeVar("T")
+_UNREACHABLE = "no node can be reached"
 
 
 class HttpPort(NoLeader):
@@ -22,36 +24,37 @@ class HttpPort(NoLeader):
 
 
 async def dial(
-    address: Address, credentials: Credentials, timeout: float, start: Callable[..., Awaitable[T]]
+    address: Address,
+    credentials: ClientCredentials,
+    timeout: float,
+    start: Callable[..., Awaitable[T]],
 ) -> T:
-    """Connect to a node.
+    """Connect to a node, or raise NoLeader.
 
-    Args:
-        address: The node's.
-        credentials: Say whether it speaks TLS.
-        timeout: Seconds for each step.
-        start: Takes the keywords of asyncio's `create_connection`.
-
-    Raises:
-        NoLeader: It cannot be reached.
+    `start` takes the keywords of asyncio's `create_connection`. `timeout` applies to each step.
     """
     try:
         return await _dial(address, credentials, timeout, start)
     except OSError as error:
         reason = str(error)
         if isinstance(error, TimeoutError):
-            reason = why_no_answer(address[0])
+            reason = timeout_reason(address[0])
         elif isinstance(error, ssl.SSLError) and "WRONG_VERSION_NUMBER" in reason:
             reason = "it does not speak TLS, and this client has tls_ca"
+        elif isinstance(error, ConnectionError) and error.errno:
+            reason = os.strerror(error.errno)
         raise unreachable(address, reason or "it closed the connection") from None
 
 
 async def _dial(
-    address: Address, credentials: Credentials, timeout: float, start: Callable[..., Awaitable[T]]
+    address: Address,
+    credentials: ClientCredentials,
+    timeout: float,
+    start: Callable[..., Awaitable[T]],
 ) -> T:
     host, port = address
     if type(asyncio.get_running_loop()).getaddrinfo is asyncio.AbstractEventLoop.getaddrinfo:
-        async with asyncio.timeout(timeout):  # A simulated loop has no sockets, and knows names.
+        async with asyncio.timeout(timeout):  # A simulated loop has no sockets or DNS.
             return await start(host=host, port=port)
     async with asyncio.timeout(timeout):
         addresses = await resolve(host)
@@ -65,39 +68,51 @@ async def _dial(
         addresses.remove(winner)
         try:
             async with asyncio.timeout(timeout):
-                return await start(sock=connected, **credentials.connecting(host))
-        except OSError as error:  # Such as a proxy with nothing behind one of its addresses.
+                return await start(sock=connected, **credentials.connection_arguments(host))
+        except OSError as error:  # For example, a proxy has no backend for this address.
             if not addresses or isinstance(error, TimeoutError):
                 raise
             problem = problem or error
 
 
 def unreachable(address: Address, reason: str) -> NoLeader:
-    """Return the error of a node that cannot be reached; nothing was sent to it."""
+    """Return the error for an unreachable node, to which nothing was sent."""
     return NoLeader(f"cannot reach {address_text(address)}: {reason}")
 
 
-def not_greeted(
-    address: Address, credentials: Credentials, first_bytes: bytes, error: Exception
-) -> NoLeader:
-    """Return the error of a port that took the connection and did not answer the hello.
+def is_cluster_unreachable(error: Exception) -> bool:
+    """Return whether no node was reachable, as opposed to the nodes having no leader."""
+    return isinstance(error, NoLeader) and error.message.startswith(_UNREACHABLE)
 
-    Args:
-        address: Whose it is.
-        credentials: Of this client.
-        first_bytes: What came in place of the answer.
-        error: How the hello failed.
-    """
+
+def cluster_unreachable(seeds: list[str], errors: Mapping[Address, str]) -> NoLeader:
+    """Summarize the last error of each node. A reason that all nodes share is stated once."""
+    reasons = {
+        error.removeprefix(f"cannot reach {address_text(address)}: ")
+        for address, error in errors.items()
+    }
+    details = "; ".join(reasons if len(reasons) == 1 else sorted(errors.values()))
+    return NoLeader(
+        f"{_UNREACHABLE} at {', '.join(seeds)} ({details}); "
+        "check the addresses and that the nodes are running"
+    )
+
+
+def handshake_error(
+    address: Address, credentials: ClientCredentials, first_bytes: bytes, error: Exception
+) -> NoLeader:
+    """Return the error for a port that accepted the connection but failed the handshake."""
     if first_bytes.startswith(b"HTTP/"):
-        if b"\r\nServer: raftq\r\n" not in first_bytes:  # A proxy may, while its node is away.
+        if b"\r\nServer: raftq\r\n" not in first_bytes:  # A proxy may reply while its node is down.
             return unreachable(address, "it speaks HTTP, not the native protocol of raftq")
         return HttpPort(
-            f"{address_text(address)} is the HTTP port of a node; give its native port "
-            "(7601 unless it was set otherwise)"
+            f"{address_text(address)} is the HTTP port of a node; use its native port "
+            "(7601 by default)"
         )
     if first_bytes:
-        return unreachable(address, str(error) or "no whole answer")
+        return unreachable(address, str(error) or "incomplete reply")
     or_tls = ", and does it expect TLS (tls_ca)" if credentials.tls is None else ""
     return unreachable(
-        address, f"no answer, though it took the connection; is it a node's native port{or_tls}?"
+        address,
+        f"it accepted the connection but did not reply; is it a node's native port{or_tls}?",
     )

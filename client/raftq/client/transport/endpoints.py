@@ -1,54 +1,36 @@
-"""Which node to talk to: the addresses that were given, and what the cluster has told since."""
+"""Node selection, based on the configured addresses and on what the cluster has reported."""
 
-import re
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
 from raftq.client.transport.dialling import HttpPort
-from raftq.protocol.addresses import bare_address
+from raftq.client.transport.urls import host_and_port, parse_url
 from raftq.protocol.errors import InvalidRequest, RaftqError
 from raftq.protocol.replies import NodeStatus
 
-DEFAULT_PORT: Final = 7601
 FORGIVEN_AFTER_SECONDS: Final = 5.0
-"""After this a failure counts no more, so that a leader that was slow once is used again."""
-_NAMED: Final = re.compile(r"(?P<host>[A-Za-z0-9._-]+)(:(?P<port>[0-9]{1,5}))?\Z")
-_BRACKETED: Final = re.compile(r"\[(?P<host>[0-9A-Fa-f:.]+(%\w+)?)\](:(?P<port>[0-9]{1,5}))?\Z")
-_BARE_IPV6: Final = re.compile(r"(?P<host>[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*:[0-9A-Fa-f.]*)(?P<port>)\Z")
+"""Failures expire after this time, so that a leader that was slow once is used again."""
 Address = tuple[str, int]
 
 
 def parse_addresses(addresses: str | Sequence[str]) -> list[Address]:
-    """Return (host, port) pairs of `raftq://h:p,h:p`, `h:p,h` or a list of such.
-
-    Raises:
-        InvalidRequest: There is none, or one is malformed.
-    """
-    text = addresses if isinstance(addresses, str) else ",".join(addresses)
-    parts = [part for part in map(bare_address, text.split(",")) if part]
-    if not parts:
-        raise InvalidRequest("no address given; write for example 'raftq://127.0.0.1:7601'")
-    return [_parse(part) for part in parts]
-
-
-def _parse(text: str) -> Address:
-    match = _NAMED.match(text) or _BRACKETED.match(text) or _BARE_IPV6.match(text)
-    if match is None or not 0 < int(match["port"] or DEFAULT_PORT) < 65_536:
-        raise InvalidRequest(f"{text!r} is no address; write host:port, like '127.0.0.1:7601'")
-    return match["host"], int(match["port"] or DEFAULT_PORT)
+    """Return the (host, port) pairs of a URL or an address list, or raise InvalidRequest."""
+    return parse_url(addresses).addresses()
 
 
 class Endpoints:
-    """The nodes of a cluster as a client knows them, and which to try next; safe on any thread.
+    """The nodes that a client knows and their recent failures. Thread-safe.
 
-    Args:
-        seeds: The addresses that the user gave.
-        random: Chooses among equals.
-        clock: Monotonic seconds; failures fade.
+    `seeds` are the configured addresses, and `clock` returns monotonic seconds.
     """
 
     def __init__(self, seeds: list[Address], random: Random, clock: Callable[[], float]) -> None:
+        self.group: int | None = None
+        """The number of the extra group that these nodes must belong to."""
+        self.has_groups = False
+        """Whether a node has reported that it is part of a home group with extra groups."""
+        self.have_groups_changed = False
         self._seeds = seeds
         self._random = random
         self._clock = clock
@@ -56,22 +38,25 @@ class Endpoints:
         self._leader: str | None = None
         self._term = 0
         self._failures: dict[Address, tuple[int, float]] = {}
-        """How often in a row an address failed, and when last; the least bad is tried first."""
+        """The count of consecutive failures of each address, and the time of the last one."""
         self._leaving: dict[Address, float] = {}
-        """When an address said that it shuts down: its last answers do not make it well again."""
+        """When each address announced its shutdown. Its remaining replies do not clear this."""
         self._http_ports: set[Address] = set()
+
+    def replace_seeds(self, seeds: list[Address]) -> None:
+        self._seeds = seeds
 
     @property
     def seeds(self) -> list[str]:
-        """The addresses that the user gave, as they are written."""
+        """The configured addresses as strings."""
         named = [(f"[{host}]" if ":" in host else host, port) for host, port in self._seeds]
         return [f"{host}:{port}" for host, port in named]
 
     def learn(self, nodes: list[NodeStatus], leader: str | None) -> None:
-        """Take over a node's answer to hello.
+        """Record the members and leader from a handshake.
 
-        It carries no term, so it may be older than what is known; it counts only while nothing
-        better does.
+        The handshake carries no term and may be stale, so its leader is used only if no healthy
+        leader is known.
         """
         found: dict[str, Address] = {}
         for node in nodes:
@@ -80,16 +65,18 @@ class Endpoints:
                 found[node.id] = address
         self._nodes = found
         known = {*found.values(), *self._seeds}
-        # From copies, which are made in one step: other loops may run on other threads.
-        self._failures = {at: met for at, met in list(self._failures.items()) if at in known}
+        # Iterate over atomic copies, because other loops may run on other threads.
+        self._failures = {
+            at: failure for at, failure in list(self._failures.items()) if at in known
+        }
         self._leaving = {at: since for at, since in list(self._leaving.items()) if at in known}
-        if self._well_leader() is None:
+        if self.healthy_leader() is None:
             self._leader = leader
 
     def set_leader(self, leader: str | None, term: int) -> None:
-        """Take over a pushed leader change; one of an older term is a node that lags.
+        """Record a leader notification, unless it is from an older term.
 
-        A new leader has just been heard by a majority, so its old failures are forgotten.
+        A majority has just elected the new leader, so its earlier failures are cleared.
         """
         if term < self._term:
             return
@@ -97,26 +84,33 @@ class Endpoints:
             self.succeeded(self._nodes.get(leader, ("", 0)))
         self._leader, self._term = leader, term
 
+    def on_notification(self, address: Address, method: str, params: list[object]) -> None:
+        match method, params:
+            case "leader", [str() | None as leader, int(term)]:
+                self.set_leader(leader, term)
+            case "groups", _:
+                self.has_groups = self.have_groups_changed = True
+            case "shutting_down", _:
+                self.leaving(address)
+            case _:
+                pass  # A newer server may send other notifications.
+
     def not_leader(self, address: Address, leader: str | None) -> None:
-        """Take over an address's answer that another node leads, if it knows which."""
+        """Record a node's reply that it is not the leader, with its hint at the actual leader."""
         if leader is None or self._nodes.get(leader) == address:
             self.failed(address)
         self._leader = leader
 
     def succeeded(self, address: Address) -> None:
-        """An answer came from an address."""
         self._failures.pop(address, None)
 
     def failed(self, address: Address) -> None:
-        """An address could not be reached, did not answer, or cannot serve."""
+        """Record that an address was unreachable, did not reply, or cannot serve calls."""
         self._failures[address] = (self._failures_of(address) + 1, self._clock())
 
-    def refuse_http_ports(self, address: Address, error: RaftqError) -> None:
-        """Take note of why an address failed, and end the tries if none can ever serve.
-
-        Raises:
-            InvalidRequest: No node has greeted yet, and every given address is an HTTP port.
-        """
+    def reject_http_ports(self, address: Address, error: RaftqError) -> None:
+        """Record an error; raise InvalidRequest if all seeds are HTTP ports and no node is
+        known."""
         if not isinstance(error, HttpPort):
             self._http_ports.discard(address)
             return
@@ -125,21 +119,16 @@ class Endpoints:
             raise InvalidRequest(error.message) from None
 
     def leaving(self, address: Address) -> None:
-        """An address shuts down; it still answers the calls that it has."""
+        """Record that a node is shutting down. It still answers its pending calls."""
         self._leaving[address] = self._clock()
 
     @property
     def known(self) -> list[Address]:
-        """Every address that might serve."""
         return list(dict.fromkeys([*self._nodes.values(), *self._seeds]))
 
-    def choose(self, any_will_do: bool = False) -> Address:
-        """Return the leader if it is known and well, else one of the least bad nodes.
-
-        Args:
-            any_will_do: Whether the leader is wanted no more than others.
-        """
-        leader = None if any_will_do else self._well_leader()
+    def choose(self, any_node: bool = False) -> Address:
+        """Return a healthy leader unless `any_node`, or else a node with the fewest failures."""
+        leader = None if any_node else self.healthy_leader()
         if leader is not None:
             return leader
         known = self.known
@@ -149,10 +138,10 @@ class Endpoints:
         )
 
     def leads(self, address: Address) -> bool:
-        """Tell whether an address is that of the leader, as far as is known, well or not."""
+        """Return whether an address is that of the last known leader, healthy or not."""
         return self._nodes.get(self._leader or "") == address
 
-    def _well_leader(self) -> Address | None:
+    def healthy_leader(self) -> Address | None:
         leader = self._nodes.get(self._leader or "")
         return leader if leader is not None and not self._failures_of(leader) else None
 
@@ -166,8 +155,5 @@ class Endpoints:
 
 
 def _advertised(node: NodeStatus) -> Address | None:
-    """Return a node's address, or None: one that advertises nonsense is reached as given."""
-    try:
-        return _parse(node.native_address) if node.native_address else None
-    except InvalidRequest:
-        return None
+    """Return a node's advertised address, or None if it is malformed."""
+    return host_and_port(node.native_address)

@@ -1,7 +1,7 @@
-"""One connection that carries one subscription to events.
+"""A dedicated connection for one event subscription.
 
-A connection of its own, read only as fast as the events are taken: what a program is slow to handle
-waits at the node, within the node's bounds, and delays no call of the program.
+It is read only as fast as the program consumes events. A backlog therefore stays at the node, which
+bounds it, and does not delay the program's calls.
 """
 
 import asyncio
@@ -12,23 +12,25 @@ from typing import Final, cast
 import msgpack
 from msgspec import Struct
 
-from raftq.client.transport.credentials import Credentials
-from raftq.client.transport.dialling import dial, not_greeted, unreachable
+from raftq.client.transport.credentials import ClientCredentials
+from raftq.client.transport.dialling import dial, handshake_error, unreachable
 from raftq.client.transport.endpoints import Address
 from raftq.client.transport.pending_calls import reply_from_wire
-from raftq.protocol import codec, events, limits
+from raftq.protocol import events, limits
 from raftq.protocol.errors import ConnectionLost
 from raftq.protocol.events import SUBSCRIBE, Position, Subscribe, Subscribed, TaskEvent
 from raftq.protocol.replies import HelloReply
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
+from raftq.protocol.wire import codec
 
 SILENCE_SECONDS: Final = 3 * limits.EVENT_MARK_MS / 1_000
-"""A node is given up that said nothing for so long: it tells how far it is more often."""
+"""A node that is silent for this long is abandoned. A live node reports its position more often."""
 _READ_BYTES: Final = 64 * limits.KIB
+_GROUPS_CHANGED: Final[list[object]] = [2, "groups", []]
 
 
 class EventConnection:
-    """A connected node. Use `open_link`; close it in the end."""
+    """A connection to a node, created by `open_link`."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -36,19 +38,23 @@ class EventConnection:
         self._unpacker = codec.new_reply_unpacker()
         self._last_id = 0
         self.first_bytes = b""
-        """What came first; it tells who is there if that is no node."""
+        """The first bytes received, which identify the peer if it is not a node."""
+        self.have_groups_changed = False
+        """Whether the node has reported extra groups, or a change of them. The reader resets it."""
 
     async def hello(self, name: str, token: str | None) -> HelloReply:
-        """Introduce this client; must be first."""
+        """Perform the handshake. This must be the first call."""
         params: list[object] = [NATIVE_PROTOCOL_VERSION, name]
         if token is not None:
             params.append(token)
-        return reply_from_wire(HelloReply, await self._request("hello", params))
+        hello = reply_from_wire(HelloReply, await self._request("hello", params))
+        self.have_groups_changed |= hello.has_groups
+        return hello
 
-    async def subscribe(self, asked: Subscribe) -> Position:
-        """Subscribe, and return the position behind which the events begin."""
-        begins = reply_from_wire(Subscribed, await self._request(SUBSCRIBE, asked))
-        return Position.after(begins.index, begins.number)
+    async def subscribe(self, request: Subscribe) -> Position:
+        """Subscribe, and return the position after which events start."""
+        start = reply_from_wire(Subscribed, await self._request(SUBSCRIBE, request))
+        return Position.after(start.index, start.number)
 
     async def _request(self, method: str, params: object) -> object:
         self._last_id += 1
@@ -64,9 +70,8 @@ class EventConnection:
                         pass  # A notification about the cluster.
             await self.wait()
 
-    def told(self) -> TaskEvent | Position | None:
-        """Return what the node told next: an event, or how far this subscriber is; None if there
-        is nothing yet.
+    def next_update(self) -> TaskEvent | Position | None:
+        """Return the next event or position that has arrived, or None.
 
         Raises:
             RaftqError: The node ended the subscription.
@@ -74,38 +79,32 @@ class EventConnection:
         for message in self._messages():
             match message:
                 case [2, str(name), params] if isinstance(params, list):
-                    told = _told(name, cast("list[object]", params)[1:])
-                    if told is not None:
-                        return told
+                    update = _decode_update(name, cast("list[object]", params)[1:])
+                    if update is not None:
+                        return update
                 case _:
                     pass
         return None
 
     def _messages(self) -> Iterator[list[object]]:
-        """Iterate over the messages that have come; what is not taken waits for the next time.
-
-        Raises:
-            ConnectionLost: What came is no message.
-        """
+        """Yield the buffered messages, or raise ConnectionLost if they are malformed."""
         try:
             for message in self._unpacker:
                 if not isinstance(message, list):
-                    raise ValueError("a message is no array")
+                    raise ValueError("a message is not an array")
+                if message == _GROUPS_CHANGED:
+                    self.have_groups_changed = True
                 yield cast("list[object]", message)
         except (ValueError, msgpack.UnpackException) as error:
             raise ConnectionLost(f"the node does not speak the native protocol: {error}") from None
 
     async def wait(self) -> None:
-        """Wait until more has come.
-
-        Raises:
-            ConnectionLost: The connection broke, or the node is silent.
-        """
+        """Wait for more data; raise ConnectionLost if the connection breaks or stays silent."""
         try:
             async with asyncio.timeout(SILENCE_SECONDS):
                 data = await self._reader.read(_READ_BYTES)
         except TimeoutError:
-            raise ConnectionLost("the node is silent") from None
+            raise ConnectionLost("the node stopped responding") from None
         except OSError as error:
             raise ConnectionLost(f"the connection to the node broke: {error}") from None
         if not data:
@@ -114,49 +113,37 @@ class EventConnection:
         self._unpacker.feed(data)
 
     def close(self) -> None:
-        """End the connection."""
         self._writer.transport.abort()
 
 
-def _told(name: str, fields: list[object]) -> TaskEvent | Position | None:
-    """Return what a notification says of a subscription; None if it is of another kind.
-
-    Raises:
-        RaftqError: It says that the subscription has ended.
-    """
+def _decode_update(name: str, fields: list[object]) -> TaskEvent | Position | None:
+    """Decode a notification, or return None if it does not concern the subscription."""
     match name:
         case events.EVENT:
             return reply_from_wire(TaskEvent, fields)
         case events.EVENT_MARK:
-            mark = reply_from_wire(_Mark, fields)
-            return Position.after(mark.index, mark.number)
+            heartbeat = reply_from_wire(_Heartbeat, fields)
+            return Position.after(heartbeat.index, heartbeat.number)
         case events.EVENTS_END if fields:
             raise codec.error_from_wire(fields[0])
         case _:
             return None
 
 
-class _Mark(Struct, array_like=True, frozen=True):
+class _Heartbeat(Struct, array_like=True, frozen=True):
     index: int
     number: int | None
 
 
 async def open_link(
-    address: Address, name: str, credentials: Credentials, timeout: float, asked: Subscribe
+    address: Address, name: str, credentials: ClientCredentials, timeout: float, request: Subscribe
 ) -> tuple[EventConnection, HelloReply, Position]:
-    """Connect to a node and subscribe.
-
-    Args:
-        address: Of the node.
-        name: Who this client is.
-        credentials: What nodes ask of it, and it of them.
-        timeout: Seconds for each step up to the hello; the subscription has its own.
-        asked: What to subscribe to.
+    """Connect to a node and subscribe. `timeout` applies to each step up to the handshake.
 
     Raises:
-        NoLeader: The node cannot be reached, or did not answer in time.
+        NoLeader: The node is unreachable or did not respond in time.
         ConnectionLost: The connection broke.
-        RaftqError: The node refused.
+        RaftqError: The node rejected the client or the subscription.
     """
     start = partial(asyncio.open_connection, limit=_READ_BYTES)
     link = EventConnection(*await dial(address, credentials, timeout, start))
@@ -165,10 +152,10 @@ async def open_link(
             async with asyncio.timeout(timeout):
                 hello = await link.hello(name, credentials.token)
         except (TimeoutError, ConnectionLost) as error:
-            raise not_greeted(address, credentials, link.first_bytes, error) from None
+            raise handshake_error(address, credentials, link.first_bytes, error) from None
         try:
-            async with asyncio.timeout(timeout + asked.timeout_ms / 1_000):
-                return link, hello, await link.subscribe(asked)
+            async with asyncio.timeout(timeout + request.timeout_ms / 1_000):
+                return link, hello, await link.subscribe(request)
         except TimeoutError:
             raise unreachable(address, "no answer") from None
     except BaseException:

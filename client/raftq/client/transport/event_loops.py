@@ -1,7 +1,7 @@
-"""A client on several event loops, one after the other or at the same time.
+"""Lets one client be used on several event loops, in sequence or concurrently.
 
-Connections belong to the loop that opened them. So each loop has its own, which are closed when it
-ends: `asyncio.run` ends the asynchronous generators of its loop, and one of them waits for that.
+A connection belongs to the loop that opened it, so each loop has its own transport. To close it
+with the loop, we leave an asynchronous generator suspended, which `asyncio.run` finalizes.
 """
 
 import asyncio
@@ -12,31 +12,26 @@ from typing import Any, Final, NamedTuple
 
 from raftq.client.transport.connection import Connection
 from raftq.client.transport.endpoints import Address
-from raftq.client.transport.retries import ClusterTransport, closed_error
+from raftq.client.transport.retries import ClusterTransport, FailedCall, closed_error
 from raftq.protocol.calls import Call
 
 
-class _OfLoop(NamedTuple):
+class _LoopTransport(NamedTuple):
     transport: ClusterTransport
     closing: AsyncGenerator[None]
 
 
 class PerLoopTransport:
-    """Executes calls on whatever loop they are made.
-
-    Args:
-        make: Returns what executes them on the running loop.
-    """
+    """Routes each call to the running loop's transport, which `make` creates on first use."""
 
     def __init__(self, make: Callable[[], ClusterTransport]) -> None:
         self._make = make
-        self._of_loops: Final[dict[asyncio.AbstractEventLoop, _OfLoop]] = {}
-        """Changed in single steps only: loops may run on different threads."""
+        self._by_loop: Final[dict[asyncio.AbstractEventLoop, _LoopTransport]] = {}
+        """Modified only by atomic operations, because the loops may run on different threads."""
         self._is_closed = False
 
     @property
     def is_closed(self) -> bool:
-        """Whether `close` was called."""
         return self._is_closed
 
     @property
@@ -46,50 +41,51 @@ class PerLoopTransport:
 
     @property
     def _connections(self) -> Mapping[Address, Connection]:
-        here = self._of_loops.get(asyncio.get_running_loop())
+        here = self._by_loop.get(asyncio.get_running_loop())
         return {} if here is None else here.transport.connections
 
-    def call(self, call: Call, timeout: float) -> Coroutine[Any, Any, object]:
-        """Execute a call and return its reply; see `ClusterTransport.call`."""
-        here = self._of_loops.get(asyncio.get_running_loop())
-        return (self._enter() if here is None else here.transport).call(call, timeout)
+    def call(
+        self, call: Call, timeout: float, first: FailedCall | None = None
+    ) -> Coroutine[Any, Any, object]:
+        here = self._by_loop.get(asyncio.get_running_loop())
+        return (self._enter() if here is None else here.transport).call(call, timeout, first)
 
     def _enter(self) -> ClusterTransport:
-        """Begin on the running loop, and forget those that were closed."""
-        for loop in list(self._of_loops):
+        """Create the running loop's transport, and drop those of closed loops."""
+        for loop in list(self._by_loop):
             if loop.is_closed():
-                self._of_loops.pop(loop, None)
+                self._by_loop.pop(loop, None)
         loop, transport = asyncio.get_running_loop(), self._make()
         closing = self._close_with(loop, transport)
-        self._of_loops[loop] = _OfLoop(transport, closing)
-        # Looked at only now: `close` ends what is there when it has said that the client is closed.
+        self._by_loop[loop] = _LoopTransport(transport, closing)
+        # Check the flag after registering: `close` sets the flag before it closes the transports.
         if self._is_closed:
-            del self._of_loops[loop]
+            del self._by_loop[loop]
             raise closed_error(may_have_happened=False)
-        if sys.get_asyncgen_hooks().firstiter is not None:  # A simulated loop does not end.
-            with suppress(StopIteration):  # It has come to its `yield`.
+        if sys.get_asyncgen_hooks().firstiter is not None:  # A simulated loop is never shut down.
+            with suppress(StopIteration):  # The generator has reached its `yield`.
                 closing.__anext__().send(None)
         return transport
 
     async def _close_with(
         self, loop: asyncio.AbstractEventLoop, transport: ClusterTransport
     ) -> AsyncGenerator[None]:
-        """Close the connections of a loop when it ends, or this when it is closed."""
+        """Close a loop's connections when this generator is finalized."""
         try:
             yield
         finally:
-            self._of_loops.pop(loop, None)
+            self._by_loop.pop(loop, None)
             transport.end()
 
     async def close(self) -> None:
-        """Close every connection; calls that are open end at once with an error."""
+        """Close all connections. Pending calls fail immediately."""
         self._is_closed = True
         here = asyncio.get_running_loop()
-        for loop, (transport, closing) in list(self._of_loops.items()):
+        for loop, (transport, closing) in list(self._by_loop.items()):
             if loop is here:
                 await closing.aclose()
                 await transport.close()
-                self._of_loops.pop(loop, None)
+                self._by_loop.pop(loop, None)
             else:
-                with suppress(RuntimeError):  # It was closed.
+                with suppress(RuntimeError):  # The loop is closed.
                     loop.call_soon_threadsafe(transport.end)

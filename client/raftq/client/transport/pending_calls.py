@@ -1,9 +1,9 @@
-"""Calls that were sent and not answered yet, and those that share a request.
+"""Calls that await a reply, and the automatic batching of calls.
 
-Calls of one item that are made in the same turn of the loop, like the enqueues of many coroutines,
-leave as one call with all their items: a node then handles one request and one command. Each caller
-still gets its own answer. A node takes a batch of tasks whole or not at all, so when it refuses one
-its calls are made again one by one, and only the call that was at fault hears of it.
+Single-item calls from the same event-loop iteration, such as the enqueues of many coroutines, are
+sent as one call, so that the node handles one request and one command. Each caller still receives
+its own reply. A node accepts or rejects a batch as a whole. The calls of a rejected batch are
+therefore resent individually, and only the call at fault receives the error.
 """
 
 import asyncio
@@ -12,24 +12,25 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Enqueue, Settlement
 from raftq.protocol.errors import ConnectionLost, InternalError, QueueFull, RequestError
 from raftq.protocol.replies import Enqueued, HelloReply, Reply, Settled
+from raftq.protocol.wire import codec
 
 T = TypeVar("T")
-_SHARED_BYTES_MAX: Final = 256 * limits.KIB
-"""A request takes no further calls when it holds this much: large ones gain nothing by it."""
-_SHARED_CALLS_MAX: Final = 1_000
-_OF_ONE_CALL: Final = (RequestError, QueueFull, InternalError)
-"""Errors that the calls of a group may owe to one of them. The others are those of the node; a rate
-that is used up is one, because a group of any size passes once there is something left of it, and
-a node that has too many calls must not get a thousand in the place of one."""
+_BATCH_BYTES_MAX: Final = 256 * limits.KIB
+"""A batch of this size accepts no more calls, because large requests gain nothing from batching."""
+_BATCH_CALLS_MAX: Final = 1_000
+_PER_CALL_ERRORS: Final = (RequestError, QueueFull, InternalError)
+"""Errors that a single call in a batch may have caused. Other errors concern the node. That
+includes an exhausted rate: a batch of any size passes once some of the rate is available, and an
+overloaded node must not receive a thousand requests in place of one."""
 
 
 class PendingCall:
-    """A call with a request of its own."""
+    """A call that has its own request."""
 
     __slots__ = ("_future", "_kind")
 
@@ -40,7 +41,7 @@ class PendingCall:
         self._future = future
 
     def answer(self, error: object, result: object) -> "Sequence[PendingBatch]":
-        """Give the caller the answer; nothing needs to be sent again."""
+        """Deliver the reply to the caller. Nothing needs to be resent."""
         if not self._future.done():
             if error is not None:
                 self._future.set_exception(codec.error_from_wire(error))
@@ -52,21 +53,18 @@ class PendingCall:
         return ()
 
     def fail(self, text: str) -> None:
-        """The connection has ended."""
         if not self._future.done():
             self._future.set_exception(ConnectionLost(text))
 
-    def forget(self, future: "asyncio.Future[object]") -> bool:
-        """Tell whether nobody waits any more, now that the caller with this future does not."""
+    def abandon(self, future: "asyncio.Future[object]") -> bool:
+        """Return whether the request has no waiters left once `future` is abandoned."""
         return future is self._future
 
 
 class PendingBatch:
-    """Calls of one item that share a request. Alone in its group, a call is sent as it is.
+    """Single-item calls that share a request. A batch of one is identical to the plain call.
 
-    Args:
-        kind: Of each call.
-        prefix: The bytes of each before its item's array: the tag, and the queue of an enqueue.
+    `prefix` is the encoding of each call up to its item array: the tag, and an enqueue's queue.
     """
 
     __slots__ = ("_futures", "_items", "_prefix", "_size", "kind", "timeout_ms")
@@ -74,14 +72,13 @@ class PendingBatch:
     def __init__(self, kind: type[Call], prefix: bytes) -> None:
         self.kind = kind
         self.timeout_ms = 0
-        """The longest of all; each caller ends its own wait."""
+        """The longest timeout in the batch. Each caller enforces its own."""
         self._prefix = prefix
         self._items: list[bytes] = []
         self._futures: list[asyncio.Future[object]] = []
         self._size = 0
 
     def add(self, item: bytes, future: "asyncio.Future[object]", timeout_ms: int) -> None:
-        """Let a call share the request."""
         if timeout_ms > self.timeout_ms:
             self.timeout_ms = timeout_ms
         self._items.append(item)
@@ -90,11 +87,10 @@ class PendingBatch:
 
     @property
     def is_full(self) -> bool:
-        """Whether another call should not share the request."""
-        return self._size >= _SHARED_BYTES_MAX or len(self._items) >= _SHARED_CALLS_MAX
+        return self._size >= _BATCH_BYTES_MAX or len(self._items) >= _BATCH_CALLS_MAX
 
     def raw(self) -> bytes:
-        """Return the bytes of the call with all items; empty if nobody waits any more."""
+        """Encode the batch. The result is empty if all callers have stopped waiting."""
         if any(future.done() for future in self._futures):
             self._drop_done()
         count = len(self._items)
@@ -113,35 +109,35 @@ class PendingBatch:
         self._futures = [future for _, future in waiting]
 
     def answer(self, error: object, result: object) -> "Sequence[PendingBatch]":
-        """Give each caller its answer; return groups of one to be sent if all were refused."""
+        """Deliver each caller's reply. Return the calls to resend if the batch was rejected."""
         if error is not None:
-            return self._refuse(error)
+            return self._reject(error)
         try:
             answers = _answers(self.kind, result)
         except InternalError as problem:
             self._fail_all(problem.message)
             return ()
         if len(answers) != len(self._futures):
-            self._fail_all("the server's answer has not as many items as the call")
+            self._fail_all("the server's reply has a different number of items than the call")
             return ()
         for future, each in zip(self._futures, answers, strict=True):
             if not future.done():
                 future.set_result(each)
         return ()
 
-    def _refuse(self, error: object) -> "Sequence[PendingBatch]":
-        if len(self._items) > 1 and isinstance(codec.error_from_wire(error), _OF_ONE_CALL):
+    def _reject(self, error: object) -> "Sequence[PendingBatch]":
+        if len(self._items) > 1 and isinstance(codec.error_from_wire(error), _PER_CALL_ERRORS):
             self._drop_done()
-            return [self._alone(*each) for each in zip(self._items, self._futures, strict=True)]
+            return [self._single(*each) for each in zip(self._items, self._futures, strict=True)]
         for future in self._futures:
             if not future.done():
                 future.set_exception(codec.error_from_wire(error))
         return ()
 
-    def _alone(self, item: bytes, future: "asyncio.Future[object]") -> "PendingBatch":
-        group = PendingBatch(self.kind, self._prefix)
-        group.add(item, future, self.timeout_ms)
-        return group
+    def _single(self, item: bytes, future: "asyncio.Future[object]") -> "PendingBatch":
+        batch = PendingBatch(self.kind, self._prefix)
+        batch.add(item, future, self.timeout_ms)
+        return batch
 
     def _fail_all(self, text: str) -> None:
         for future in self._futures:
@@ -149,24 +145,19 @@ class PendingBatch:
                 future.set_exception(InternalError(text))
 
     def fail(self, text: str) -> None:
-        """The connection has ended."""
         for future in self._futures:
             if not future.done():
                 future.set_exception(ConnectionLost(text))
 
-    def forget(self, future: "asyncio.Future[object]") -> bool:
-        """Tell whether nobody waits any more, now that the caller with this future does not."""
+    def abandon(self, future: "asyncio.Future[object]") -> bool:
+        """Return whether the request has no waiters left once `future` is abandoned."""
         return future in self._futures and all(
             each is future or each.done() for each in self._futures
         )
 
 
 def _answers(kind: type[Call], result: object) -> Sequence[Reply]:
-    """Return the answer of each call of a group.
-
-    Raises:
-        InternalError: The result is none of such calls.
-    """
+    """Split the reply to a batch into one reply per call."""
     if kind is Enqueue:
         enqueued = reply_from_wire(Enqueued, result)
         return [Enqueued([task], enqueued.index) for task in enqueued.tasks]
@@ -175,13 +166,8 @@ def _answers(kind: type[Call], result: object) -> Sequence[Reply]:
 
 
 def item_at(call: Call, raw: bytes) -> int | None:
-    """Return where the array of a call's only item begins in its bytes; None if it travels alone.
-
-    Args:
-        call: Any call.
-        raw: Its bytes, `[tag, …]`.
-    """
-    if len(raw) > _SHARED_BYTES_MAX:
+    """Return the offset of a call's one-item array in `raw`, or None if it cannot be batched."""
+    if len(raw) > _BATCH_BYTES_MAX:
         return None
     if isinstance(call, Enqueue):
         at = 2 + len(codec.encode(call.queue)) if len(call.tasks) == 1 else None
@@ -193,12 +179,8 @@ def item_at(call: Call, raw: bytes) -> int | None:
 
 
 def reply_from_wire(kind: type[T], result: object) -> T:
-    """Return the typed reply of an unpacked response.
-
-    Raises:
-        InternalError: It is none.
-    """
+    """Convert an unpacked response to its reply type, or raise InternalError."""
     try:
         return msgspec.convert(result, kind, builtin_types=(bytes,))
     except msgspec.ValidationError as problem:
-        raise InternalError(f"the server's answer is malformed: {problem}") from None
+        raise InternalError(f"the server's reply is malformed: {problem}") from None

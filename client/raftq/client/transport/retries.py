@@ -1,25 +1,28 @@
-"""The retry rule: one call, one deadline, any node.
+"""The retry loop: each call has one deadline and may be sent to any node.
 
-A call is tried on the leader if it is known and well, else on the node that failed least; a stale
-read on any of those that failed least. When a node cannot be reached, answers that it cannot serve
-the call now, or does not answer in the time of an attempt, the call is tried on another one with
-the same ids and the same mark, until its deadline. Errors of the request are raised at once.
+A call goes to the leader if a healthy one is known, and otherwise to a node with the fewest recent
+failures. Stale reads do not prefer the leader. If a node is unreachable, reports that it cannot
+serve the call, or times out, the call is retried with the same task ids and idempotency key until
+its deadline. Errors in the request itself are raised immediately.
 """
 
 import asyncio
-from collections.abc import Coroutine, Mapping
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
 from operator import attrgetter
 from random import Random
-from typing import Any, Final, Protocol, TypeVar, cast, get_args
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast, get_args
 
 from msgspec import structs
 
 from raftq.client.transport import task_ids
 from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS, AttemptTimeouts
 from raftq.client.transport.connection import Connection, open_connection
-from raftq.client.transport.credentials import Credentials
-from raftq.client.transport.dialling import unreachable
+from raftq.client.transport.credentials import ClientCredentials
+from raftq.client.transport.dialling import cluster_unreachable, unreachable
 from raftq.client.transport.endpoints import Address, Endpoints
+from raftq.common.connecting import timeout_reason, waits_for_name_server
 from raftq.protocol import limits
 from raftq.protocol.calls import (
     Call,
@@ -31,7 +34,6 @@ from raftq.protocol.calls import (
     may_wait,
 )
 from raftq.protocol.commands import Enqueue, EnqueueParts, new_tasks
-from raftq.protocol.connecting import waits_for_name_server, why_no_answer
 from raftq.protocol.errors import (
     CommitTimeout,
     ConnectionLost,
@@ -42,58 +44,71 @@ from raftq.protocol.errors import (
     NotLeader,
     NotReady,
     OutcomeUnknown,
+    QueueFull,
     RaftqError,
+    RateLimited,
     ShuttingDown,
     UnavailableError,
     UnknownMethod,
     UnsupportedVersion,
 )
 from raftq.protocol.fields import Consistency, TaskState
-from raftq.protocol.idempotency import Mark, Marking, new_mark
-from raftq.protocol.operations import MARKED
+from raftq.protocol.idempotency import IdempotencyKey, IdempotencyKeySource, new_idempotency_key
+from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Enqueued, EnqueuedTask, Settled
+from raftq.protocol.values import ValuesCall
 
 _PAUSE_SECONDS: Final = 0.01
 _PAUSE_MAX_SECONDS: Final = 0.2
 _IS_CREATED: Final = attrgetter("created")
-_READS: Final = (*get_args(ReadCall), ClusterCall, MemberCall, ChangesCall)
-_MARKED: Final = frozenset({Enqueue, *MARKED})
+READS: Final = (*get_args(ReadCall), ClusterCall, MemberCall, ChangesCall)
+_NEEDS_IDEMPOTENCY_KEY: Final = frozenset({Enqueue, *NEEDS_IDEMPOTENCY_KEY})
 W = TypeVar("W", bound=WaitingCall)
 
 
-class Transport(Protocol):
-    """Who executes a client's calls: `PerLoopTransport`, or something in the place of a cluster."""
+class CallTransport(Protocol):
+    """Executes a client's calls: `PerLoopTransport`, or a substitute for a cluster."""
 
     @property
-    def is_closed(self) -> bool:
-        """Whether `close` was called."""
-        ...
+    def is_closed(self) -> bool: ...
 
     @property
-    def is_connected(self) -> bool:
-        """Whether there is anybody to call."""
-        ...
+    def is_connected(self) -> bool: ...
 
-    def call(self, call: Call, timeout: float) -> Coroutine[Any, Any, object]:
-        """Execute a call and return its reply; see `ClusterTransport.call`."""
-        ...
+    def call(self, call: Call, timeout: float) -> Coroutine[Any, Any, object]: ...
 
-    async def close(self) -> None:
-        """Execute no more calls."""
-        ...
+    async def close(self) -> None: ...
+
+
+class FailedCall(NamedTuple):
+    """The first attempt of a call, which failed on a direct connection. See `identify`."""
+
+    address: Address
+    error: RaftqError
+    began_at: float
+    is_new: bool
+    key_source: IdempotencyKeySource | None
+
+
+def identify(
+    call: Call, random: Random, clock: Callable[[], float]
+) -> tuple[bool, IdempotencyKeySource | None]:
+    """Return whether a call enqueues only brand-new ids, or else its keys if a retry needs one."""
+    is_new = type(call) is Enqueue and task_ids.take_unsent([task.id for task in call.tasks])
+    if is_new or type(call) not in _NEEDS_IDEMPOTENCY_KEY:
+        return is_new, None
+    return False, IdempotencyKeySource(new_idempotency_key(random.getrandbits), clock)
 
 
 class ClusterTransport:
-    """Executes calls on the nodes of one cluster, on one event loop, and owns the connections.
+    """Executes calls on a cluster from one event loop, and owns that loop's connections.
 
     Args:
-        endpoints: Which node to try next; what it learns may be shared with other loops.
-        name: Who this client is, for the nodes' logs.
-        random: Jitter of the pauses.
-        credentials: What nodes ask of this client, and it of them.
-        connect_seconds: How long a call that may not wait is tried while no node can be reached;
-            None means until its deadline. Waiting for the name server does not count.
+        endpoints: Selects nodes. It may be shared with other loops.
+        name: The client's name in the nodes' logs.
+        connect_seconds: How long a call without a wait is retried while no node is reachable, not
+            counting DNS lookups. None means until its deadline.
     """
 
     def __init__(
@@ -101,7 +116,7 @@ class ClusterTransport:
         endpoints: Endpoints,
         name: str,
         random: Random,
-        credentials: Credentials | None = None,
+        credentials: ClientCredentials | None = None,
         connect_seconds: float | None = None,
     ) -> None:
         self._endpoints = endpoints
@@ -111,22 +126,20 @@ class ClusterTransport:
         self._random = random
         self._connections: dict[Address, Connection] = {}
         self._attempt_timeouts: dict[Address, AttemptTimeouts] = {}
-        """With the newest connection to each address."""
+        """The timeouts of the newest connection to each address."""
         self._opening: dict[Address, asyncio.Task[Connection]] = {}
         self._closed = asyncio.Event()
 
     @property
     def is_closed(self) -> bool:
-        """Whether `close` was called."""
         return self._closed.is_set()
 
     @property
     def connections(self) -> Mapping[Address, Connection]:
-        """The connections to nodes."""
         return self._connections
 
     def end(self) -> None:
-        """Close every connection, without waiting; calls that are open end with an error."""
+        """Close all connections without waiting. Pending calls fail."""
         self._closed.set()
         for task in list(self._opening.values()):
             task.cancel()
@@ -134,123 +147,122 @@ class ClusterTransport:
             connection.close()
 
     async def close(self) -> None:
-        """Close every connection; calls that are open end at once with an error."""
+        """Close all connections. Pending calls fail immediately."""
         opening = list(self._opening.values())
         self.end()
         if opening:
             await asyncio.wait(opening)
-        await asyncio.sleep(0)  # Let the transports tell their connections that they are closed.
+        await asyncio.sleep(0)  # Let the transports call `connection_lost`.
 
-    async def call(self, call: Call, timeout: float) -> object:
-        """Execute a call and return its reply, checked for type and length.
+    async def call(self, call: Call, timeout: float, first: FailedCall | None = None) -> object:
+        """Execute a call within `timeout` seconds plus its own wait, and return the checked reply.
 
-        Args:
-            call: What is asked.
-            timeout: Seconds until the call is given up; what the call itself may wait comes
-                on top.
+        With `first`, it continues a call whose first attempt was made elsewhere.
 
         Raises:
-            RequestError: The first node that judged the call refused it. A node that refuses this
-                client, or does not know the call, says nothing of what an earlier try did.
-            UnavailableError: Nothing happened by the deadline.
-            OutcomeUnknown: It may have happened; never of a read.
+            RequestError: A node rejected the call, and no earlier attempt can have succeeded.
+            UnavailableError: The call was not executed by the deadline.
+            OutcomeUnknown: The call may have been executed. A read never raises this.
         """
         loop = asyncio.get_running_loop()
         dialling_since = loop.time()
-        wait_ends_at = dialling_since + (call.wait_ms / 1_000 if may_wait(call) else 0)
+        # The loop's clock may have another origin than that of `first`.
+        began_at = dialling_since - (0 if first is None else time.monotonic() - first.began_at)
+        wait_ends_at = began_at + (call.wait_ms / 1_000 if may_wait(call) else 0)
         deadline = wait_ends_at + timeout
         may_have_happened = False
-        # Whoever takes less than the newest wants to spare the leader.
+        # The purpose of a stale read is to take load off the leader.
         is_stale = getattr(call, "consistency", None) is Consistency.STALE
-        is_new = isinstance(call, Enqueue) and task_ids.take_unsent(
-            [task.id for task in call.tasks]
-        )
-        marking = None
-        if not is_new and type(call) in _MARKED:
-            marking = Marking(new_mark(self._random.getrandbits), loop.time)
-        tries = given_up = 0
+        if first is None:
+            is_new, key_source = identify(call, self._random, loop.time)
+        else:
+            is_new, key_source = first.is_new, first.key_source
+        attempts = given_up = 0
         last: RaftqError | None = None
         reasons: dict[Address, str] = {}
         while True:
-            if self.is_closed:
+            if self.is_closed and first is None:
                 raise closed_error(may_have_happened)
-            address = self._endpoints.choose(any_will_do=is_stale)
+            address = self._endpoints.choose(any_node=is_stale) if first is None else first.address
             try:
-                mark = None if marking is None else marking.mark(may_have_happened)
-                reply = await self._try(address, call, deadline, wait_ends_at, given_up, mark)
+                if first is not None:
+                    failed, first = first, None
+                    raise failed.error
+                key = None if key_source is None else key_source.idempotency_key(may_have_happened)
+                reply = await self._attempt(address, call, deadline, wait_ends_at, given_up, key)
             except UnavailableError as error:
                 if last is None or loop.time() < deadline:
-                    last = error  # A try that the deadline cut off tells less than the one before.
+                    last = error  # A timeout caused by the deadline is less informative.
                     reasons[address] = error.message
                 self._learn_from(address, error)
                 if not may_have_happened:
-                    self._endpoints.refuse_http_ports(address, error)
+                    self._endpoints.reject_http_ports(address, error)
+                    if key_source is not None and isinstance(error, QueueFull | RateLimited):
+                        # The cluster may have stored this rejection as the response to the key.
+                        key_source = IdempotencyKeySource(
+                            new_idempotency_key(self._random.getrandbits), loop.time
+                        )
                 if waits_for_name_server(address[0]):
                     dialling_since = loop.time()
             except OutcomeUnknown as error:
                 if type(error) is OutcomeUnknown:
-                    raise  # The cluster itself does not know any more.
+                    raise  # The cluster itself no longer knows the outcome.
                 last, reasons[address] = error, error.message
                 given_up += 1
-                may_have_happened = may_have_happened or not isinstance(call, _READS)
+                may_have_happened = may_have_happened or not isinstance(call, READS)
                 self._endpoints.failed(address)
             except (Forbidden, UnsupportedVersion, UnknownMethod, InternalError) as error:
                 if not may_have_happened:
                     raise
-                raise _refused_later(error) from error
+                raise _retry_rejected(error) from error
             else:
                 self._endpoints.succeeded(address)
-                _check(call, reply)
-                return _as_created(call, reply) if is_new else reply
-            pause = self._pause_seconds(tries, last)
-            tries += 1
-            is_alone = not may_have_happened and not self._connections
+                return checked_reply(call, reply, is_new)
+            pause = self._pause_seconds(attempts, last)
+            attempts += 1
+            is_disconnected = not may_have_happened and not self._connections
             ends_at = deadline
-            if is_alone and self._connect_seconds is not None and not may_wait(call):
+            if is_disconnected and self._connect_seconds is not None and not _is_long_poll(call):
                 ends_at = min(deadline, dialling_since + self._connect_seconds)
             if loop.time() + pause >= ends_at and not self.is_closed:
-                if is_alone:
-                    seeds = ", ".join(self._endpoints.seeds)
-                    why = "; ".join(sorted(set(reasons.values())))
-                    raise NoLeader(f"no node can be reached at {seeds} ({why})")
+                if is_disconnected:
+                    raise cluster_unreachable(self._endpoints.seeds, reasons)
                 raise _at_deadline(last, may_have_happened)
             await self._sleep(pause)
 
     def _learn_from(self, address: Address, error: UnavailableError) -> None:
-        """Decide from a node's refusal where the next try goes."""
+        """Use a node's error to steer the next attempt."""
         if isinstance(error, NotLeader):
             leader = error.facts.get("leader")
             self._endpoints.not_leader(address, leader if isinstance(leader, str) else None)
         elif isinstance(error, NoLeader | NotReady | ShuttingDown):
             self._endpoints.failed(address)
 
-    def _pause_seconds(self, tries: int, error: RaftqError) -> float:
-        """Return a jittered pause, never shorter than the node's advice."""
-        pause = min(_PAUSE_SECONDS * 2.0 ** min(tries, 16), _PAUSE_MAX_SECONDS)
+    def _pause_seconds(self, attempts: int, error: RaftqError) -> float:
+        """Return a jittered backoff that is at least as long as the node's `retry_after_ms`."""
+        pause = min(_PAUSE_SECONDS * 2.0 ** min(attempts, 16), _PAUSE_MAX_SECONDS)
         advice_ms = error.facts.get("retry_after_ms")
         advised = advice_ms / 1_000 if isinstance(advice_ms, int) else 0.0
         return max(advised, 0.0) + pause * (0.5 + self._random.random())
 
     async def _sleep(self, pause: float) -> None:
-        """Pause, but not beyond `close`."""
+        """Sleep, but wake up if the transport is closed."""
         try:
             async with asyncio.timeout(pause):
                 await self._closed.wait()
         except TimeoutError:
             pass
 
-    # ------------------------------------------------------------ one try
-
-    async def _try(
+    async def _attempt(
         self,
         address: Address,
         call: Call,
         deadline: float,
         wait_ends_at: float,
         given_up: int,
-        mark: Mark | None = None,
+        idempotency_key: IdempotencyKey | None = None,
     ) -> object:
-        """Send a call to one node and wait for its answer, but not longer than it deserves."""
+        """Send a call to one node, and wait for the reply until the attempt times out."""
         loop = asyncio.get_running_loop()
         connection = self._connections.get(address)
         if connection is None or connection.is_lost:
@@ -262,19 +274,19 @@ class ClusterTransport:
         timeout_ms = int((deadline - now - wait_left) * 1_000)
         if not 1 <= timeout_ms <= limits.TIMEOUT_MS_MAX:
             timeout_ms = min(max(timeout_ms, 1), limits.TIMEOUT_MS_MAX)
-        future = connection.call(call, timeout_ms, mark)
+        future = connection.call(call, timeout_ms, idempotency_key)
         timeouts = self._attempt_timeouts[address]
-        timeouts.begin(future, now + wait_left, deadline, given_up)
+        timeouts.track(future, now + wait_left, deadline, given_up)
         try:
             return await future
         except CommitTimeout:
-            connection.forget(future)
+            connection.abandon(future)
             raise
         finally:
-            timeouts.end(future)
+            timeouts.untrack(future)
 
     async def _connected(self, address: Address, deadline: float) -> Connection:
-        """Return a connection; calls that need the same one wait for the same attempt."""
+        """Return a connection. Concurrent calls to one address share the connection attempt."""
         opening = self._opening.get(address)
         if opening is None:
             opening = asyncio.create_task(self._open(address))
@@ -282,23 +294,29 @@ class ClusterTransport:
             opening.add_done_callback(lambda done: self._on_opened(address, done))
         await asyncio.wait([opening], timeout=deadline - asyncio.get_running_loop().time())
         if not opening.done() or opening.cancelled():
-            raise unreachable(address, f"{why_no_answer(address[0])} yet")
+            raise unreachable(address, f"{timeout_reason(address[0])} yet")
         return opening.result()
 
     def _on_opened(self, address: Address, done: "asyncio.Task[Connection]") -> None:
         del self._opening[address]
         if not done.cancelled():
-            done.exception()  # Seen, even if every caller has left.
+            done.exception()  # Retrieve it, in case every caller has left.
 
     async def _open(self, address: Address) -> Connection:
         connection, hello = await open_connection(
             address,
             self._name,
             ATTEMPT_SECONDS,
-            lambda method, params: self._on_notification(address, method, params),
+            partial(self._endpoints.on_notification, address),
             lambda: self._on_lost(address),
             self._credentials,
         )
+        if self._endpoints.group not in (None, hello.group):
+            # Its fencing tokens would be mistaken for those of another group.
+            connection.close()
+            raise unreachable(address, f"it is not a member of group {self._endpoints.group}")
+        if hello.has_groups:  # A notification may have been missed.
+            self._endpoints.has_groups = self._endpoints.have_groups_changed = True
         self._connections[address] = connection
         self._attempt_timeouts[address] = AttemptTimeouts(
             connection, lambda: self._endpoints.leads(address), address
@@ -306,41 +324,31 @@ class ClusterTransport:
         self._endpoints.learn(hello.nodes, hello.leader)
         return connection
 
-    # ------------------------------------------------------------ what connections tell
-
     def _on_lost(self, address: Address) -> None:
         self._connections.pop(address, None)
         self._endpoints.failed(address)
 
-    def _on_notification(self, address: Address, method: str, params: list[object]) -> None:
-        match method, params:
-            case "leader", [str() | None as leader, int(term)]:
-                self._endpoints.set_leader(leader, term)
-            case "shutting_down", _:
-                self._endpoints.leaving(address)
-            case _:
-                pass  # A newer server may say more.
-
 
 def with_wait(call: W, wait_ms: int) -> W:
-    """Return the same request with another wait."""
     return structs.replace(call, wait_ms=max(wait_ms, 0))
 
 
-def _check(call: Call, reply: object) -> None:
-    """Raise InternalError if a reply does not have the length that its call implies."""
-    fits = True  # Without `match`, whose patterns took a tenth of a call's time.
+def checked_reply(call: Call, reply: object, is_new: bool) -> object:
+    """Return the caller's reply, or raise InternalError if it has the wrong number of items."""
+    fits = True  # A `match` statement here took a tenth of the time of a call.
     if type(reply) is Enqueued:
-        asked = call.tasks if type(call) is Enqueue else list(new_tasks(cast(EnqueueParts, call)))
-        fits = len(asked) == len(reply.tasks)
+        sent = call.tasks if type(call) is Enqueue else list(new_tasks(cast(EnqueueParts, call)))
+        fits = len(sent) == len(reply.tasks)
     elif type(reply) is Settled:
         fits = len(reply.items) == len(getattr(call, "items", None) or getattr(call, "ids", [call]))
     if not fits:
-        raise InternalError("the server's answer has not as many items as the call")
+        raise InternalError("the server's reply has a different number of items than the call")
+    return _as_created(call, reply) if is_new else reply
 
 
 def _as_created(call: Call, reply: object) -> object:
-    """Return the answer to new tasks: those that were there had been created by an earlier try."""
+    """Correct the reply for brand-new ids: if one exists, an earlier attempt of this call made
+    it."""
     if not isinstance(call, Enqueue) or not isinstance(reply, Enqueued):
         return reply
     if all(map(_IS_CREATED, reply.tasks)):
@@ -350,8 +358,7 @@ def _as_created(call: Call, reply: object) -> object:
 
 
 def _created(new: NewTask, answer: EnqueuedTask) -> EnqueuedTask:
-    """Return what the first try was told of a task; of one with options only its present state is
-    known."""
+    """Reconstruct the first attempt's reply. With options, only the current state is known."""
     if answer.created or answer.id != new.id:
         return answer
     state = answer.state
@@ -361,25 +368,32 @@ def _created(new: NewTask, answer: EnqueuedTask) -> EnqueuedTask:
 
 
 def closed_error(may_have_happened: bool) -> RaftqError:
-    """Return what the calls of a closed client hear."""
+    """Return the error for a call on a closed client."""
     if may_have_happened:
-        return ConnectionLost("this client was closed before the answer came")
+        return ConnectionLost("this client was closed before the reply arrived")
     return InvalidRequest("this client is closed")
 
 
-def _refused_later(error: RaftqError) -> CommitTimeout:
-    """Return what a caller hears when a try may have succeeded and another node refused the next.
+def _retry_rejected(error: RaftqError) -> CommitTimeout:
+    """Return the error for a retry that was rejected after an attempt with an unknown outcome.
 
-    What is wrong with the call itself every node sees; but tokens and versions are a node's own.
+    Every node rejects an invalid call, but tokens and versions can differ between nodes, so this
+    rejection does not prove that the earlier attempt failed.
     """
-    return CommitTimeout(f"an earlier try may have succeeded; the next was refused: {error}")
+    return CommitTimeout(f"an earlier attempt may have succeeded; the retry was rejected: {error}")
+
+
+def _is_long_poll(call: Call) -> bool:
+    """Return whether a call outlasts an outage. Values without a wait are an ordinary read."""
+    return call.wait_ms > 0 if isinstance(call, ValuesCall) else may_wait(call)
 
 
 def _at_deadline(last: RaftqError, may_have_happened: bool) -> RaftqError:
-    """Return what a caller hears: unknown if any try may have succeeded, else that none did."""
+    """Return the final error, which is `OutcomeUnknown` exactly if an attempt may have
+    succeeded."""
     if may_have_happened and not isinstance(last, OutcomeUnknown):
         return CommitTimeout(
-            f"no answer before the deadline; an earlier try may have succeeded ({last.message})"
+            f"no reply before the deadline; an earlier attempt may have succeeded ({last.message})"
         )
     if isinstance(last, OutcomeUnknown) and not may_have_happened:
         return NoLeader(f"no node answered before the deadline ({last.message})")

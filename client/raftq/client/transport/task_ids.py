@@ -1,4 +1,4 @@
-"""Ids of new tasks: their random bits, and which of them were not sent yet."""
+"""Generation of task ids, and tracking of the ids that have not been sent yet."""
 
 import os
 from array import array
@@ -6,22 +6,18 @@ from collections.abc import Callable, Collection, Sequence
 from random import Random, SystemRandom
 from typing import ClassVar, Final
 
-from raftq.protocol.uuid7 import Uuid7
+from raftq.common.uuid7 import Uuid7
+from raftq.protocol.placement import in_group
 
 _BLOCK_BYTES: Final = 4_096
 _LARGE_BITS: Final = 1_024
-"""What is worth a system call of its own."""
+"""A request for more bits than this gets its own system call."""
 _WORD: Final = "I"
 _WORD_BITS: Final = 8 * array(_WORD).itemsize
 
 
 class TaskIds:
-    """Makes ids of new tasks: UUIDv7, each greater than those before; safe on any thread.
-
-    Args:
-        wall_ms: Milliseconds since 1970.
-        random: Makes their random bits; the operating system unless given.
-    """
+    """Generates increasing UUIDv7 ids, by default from the system's randomness. Thread-safe."""
 
     def __init__(self, wall_ms: Callable[[], int], random: Random | None = None) -> None:
         if random is None or isinstance(random, SystemRandom):
@@ -30,15 +26,13 @@ class TaskIds:
             self._next = Uuid7(wall_ms, random.getrandbits)
 
     def new(self) -> bytes:
-        """Return a new id."""
         made = self._next()
-        _mark_unsent((made,))
+        _record_unsent((made,))
         return made
 
     def many(self, count: int) -> list[bytes]:
-        """Return so many new ids."""
         made = self._next.many(count)
-        _mark_unsent(made)
+        _record_unsent(made)
         return made
 
 
@@ -56,11 +50,11 @@ os.register_at_fork(after_in_child=_on_fork)
 
 
 class RandomBits:
-    """Returns random integers of the operating system, which it fetches in blocks.
+    """Returns random integers from the operating system, which it reads in blocks.
 
-    A system call for each id costs more than everything else about an id. Safe on any thread, and
-    in the middle of itself, as when a signal handler makes an id: no word of a block is taken
-    twice. A forked process fetches a block of its own, so that no two processes make equal ids.
+    A system call per id would cost more than all other work on the id. The class is thread-safe and
+    reentrant, for example from a signal handler: no word of a block is used twice. A forked process
+    reads a new block, so that two processes never generate the same id.
     """
 
     def __init__(self) -> None:
@@ -68,7 +62,6 @@ class RandomBits:
         self._forks = _Process.forks
 
     def __call__(self, bits: int) -> int:
-        """Return an integer of so many bits."""
         if bits == _WORD_BITS:
             return self._word()
         if bits > _LARGE_BITS:
@@ -85,39 +78,46 @@ class RandomBits:
         while word is None:
             self._words = iter(array(_WORD, os.urandom(_BLOCK_BYTES)))
             self._forks = _Process.forks
-            word = next(self._words, None)  # Others may have used up this block already.
+            word = next(self._words, None)  # Another thread may have used up this block.
         return word
 
 
 _GENERATION: Final = 50_000
-"""Ids that were made and are never sent must not fill the memory."""
+"""Bounds the memory for ids that are generated but never sent."""
 
 
 class _Unsent:
-    """Task ids that this process made and has not sent yet.
+    """Task ids that this process has generated but not yet sent.
 
-    A cluster can know a task with such an id only through the call that sends it. So if that call
-    was tried again and hears that the task is there, it was this very call that created it. Of any
-    other id nobody can tell, unless the cluster remembers the call, which costs it more.
+    The cluster can learn such an id only from the call that first sends it. If a retry of that call
+    finds the task, the call itself must have created it. Any other id needs an idempotency key to
+    determine this, which costs the cluster more.
 
-    Two generations: when the younger one is full, the older one goes.
+    There are two generations. When the young one is full, the old one is dropped.
     """
 
     young: ClassVar[set[bytes]] = set()
     old: ClassVar[set[bytes]] = set()
 
 
-def _mark_unsent(ids: Collection[bytes]) -> None:
-    """Note that ids were made; safe on any thread."""
+def _record_unsent(ids: Collection[bytes]) -> None:
     if len(_Unsent.young) >= _GENERATION:
         _Unsent.young, _Unsent.old = set(), _Unsent.young
     _Unsent.young.update(ids)
 
 
-def take_unsent(ids: Sequence[bytes]) -> bool:
-    """Tell whether all of these were made here and are sent for the first time now.
+def moved_to(made: bytes, group: int) -> bytes:
+    """Return a spread id for a group, in place of a new id that nobody has seen."""
+    _take(made)
+    moved = in_group(made, group)
+    _record_unsent((moved,))
+    return moved
 
-    Safe on any thread: each id is taken once, whoever takes others meanwhile.
+
+def take_unsent(ids: Sequence[bytes]) -> bool:
+    """Return whether all ids were generated here and are now sent for the first time.
+
+    This is thread-safe: each id is taken only once.
     """
     return sum(map(_take, ids)) == len(ids)
 
@@ -132,9 +132,9 @@ def _take(made: bytes) -> bool:
     return False
 
 
-def forget_unsent() -> None:
-    """Forget all: they may be sent from elsewhere, too."""
+def clear_unsent() -> None:
+    """Stop tracking all ids, because another process may send them too."""
     _Unsent.young, _Unsent.old = set(), set()
 
 
-os.register_at_fork(before=forget_unsent)  # Parent and child could both send what was made before.
+os.register_at_fork(before=clear_unsent)  # Parent and child could both send an existing id.

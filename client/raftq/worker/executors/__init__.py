@@ -1,4 +1,4 @@
-"""Where tasks run: on a loop, in threads, in processes; and how each kind is stopped.
+"""Executors run task code on an event loop, in threads or in child processes.
 
-An executor owns how code is started, watched and stopped; it does not know about leases.
+An executor starts, monitors and stops the code. It does not manage leases.
 """

@@ -1,8 +1,8 @@
-"""A child process that runs tasks, one after the other: `python -m raftq.worker.executors.child`.
+"""A child process that runs tasks one at a time: `python -m raftq.worker.executors.child`.
 
-It ends when the worker closes the socket, and at once when the worker is gone. SIGTERM alone does
-nothing, because whoever stops a group of processes means the worker, which decides when runs end;
-an order of the worker comes with it.
+It exits when the worker closes the socket, and immediately if the worker dies. It ignores SIGTERM
+unless a command from the worker accompanies it, because a signal to a group of processes is meant
+for the worker, which decides when attempts are stopped.
 """
 
 import json
@@ -14,121 +14,144 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Final
 from uuid import UUID
 
+from raftq.app.application.app import App
+from raftq.app.application.loading import AppNotFound, load_app
+from raftq.app.execution.logs import configure_logs, keep_logs
+from raftq.app.execution.outcomes import RequeueTask, RunStopped
+from raftq.app.execution.perform import perform
+from raftq.app.execution.run import Run
+from raftq.app.hooks.lifespan import open_in_child
+from raftq.app.serialization.secrets import SecretMask
+from raftq.app.tasks.retry_rules import ALWAYS, RetryRules
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.options import NewTask
-from raftq.worker.apps.app import App
-from raftq.worker.apps.loading import AppNotFound, load_app
-from raftq.worker.executors import child_messages
-from raftq.worker.executors.fork_signals import keep_for_this_process
+from raftq.worker.executors import child_log, child_messages
+from raftq.worker.executors.fork_signals import reset_handlers_on_fork
 from raftq.worker.executors.thread_interrupts import LimitReached
 from raftq.worker.executors.timed_run import Interrupted, failed, limit_seconds, make_context
-from raftq.worker.hooks.lifespan import open_in_child
-from raftq.worker.runs.logs import configure_logs, keep_logs
-from raftq.worker.runs.outcomes import GiveBack
-from raftq.worker.runs.perform import perform
-from raftq.worker.runs.run import Run
-from raftq.worker.tasks.retry_rules import ALWAYS, RetryRules
 
 _EXIT_ORPHANED: Final = 1
-_EXIT_UNABLE: Final = 2
+_EXIT_STARTUP_FAILED: Final = 2
 
 
 class Child:
-    """Runs what the worker sends, on this process's main thread.
+    """Runs the worker's requests on the main thread, and reads its commands from `commands_fd`."""
 
-    Args:
-        connection: To the worker.
-        orders_fd: The pipe of the worker's orders.
-    """
-
-    def __init__(self, connection: socket.socket, orders_fd: int) -> None:
+    def __init__(
+        self, connection: socket.socket, commands_fd: int, log_fd: int | None = None
+    ) -> None:
         self._connection = connection
         self._input = connection.makefile("rb")
-        self._orders_fd = orders_fd
+        self._commands_fd = commands_fd
+        self._log_fd = log_fd
+        self._log_owner = (0, 0)
+        """The process id and the fencing token of the attempt that may write to `log_fd`."""
         self._sending = threading.Lock()
         self._is_running = False
         self._is_at_limit = False
-        self.is_ending = False
-        """Whether the worker ordered the end of the run; the process ends with it."""
+        self.is_stopping = False
+        """Whether the worker has stopped the attempt. The process then exits."""
 
     def listen(self) -> None:
-        """Obey orders from now on."""
+        """Start handling the worker's commands."""
         signal.signal(signal.SIGTERM, self._on_signal)
         signal.signal(signal.SIGINT, _ignore)
-        keep_for_this_process((signal.SIGTERM, signal.SIGINT))
-        threading.Thread(target=self._obey, name="raftq-orders", daemon=True).start()
+        reset_handlers_on_fork((signal.SIGTERM, signal.SIGINT))
+        threading.Thread(target=self._read_commands, name="raftq-commands", daemon=True).start()
 
     def serve(self, app: App) -> None:
-        """Run tasks until there are no more."""
-        self.send(child_messages.Ready())
-        while not self.is_ending and (head := self._input.read(child_messages.LENGTH.size)):
+        self.send(child_messages.ChildReady())
+        while not self.is_stopping and (head := self._input.read(child_messages.LENGTH.size)):
             body = self._input.read(*child_messages.LENGTH.unpack(head))
-            self.send(self._run(app, child_messages.job(body)))
+            self.send(self._run(app, child_messages.decode_request(body)))
 
-    def send(self, answer: child_messages.Answer) -> None:
-        """Tell the worker something; safe on any thread."""
+    def send(self, message: child_messages.ChildMessage) -> None:
+        """Send a message to the worker. This is thread-safe."""
         with self._sending, suppress(ConnectionError):
-            self._connection.sendall(child_messages.frame(answer))
+            self._connection.sendall(child_messages.frame(message))
 
-    def _run(self, app: App, job: child_messages.Job) -> child_messages.Ended:
+    def _run(self, app: App, request: child_messages.RunRequest) -> child_messages.RunFinished:
         result: bytes | None = None
-        failure: child_messages.Failure | None = None
+        failure: child_messages.RunFailure | None = None
         retrying = ALWAYS
         run = Run(
-            job.task_id, job.queue, job.token, job.attempt, job.payload, held_until=job.held_until
+            request.task_id,
+            request.queue,
+            request.token,
+            request.attempt,
+            request.payload,
+            held_until=request.held_until,
+            has_steps=request.has_steps,
         )
+        self._log_owner = (os.getpid(), run.token)
         try:
             self._is_running = True
             try:
                 try:
                     invocation = app.read(run.payload, run.queue)
-                except InvalidRequest as error:  # Its code is newer or older than the worker's.
-                    failure = child_messages.Failure(str(error), is_unread=True)
+                # This process's code is newer or older than the worker's.
+                except InvalidRequest as error:
+                    failure = child_messages.RunFailure(str(error), is_unread=True)
                 else:
-                    retrying = invocation.task.retrying
-                    control = _Control(self, run, limit_seconds(invocation))
+                    retrying, run.secrets = invocation.task.retrying, invocation.secrets
+                    control = _ChildControl(self, run, limit_seconds(invocation))
                     run.check_lease()
-                    result = perform(invocation, make_context(run, invocation, control))
-            except GiveBack as late:
-                failure = child_messages.Failure(str(late), is_late=True)
+                    write_log = partial(self._write_log, run)
+                    result = perform(invocation, make_context(run, invocation, control, write_log))
+            except RunStopped as stop:  # An older worker reads only `is_late`, and requeues it.
+                failure = child_messages.RunFailure(
+                    str(stop), is_late=True, is_stopped=True, suspension=stop.suspension
+                )
+            except RequeueTask as late:
+                failure = child_messages.RunFailure(str(late), is_late=True)
             except BaseException as problem:
-                failure = _failure(problem, retrying)
+                failure = _failure(problem, retrying, run.secrets)
             self._is_running = False
-        except (Interrupted, LimitReached) as late:  # When the task had ended, on the way out.
-            failure = _failure(late, retrying)
+        # The interrupt arrived just after the task had finished.
+        except (Interrupted, LimitReached) as late:
+            failure = _failure(late, retrying, run.secrets)
         follow_ups = run.follow_ups if failure is None else []
-        return child_messages.Ended(result, failure, memory_bytes(), follow_ups)
+        return child_messages.RunFinished(
+            result, failure, memory_bytes(), follow_ups, run.has_new_steps
+        )
 
-    def _obey(self) -> None:
-        while order := os.read(self._orders_fd, 1):
-            if order == child_messages.LIMIT_ORDER:
+    def _write_log(self, run: Run, text: str) -> None:
+        # A thread or a fork of an earlier attempt may still be logging.
+        if self._log_fd is not None and self._log_owner == (os.getpid(), run.token):
+            run.write_log(text)
+            child_log.write(self._log_fd, run.token, bytes(run.log))
+
+    def _read_commands(self) -> None:
+        while command := os.read(self._commands_fd, 1):
+            if command == child_messages.TIME_LIMIT_COMMAND:
                 self._is_at_limit = True
             else:
-                self.is_ending = True
+                self.is_stopping = True
             main = threading.main_thread().ident
             assert main is not None
-            # Sent to the main thread, and not just handled there: it may wait in a system call.
+            # The signal must go to the main thread itself, which may be blocked in a system call.
             signal.pthread_kill(main, signal.SIGTERM)
-            # After that: the run would go on, and take its program's end for an answer.
+            # Subprocesses are signalled second, or the task would treat their exit as a result.
             if os.getpgrp() == os.getpid():
                 os.killpg(os.getpid(), signal.SIGTERM)
         if os.getpgrp() == os.getpid():
-            os.killpg(os.getpid(), signal.SIGKILL)  # With all that its runs have started.
+            os.killpg(os.getpid(), signal.SIGKILL)  # This includes the subprocesses of tasks.
         os._exit(_EXIT_ORPHANED)
 
     def _on_signal(self, _signal: int, _frame: FrameType | None) -> None:
-        if self._is_running and (self.is_ending or self._is_at_limit):
+        if self._is_running and (self.is_stopping or self._is_at_limit):
             self._is_running = False
-            raise Interrupted if self.is_ending else LimitReached
+            raise Interrupted if self.is_stopping else LimitReached
 
 
-class _Control:
-    """What a task in a child process can know and ask about its run."""
+class _ChildControl:
+    """The `RunControl` of a task in a child process."""
 
     def __init__(self, child: Child, run: Run, limit: float | None) -> None:
         self._child = child
@@ -137,48 +160,44 @@ class _Control:
 
     @property
     def deadline(self) -> float | None:
-        """See RunControl."""
         return self._deadline
 
     @property
     def is_lost(self) -> bool:
-        """See RunControl."""
-        return self._child.is_ending
+        return self._child.is_stopping
 
     @property
     def is_cancelled(self) -> bool:
-        """See RunControl; a child that is ended is not told why."""
-        return self._child.is_ending
+        """A child that is stopped does not learn the reason."""
+        return self._child.is_stopping
 
     def tell(self, progress: bytes) -> None:
-        """See RunControl."""
-        self._child.send(child_messages.Told(progress))
+        self._child.send(child_messages.ProgressReport(progress))
 
     def wait_for(self, ids: Sequence[UUID]) -> None:
-        """See RunControl."""
-        self._child.send(child_messages.Waiting(list(ids)))
+        self._child.send(child_messages.WaitingForTasks(list(ids)))
 
     def follow_up(self, tasks: Sequence[tuple[str, NewTask]]) -> None:
-        """See RunControl."""
         self._run.follow_up(tasks)
 
     def extend(self, seconds: float) -> None:
-        """See RunControl."""
         self._deadline = time.monotonic() + seconds
-        self._child.send(child_messages.Extended(seconds))
+        self._child.send(child_messages.DeadlineExtended(seconds))
 
 
-def _failure(error: BaseException, retrying: RetryRules) -> child_messages.Failure:
-    told = failed(error, retrying)
-    return child_messages.Failure(told.text, told.delay_ms, told.is_final)
+def _failure(
+    error: BaseException, retrying: RetryRules, secrets: SecretMask
+) -> child_messages.RunFailure:
+    recorded = failed(error, retrying, secrets)
+    return child_messages.RunFailure(recorded.text, recorded.delay_ms, recorded.is_final)
 
 
 def _ignore(_signal: int, _frame: FrameType | None) -> None:
-    """Ignore a signal; unlike SIG_IGN, programs that a task starts do not inherit it."""
+    """Ignore a signal. Unlike SIG_IGN, this is not inherited by a task's subprocesses."""
 
 
 def memory_bytes() -> int:
-    """Return this process's memory, or 0 where the system does not tell."""
+    """Return this process's resident memory, or 0 if the system does not report it."""
     try:
         pages = int(Path("/proc/self/statm").read_text().split()[1])
     except OSError:
@@ -187,25 +206,25 @@ def memory_bytes() -> int:
 
 
 def main() -> None:
-    """Serve the worker that started this process."""
     settings = json.loads(sys.argv[1])
-    for fd in (settings["socket"], settings["orders"]):
-        os.set_inheritable(fd, False)  # What a task starts must not keep them open.
-    child = Child(socket.socket(fileno=settings["socket"]), settings["orders"])
+    log_fd = settings.get("log")  # An older worker passes none.
+    for fd in filter(None, (settings["socket"], settings["orders"], log_fd)):
+        os.set_inheritable(fd, False)  # A task's subprocesses must not keep them open.
+    child = Child(socket.socket(fileno=settings["socket"]), settings["orders"], log_fd)
     child.listen()
     log = configure_logs(settings["level"], settings["style"], settings["process"])
     try:
         app = load_app(settings["target"])
         keep_logs(log)
     except AppNotFound as error:
-        child.send(child_messages.Unable(error.message))
-        sys.exit(_EXIT_UNABLE)
-    with ExitStack() as life:
+        child.send(child_messages.StartupFailed(error.message))
+        sys.exit(_EXIT_STARTUP_FAILED)
+    with ExitStack() as lifespan:
         try:
-            life.enter_context(open_in_child(app.hooks))
+            lifespan.enter_context(open_in_child(app.hooks))
         except Exception as error:
-            child.send(child_messages.Unable(failed(error).text))
-            sys.exit(_EXIT_UNABLE)
+            child.send(child_messages.StartupFailed(failed(error).text))
+            sys.exit(_EXIT_STARTUP_FAILED)
         child.serve(app)
 
 

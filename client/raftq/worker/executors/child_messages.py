@@ -1,7 +1,8 @@
-"""What a worker and one of its child processes say to each other, over a socket pair.
+"""The messages between a worker and a child process.
 
-Each message is four bytes of length and a MessagePack array. Beside it the worker holds a pipe of
-orders, a byte each, which end the run; its end means that the worker is gone.
+Each message on the socket pair is a four-byte length followed by a MessagePack array. A separate
+pipe carries one-byte commands that stop the current attempt; EOF on it means that the worker died.
+After an upgrade an old worker can start a new child, so tags and field order must not change.
 """
 
 import math
@@ -12,17 +13,18 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
+from raftq.protocol.commands import SuspendItem
 from raftq.protocol.options import NewTask
 
 LENGTH: Final = struct.Struct(">I")
-END_ORDER: Final = b"e"
-"""Nobody wants the run's result any more."""
-LIMIT_ORDER: Final = b"l"
-"""The run has reached its time limit."""
+STOP_COMMAND: Final = b"e"
+"""The attempt's result is no longer wanted."""
+TIME_LIMIT_COMMAND: Final = b"l"
+"""The attempt has reached its time limit."""
 
 
-class Job(Struct, array_like=True, frozen=True):
-    """Worker to child: run this task."""
+class RunRequest(Struct, array_like=True, frozen=True):
+    """The only message from the worker to the child."""
 
     payload: bytes
     task_id: bytes
@@ -30,77 +32,79 @@ class Job(Struct, array_like=True, frozen=True):
     token: int
     attempt: int
     held_until: float = math.inf
-    """See `Run`."""
+    has_steps: bool = False
 
 
-class Ready(Struct, array_like=True, frozen=True, tag=1):
-    """Child to worker: the App is imported."""
+class ChildReady(Struct, array_like=True, frozen=True, tag=1):
+    """The child has imported the App."""
 
 
-class Extended(Struct, array_like=True, frozen=True, tag=2):
-    """Child to worker: the run may take so many seconds from now."""
+class DeadlineExtended(Struct, array_like=True, frozen=True, tag=2):
+    """The attempt may run for `seconds` from now."""
 
     seconds: float
 
 
-class Failure(Struct, array_like=True, frozen=True):
-    """How a run failed; see `RunFailed`."""
+class RunFailure(Struct, array_like=True, frozen=True):
+    """The fields of a `RunFailed`."""
 
     text: str
     delay_ms: int | None = None
     is_final: bool = False
     is_unread: bool = False
-    """Whether it did not begin, because the child cannot read what is to be run."""
+    """Whether the attempt never started because the child cannot decode the payload."""
     is_late: bool = False
-    """Whether it did not begin, because its lease may have run out."""
+    """Whether the attempt never started because its lease may have expired."""
+    is_stopped: bool = False
+    """Whether a durable task has unwound. With `suspension`, these are a `RunStopped`."""
+    suspension: SuspendItem | None = None
 
 
-class Ended(Struct, array_like=True, frozen=True, tag=3):
-    """Child to worker: the run ended with a result, or failed."""
+class RunFinished(Struct, array_like=True, frozen=True, tag=3):
+    """The outcome of the attempt, and the child's memory use after it."""
 
     result: bytes | None
-    failure: Failure | None
+    failure: RunFailure | None
     memory_bytes: int
-    """Of the child, when the run had ended."""
     follow_ups: list[tuple[str, NewTask]] = []
-    """Queues and tasks to be enqueued with the result."""
+    has_new_steps: bool = False
 
 
-class Told(Struct, array_like=True, frozen=True, tag=4):
-    """Child to worker: how far the run is."""
-
+class ProgressReport(Struct, array_like=True, frozen=True, tag=4):
     progress: bytes
 
 
-class Unable(Struct, array_like=True, frozen=True, tag=5):
-    """Child to worker: the App cannot be imported; the process ends."""
+class StartupFailed(Struct, array_like=True, frozen=True, tag=5):
+    """The child cannot import the App and exits."""
 
     reason: str
 
 
-class Waiting(Struct, array_like=True, frozen=True, tag=6):
-    """Child to worker: the run waits for these tasks; without any, such a wait is over."""
+class WaitingForTasks(Struct, array_like=True, frozen=True, tag=6):
+    """The attempt waits for these tasks. An empty list means that one such wait has finished."""
 
     ids: list[UUID]
 
 
-Answer: TypeAlias = Ready | Extended | Ended | Told | Unable | Waiting
+ChildMessage: TypeAlias = (
+    ChildReady | DeadlineExtended | RunFinished | ProgressReport | StartupFailed | WaitingForTasks
+)
 _encoder: Final = msgspec.msgpack.Encoder()
-_jobs: Final = msgspec.msgpack.Decoder(Job)
-_answers: Final[msgspec.msgpack.Decoder[Answer]] = msgspec.msgpack.Decoder(Answer)
+_request_decoder: Final = msgspec.msgpack.Decoder(RunRequest)
+_message_decoder: Final[msgspec.msgpack.Decoder[ChildMessage]] = msgspec.msgpack.Decoder(
+    ChildMessage
+)
 
 
-def frame(message: Job | Answer) -> bytes:
-    """Return a message's bytes, length included."""
+def frame(message: RunRequest | ChildMessage) -> bytes:
+    """Encode a message with its length prefix."""
     body = _encoder.encode(message)
     return LENGTH.pack(len(body)) + body
 
 
-def job(body: bytes) -> Job:
-    """Return the job that a frame holds."""
-    return _jobs.decode(body)
+def decode_request(body: bytes) -> RunRequest:
+    return _request_decoder.decode(body)
 
 
-def answer(body: bytes) -> Answer:
-    """Return the answer that a frame holds."""
-    return _answers.decode(body)
+def decode_message(body: bytes) -> ChildMessage:
+    return _message_decoder.decode(body)

@@ -1,7 +1,7 @@
-"""Tasks that are `async def`, on an event loop of their own.
+"""Runs `async def` tasks on an event loop of their own.
 
-The loop is not the worker's: code that blocks it delays the tasks on it, but no heartbeat, so that
-their leases live and the worker can see what blocks, say so, and end it at its time limit.
+This is not the worker's loop. Code that blocks it delays other async tasks but not the lease
+extensions, so the worker can log what is blocking and stop it at its time limit.
 """
 
 import asyncio
@@ -14,10 +14,15 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
-from raftq.worker.errors import NotRunning
+from raftq.app.errors import NotRunning
+from raftq.app.execution.outcomes import RequeueTask, RunStopped
+from raftq.app.execution.perform import aperform, register_task_loop, unregister_task_loop
+from raftq.app.execution.run import Run
+from raftq.app.tasks.context import current
+from raftq.app.tasks.task import Invocation
 from raftq.worker.executors import started_programs
-from raftq.worker.executors.thread_bridge import BatchedBridge, ThreadBridge
-from raftq.worker.executors.thread_interrupts import Limited, interrupt_run, where_is
+from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
+from raftq.worker.executors.thread_interrupts import Limited, interrupt_run, thread_traceback
 from raftq.worker.executors.timed_run import (
     GRACE_SECONDS,
     Interrupted,
@@ -26,156 +31,155 @@ from raftq.worker.executors.timed_run import (
     limit_seconds,
     make_context,
 )
-from raftq.worker.runs.outcomes import GiveBack
-from raftq.worker.runs.perform import aperform, closed_for_tasks, open_for_tasks
-from raftq.worker.runs.run import Run
-from raftq.worker.tasks.context import current
-from raftq.worker.tasks.task import Invocation
 
 _log = logging.getLogger(__name__)
-_LOOK_SECONDS: Final = 1.0
-"""How often the loop is asked for a sign of life, and how long it may take to give one."""
+_CHECK_SECONDS: Final = 1.0
+"""How often the loop is checked for responsiveness, and how long it may take to respond."""
 _CLOSE_SECONDS: Final = 3.0
-"""How long the loop may take to end."""
 _LATE_SECONDS: Final = 0.25
-"""A loop that takes longer to cancel a run was blocked."""
+"""A loop that takes longer than this to cancel an attempt was blocked."""
 
 
 class LoopExecutor:
-    """Runs tasks on a loop in a thread of its own. Use it in `async with`.
+    """Runs tasks on an event loop in a separate thread. Use it as an async context manager.
 
     Args:
-        here: The way into the worker's loop.
-        grace_seconds: How long code may take to end when it was cancelled.
-        close: Called on the loop before it ends, to close what tasks share on it.
+        grace_seconds: How long cancelled code may take to finish.
+        close: Awaited on the task loop before it stops, to close resources that tasks share.
     """
 
     def __init__(
         self,
-        here: ThreadBridge,
+        worker_loop: LoopBridge,
         grace_seconds: float = GRACE_SECONDS,
         close: Callable[[], Coroutine[Any, Any, None]] | None = None,
     ) -> None:
-        self._here = here
+        self._worker_loop = worker_loop
         self._grace_seconds = grace_seconds
         self._close = close
         self.loop: Final = asyncio.new_event_loop()
-        started_programs.note_started(self.loop, _note_program)
-        there = ThreadBridge(self.loop)
-        self.there: Final = BatchedBridge(asyncio.get_running_loop(), there)
-        self.back: Final = BatchedBridge(self.loop, here)
+        self._transports = started_programs.track_subprocesses(self.loop, _record_subprocess)
+        to_tasks = LoopBridge(self.loop)
+        self.to_tasks: Final = BatchedBridge(asyncio.get_running_loop(), to_tasks)
+        self.to_worker: Final = BatchedBridge(self.loop, worker_loop)
         self._thread = threading.Thread(target=self._work, name="raftq-loop", daemon=True)
         self._is_closing = False
-        self._watchman: asyncio.Task[None] | None = None
+        self._monitor: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> "LoopExecutor":
         self._thread.start()
-        self._watchman = asyncio.create_task(self._watch_loop())
+        self._monitor = asyncio.create_task(self._detect_blocking())
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """End the loop, unless a task that blocks it keeps it from ending."""
-        if self._watchman is not None:
-            self._watchman.cancel()
-            await asyncio.wait([self._watchman])
+        """Stop the loop, unless a task blocks it."""
+        if self._monitor is not None:
+            self._monitor.cancel()
+            await asyncio.wait([self._monitor])
         self._is_closing = True
-        self.there.call(self.loop.stop)
+        self.to_tasks.call(self.loop.stop)
         deadline = time.monotonic() + _CLOSE_SECONDS
         while self._thread.is_alive() and time.monotonic() < deadline:
             await asyncio.sleep(0.005)
 
     @property
     def thread_id(self) -> int:
-        """Of the loop's thread."""
         return self._thread.ident or 0
 
     async def run(self, run: Run, invocation: Invocation) -> bytes | None:
-        """Run a task; see `TimedRun.ended` for what it raises."""
-        started = _LoopRun(self, self._here, run, invocation, self._grace_seconds)
-        self.there.call(started.start)
+        """Run a task. See `TimedRun.wait` for the exceptions."""
+        started = _LoopRun(self, self._worker_loop, run, invocation, self._grace_seconds)
+        self.to_tasks.call(started.start)
         try:
-            return await started.watch.ended()
+            return await started.timed.wait()
         finally:
             if started.programs:
-                await started_programs.ended(started.programs, self._grace_seconds)
+                await started_programs.wait_or_kill(started.programs, self._grace_seconds)
 
     def _work(self) -> None:
         asyncio.set_event_loop(self.loop)
-        open_for_tasks(self.loop)
+        register_task_loop(self.loop)
         while not self._is_closing:
-            # What ends programs, like `sys.exit` in a coroutine that a task awaits with others,
-            # ends that task, and leaves the loop behind it by the way.
+            # An exception such as SystemExit in a gathered coroutine fails its task, but it also
+            # breaks out of the loop, which must continue.
             with contextlib.suppress(Interrupted, SystemExit, KeyboardInterrupt):
                 self.loop.run_forever()
-        closed_for_tasks(self.loop)
+        unregister_task_loop(self.loop)
         with contextlib.suppress(Interrupted, SystemExit, RuntimeError, TimeoutError):
             _cancel_all(self.loop)
+            self.loop.run_until_complete(
+                started_programs.close_exited(self._transports, _CHECK_SECONDS)
+            )
             if self._close is not None:
-                self.loop.run_until_complete(asyncio.wait_for(self._close(), _LOOK_SECONDS))
+                self.loop.run_until_complete(asyncio.wait_for(self._close(), _CHECK_SECONDS))
             self.loop.run_until_complete(self.loop.shutdown_asyncgens())
         self.loop.close()
 
-    async def _watch_loop(self) -> None:
-        """Say it when a task blocks the loop: once each time, with where it is."""
+    async def _detect_blocking(self) -> None:
+        """Log a warning with a traceback, once each time that a task blocks the loop."""
         while True:
-            await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_CHECK_SECONDS)
             alive = asyncio.Event()
-            self.there.call(partial(self._here.call, alive.set))
+            self.to_tasks.call(partial(self._worker_loop.call, alive.set))
             try:
-                async with asyncio.timeout(_LOOK_SECONDS):
+                async with asyncio.timeout(_CHECK_SECONDS):
                     await alive.wait()
             except TimeoutError:
                 task = asyncio.current_task(self.loop)
-                facts = {
+                fields = {
                     "task_name": None if task is None else task.get_name(),
-                    "advice": "a task that blocks belongs into a thread: make it a plain def",
-                    "exception": where_is(self.thread_id),
+                    "advice": "run blocking code in a thread: make it a plain def",
+                    "exception": thread_traceback(self.thread_id),
                 }
-                _log.warning("loop_blocked", extra=facts)
+                _log.warning("loop_blocked", extra=fields)
                 await alive.wait()
 
 
 class _LoopRun:
-    """One run on the loop."""
-
     def __init__(
         self,
         executor: LoopExecutor,
-        here: ThreadBridge,
+        worker_loop: LoopBridge,
         run: Run,
         invocation: Invocation,
         grace_seconds: float,
     ) -> None:
         self._executor = executor
-        self.watch = TimedRun(
-            here, run, limit_seconds(invocation), grace_seconds, self._interrupt, self._insist
+        self.timed = TimedRun(
+            worker_loop,
+            run,
+            limit_seconds(invocation),
+            grace_seconds,
+            self._interrupt,
+            self._force_stop,
         )
-        self._context = make_context(run, invocation, self.watch)
+        self._context = make_context(run, invocation, self.timed)
         self._run = run
         self._invocation = invocation
         self._limited: Limited[bytes | None] | None = None
         self._task: asyncio.Task[bytes | None] | None = None
         self._interrupted_at: float | None = None
         self._was_blocking = False
-        """Whether it blocked the loop when it was interrupted."""
+        """Whether the attempt was blocking the loop when it was interrupted."""
         self._was_cancelled = False
-        self._may_insist = False
-        """Whether it was only told of its time limit, and can be cancelled."""
-        self._was_insisted = False
+        self._can_escalate = False
+        """Whether the attempt has only received `LimitReached` so far, and can still be
+        cancelled."""
+        self._was_forced = False
         self.programs: list[started_programs.Program] = []
-        """What the run had started when it was cancelled."""
+        """The subprocesses that the attempt had started when it was cancelled."""
 
     def start(self) -> None:
-        """Begin the run; called on its loop."""
+        """Start the attempt. This is called on the task loop."""
         if self._interrupted_at is not None:
             self._finish(None, asyncio.CancelledError())
             return
         try:
             self._run.check_lease()
-        except GiveBack as late:
+        except RequeueTask as late:
             self._finish(None, late)
             return
-        self.watch.begin()
+        self.timed.start_clock()
         self._limited = limited = Limited(aperform(self._invocation, self._context))
         self._task = self._executor.loop.create_task(
             self._perform(limited), name=self._context.name
@@ -185,9 +189,12 @@ class _LoopRun:
     async def _perform(self, limited: Limited[bytes | None]) -> bytes | None:
         try:
             result = await limited
+        except RunStopped:
+            raise
         except BaseException as error:
-            raise failed(error, self._invocation.task.retrying) from None
-        if self._task is not None and not self._task.cancelling():  # A turn of the loop sooner.
+            raise failed(error, self._invocation.task.retrying, self._invocation.secrets) from None
+        # This saves one event-loop iteration.
+        if self._task is not None and not self._task.cancelling():
             self._task.remove_done_callback(self._on_ended)
             self._finish(result, None)
         return result
@@ -201,32 +208,33 @@ class _LoopRun:
             self._finish(task.result(), None)
 
     def _finish(self, result: bytes | None, error: BaseException | None) -> None:
-        self._executor.back.call(partial(self.watch.end, result, error))
+        self._executor.to_worker.call(partial(self.timed.end, result, error))
 
     def _interrupt(self) -> bool:
         self._interrupted_at = time.monotonic()
         self._was_blocking = self._is_blocking
-        self._executor.there.call(self._cancel)
+        self._executor.to_tasks.call(self._cancel)
         return True
 
     def _cancel(self) -> None:
-        """Cancel the run; called on its loop.
+        """Cancel the attempt. This is called on the task loop.
 
-        If another run blocked the loop, this one had no chance to end in time: it gets a new one.
+        If another task blocked the loop, this one could not have finished in time, so its time
+        limit restarts instead.
         """
         assert self._interrupted_at is not None
         is_late = time.monotonic() - self._interrupted_at > _LATE_SECONDS
-        if is_late and not self._was_blocking and not self.watch.is_unwanted:
-            self._executor.back.call(self.watch.begin_again)
+        if is_late and not self._was_blocking and not self.timed.is_unwanted:
+            self._executor.to_worker.call(self.timed.restart_clock)
         elif self._task is not None and self._limited is not None:
             self._was_cancelled = True
-            self._limited.is_at_limit = self._may_insist = not self.watch.is_unwanted
+            self._limited.is_at_limit = self._can_escalate = not self.timed.is_unwanted
             self._task.cancel()
-            self.programs = started_programs.below(self.watch.started)
+            self.programs = started_programs.with_descendants(self.timed.started)
             started_programs.send(self.programs, signal.SIGTERM)
 
-    def _cancel_harder(self) -> None:
-        """Cancel a run that was told of its time limit; called on its loop."""
+    def _cancel_again(self) -> None:
+        """Cancel an attempt that survived `LimitReached`. This is called on the task loop."""
         if self._task is not None:
             self._task.cancel()
 
@@ -234,26 +242,27 @@ class _LoopRun:
     def _is_blocking(self) -> bool:
         return self._task is not None and asyncio.current_task(self._executor.loop) is self._task
 
-    def _insist(self) -> str | None:
-        """Interrupt code that blocks the loop; whoever only ignores cancellation is not stopped."""
+    def _force_stop(self) -> str | None:
+        """Interrupt code that blocks the loop. Code that merely ignores cancellation is not
+        stopped."""
         task, limited, executor = self._task, self._limited, self._executor
         if task is None or limited is None or task.done():
             return None
-        if not self._is_blocking:  # It may still wait for its turn, because another one blocks.
-            if self._may_insist:
-                self._may_insist = False
-                executor.there.call(self._cancel_harder)
+        if not self._is_blocking:  # It may still be waiting because another task blocks the loop.
+            if self._can_escalate:
+                self._can_escalate = False
+                executor.to_tasks.call(self._cancel_again)
                 return None
             return _where_waiting(limited.work) if self._was_cancelled else None
-        if not self._was_insisted:
-            self._was_insisted = True
+        if not self._was_forced:
+            self._was_forced = True
             if interrupt_run(executor.thread_id, Interrupted):
                 return None
-        return where_is(executor.thread_id)
+        return thread_traceback(executor.thread_id)
 
 
-def _note_program(pid: int) -> None:
-    """A program was started on the loop, by the task that runs there now or by a part of it."""
+def _record_subprocess(pid: int) -> None:
+    """Record a subprocess that the current task, or one of its asyncio tasks, has started."""
     with contextlib.suppress(NotRunning):
         control = current().control
         if isinstance(control, TimedRun):
@@ -261,7 +270,7 @@ def _note_program(pid: int) -> None:
 
 
 def _where_waiting(work: Coroutine[Any, Any, object]) -> str:
-    """Return where a coroutine waits, down to the innermost one, as a traceback."""
+    """Return a traceback of where a coroutine is suspended, down to the innermost one."""
     text = "Traceback (most recent call last):\n"
     waiting: object = work
     while (frame := getattr(waiting, "cr_frame", None)) is not None:
@@ -272,9 +281,9 @@ def _where_waiting(work: Coroutine[Any, Any, object]) -> str:
 
 
 def _cancel_all(loop: asyncio.AbstractEventLoop) -> None:
-    """Cancel what tasks left behind on the loop, and let it end."""
+    """Cancel the asyncio tasks that were left on the loop, and wait for them."""
     left = asyncio.all_tasks(loop)
     for task in left:
         task.cancel()
     if left:
-        loop.run_until_complete(asyncio.wait(left, timeout=_LOOK_SECONDS))
+        loop.run_until_complete(asyncio.wait(left, timeout=_CHECK_SECONDS))

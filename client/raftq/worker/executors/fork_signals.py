@@ -1,4 +1,4 @@
-"""What tasks fork is no worker: it ends by a signal like any other process."""
+"""Restores the default signal handling in processes that tasks fork."""
 
 import os
 import signal
@@ -6,35 +6,37 @@ import threading
 from collections.abc import Iterable
 
 _handlers: dict[int, object] = {}
-"""Signal → how this process handles it, as long as no task says otherwise."""
+"""The worker's handler for each signal. A task may have replaced it since."""
 _masks = threading.local()
-"""What each thread that forks had blocked before."""
+"""The signal mask that each forking thread had before the fork."""
 
 
-def keep_for_this_process(signals: Iterable[int]) -> None:
-    """Leave the handlers that these signals have now out of processes that are forked.
+def reset_handlers_on_fork(signals: Iterable[int]) -> None:
+    """Keep forked processes from inheriting the current handlers of these signals.
 
-    With them, a helper that a task ends would not end, and could tell the worker to. A signal that
-    comes in the middle of a fork waits for its end.
+    With the worker's handlers, a helper that a task terminates would not exit, and could stop the
+    worker instead. Signals are blocked for the duration of a fork.
     """
     if not _handlers:
-        os.register_at_fork(before=_hold_signals, after_in_parent=_let_in, after_in_child=_forget)
+        os.register_at_fork(
+            before=_block_signals, after_in_parent=_restore_mask, after_in_child=_reset_handlers
+        )
     _handlers.update((number, signal.getsignal(number)) for number in signals)
 
 
-def _hold_signals() -> None:
+def _block_signals() -> None:
     _masks.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _handlers)
 
 
-def _let_in() -> None:
+def _restore_mask() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _masks.mask)
 
 
-def _forget() -> None:
-    signal.set_wakeup_fd(-1)  # Of the event loop: its other end is in the parent.
+def _reset_handlers() -> None:
+    signal.set_wakeup_fd(-1)  # The other end of the event loop's wake-up socket is in the parent.
     for number, handler in _handlers.items():
         if signal.getsignal(number) is handler:
             is_interrupt = number == signal.SIGINT
             signal.signal(number, signal.default_int_handler if is_interrupt else signal.SIG_DFL)
     _handlers.clear()
-    _let_in()
+    _restore_mask()

@@ -1,8 +1,8 @@
-"""Tasks that are to have a process of their own: CPU work, and code that may not come back.
+"""Runs tasks in child processes, for CPU-bound work and code that may hang.
 
-Child processes are started when they are needed and then kept, until they have run as many tasks
-as they may or take too much memory. At its time limit a run gets SIGTERM, which raises an exception
-in it, then SIGKILL. A child that dies by itself is a crash of the run, not a failure.
+Children start on demand and are reused until they reach their task or memory limit. At its time
+limit an attempt gets SIGTERM, which raises an exception in it, and later SIGKILL. If a child dies
+by itself, the attempt counts as a crash rather than a failure.
 """
 
 import asyncio
@@ -10,76 +10,72 @@ import logging
 import time
 from typing import Final
 
+from raftq.app.execution.outcomes import ChildStartupFailed, RequeueTask, RunCrashed
+from raftq.app.execution.run import Run
+from raftq.app.tasks.task import Invocation
 from raftq.worker.executors.child_process import ChildOptions, ChildProcess
-from raftq.worker.executors.thread_bridge import ThreadBridge
+from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.timed_run import GRACE_SECONDS
-from raftq.worker.runs.outcomes import GiveBack, NoChildWorks, RunCrashed
-from raftq.worker.runs.run import Run
-from raftq.worker.tasks.task import Invocation
 
 _log = logging.getLogger(__name__)
-_PAUSE_SECONDS: Final = 1.0
-_PAUSE_MAX_SECONDS: Final = 10.0
-"""Between two tries to start a child while none can work; it doubles from the one to the other."""
+_BACKOFF_SECONDS: Final = 1.0
+_BACKOFF_MAX_SECONDS: Final = 10.0
+"""The backoff after a child fails to start doubles from the first value to the second."""
 
 
 _LENT_MAX: Final = 32
-"""Children beyond their number that run while others wait; each takes the memory of a process."""
+"""The maximum number of extra children that run while others wait for tasks. Each costs memory."""
 
 
 class ProcessExecutor:
-    """Runs tasks in child processes. Use it in `async with`.
+    """Runs tasks in child processes. Use it as an async context manager.
 
     Args:
-        here: The way into the worker's loop.
-        size: The most children; further runs wait for one, and their time does not run meanwhile.
-        options: Of the children.
-        grace_seconds: How long a run may take to end after SIGTERM.
+        size: The size of the pool. Waiting for a child does not count against a time limit.
+        grace_seconds: How long an attempt may take to finish after SIGTERM.
     """
 
     def __init__(
         self,
-        here: ThreadBridge,
+        worker_loop: LoopBridge,
         size: int,
         options: ChildOptions,
         grace_seconds: float = GRACE_SECONDS,
     ) -> None:
-        self._here = here
+        self._worker_loop = worker_loop
         self._options = options
         self._grace_seconds = grace_seconds
         self._size = size
         self._slots = asyncio.Semaphore(size)
         self._waiting = 0
-        """Children whose runs wait for other tasks."""
+        """The number of children that are waiting for other tasks."""
         self._owed = 0
-        """Slots that were lent and are needed again: the next that become free are not."""
+        """The number of lent slots to reclaim. That many releases are skipped."""
         self._idle: list[ChildProcess] = []
-        self._ending: set[asyncio.Task[None]] = set()
+        self._stopping: set[asyncio.Task[None]] = set()
         self.started_total = 0
-        self._pause_seconds = 0.0
-        """Above 0 since a child could not start."""
+        self._backoff_seconds = 0.0
         self._next_try_at = 0.0
-        self._told = ""
-        """Why, as the log says."""
+        self._startup_error = ""
+        """The startup error that was logged last."""
 
     async def __aenter__(self) -> "ProcessExecutor":
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """End all children, which have nothing to do."""
         for child in self._idle:
             self._retire(child)
         self._idle.clear()
-        if self._ending:
-            await asyncio.wait(self._ending)
+        if self._stopping:
+            await asyncio.wait(self._stopping)
 
     async def run(self, run: Run, invocation: Invocation) -> bytes | None:
-        """Run a task; see `TimedRun.ended` for what it raises.
+        """Run a task. See `TimedRun.wait` for further exceptions.
 
         Raises:
             RunCrashed: The child died.
-            NoChildWorks: None can import the App.
-            GiveBack: No child can be started now.
+            ChildStartupFailed: No child can import the App.
+            RequeueTask: No child can be started at the moment.
         """
         await self._slots.acquire()
         try:
@@ -90,17 +86,19 @@ class ProcessExecutor:
     async def _run(self, run: Run, invocation: Invocation) -> bytes | None:
         child = await self._take()
         try:
-            return await child.run(run, invocation, self._here, self._grace_seconds, self._lend)
+            return await child.run(
+                run, invocation, self._worker_loop, self._grace_seconds, self._lend
+            )
         finally:
-            if not child.is_spent(self._options) and len(self._idle) < self._size:
+            if not child.needs_replacement(self._options) and len(self._idle) < self._size:
                 self._idle.append(child)
             else:
-                ending = self._retire(child)
-                if child.was_cut_short:  # No other attempt may run beside its programs.
-                    await asyncio.shield(ending)
+                stopping = self._retire(child)
+                if child.was_interrupted:  # No other attempt may start while its subprocesses run.
+                    await asyncio.shield(stopping)
 
     def _lend(self, is_waiting: bool) -> None:
-        """Let one more child run for as long as one waits."""
+        """Allow one extra child for as long as another one is waiting."""
         if is_waiting:
             self._waiting += 1
             if self._waiting <= _LENT_MAX:
@@ -119,14 +117,16 @@ class ProcessExecutor:
     async def _take(self) -> "ChildProcess":
         while self._idle:
             child = self._idle.pop()
-            if not child.is_over:
+            if not child.has_exited:
                 return child
             self._retire(child)
         left = self._next_try_at - time.monotonic()
-        if left > 0 and self._told:
-            raise NoChildWorks(self._told)
+        if left > 0 and self._startup_error:
+            raise ChildStartupFailed(self._startup_error)
         if left > 0:
-            raise GiveBack("child processes cannot be started just now", left, is_known=True)
+            raise RequeueTask(
+                "child processes cannot be started at the moment", left, is_known=True
+            )
         self.started_total += 1
         child = ChildProcess()
         try:
@@ -134,27 +134,31 @@ class ProcessExecutor:
         except asyncio.CancelledError:
             self._retire(child)
             raise
-        except (OSError, RuntimeError, MemoryError) as error:  # No more processes, threads, memory.
+        except (OSError, RuntimeError, MemoryError) as error:  # The system is out of resources.
             self._retire(child)
-            raise GiveBack(f"no child process can be started: {error}", self._put_off()) from None
+            raise RequeueTask(
+                f"no child process can be started: {error}", self._back_off()
+            ) from None
         except RunCrashed as error:
             self._retire(child)
-            if str(error) != self._told:  # The whole of it once, however many tasks meet it.
-                self._told = str(error)
-                _log.error("child_process_cannot_work", extra={"reason": self._told})
-            self._put_off()
-            raise NoChildWorks(self._told) from None
-        self._pause_seconds, self._told = 0.0, ""
+            if str(error) != self._startup_error:  # Log it once, however many tasks are affected.
+                self._startup_error = str(error)
+                _log.error("child_process_cannot_work", extra={"reason": self._startup_error})
+            self._back_off()
+            raise ChildStartupFailed(self._startup_error) from None
+        self._backoff_seconds, self._startup_error = 0.0, ""
         return child
 
-    def _put_off(self) -> float:
-        """Start no child for a while, longer each time, and return how long."""
-        self._pause_seconds = min(max(2 * self._pause_seconds, _PAUSE_SECONDS), _PAUSE_MAX_SECONDS)
-        self._next_try_at = time.monotonic() + self._pause_seconds
-        return self._pause_seconds
+    def _back_off(self) -> float:
+        """Suspend the starting of children with exponential backoff, and return the delay."""
+        self._backoff_seconds = min(
+            max(2 * self._backoff_seconds, _BACKOFF_SECONDS), _BACKOFF_MAX_SECONDS
+        )
+        self._next_try_at = time.monotonic() + self._backoff_seconds
+        return self._backoff_seconds
 
     def _retire(self, child: "ChildProcess") -> asyncio.Task[None]:
-        task = asyncio.create_task(child.end(self._grace_seconds))
-        self._ending.add(task)
-        task.add_done_callback(self._ending.discard)
+        task = asyncio.create_task(child.stop(self._grace_seconds))
+        self._stopping.add(task)
+        task.add_done_callback(self._stopping.discard)
         return task

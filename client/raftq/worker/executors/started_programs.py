@@ -1,58 +1,75 @@
-"""Programs that tasks have started, and how they end with the run.
+"""Finds and stops the subprocesses that tasks have started.
 
-They are asked first, by SIGTERM, and killed if they have not ended in time. Where the system has no
-/proc, only the process group of a child process is known.
+They get SIGTERM first, and SIGKILL if they do not exit in time. On systems without /proc, only the
+process group of a child process is known.
 """
 
 import asyncio
 import os
+import re
 import signal
 import sys
+import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import cache, wraps
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from weakref import WeakSet
 
 _PROC: Final = Path("/proc")
 _KILLED_SECONDS: Final = 1.0
-"""A killed program holds its files and ports until it has had a core once more."""
-_LOOK_SECONDS: Final = 0.02
-"""Between two looks whether programs have ended."""
+"""A killed process holds its files and ports until it is scheduled once more."""
+_POLL_SECONDS: Final = 0.02
+_SHARED_HELPER: Final = re.compile(rb"from [\w.]+\.(forkserver|resource_tracker) import main\b")
+"""Matches the command lines of the helpers of `multiprocessing` and of its forks, such as loky."""
 
 
 class Program(NamedTuple):
-    """A process that has not ended."""
+    """A live process."""
 
     pid: int
     group: int
     session: int
-    began: int
-    """Tells it from another that gets its pid later."""
+    start_ticks: int
+    """Distinguishes the process from a later one with the same pid."""
 
 
-def below_thread(thread_id: int, seconds: float) -> list[Program]:
-    """Return what a thread of this process has started, with all that was started by that.
+_requested_by: Final[dict[Program, int]] = {}
+"""The native id of the thread that started each live `multiprocessing` process."""
 
-    Args:
-        thread_id: As the system knows it.
-        seconds: How long ago at most; what came before belongs to other runs.
+
+def started_by_thread(thread_id: int, seconds: float) -> list[Program]:
+    """Return the subprocesses that a thread started in the last `seconds`, with their descendants.
+
+    `thread_id` is the native id. Older subprocesses belong to earlier attempts. The fork server and
+    the resource tracker are left out: they are children of the first thread that needs them, but
+    all threads share them.
     """
     if sys.platform != "linux":
         return []
     since = time.clock_gettime(time.CLOCK_BOOTTIME) - seconds
     first = int(since * os.sysconf("SC_CLK_TCK")) - 1
-    started = [_look_at(pid) for pid in _started_by(os.getpid(), thread_id)]
-    return below(each.pid for each in started if each is not None and each.began >= first)
+    children = _started_by(os.getpid(), thread_id)
+    started = [_inspect(pid) for pid in children if not _is_shared_helper(pid)]
+    started += [
+        each
+        for each, thread in _requested_by.copy().items()
+        if thread == thread_id and _inspect(each.pid) == each
+    ]
+    return with_descendants(
+        each.pid for each in started if each is not None and each.start_ticks >= first
+    )
 
 
-def below(pids: Iterable[int]) -> list[Program]:
-    """Return processes with all that they have started."""
+def with_descendants(pids: Iterable[int]) -> list[Program]:
     found: dict[int, Program] = {}
     left = list(pids)
     while left:
         pid = left.pop()
-        program = _look_at(pid)
+        program = _inspect(pid)
         if program is None or pid in found:
             continue
         found[pid] = program
@@ -62,38 +79,49 @@ def below(pids: Iterable[int]) -> list[Program]:
     return list(found.values())
 
 
-def where(belongs: Callable[[Program], bool]) -> list[Program]:
-    """Return those of all processes that belong to something, like a group."""
+def find_all(matches: Callable[[Program], bool]) -> list[Program]:
     try:
         pids = [int(name) for name in os.listdir(_PROC) if name.isdecimal()]
     except OSError:
         return []
-    programs = (_look_at(pid) for pid in pids)
-    return [each for each in programs if each is not None and belongs(each)]
+    programs = (_inspect(pid) for pid in pids)
+    return [each for each in programs if each is not None and matches(each)]
 
 
 def send(programs: Iterable[Program], number: int) -> None:
-    """Send a signal to those that have not ended."""
+    """Send a signal to those of the processes that are still alive."""
     for each in programs:
-        if _look_at(each.pid) == each:
+        if _inspect(each.pid) == each:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(each.pid, number)
 
 
 def send_group(group: int, number: int) -> bool:
-    """Send a signal to a process group; return whether there was one."""
+    """Send a signal to a process group, and return whether the group existed."""
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(group, number)
         return True
     return False
 
 
-def note_started(loop: asyncio.AbstractEventLoop, note: Callable[[int], None]) -> None:
-    """Have the pid of each program noted that is started on a loop, where it is started."""
+def track_subprocesses(
+    loop: asyncio.AbstractEventLoop, note: Callable[[int], None]
+) -> WeakSet[asyncio.SubprocessTransport]:
+    """Call `note` with the pid of each subprocess started on `loop`, in the starter's context.
+
+    The returned set collects their transports.
+    """
+    transports = WeakSet[asyncio.SubprocessTransport]()
 
     def noting(start: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         async def starting(*args: Any, **options: Any) -> Any:
-            started = await start(*args, **options)
+            launch = asyncio.ensure_future(start(*args, **options))
+            try:
+                started = await asyncio.shield(launch)
+            except asyncio.CancelledError:
+                await _kill_unclaimed(launch)
+                raise
+            transports.add(started[0])
             note(started[0].get_pid())
             return started
 
@@ -101,10 +129,58 @@ def note_started(loop: asyncio.AbstractEventLoop, note: Callable[[int], None]) -
 
     for name in ("subprocess_exec", "subprocess_shell"):
         setattr(loop, name, noting(getattr(loop, name)))
+    return transports
 
 
-async def ended(programs: Sequence[Program], grace_seconds: float) -> None:
-    """Wait until programs that were asked to end have ended; then kill what is left."""
+async def _kill_unclaimed(launch: "asyncio.Future[Any]") -> None:
+    """Kill a subprocess whose starter was cancelled. asyncio would spare its descendants."""
+    await asyncio.wait([launch])
+    if not launch.cancelled() and launch.exception() is None:
+        transport = launch.result()[0]
+        await wait_or_kill(with_descendants([transport.get_pid()]), 0)
+        await close_exited([transport], _KILLED_SECONDS)
+        transport.close()
+
+
+async def close_exited(transports: Iterable[asyncio.SubprocessTransport], seconds: float) -> None:
+    """Close the transports of subprocesses that have exited. Call this before closing their loop.
+
+    asyncio is notified of an exit later than /proc shows it, and leaks the transport if the loop
+    closes in between. Closing it before the notification would race with asyncio for the exit
+    status, so this waits up to `seconds`. Running subprocesses are skipped, as `close` kills them.
+    """
+    exited = [each for each in transports if _inspect(each.get_pid()) is None]
+    deadline = time.monotonic() + seconds
+    for each in exited:
+        while each.get_returncode() is None and time.monotonic() < deadline:
+            await asyncio.sleep(_POLL_SECONDS)
+        if each.get_returncode() is not None:
+            each.close()
+
+
+@cache
+def track_multiprocessing() -> None:
+    """Record which thread starts each `multiprocessing` process from now on.
+
+    With the `forkserver` start method, the default from Python 3.14 on, every such process is a
+    child of one server, so /proc does not show which thread it belongs to.
+    """
+    start = BaseProcess.start
+
+    @wraps(start)
+    def start_and_record(self: BaseProcess) -> None:
+        start(self)
+        for each in _requested_by.copy():
+            if _inspect(each.pid) != each:
+                _requested_by.pop(each, None)
+        if self.pid is not None and (program := _inspect(self.pid)) is not None:
+            _requested_by[program] = threading.get_native_id()
+
+    BaseProcess.start = start_and_record  # type: ignore[method-assign]  # There is no hook for this.
+
+
+async def wait_or_kill(programs: Sequence[Program], grace_seconds: float) -> None:
+    """Wait for processes that were asked to exit, and kill those that remain."""
     await _wait(programs, grace_seconds)
     send(programs, signal.SIGKILL)
     await _wait(programs, _KILLED_SECONDS)
@@ -112,8 +188,8 @@ async def ended(programs: Sequence[Program], grace_seconds: float) -> None:
 
 async def _wait(programs: Sequence[Program], seconds: float) -> None:
     deadline = time.monotonic() + seconds
-    while any(_look_at(each.pid) == each for each in programs) and time.monotonic() < deadline:
-        await asyncio.sleep(_LOOK_SECONDS)
+    while any(_inspect(each.pid) == each for each in programs) and time.monotonic() < deadline:
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 def _started_by(pid: int, thread_id: int) -> list[int]:
@@ -124,13 +200,20 @@ def _started_by(pid: int, thread_id: int) -> list[int]:
     return [int(each) for each in text.split()]
 
 
-def _look_at(pid: int) -> Program | None:
-    """Return a process, or None if it has ended; one that nobody has waited for has, too."""
+def _is_shared_helper(pid: int) -> bool:
+    try:
+        return _SHARED_HELPER.search((_PROC / str(pid) / "cmdline").read_bytes()) is not None
+    except OSError:
+        return False
+
+
+def _inspect(pid: int) -> Program | None:
+    """Return a process, or None if it has exited or is a zombie."""
     try:
         text = (_PROC / str(pid) / "stat").read_text(errors="replace")
     except OSError:
         return None
-    # Behind the name, which may hold anything: state, parent, group, session, …, begin.
+    # The name may contain anything. After it come state, parent, group, session, …, start time.
     state, _, group, session, *more = text.rpartition(")")[2].split()
     if state in "ZX":
         return None

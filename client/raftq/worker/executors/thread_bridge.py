@@ -1,7 +1,7 @@
-"""Calls from other threads into an event loop, many of them for one wake-up.
+"""Passes calls from other threads to an event loop, with one wake-up for many calls.
 
-Waking a loop costs a system call and a change of threads. Calls that come while the loop has not
-yet looked join those that it was woken for.
+Waking a loop costs a system call and a thread switch. Calls that arrive before the loop has woken
+up share the pending wake-up.
 """
 
 import asyncio
@@ -10,8 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 
-class ThreadBridge:
-    """The way into one loop. Calls are executed in the order in which they came."""
+class LoopBridge:
+    """Runs functions on one event loop, in the order of their arrival."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -19,51 +19,51 @@ class ThreadBridge:
         self._is_woken = False
 
     def call(self, *functions: Callable[[], None]) -> None:
-        """Have the loop call functions; safe on any thread. Nothing happens on a closed loop."""
+        """Schedule functions from any thread. They are dropped if the loop is closed."""
         self._calls.extend(functions)
         if not self._is_woken:
             self._is_woken = True
             try:
                 self.loop.call_soon_threadsafe(self._call_all)
             except RuntimeError:
-                self._calls.clear()  # The loop is closed: nobody is left to be told.
-            except BaseException:  # This thread's run was interrupted, like at its time limit.
+                self._calls.clear()  # The loop is closed.
+            except BaseException:  # This thread was interrupted, for example at a time limit.
                 with suppress(RuntimeError):
-                    self.loop.call_soon_threadsafe(self._call_all)  # Others rely on it.
+                    # Other threads rely on the wake-up.
+                    self.loop.call_soon_threadsafe(self._call_all)
                 raise
 
     def _call_all(self) -> None:
-        # Before the calls are taken: one that comes now either is taken or wakes the loop again.
+        # Reset the flag first, so that a concurrent call is either seen or wakes the loop again.
         self._is_woken = False
         calls = self._calls
         try:
             for _ in range(len(calls)):
                 calls.popleft()()
         except BaseException:
-            if calls:  # One that fails holds up no other.
+            if calls:  # A call that fails must not hold up the others.
                 self.loop.call_soon(self._call_all)
             raise
 
 
 class BatchedBridge:
-    """A crossing as it is used from another loop: what that loop sends in one turn crosses once.
+    """Collects one event-loop iteration's calls and passes them to another loop together.
 
-    Without it, the first call of many would wake the other thread, which would take the
-    interpreter's lock from the one that has more to say: thirty changes of threads for a hundred
-    tasks, and twice the time.
+    Otherwise the first call would wake the other thread, which would take the GIL from the thread
+    that has more to send. That caused 30 thread switches per 100 tasks and doubled the time.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, crossing: ThreadBridge) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, target: LoopBridge) -> None:
         self._loop = loop
-        self._crossing = crossing
+        self._target = target
         self._calls: list[Callable[[], None]] = []
 
     def call(self, function: Callable[[], None]) -> None:
-        """Have the other loop call a function; only on this side's own loop."""
+        """Schedule a function on the other loop. Call this only on the sending loop."""
         if not self._calls:
-            self._loop.call_soon(self._cross)
+            self._loop.call_soon(self._flush)
         self._calls.append(function)
 
-    def _cross(self) -> None:
+    def _flush(self) -> None:
         calls, self._calls = self._calls, []
-        self._crossing.call(*calls)
+        self._target.call(*calls)

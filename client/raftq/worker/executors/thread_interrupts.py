@@ -1,12 +1,12 @@
-"""End the code of a run from outside: what is raised in it, and how it gets into a thread.
+"""Stops a task's code from outside by raising an exception in its thread or coroutine.
 
-An exception that is raised in another thread is the only way to end Python code that does not look
-up. It works between two bytecodes. Code that waits in C, like `time.sleep`, meets it when it
-returns.
+An asynchronous exception is the only way to stop Python code that does not cooperate. It is raised
+between two bytecodes, so code that blocks in C, such as `time.sleep`, gets it only on return.
 
-Between two bytecodes of `logging`, a lock may have been taken that only the next one would give
-back: then the whole process would stand still. So the thread is looked at first. It is interrupted
-in the task's own code, and in calls of others that know how to end.
+That is dangerous in libraries such as `logging`, where one bytecode may have acquired a lock that
+only a later one releases; the whole process could deadlock. The thread's stack is therefore
+inspected first. It is interrupted only in code that is not known to take such locks, or in a wait
+that is known to clean up.
 """
 
 import asyncio
@@ -20,40 +20,38 @@ from collections.abc import Coroutine, Generator
 from types import FrameType, TracebackType
 from typing import Any, Final, TypeVar, cast
 
+from raftq.app.errors import TimeLimitExceeded
+from raftq.app.execution.perform import aperform, perform
+from raftq.app.tasks.batch import BatchCall
+from raftq.app.tasks.durable_steps import acall_step, call_step
 from raftq.client.thread_bridge import wait_for_lock
-from raftq.worker.errors import TimeLimitExceeded
-from raftq.worker.runs.perform import aperform, perform
+from raftq.client.transport.direct_connection import wait_until_readable
 
 R = TypeVar("R")
 
 
 class _NoException(type):
-    """Makes an exception that is a `TimeLimitExceeded` and a cancellation, but no `Exception`.
+    """Creates a class that is a `TimeLimitExceeded` and a cancellation, but not an `Exception`.
 
-    So code that goes on after any exception, as loops with retries do, does not go on after this.
+    A retry loop with `except Exception` therefore cannot swallow it.
     """
 
     def mro(cls) -> list[type]:
-        """Return where the class looks for what it is."""
         return [cls, TimeLimitExceeded, asyncio.CancelledError, BaseException, object]
 
 
 class LimitReached(TimeLimitExceeded, metaclass=_NoException):
-    """Raised in the code of a run at its time limit."""
+    """Raised in a task's code at its time limit."""
 
     __module__ = TimeLimitExceeded.__module__
     __qualname__ = TimeLimitExceeded.__qualname__
 
     def __str__(self) -> str:
-        return "the run has reached its time limit"
+        return "the attempt has reached its time limit"
 
 
 class Limited(Generator[Any, None, R]):
-    """Awaits a coroutine; the cancellation for its time limit is raised in it as `LimitReached`.
-
-    Args:
-        work: The coroutine.
-    """
+    """Wraps a coroutine, and converts the cancellation at its time limit into `LimitReached`."""
 
     def __init__(self, work: Coroutine[Any, None, R]) -> None:
         self.work: Final = work
@@ -67,23 +65,21 @@ class Limited(Generator[Any, None, R]):
         return self.work.send(None)
 
     def send(self, value: None, /) -> Any:
-        """Let the coroutine go on."""
         return self.work.send(value)
 
     def throw(self, kind: Any, value: Any = None, calls: TracebackType | None = None, /) -> Any:
-        """Raise an exception in the coroutine."""
         error = kind if value is None else value
         if self.is_at_limit and isinstance(error, asyncio.CancelledError):
             self.is_at_limit = False
             task = asyncio.current_task()
             if task is not None:
-                task.uncancel()  # What it awaits from here on is not being cancelled.
+                task.uncancel()  # Later awaits must not see a pending cancellation.
             error = LimitReached()
         return self.work.throw(error)
 
 
 def without_group(error: BaseException) -> BaseException:
-    """Return what a run was ended with: a `TaskGroup` makes a group of its time limit."""
+    """Unwrap a `LimitReached` from the exception group in which a `TaskGroup` has put it."""
     if not isinstance(error, BaseExceptionGroup):
         return error
     group = cast("BaseExceptionGroup[BaseException]", error)
@@ -91,12 +87,19 @@ def without_group(error: BaseException) -> BaseException:
     return group if limit is None or rest is not None else without_group(limit.exceptions[0])
 
 
-_LOOKS: Final = 20
-_LOOK_SECONDS: Final = 0.000_05
-"""Between two looks, the thread works on."""
-_RUNS: Final = (perform.__code__, aperform.__code__)
-"""The code that calls tasks."""
-_TAKE_LOCKS: Final = frozenset(
+_INSPECTIONS: Final = 20
+_INSPECT_SECONDS: Final = 0.000_05
+"""How long the thread runs between two inspections."""
+_TASK_CALLERS: Final = (
+    perform.__code__,
+    aperform.__code__,
+    call_step.__code__,
+    acall_step.__code__,
+    BatchCall.run.__code__,
+    BatchCall.complete.__code__,
+)
+"""The functions that call task code."""
+_LOCKING_PACKAGES: Final = frozenset(
     {
         "logging",
         "importlib",
@@ -105,71 +108,78 @@ _TAKE_LOCKS: Final = frozenset(
         "concurrent",
         "multiprocessing",
         "asyncio",
+        "raftq.app",
         "raftq.client",
+        "raftq.common",
         "raftq.protocol",
         "raftq.worker",
     }
 )
-"""Packages that are left alone, with whatever they call."""
-_CAN_END: Final = (
+"""A thread is not interrupted in these packages, nor in anything that they call."""
+_INTERRUPTIBLE_WAITS: Final = (
     wait_for_lock.__code__,
+    wait_until_readable.__code__,
     threading.Condition.wait.__code__,
     logging.StreamHandler[Any].emit.__code__,
     logging.StreamHandler[Any].flush.__code__,
 )
-"""Code of theirs that waits, and whose callers give back what they hold, whatever ends it."""
+"""Blocking functions in those packages whose callers release their locks on any exception."""
 _set_async_exception: Final = ctypes.pythonapi.PyThreadState_SetAsyncExc
 _set_async_exception.argtypes = [ctypes.c_ulong, ctypes.py_object]
 _set_async_exception.restype = ctypes.c_int
 
 
 def interrupt_run(thread_id: int, kind: type[BaseException]) -> bool:
-    """Raise an exception in the task that a thread runs, if it does no harm where it is now.
+    """Raise an exception in a thread's task if that is safe, and return whether it was.
 
-    Returns:
-        Whether it is on its way. If not, ask again a little later.
+    If it was not, the caller should retry shortly.
     """
     interval = sys.getswitchinterval()
-    for _ in range(_LOOKS):
+    for _ in range(_INSPECTIONS):
         frame = _frame_of(thread_id)
         if frame is None:
             return False
-        place = frame.f_lasti
-        # The other thread may go on at any call in here, but not between the last two comparisons
-        # and the call behind them.
-        if _is_harmless(frame) and _frame_of(thread_id) is frame and frame.f_lasti == place:
+        offset = frame.f_lasti
+        # The other thread may resume at any call in here, but not between the last two comparisons
+        # and the call that follows them.
+        if (
+            _is_safe_to_interrupt(frame)
+            and _frame_of(thread_id) is frame
+            and frame.f_lasti == offset
+        ):
             _set_async_exception(thread_id, kind)
             return True
-        # A thread that logs is mostly found waiting for its file. To see it anywhere else, take the
-        # interpreter's lock from it, and not when it lets go by itself.
-        sys.setswitchinterval(_LOOK_SECONDS / 5)
+        # A thread that logs is mostly found waiting for its file. A short switch interval takes the
+        # GIL from it at other places too.
+        sys.setswitchinterval(_INSPECT_SECONDS / 5)
         try:
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_INSPECT_SECONDS)
         finally:
             sys.setswitchinterval(interval)
     return False
 
 
-def _is_harmless(frame: FrameType) -> bool:
-    """Tell whether a thread can be interrupted at its innermost frame."""
-    can_end = frame.f_code in _CAN_END
+def _is_safe_to_interrupt(frame: FrameType) -> bool:
+    """Return whether a thread can safely be interrupted at its innermost frame."""
+    is_interruptible = frame.f_code in _INTERRUPTIBLE_WAITS
     at: FrameType | None = frame
-    while at is not None and at.f_code not in _RUNS:
+    while at is not None and at.f_code not in _TASK_CALLERS:
         names = str(at.f_globals.get("__name__")).split(".")
-        if not can_end and not _TAKE_LOCKS.isdisjoint((names[0], ".".join(names[:2]))):
+        if not is_interruptible and not _LOCKING_PACKAGES.isdisjoint(
+            (names[0], ".".join(names[:2]))
+        ):
             return False
         at = at.f_back
     return at is not None and at is not frame
 
 
 def clear_in_thread(thread_id: int) -> None:
-    """Take back an exception that the thread has not raised yet."""
-    # The null object means: none. `None` would be an exception of that type.
+    """Withdraw an asynchronous exception that the thread has not raised yet."""
+    # NULL clears the exception, whereas `None` would be raised as one.
     _set_async_exception(thread_id, ctypes.py_object())
 
 
-def where_is(thread_id: int) -> str:
-    """Return what a thread executes now, as a traceback."""
+def thread_traceback(thread_id: int) -> str:
     frame = _frame_of(thread_id)
     if frame is None:
         return ""

@@ -1,7 +1,7 @@
-"""Tasks that are `def`, in threads.
+"""Runs `def` tasks in threads.
 
-A thread cannot be killed. At its time limit an exception is raised in it, which ends Python code;
-code that hangs in C goes on, and only the end of the process will stop it.
+A thread cannot be killed. At the time limit an exception is raised in it, which stops Python code.
+Code that hangs in C continues until the process exits.
 """
 
 import logging
@@ -14,13 +14,17 @@ from enum import Enum, auto
 from queue import SimpleQueue
 from typing import Final
 
+from raftq.app.execution.outcomes import RequeueTask, StillRunning
+from raftq.app.execution.perform import perform
+from raftq.app.execution.run import Run
+from raftq.app.tasks.task import Invocation
 from raftq.worker.executors import started_programs
-from raftq.worker.executors.thread_bridge import ThreadBridge
+from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.thread_interrupts import (
     LimitReached,
     clear_in_thread,
     interrupt_run,
-    where_is,
+    thread_traceback,
 )
 from raftq.worker.executors.timed_run import (
     GRACE_SECONDS,
@@ -30,82 +34,84 @@ from raftq.worker.executors.timed_run import (
     limit_seconds,
     make_context,
 )
-from raftq.worker.runs.outcomes import GiveBack, StillRunning
-from raftq.worker.runs.perform import perform
-from raftq.worker.runs.run import Run
-from raftq.worker.tasks.task import Invocation
 
 _log = logging.getLogger(__name__)
-_PAUSE_SECONDS: Final = 2.0
-"""How long a task is put off for which there is no thread."""
+_REQUEUE_DELAY_SECONDS: Final = 2.0
+"""The requeue delay of a task for which no thread can be started."""
 
 
 class ThreadExecutor:
-    """Runs tasks in threads, which are started when they are needed and then kept.
+    """Runs tasks in a pool of threads that start on demand.
 
     Args:
-        here: The way into the worker's loop.
-        size: The most threads; further runs wait for one, and their time does not run meanwhile.
-        grace_seconds: How long code may take to end when it was interrupted.
+        size: The size of the pool. Waiting for a thread does not count against a time limit.
+        grace_seconds: How long interrupted code may take to finish.
     """
 
-    def __init__(self, here: ThreadBridge, size: int, grace_seconds: float = GRACE_SECONDS) -> None:
-        self._here = here
+    def __init__(
+        self, worker_loop: LoopBridge, size: int, grace_seconds: float = GRACE_SECONDS
+    ) -> None:
+        self._worker_loop = worker_loop
         self._size = size
         self._grace_seconds = grace_seconds
         self._runs: SimpleQueue[_ThreadRun | None] = SimpleQueue()
-        self._open = 0
-        """Runs that have not ended: no fewer than there are busy threads."""
+        self._unfinished = 0
+        """The number of unfinished attempts, which is at least the number of busy threads."""
         self._threads: list[threading.Thread] = []
+        started_programs.track_multiprocessing()
 
     async def run(self, run: Run, invocation: Invocation) -> bytes | None:
-        """Run a task; see `TimedRun.ended` for what it raises.
+        """Run a task. See `TimedRun.wait` for further exceptions.
 
         Raises:
-            GiveBack: There is no thread, and none can be started now.
+            RequeueTask: The pool is empty and no thread can be started.
         """
-        self._open += 1
+        self._unfinished += 1
         try:
-            if len(self._threads) < min(self._open, self._size):
+            if len(self._threads) < min(self._unfinished, self._size):
                 self._start_thread()
-            started = _ThreadRun(self._here, run, invocation, self._grace_seconds, self._lend)
+            started = _ThreadRun(
+                self._worker_loop, run, invocation, self._grace_seconds, self._lend
+            )
             self._runs.put(started)
             try:
-                return await started.watch.ended()
+                return await started.timed.wait()
             finally:
                 if started.programs:
-                    await started_programs.ended(started.programs, self._grace_seconds)
+                    await started_programs.wait_or_kill(started.programs, self._grace_seconds)
         except StillRunning:
-            self._open += 1  # Its thread is busy for as long as the process lives.
+            self._unfinished += 1  # Its thread stays busy until the process exits.
             raise
         finally:
-            self._open -= 1
+            self._unfinished -= 1
 
     def _lend(self, is_waiting: bool) -> None:
-        """Have one more thread for as long as one waits."""
+        """Allow one extra thread for as long as another one is waiting."""
         self._size += 1 if is_waiting else -1
-        if is_waiting and len(self._threads) < min(self._open, self._size):
-            with suppress(GiveBack):
+        if is_waiting and len(self._threads) < min(self._unfinished, self._size):
+            with suppress(RequeueTask):
                 self._start_thread()
         elif len(self._threads) > self._size:
             self._threads.pop()
-            self._runs.put(None)  # Ends whichever has nothing else to do first.
+            self._runs.put(None)  # The first thread that becomes idle exits.
 
     def _start_thread(self) -> None:
         name = f"raftq-task-{len(self._threads) + 1}"
-        # Daemons: a thread that cannot be stopped must not keep the process alive.
+        # A thread that cannot be stopped must not keep the process alive, so it is a daemon.
         thread = threading.Thread(target=self._work, name=name, daemon=True)
         try:
             thread.start()
         except (RuntimeError, MemoryError) as error:
             _log.warning("thread_not_started", extra={"error": str(error)})
             if not self._threads:
-                raise GiveBack(f"no thread can be started: {error}", _PAUSE_SECONDS) from None
-            return  # The run waits for one of the others.
+                raise RequeueTask(
+                    f"no thread can be started: {error}", _REQUEUE_DELAY_SECONDS
+                ) from None
+            return  # The attempt waits for an existing thread.
         self._threads.append(thread)
 
     def close(self) -> None:
-        """End the threads that have nothing to do; those that have end after it."""
+        """Let each thread exit as soon as it is idle."""
         for _ in self._threads:
             self._runs.put(None)
 
@@ -113,104 +119,108 @@ class ThreadExecutor:
         native_id = threading.get_native_id()
         while (run := self._runs.get()) is not None:
             run.execute(native_id)
-            del run  # Its arguments may be large, and the next may be long in coming.
+            del run  # Its arguments may be large, and the thread may be idle for long.
 
 
 class _ThreadRun:
-    """One run, and the thread that executes it."""
-
     def __init__(
         self,
-        here: ThreadBridge,
+        worker_loop: LoopBridge,
         run: Run,
         invocation: Invocation,
         grace_seconds: float,
         lend: Callable[[bool], None],
     ) -> None:
         limit = limit_seconds(invocation)
-        self.watch = TimedRun(here, run, limit, grace_seconds, self._interrupt, self._insist, lend)
-        self._context = make_context(run, invocation, self.watch)
+        self.timed = TimedRun(
+            worker_loop, run, limit, grace_seconds, self._interrupt, self._force_stop, lend
+        )
+        self._context = make_context(run, invocation, self.timed)
         self._run = run
         self._invocation = invocation
         self._lock = threading.Lock()
-        self._state = _State.WAITING
+        self._state = _ThreadState.WAITING
         self._thread_id = 0
         self._native_id = 0
-        self._began_at = 0.0
+        self._started_at = 0.0
         self._was_interrupted = False
         self.programs: list[started_programs.Program] = []
-        """What the run had started when it was interrupted."""
-        self._may_insist = False
-        """Whether its code was only told of its time limit, and can be interrupted harder."""
+        """The subprocesses that the attempt had started when it was interrupted."""
+        self._can_escalate = False
+        """Whether the attempt has only received `LimitReached` so far, and can still get
+        `Interrupted`."""
 
     def execute(self, native_id: int) -> None:
-        """Run the task on this thread and tell the worker."""
         result: bytes | None = None
         error: BaseException | None = None
         try:
             with self._lock:
                 if self._was_interrupted:
-                    return  # The worker does not wait for it any more.
-                self._state, self._thread_id = _State.RUNNING, threading.get_ident()
-                self._native_id, self._began_at = native_id, time.monotonic()
-            self.watch.begin()
+                    return  # The worker no longer waits for it.
+                self._state, self._thread_id = _ThreadState.RUNNING, threading.get_ident()
+                self._native_id, self._started_at = native_id, time.monotonic()
+            self.timed.start_clock()
             try:
                 self._run.check_lease()
                 result = perform(self._invocation, self._context)
-            except GiveBack as late:
+            except RequeueTask as late:
                 error = late
             except BaseException as problem:
-                error = failed(problem, self._invocation.task.retrying)
-            self._leave()
-        except (Interrupted, LimitReached) as late:  # When the task had ended, on the way out.
+                error = failed(problem, self._invocation.task.retrying, self._invocation.secrets)
+            self._disable_interrupts()
+        # The interrupt arrived just after the task had finished.
+        except (Interrupted, LimitReached) as late:
             error = late
-            self._leave()
-        self.watch.finish(result, error)
+            self._disable_interrupts()
+        self.timed.finish(result, error)
 
-    def _leave(self) -> None:
-        """From here on no interrupt can come; one that is on its way is taken back."""
+    def _disable_interrupts(self) -> None:
+        """Prevent further interrupts, and withdraw one that is pending."""
         with self._lock:
-            self._state = _State.OVER
+            self._state = _ThreadState.FINISHED
             if self._was_interrupted:
                 clear_in_thread(self._thread_id)
 
     def _interrupt(self) -> bool:
         with self._lock:
-            if self._state is _State.RUNNING and not self._was_interrupted:
-                kind = self.watch.interruption
+            if self._state is _ThreadState.RUNNING and not self._was_interrupted:
+                kind = self.timed.interruption
                 self._was_interrupted = interrupt_run(self._thread_id, kind)
                 if self._was_interrupted:
-                    self._may_insist = kind is not Interrupted
-                    # Not before: the run would go on, and take its program's end for an answer.
+                    self._can_escalate = kind is not Interrupted
+                    # Subprocesses are signalled second, or the task would treat their exit as a
+                    # result.
                     self._signal_programs(signal.SIGTERM)
                 return self._was_interrupted
             self._was_interrupted = True
-        if self._state is _State.WAITING:
-            self.watch.end(None, Interrupted())
+        if self._state is _ThreadState.WAITING:
+            self.timed.end(None, Interrupted())
         return True
 
-    def _insist(self) -> str | None:
+    def _force_stop(self) -> str | None:
         with self._lock:
-            if self._state is not _State.RUNNING:
+            if self._state is not _ThreadState.RUNNING:
                 return None
             if self._was_interrupted and self._signal_programs(signal.SIGKILL):
-                return None  # It may only have waited for them.
-            if self._may_insist:
-                self._may_insist = False
+                return None  # The thread may only have been waiting for them.
+            if self._can_escalate:
+                self._can_escalate = False
                 if interrupt_run(self._thread_id, Interrupted):
                     return None
-            return where_is(self._thread_id)
+            return thread_traceback(self._thread_id)
 
     def _signal_programs(self, number: int) -> bool:
-        """Signal what the run has started; return whether there is anything."""
-        found = started_programs.below_thread(self._native_id, time.monotonic() - self._began_at)
-        found += started_programs.below(self.watch.started)
+        """Signal the attempt's subprocesses, and return whether there were any."""
+        found = started_programs.started_by_thread(
+            self._native_id, time.monotonic() - self._started_at
+        )
+        found += started_programs.with_descendants(self.timed.started)
         started_programs.send(found, number)
         self.programs += found
         return bool(found)
 
 
-class _State(Enum):
+class _ThreadState(Enum):
     WAITING = auto()
     RUNNING = auto()
-    OVER = auto()
+    FINISHED = auto()

@@ -1,1 +1,1 @@
-"""The worker loop: leases tasks, runs them, prolongs their leases and records the outcomes."""
+"""The worker loop, which leases tasks, runs them, extends their leases and records outcomes."""

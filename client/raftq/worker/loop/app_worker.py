@@ -1,69 +1,74 @@
-"""An App's tasks on a worker loop: which executor runs what, and what becomes of strangers."""
+"""Runs an App's tasks on a `Worker`: decodes each payload and passes it to the right executor."""
 
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, NoReturn
+from uuid import UUID
 
-from raftq.client.async_client import AsyncClient
-from raftq.client.consuming.foreign import FRAMEWORKS, PassedOn
-from raftq.protocol.commands import FailItem
-from raftq.protocol.errors import Conflict, UnavailableError
-from raftq.protocol.options import WorkerDescription
-from raftq.protocol.topics import is_copy
-from raftq.worker.apps.app import App
-from raftq.worker.apps.backoff import pause_ms
-from raftq.worker.apps.topics import for_listener
-from raftq.worker.errors import (
+from raftq.app.application.app import App
+from raftq.app.application.backoff import pause_ms
+from raftq.app.errors import (
     InvalidArguments,
     RunFailed,
     TimeLimitExceeded,
     UnknownTaskName,
     UnreadablePayload,
 )
+from raftq.app.execution.outcomes import ChildStartupFailed, LeaseEnded, RequeueTask, RunStopped
+from raftq.app.execution.parent_results import with_results
+from raftq.app.execution.run import Run, default_retry_delay
+from raftq.app.hooks import Failure, Hook
+from raftq.app.hooks.lifespan import open_in_worker
+from raftq.app.serialization import envelope
+from raftq.app.serialization.serializer import Serializer
+from raftq.app.tasks.batch import BatchTask
+from raftq.app.tasks.patterns import for_listener
+from raftq.app.tasks.task import Invocation
+from raftq.client.async_client import AsyncClient
+from raftq.client.consuming.foreign import FRAMEWORKS, PassedOn
+from raftq.protocol import limits
+from raftq.protocol.commands import FailItem
+from raftq.protocol.errors import Conflict, RaftqError, UnavailableError
+from raftq.protocol.options import WorkerDescription
+from raftq.protocol.requeue_reason import to_progress
+from raftq.protocol.topics import is_copy
 from raftq.worker.executors.child_process import ChildOptions
 from raftq.worker.executors.event_loop import LoopExecutor
 from raftq.worker.executors.processes import ProcessExecutor
-from raftq.worker.executors.thread_bridge import ThreadBridge
+from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.threads import ThreadExecutor
-from raftq.worker.executors.timed_run import failed, is_of_time_limit
-from raftq.worker.hooks.lifespan import open_in_worker
-from raftq.worker.loop.failure_hooks import FailureHooks
-from raftq.worker.loop.settings import QueuePlan, Settings
-from raftq.worker.loop.unreadable_tasks import UnreadableTasks
+from raftq.worker.executors.timed_run import failed, is_time_limit_failure
+from raftq.worker.loop.batch_runner import run_item
+from raftq.worker.loop.queue_discovery import OpenQueueApp, QueueDiscovery
+from raftq.worker.loop.settings import QueuePlan, WorkerSettings
 from raftq.worker.loop.worker import Worker
-from raftq.worker.runs.outcomes import GiveBack, LeaseOver, NoChildWorks
-from raftq.worker.runs.parent_results import with_results
-from raftq.worker.runs.run import Run, cluster_decides
-from raftq.worker.serialising import envelope
-from raftq.worker.serialising.secrets import without_secrets
-from raftq.worker.tasks.task import Invocation
 
 _log = logging.getLogger(__name__)
-_UNREADABLE: Final = (UnknownTaskName, UnreadablePayload, InvalidArguments, NoChildWorks)
-"""What a worker of another version may be able to read."""
+
+_UNREADABLE: Final = (UnknownTaskName, UnreadablePayload, InvalidArguments, ChildStartupFailed)
+"""Errors that a worker with another version of the code may not have."""
+UNREADABLE_DELAY_SECONDS: Final = 10.0
+"""The delay of an unreadable task. During a deployment, a newer worker is usually up by then."""
+_UNREADABLE_TRACKED_MAX: Final = 100_000
+"""How many unreadable tasks are tracked. The timeout of an evicted one restarts."""
+_HOOKS_CLOSE_SECONDS: Final = 5.0
 
 
 class AppWorker:
-    """One worker process's share of the work. Make and use it on a running loop.
+    """The worker and executors of one process. Create it on a running loop; the caller closes
+    `client`."""
 
-    Args:
-        app: Whose tasks.
-        client: Of the App's cluster; the caller closes it.
-        settings: Of the process.
-        plan: What is leased from.
-
-    Raises:
-        InvalidRequest: The settings cannot work.
-    """
-
-    def __init__(self, app: App, client: AsyncClient, settings: Settings, plan: QueuePlan) -> None:
+    def __init__(
+        self, app: App, client: AsyncClient, settings: WorkerSettings, plan: QueuePlan
+    ) -> None:
         self._app = app
         self._client = client
         self._logs_runs = settings.log_runs
-        here = ThreadBridge(asyncio.get_running_loop())
+        worker_loop = LoopBridge(asyncio.get_running_loop())
         options = ChildOptions(
             settings.target,
             settings.tasks_max,
@@ -71,10 +76,10 @@ class AppWorker:
             settings.log_level,
             settings.log_style,
         )
-        self._loops = LoopExecutor(here, close=app.aclose)
-        self._threads = ThreadExecutor(here, settings.threads_max)
-        self._processes = ProcessExecutor(here, settings.children_max, options)
-        self._unread = UnreadableTasks(
+        self._loops = LoopExecutor(worker_loop, close=app.aclose)
+        self._threads = ThreadExecutor(worker_loop, settings.threads_max)
+        self._processes = ProcessExecutor(worker_loop, settings.children_max, options)
+        self._unreadable = UnreadableTasks(
             client, app.serializer, settings.lease_seconds, settings.unread_seconds
         )
         self._executors = {
@@ -86,7 +91,7 @@ class AppWorker:
         self._failures = FailureHooks(app.hooks)
         self.worker: Final = Worker(
             client,
-            plan.queues,
+            plan.queues[: limits.QUEUES_PER_LEASE_MAX] if plan.is_open else plan.queues,
             self._run,
             concurrency=settings.concurrency,
             queue_limits=plan.queue_limits,
@@ -95,68 +100,97 @@ class AppWorker:
             drain_timeout=settings.drain_seconds,
             on_failed=self._on_failed,
             about=WorkerDescription(app=settings.target.partition(",")[0], app_version=app.version),
+            uses_keeper=True,
+            takes_steps=True,
+            batches=plan.batches,
+            spread=app.spread,
+        )
+        self._discovery = (
+            QueueDiscovery(app, client, plan.queues, self.worker.follow)
+            if plan.is_open and isinstance(app, OpenQueueApp)
+            else None
         )
 
-    async def run(self, on_begun: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Run tasks until the worker is stopped; see `Worker.run`.
+    async def run(self, on_started: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Run tasks until the worker stops.
 
-        Args:
-            on_begun: Awaited when the App's hooks have opened what tasks need, before the first
-                lease.
+        `on_started` is awaited after the App's lifespan hooks have started, before the first lease.
         """
-        life = open_in_worker(self._app.hooks, self._loops.loop)
-        async with self._loops, self._processes, life:
-            if on_begun is not None:
-                await on_begun()
+        lifespan = open_in_worker(self._app.hooks, self._loops.loop)
+        async with self._loops, self._processes, lifespan:
+            if on_started is not None:
+                await on_started()
+            discovering = asyncio.create_task(self._discovery.run()) if self._discovery else None
             try:
                 await self.worker.run()
             finally:
+                if discovering is not None:
+                    discovering.cancel()
+                    await asyncio.wait([discovering])
                 self._threads.close()
                 await self._failures.close()
                 await asyncio.to_thread(self._app.close)
 
     def _on_failed(self, run: Run, item: FailItem, is_dead: bool) -> None:
         if is_dead:
-            _log.warning("task_dead", extra={**run.facts, "error": item.error.partition("\n")[0]})
-        self._failures.tell(run, item, is_dead)
+            _log.warning(
+                "task_dead", extra={**run.log_fields, "error": item.error.partition("\n")[0]}
+            )
+        self._failures.notify(run, item, is_dead)
 
     async def _run(self, run: Run) -> bytes | None:
-        """Run one task where it is to run."""
         run.pause_ms = self._app.pause_ms
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             packed = envelope.unpack(run.payload)
             run.name = packed.name
             if packed.extras.serializer in FRAMEWORKS:
                 delay = self._passed_on.delay_seconds(run.task_id)
-                raise GiveBack("it is for another framework's worker", delay, is_known=True)
-            invocation = await self._read(run, packed)
+                raise RequeueTask(
+                    "the task is for another framework's worker", delay, is_known=True
+                )
+            invocation = await self._decode(run, packed)
+            run.secrets, run.keeps_log = invocation.secrets, invocation.task.keeps_logs
             if invocation.has_backoff:
-                run.pause_ms = cluster_decides
+                run.pause_ms = default_retry_delay
             elif (own := invocation.task.policy.fixed) is not None and own.backoff is not None:
-                run.pause_ms = partial(pause_ms, own.backoff)  # Called by name: nobody told it.
+                # A task that was enqueued by name does not carry its declared backoff.
+                run.pause_ms = partial(pause_ms, own.backoff)
+            execute = self._executors[invocation.task.execution]
             try:
-                result = await self._executors[invocation.task.execution](run, invocation)
+                if isinstance(invocation.task, BatchTask):
+                    result = await run_item(run, invocation, execute)
+                else:
+                    if run.group is not None:  # The batch must not wait for this task.
+                        run.group.arrive(run.token)
+                    result = await execute(run, invocation)
             except RunFailed as error:
-                _judge(error, run, invocation, packed.extras)
+                _apply_retry_rules(error, run, invocation, packed.extras)
+                raise
+            except RunStopped as stop:
+                if self._logs_runs and stop.suspension is not None:
+                    _log.info(
+                        "run_suspended", extra={**run.log_fields, "step": stop.suspension.name}
+                    )
                 raise
         except _UNREADABLE as error:
-            raise await self._unread.outcome(run, error) from None
+            raise await self._unreadable.outcome(run, error) from None
         if self._logs_runs:
             _log.info(
-                "run_done", extra={**run.facts, "seconds": round(time.monotonic() - began, 3)}
+                "run_done",
+                extra={**run.log_fields, "seconds": round(time.monotonic() - started_at, 3)},
             )
         if invocation.is_check:
-            await self._decide(run, invocation, result)
+            await self._resolve_prepared(run, invocation, result)
         return result
 
-    async def _read(self, run: Run, packed: envelope.Envelope) -> Invocation:
-        """Return what a run is of, with the results that it takes.
+    async def _decode(self, run: Run, packed: envelope.Envelope) -> Invocation:
+        """Decode a task's call, including the parent results that it takes as an argument.
 
         Raises:
-            UnknownTaskName, UnreadablePayload, InvalidArguments: This worker cannot read it.
-            GiveBack: The cluster is away, and has what it takes.
-            RunFailed: It can never run.
+            UnknownTaskName, UnreadablePayload, InvalidArguments: This worker cannot decode it.
+            RequeueTask: The cluster is unavailable, and decoding needs data from it.
+            RunFailed: The task can never run.
         """
         takes_results = packed.extras.takes is not None
         try:
@@ -164,30 +198,33 @@ class AppWorker:
                 packed = await for_listener(self._client, run.task_id, packed)
                 run.name, run.payload = packed.name, envelope.packed(packed)
             if takes_results:
-                serializer = self._app.meant(packed).serializer
+                serializer = self._app.resolve_task(packed).serializer
                 packed = await with_results(self._client, run.task_id, packed, serializer)
-                run.payload = envelope.packed(packed)  # A child process reads it again.
+                run.payload = envelope.packed(packed)  # A child process decodes it again.
             return self._app.read_packed(packed, run.queue)
         except UnavailableError as error:
-            raise GiveBack(
-                f"its name or the results of its parents cannot be read: {error}"
+            raise RequeueTask(
+                f"could not fetch the task's name or its parents' results: {error}"
             ) from None
         except _UNREADABLE as error:
             if takes_results and isinstance(error, InvalidArguments) and error.argument:
-                raise failed(error) from None  # A result that its step does not take.
-            if packed.extras.is_json and isinstance(error, InvalidArguments):
-                # No App has checked them before, and who waits for the result is to hear it now.
+                raise failed(error) from None  # The step does not accept its parent's result.
+            is_unchecked = packed.extras.is_json or packed.extras.edited
+            if is_unchecked and isinstance(error, InvalidArguments):
+                # No App has validated these arguments, and the producer should get the error now.
                 raise RunFailed(failed(error).text, is_final=True) from None
             raise
         except Exception as error:
             raise failed(error) from None
 
-    async def _decide(self, run: Run, invocation: Invocation, result: bytes | None) -> NoReturn:
-        """Confirm or cancel a prepared task, as its check said; that ends the lease.
+    async def _resolve_prepared(
+        self, run: Run, invocation: Invocation, result: bytes | None
+    ) -> NoReturn:
+        """Confirm or cancel a prepared task according to its check's result, which ends the lease.
 
         Raises:
-            LeaseOver: It is decided.
-            RunFailed: It is not, so that the check will be made again.
+            LeaseEnded: The task was confirmed or cancelled.
+            RunFailed: The request failed, so the check will be retried.
         """
         try:
             if invocation.task.decode_result(result):
@@ -195,29 +232,100 @@ class AppWorker:
             else:
                 await self._client.cancel(run.task_id)
         except Conflict as error:
-            _log.info("decided_meanwhile", extra={**run.facts, "error": str(error)})
+            _log.info("decided_meanwhile", extra={**run.log_fields, "error": str(error)})
         except Exception as error:
             raise failed(error) from None
-        raise LeaseOver
+        raise LeaseEnded
 
 
-def _judge(error: RunFailed, run: Run, invocation: Invocation, extras: envelope.Extras) -> None:
-    """Make a failure final if its task says so, and take secrets out of its text."""
+def _apply_retry_rules(
+    error: RunFailed, run: Run, invocation: Invocation, extras: envelope.Extras
+) -> None:
+    """Make a failure final if the task's retry rules or attempt limit require it."""
     task = invocation.task
-    if is_of_time_limit(error) and task.retrying.is_final(TimeLimitExceeded()):
+    if is_time_limit_failure(error) and task.retrying.is_final(TimeLimitExceeded()):
         error.is_final = True
-    if extras.is_json and not is_copy(run.task_id) and 0 < task.attempts_max <= run.attempt:
+    # Crashes do not count against the attempt limit, and each durable step has its own attempts.
+    failures = 1 if run.has_new_steps else run.attempt - run.crashes
+    if extras.is_json and not is_copy(run.task_id) and 0 < task.attempts_max <= failures:
         error.is_final = True
-    error.text = without_secrets(error.text, _secrets(invocation, extras))
 
 
-def _secrets(invocation: Invocation, extras: envelope.Extras) -> list[object]:
-    """Return the arguments that the function or the producer marked as secret."""
-    args, kwargs = invocation.args, invocation.kwargs
-    # A check gets the arguments of its task, whatever its own parameters are.
-    places = set(
-        [] if invocation.is_check else invocation.task.arguments.secret_places(args, kwargs)
-    )
-    if extras.takes is None:  # Else results have moved the positions.
-        places.update(extras.secret)
-    return [value for place, value in (*enumerate(args), *kwargs.items()) if place in places]
+class UnreadableTasks:
+    """Handles tasks that this worker cannot decode, but that a newer worker may understand.
+
+    Such a task is requeued without using up an attempt. It is dead once `timeout_seconds` have
+    passed since this worker first saw it.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        serializer: Serializer,
+        lease_seconds: float,
+        timeout_seconds: float,
+    ) -> None:
+        self._client = client
+        self._serializer = serializer
+        self._lease_seconds = lease_seconds
+        self._timeout_seconds = timeout_seconds
+        self._first_seen_at: dict[bytes, float] = {}
+
+    async def outcome(self, run: Run, error: Exception) -> RequeueTask | RunFailed:
+        """Return the exception that ends the attempt. The first time, also record why for `raftq
+        why`."""
+        now = time.monotonic()
+        is_known = run.task_id in self._first_seen_at
+        if now - self._first_seen_at.setdefault(run.task_id, now) >= self._timeout_seconds:
+            del self._first_seen_at[run.task_id]
+            return RunFailed(failed(error).text, is_final=True)
+        if not is_known:
+            if len(self._first_seen_at) > _UNREADABLE_TRACKED_MAX:
+                del self._first_seen_at[next(iter(self._first_seen_at))]
+            await self._record_reason(run, str(error))
+        return RequeueTask(str(error), UNREADABLE_DELAY_SECONDS, is_known)
+
+    async def _record_reason(self, run: Run, reason: str) -> None:
+        try:
+            progress = self._serializer.encode(to_progress(reason))
+            await self._client.extend(run.token, self._lease_seconds, progress=progress)
+        except (RaftqError, TypeError, ValueError) as error:
+            fields = {**run.log_fields, "error": str(error)}
+            _log.info("reason_not_told", extra=fields)
+
+
+class FailureHooks:
+    """Calls the `failed` hooks in order on a separate thread, because they may block on a
+    network."""
+
+    def __init__(self, hooks: Sequence[Hook]) -> None:
+        self._hooks = [hook for hook in hooks if type(hook).failed is not Hook.failed]
+        self._thread = ThreadPoolExecutor(1, "raftq-hooks")
+
+    def notify(self, run: Run, item: FailItem, is_last: bool) -> None:
+        if not self._hooks:
+            return
+        failure = Failure(
+            UUID(bytes=run.task_id),
+            run.name or "",
+            run.queue,
+            run.attempt,
+            item.error,
+            item.is_crash,
+            is_last,
+        )
+        self._thread.submit(self._call_hooks, failure)
+
+    async def close(self) -> None:
+        closing = asyncio.create_task(asyncio.to_thread(self._thread.shutdown))
+        await asyncio.wait([closing], timeout=_HOOKS_CLOSE_SECONDS)
+
+    def _call_hooks(self, failure: Failure) -> None:
+        for hook in self._hooks:
+            try:
+                hook.failed(failure)
+            except Exception:
+                _log.exception(
+                    "hook_failed",
+                    extra={"task_id": str(failure.task_id), "task_name": failure.name},
+                )

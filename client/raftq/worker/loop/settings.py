@@ -1,40 +1,46 @@
-"""What a worker process is told when it is started, and what follows from it for queues."""
+"""The settings of a worker process, and the queues and limits that follow from them."""
 
-from collections.abc import Mapping, Sequence
+import math
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
 
+from raftq.app.application.app import App
+from raftq.app.execution.logs import Level, Style
+from raftq.app.tasks.batch import batch_queues
 from raftq.client.arguments.error_messages import checked_name, did_you_mean
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
-from raftq.worker.apps.app import App
-from raftq.worker.loop.cpus import usable_cpus
-from raftq.worker.runs.logs import Level, Style
+from raftq.worker.loop.batch_polls import BatchQueue
+from raftq.worker.loop.queue_discovery import OpenQueueApp
 
 DRAIN_SECONDS_DEFAULT: Final = 30.0
 UNREAD_SECONDS_DEFAULT: Final = 86_400.0
 
 
-class Settings(Struct, frozen=True, kw_only=True):
-    """The settings of one worker process; they travel as JSON."""
+class WorkerSettings(Struct, frozen=True, kw_only=True):
+    """The settings of one worker process. The supervisor passes them as JSON."""
 
     target: str
-    """The App, as `module:name`, and modules to import with it, between commas."""
+    """The App as `module:name`, followed by other modules to import, separated by commas."""
     queues: list[tuple[str, int | None]] = []
-    """Queues with their limits, None for none; all queues of the App's tasks if empty."""
+    """Queues with their optional limits. Empty means all queues of the App's tasks."""
     concurrency: int = 16
     threads: int | None = None
-    """Of tasks that are `def`; as many as concurrency if None."""
+    """The number of threads for `def` tasks. Defaults to `concurrency`."""
     children: int | None = None
-    """Child processes of tasks that want one; as many as it may use CPUs if None."""
+    """The number of child processes. Defaults to the number of usable CPUs."""
     prefetch: int | None = None
-    """As many as the next moment needs if None."""
+    """None means automatic prefetch."""
     lease_seconds: float = limits.LEASE_MS_DEFAULT / 1_000
     drain_seconds: float = DRAIN_SECONDS_DEFAULT
     unread_seconds: float = UNREAD_SECONDS_DEFAULT
-    """How long a task that cannot be read here is given back before it is dead."""
+    """How long a task that this worker cannot decode is requeued before it is dead."""
     tasks_max: int | None = None
     memory_max_bytes: int | None = None
     log_level: Level = "info"
@@ -43,49 +49,45 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     @property
     def threads_max(self) -> int:
-        """The most threads."""
         return self.threads or self.concurrency
 
     @property
     def children_max(self) -> int:
-        """The most child processes."""
         return self.children or usable_cpus()
 
 
 @dataclass(frozen=True, slots=True)
 class QueuePlan:
-    """What a worker process leases from."""
-
     queues: Sequence[str]
     queue_limits: Mapping[str, int]
     warnings: Sequence[str]
+    is_open: bool = False
+    """Whether further queues are discovered while the worker runs."""
+    batches: Sequence[BatchQueue] = ()
+    """Those of `queues` that belong to batch tasks."""
 
 
 def parse_queue(text: str) -> tuple[str, int | None]:
-    """Return a queue and its limit, from `name` or `name:limit`.
-
-    Raises:
-        InvalidRequest: It is neither.
-    """
+    """Parse `name` or `name:limit`, or raise InvalidRequest."""
     name, colon, limit = text.partition(":")
     checked_name("queue", name)
     if not colon:
         return name, None
     if not limit.isdecimal() or int(limit) < 1:
         raise InvalidRequest(
-            f"the limit of queue {name!r} is {limit!r}; write NAME or NAME:LIMIT, like reports:2"
+            f"the limit of queue {name!r} is {limit!r}; expected NAME:LIMIT, such as reports:2"
         )
     return name, int(limit)
 
 
-def plan_queues(app: App, settings: Settings) -> QueuePlan:
-    """Return what to lease from, and how much of it at a time.
+def plan_queues(app: App, settings: WorkerSettings) -> QueuePlan:
+    """Return the queues to lease from, with their limits.
 
-    A queue whose tasks all need a thread or all need a child process gets the number of these as
-    its limit: what could not run anyway is left to other workers.
+    A queue whose tasks all need a thread, or all need a child process, is limited to the size of
+    that pool. Tasks that could not start here anyway are thus left to other workers.
 
     Raises:
-        InvalidRequest: The App has no tasks, or a queue is named twice.
+        InvalidRequest: The App has no tasks, or a queue is listed twice.
     """
     if not app.tasks:
         raise InvalidRequest(
@@ -96,20 +98,39 @@ def plan_queues(app: App, settings: Settings) -> QueuePlan:
         kinds.setdefault(task.queue, set()).add(task.execution)
         if task.checker is not None and task.policy.check_queue is not None:
             kinds.setdefault(task.policy.check_queue, set()).add(task.checker.execution)
+    if not settings.queues and isinstance(app, OpenQueueApp) and app.uses_any_queue:
+        return QueuePlan(list(kinds), {}, [], True, _batches(app, list(kinds), kinds, settings))
     wanted = settings.queues or [(name, None) for name in kinds]
     names = [name for name, _ in wanted]
     if len(set(names)) < len(names):
         raise InvalidRequest(f"a queue is named twice: {', '.join(names)}")
-    given = {name: limit for name, limit in wanted if limit is not None}
-    derived = _derived_limits(names, kinds, settings)
+    batches = _batches(app, names, kinds, settings)
+    plain = [name for name in names if all(name != each.name for each in batches)]
+    given = {name: limit for name, limit in wanted if limit is not None and name in plain}
+    derived = _derived_limits(plain, kinds, settings)
     queue_limits = {**derived, **given}
-    if len(names) > settings.concurrency and len(queue_limits) >= settings.concurrency:
+    if len(plain) > settings.concurrency and len(queue_limits) >= settings.concurrency:
         queue_limits = given
-    return QueuePlan(names, queue_limits, _warnings(names, kinds, settings.target))
+    return QueuePlan(names, queue_limits, _warnings(names, kinds, settings.target), False, batches)
+
+
+def _batches(
+    app: App, names: Sequence[str], kinds: Mapping[str, set[str]], settings: WorkerSettings
+) -> list[BatchQueue]:
+    """Return the batch queues among `names`. The limit of such a queue counts batches."""
+    found = _derived_limits(names, kinds, settings)
+    found |= {name: limit for name, limit in settings.queues if limit is not None}
+    return [
+        BatchQueue(
+            name, task.batching.size, task.batching.wait_ms, found.get(name, settings.concurrency)
+        )
+        for name, task in batch_queues(app.tasks).items()
+        if name in names
+    ]
 
 
 def _derived_limits(
-    names: Sequence[str], kinds: Mapping[str, set[str]], settings: Settings
+    names: Sequence[str], kinds: Mapping[str, set[str]], settings: WorkerSettings
 ) -> dict[str, int]:
     found: dict[str, int] = {}
     for name in names:
@@ -130,3 +151,45 @@ def _warnings(names: Sequence[str], kinds: Mapping[str, object], target: str) ->
         for name in names
         if name not in kinds
     ]
+
+
+def usable_cpus(system: Path = Path("/")) -> int:
+    """Return how many CPUs this process may use, given its affinity and its cgroup quotas.
+
+    `system` is the directory that contains `proc` and `sys`. See cgroup-v2.rst (`cpu.max`) and
+    sched-bwc.rst (`cpu.cfs_quota_us`) in the Linux documentation.
+    """
+    if hasattr(os, "sched_getaffinity"):
+        allowed = len(os.sched_getaffinity(0))
+    else:
+        allowed = os.cpu_count() or 1
+    return max(1, min([allowed, *map(math.ceil, _quotas(system))]))
+
+
+def _quotas(system: Path) -> Iterator[float]:
+    """Yield the CPU quota of each enclosing cgroup that has one."""
+    for directory in _control_groups(system):
+        with suppress(OSError, ValueError):  # This is cgroup v1, or the quota is `max`.
+            quota, period = (directory / "cpu.max").read_text().split()
+            yield int(quota) / int(period)
+        with suppress(OSError, ValueError):
+            quota = (directory / "cpu.cfs_quota_us").read_text()
+            if int(quota) > 0:
+                yield int(quota) / int((directory / "cpu.cfs_period_us").read_text())
+
+
+def _control_groups(system: Path) -> Iterator[Path]:
+    """Yield the directories of this process's cgroup and its ancestors, for cgroup v1 and v2."""
+    try:
+        lines = (system / "proc/self/cgroup").read_text().splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controllers, group = line.split(":", 2)
+        if controllers and "cpu" not in controllers.split(","):
+            continue
+        root = system / "sys/fs/cgroup" / ("cpu" if controllers else "")
+        directory = root / group.lstrip("/")
+        yield directory
+        # Inside a container the path may be the host's, and then only the root exists.
+        yield from (parent for parent in directory.parents if parent.is_relative_to(root))

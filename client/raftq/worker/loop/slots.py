@@ -1,51 +1,82 @@
-"""Who may lease how many tasks now: the slots of a worker, shared by its queues.
+"""A worker's slots: how its queues share them, and the long polls that fill them.
 
-A share is what one lease call asks for: all queues without a limit of their own together, or one
-queue that has a limit. Never are more tasks held or asked for than there are slots, and none of a
-share beyond its limit. Of the slots that are free, one is left to each share that holds less, so
-that a busy queue cannot shut another out.
+A *share* is the set of queues that one lease request covers: either one queue with a limit of its
+own, or all queues without one. Held and requested tasks together never exceed the slots plus the
+automatic prefetch, nor a share's limit. One free slot is reserved for each share that holds fewer
+tasks, so that a busy queue cannot starve another.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any, Final
+from uuid import UUID
 
+from raftq.app.execution.run import Run
+from raftq.client.consuming.leases import HeldLease, HeldLeases, LeaseRequest
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.replies import LeasedTask
+
+_log = logging.getLogger(__name__)
+
+LENT_MAX: Final = 1_000
+"""The maximum number of lent slots. Each waiting attempt still holds a thread or memory."""
+_WARN_SECONDS: Final = 5.0
+"""How long an attempt waits for other tasks before a warning is logged."""
+_WARN_AGAIN_SECONDS: Final = 60.0
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class AttemptLease(HeldLease):
+    """A lease that occupies a slot, with the attempt that runs under it."""
+
+    run: Run
+    task: "asyncio.Task[None] | None" = None
+    """Runs the handler. None while the lease is prefetched."""
+    must_begin: bool = False
+    """See `LeasedTask`."""
+    received_at: float = 0.0
+    """The event loop's time when the lease arrived."""
+
+    def renew(self, held_until: float) -> None:
+        self.held_until = self.run.held_until = held_until
 
 
 @dataclass(slots=True, eq=False)
 class Share:
-    """Queues that are leased from with one call."""
+    """Queues that are leased from with one request."""
 
     queues: list[str]
     limit: int
-    """The most tasks of it that are held at a time."""
     held: int = 0
     asked: int = 0
-    """What the call that is under way asks for."""
+    """The number of tasks that the request in flight asks for."""
+    prefetch: int = 0
+    """How many of the requested tasks could not start immediately."""
     is_busy: bool = False
-    """Whether the last call found tasks."""
+    """Whether the last request was granted any tasks."""
     has_backlog: bool = False
-    """Whether it found all that it asked for."""
-    request_id: str | None = None
-    """Of a call whose outcome is not known; the next call repeats it."""
+    """Whether the last request was granted all the tasks that it asked for."""
+    request: LeaseRequest | None = None
+    """The request that the cluster has not answered yet. The next call retries it."""
+    poll: asyncio.Timeout | None = None
+    """The scope of the request in flight. Expiring it cancels the request."""
     wake: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
     def used(self) -> int:
-        """Slots that are taken or reserved."""
         return self.held + self.asked
 
 
 class Slots:
-    """The slots of one worker.
+    """Accounts for the slots of one worker.
 
     Args:
-        concurrency: Tasks that are held at a time, those that were prefetched included.
-        queues: What is leased from.
-        queue_limits: Queue → the most tasks of it that are held at a time.
-        ahead: Returns how many more a share with a backlog may hold now.
+        concurrency: The number of tasks that are held at a time, including a fixed prefetch.
+        auto_prefetch: Returns how many more tasks a share with a backlog may hold now.
+        prefetch: How many of the `concurrency` slots only hold a task and cannot run it.
 
     Raises:
         InvalidRequest: There are not enough slots for the shares, or a limit is not positive.
@@ -56,9 +87,12 @@ class Slots:
         concurrency: int,
         queues: Sequence[str],
         queue_limits: Mapping[str, int],
-        ahead: Callable[[], int] = lambda: 0,
+        auto_prefetch: Callable[[], int] = lambda: 0,
+        prefetch: int = 0,
     ) -> None:
-        self._ahead = ahead
+        self._prefetch = prefetch
+        self._has_limits = bool(queue_limits)
+        self._auto_prefetch = auto_prefetch
         self._concurrency = concurrency
         self._shares_by_queue: dict[str, Share] = {}
         self.shares = _shares(concurrency, queues, queue_limits)
@@ -67,57 +101,78 @@ class Slots:
 
     @property
     def asked(self) -> int:
-        """What the calls that are under way ask for."""
         return sum(each.asked for each in self.shares)
 
-    def take(self, share: Share) -> int:
-        """Reserve slots for a lease call of a share and return how many; 0 if it must wait.
+    def follow(self, queues: Sequence[str]) -> None:
+        """Replace the queues, and end a long poll that does not cover all of them."""
+        if self._has_limits:
+            raise InvalidRequest("a worker with queue limits cannot change its queues")
+        if not (self.shares and queues):
+            return  # The worker has only batch queues.
+        (share,) = self.shares
+        has_new = not set(queues) <= set(share.queues)
+        share.queues = list(queues)
+        if has_new and share.poll is not None and share.poll.when() is None:
+            share.poll.reschedule(0)
 
-        Of several shares, one whose last call found nothing gets one: the others need not stand
-        back for an empty queue. A call that failed may have been granted all the same, so its
-        slots stay reserved for the call that repeats it.
+    def take(self, share: Share) -> int:
+        """Reserve slots for a share's next request and return how many, or 0 if it must wait.
+
+        If there are several shares, one whose last request found nothing gets a single slot, so
+        that an empty queue does not hold up the others. A failed request may have been granted
+        anyway, so its slots stay reserved for the retry.
         """
         share.wake.clear()
         if share.asked:
             return share.asked
         free = self._concurrency - sum(each.used for each in self.shares)
-        wanting = [
+        underserved = [
             each
             for each in self.shares
             if each is not share and not each.asked and each.used < min(each.limit, share.used)
         ]
-        ahead = self._ahead() if share.has_backlog else 0
-        count = min(free - len(wanting), share.limit - share.used) + ahead
+        extra = self._auto_prefetch() if share.has_backlog else 0
+        count = min(free - len(underserved), share.limit - share.used) + extra
         count = min(count, limits.LEASES_PER_CALL_MAX)
-        if count <= ahead // 2:  # While half is left, a call is not worth its log entry.
+        # While half of the prefetch remains, a request is not worth its log entry.
+        if count <= extra // 2:
             return 0
+        start_count = max(free - len(underserved) - self._prefetch, 0)
+        if not share.used:
+            start_count = max(start_count, 1)  # The prefetch of other shares must not starve it.
+        if not start_count and not share.has_backlog:
+            return 0  # The queues are empty, or their next task cannot be prefetched.
         share.asked = 1 if len(self.shares) > 1 and not share.is_busy else count
+        share.prefetch = max(share.asked - start_count, 0)
         return share.asked
 
     def may_wait(self, share: Share) -> bool:
-        """Return whether a call may wait for tasks: many slots must not wait for one queue."""
-        return len(self.shares) == 1 or not share.is_busy
+        """Return whether a request may long-poll. Many slots must not be tied up by one queue."""
+        return share.prefetch < share.asked and (len(self.shares) == 1 or not share.is_busy)
 
     def answered(self, share: Share, granted: int) -> None:
-        """A lease call ended; what it was not granted is free again."""
+        """Record the response to a request, and free the slots that it did not fill."""
         share.has_backlog = granted >= share.asked
         share.asked = 0
         share.held += granted
         share.is_busy = granted > 0
         self._wake()
 
-    def ended(self, queue: str) -> None:
-        """A task of a queue is not held any more."""
-        self._shares_by_queue[queue].held -= 1
+    def release(self, queue: str) -> None:
+        self._share_of(queue).held -= 1
         self._wake()
 
     def lend(self, queue: str) -> None:
-        """A task of a queue goes on needing nothing: another may have its slot."""
-        self.ended(queue)
+        """Free the slot of a task that is waiting for other tasks."""
+        self.release(queue)
 
-    def take_back(self, queue: str) -> None:
-        """It goes on, at once: for a while there may be more tasks than slots."""
-        self._shares_by_queue[queue].held += 1
+    def reclaim(self, queue: str) -> None:
+        """Reclaim a lent slot immediately. For a while there may be more tasks than slots."""
+        self._share_of(queue).held += 1
+
+    def _share_of(self, queue: str) -> Share:
+        # A queue from `follow` belongs to the only share.
+        return self._shares_by_queue.get(queue) or self.shares[0]
 
     def _wake(self) -> None:
         for share in self.shares:
@@ -141,3 +196,133 @@ def _shares(
             "queue that has a limit of its own, and one for the others"
         )
     return shares
+
+
+class LeasePoller:
+    """Runs one long poll per share, whenever it has a free slot, until `stopping` is set.
+
+    `on_leases` receives the share, its new leases and the time at which they were requested.
+    `other_polls` run for as long as those of the shares.
+    """
+
+    def __init__(
+        self,
+        slots: Slots,
+        new_request: Callable[[], LeaseRequest],
+        on_leases: Callable[[Share, Sequence[LeasedTask], float], Awaitable[None]],
+        stopping: asyncio.Event,
+        other_polls: Sequence[Callable[[], Coroutine[Any, Any, None]]] = (),
+    ) -> None:
+        self._other_polls = other_polls
+        self._slots = slots
+        self._new_request = new_request
+        self._on_leases = on_leases
+        self._stopping = stopping
+
+    async def run(self) -> None:
+        """Lease until the worker stops. Raises RequestError if the cluster rejects a request."""
+        polls = [asyncio.create_task(self._poll(share)) for share in self._slots.shares]
+        polls += [asyncio.create_task(poll()) for poll in self._other_polls]
+        tasks = [*polls, asyncio.create_task(_wait_for(self._stopping))]
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            self._stopping.set()
+            for poll in polls:
+                poll.cancel()  # A cancelled lease call requeues whatever it was granted.
+            await asyncio.wait(tasks)
+        for poll in polls:
+            if not poll.cancelled():
+                poll.result()
+
+    async def _poll(self, share: Share) -> None:
+        while not self._stopping.is_set():
+            if count := self._slots.take(share):
+                await self._lease(share, count)
+                await asyncio.sleep(0)  # Let the new tasks start before requesting more.
+            else:
+                await share.wake.wait()
+
+    async def _lease(self, share: Share, count: int) -> None:
+        if share.request is None:
+            share.request = self._new_request()
+        request = share.request
+        try:
+            async with asyncio.timeout(None) as share.poll:
+                leases = await request.send(
+                    share.queues, count, share.prefetch, self._slots.may_wait(share)
+                )
+        except TimeoutError:
+            return  # The queues have changed. The call has requeued whatever it was granted.
+        finally:
+            share.poll = None
+        if leases is not None:
+            share.request = None
+            await self._on_leases(share, leases, request.first_sent_at)
+
+
+async def _wait_for(event: asyncio.Event) -> None:
+    await event.wait()
+
+
+class SlotLender:
+    """Lends out the slots of attempts that wait for other tasks.
+
+    Otherwise such attempts could fill a worker, and the tasks that they wait for would never run.
+    """
+
+    def __init__(
+        self, slots: Slots, leases: HeldLeases[AttemptLease], on_lent: Callable[[], None]
+    ) -> None:
+        self._slots = slots
+        self._leases = leases
+        self._on_lent = on_lent
+        self._waiting: dict[int, tuple[Run, Sequence[UUID]]] = {}
+        """By token, with the longest wait first."""
+        self._lent: set[int] = set()
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def lent(self) -> int:
+        return len(self._lent)
+
+    def set_awaited(self, token: int, ids: Sequence[UUID]) -> None:
+        """Record the tasks that an attempt waits for. An empty sequence means that it has
+        resumed."""
+        if not ids and token in self._waiting:
+            run, _ = self._waiting.pop(token)
+            self._end(run)
+        elif ids and (held := self._leases.get(token)) is not None:
+            self._begin(held.run, ids)
+
+    def _begin(self, run: Run, ids: Sequence[UUID]) -> None:
+        self._waiting[run.token] = run, ids
+        if self._timer is None:
+            self._warn_later(_WARN_SECONDS)
+        if len(self._lent) < LENT_MAX:
+            self._lent.add(run.token)
+            self._slots.lend(run.queue)
+            self._on_lent()
+
+    def _end(self, run: Run) -> None:
+        if run.token in self._lent:
+            self._lent.remove(run.token)
+            self._slots.reclaim(run.queue)
+        if not self._waiting and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _warn_later(self, seconds: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._warn)
+
+    def _warn(self) -> None:
+        (run, ids), *others = self._waiting.values()
+        fields = {
+            **run.log_fields,
+            "waits_for": [str(each) for each in ids],
+            "waiting_runs": 1 + len(others),
+            "advice": "a waiting task keeps its thread and its memory; use app.chain, a group's "
+            "join or depends_on instead",
+        }
+        _log.warning("task_waits_for_task", extra=fields)
+        self._warn_later(_WARN_AGAIN_SECONDS)

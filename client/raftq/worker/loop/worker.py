@@ -1,66 +1,123 @@
-"""The run loop of one worker process.
+"""The main loop of a worker.
 
-A task is leased only when a slot is free, or as many more as are to be prefetched; every lease is
-extended until its outcome is recorded; a handler whose lease was lost is cancelled; a stopping
-worker finishes what it can and gives the rest back, which burns no attempt. Leader changes need no
-care here: the client hides them.
+A task is leased only for a free slot or for prefetch. Every lease is extended until its outcome is
+recorded, and a handler whose lease is lost is cancelled. A stopping worker finishes what it can and
+requeues the rest, which uses up no attempt. The client hides leader changes.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+import os
+import signal
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
+from uuid import UUID
 
+from raftq.app.errors import InvalidStep
+from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.lease_group import LeaseGroup
+from raftq.app.execution.outcomes import (
+    LeaseEnded,
+    RequeueTask,
+    RunCrashed,
+    RunStopped,
+    StillRunning,
+)
+from raftq.app.execution.run import (
+    Handler,
+    Run,
+    failure,
+    log_failure,
+    machine_seconds,
+    success,
+    with_retry_delay,
+)
+from raftq.app.tasks.step_journal import OLD_NODES
 from raftq.client.arguments.times import Duration, milliseconds, seconds
 from raftq.client.async_client import AsyncClient
+from raftq.client.consuming.group_leases import TURN_SECONDS, LeaseTerms
+from raftq.client.consuming.isolation import Isolation
+from raftq.client.consuming.keeper.handle import LeaseKeeper
+from raftq.client.consuming.leases import HeldLeases, LeaseRequest, Settlement, Settlements
+from raftq.client.consuming.presence import NO_APP, announced, described, worker_name
+from raftq.client.consuming.reports import AttemptReports
+from raftq.client.consuming.spread_queues import SpreadQueues
 from raftq.client.methods.leases import error_text
 from raftq.protocol import limits
-from raftq.protocol.commands import AckItem, FailItem, RequeueItem
-from raftq.protocol.errors import InvalidRequest, LeaseLost, TaskCancelled
+from raftq.protocol.commands import AckItem, FailItem, RequeueItem, SuspendItem
+from raftq.protocol.errors import (
+    InvalidRequest,
+    LeaseLost,
+    OutcomeUnknown,
+    TaskCancelled,
+    UnknownMethod,
+)
 from raftq.protocol.fields import TaskState
+from raftq.protocol.history import AttemptReport
 from raftq.protocol.options import WorkerDescription
+from raftq.protocol.placement import token_group
 from raftq.protocol.replies import LeasedTask, SettledTask
-from raftq.worker.loop.announcing import NO_APP, announced, described, worker_name
-from raftq.worker.loop.freeze_detector import FreezeDetector
-from raftq.worker.loop.held_leases import HeldLease, HeldLeases
-from raftq.worker.loop.lease_calls import LeaseCalls
-from raftq.worker.loop.lookahead import Lookahead
-from raftq.worker.loop.outcome_batches import OutcomeBatches, ack_bytes
-from raftq.worker.loop.slots import Slots
-from raftq.worker.loop.unbegun_leases import UnbegunLeases
-from raftq.worker.loop.waiting_runs import WaitingRuns
-from raftq.worker.runs.outcomes import GiveBack, LeaseOver, RunCrashed, StillRunning
-from raftq.worker.runs.run import Handler, Run, failure, log_failure, success, with_pause
+from raftq.worker.loop.batch_polls import BatchQueue, poll_batches
+from raftq.worker.loop.prefetch import PREFETCH_HOLD_SECONDS, PrefetchBuffer, PrefetchEstimator
+from raftq.worker.loop.slots import AttemptLease, LeasePoller, Share, SlotLender, Slots
 
 _log = logging.getLogger(__name__)
 
 _LEASE_CODES: Final = frozenset({LeaseLost.code, TaskCancelled.code})
-"""Refusals of an outcome that are about its lease, and not about what comes with it."""
+"""Rejections that concern the lease itself rather than the follow-ups of an ack."""
+_ENDED_CODES: Final = _LEASE_CODES | {OutcomeUnknown.code}
+_QUICK_SECONDS: Final = 0.002
 _CANCEL_SECONDS: Final = 2.0
-"""How long cancelled handlers may clean up before their leases are given back all the same."""
+"""How long cancelled handlers may clean up before their tasks are requeued anyway."""
 _SETTLE_SECONDS: Final = 5.0
-"""How long a stopping worker tries at least to record outcomes, and then to give leases back."""
+"""The minimum time that a stopping worker spends recording outcomes, and again on requeueing."""
 
 
 class Worker:
-    """Runs tasks until it is stopped.
+    """Lease tasks from queues and run a handler for each one, until stopped.
+
+    This is the low-level API, in which payloads and results are bytes. Use `raftq worker` to run
+    the tasks of an `App`. Delivery is at least once, so handlers should be idempotent.
+
+    Example:
+        >>> async def shout(run: Run) -> bytes:
+        ...     return run.payload.upper()
+        >>> async def main() -> None:
+        ...     async with AsyncClient("127.0.0.1:7601") as client:
+        ...         await Worker(client, "words", shout, concurrency=4).run()
 
     Args:
-        client: A client of the cluster; the caller closes it.
-        queues: One queue or several, tried in this order.
-        handler: Runs one task.
-        concurrency: Tasks that run at a time.
-        queue_limits: Queue → tasks of it that are held at a time. Queues with a limit are leased
-            from beside the others, whatever their order, and each keeps a slot for itself.
-        prefetch: Tasks that are leased beyond those that run. They are held back from other
-            workers, and a more urgent task that comes later waits for them. With None they are
-            what the next 0.1 s need, while runs are short and no queue has a limit.
-        lease: How long a task is this worker's between two extensions.
-        drain_timeout: How long `stop` lets running handlers finish, and tries to record outcomes.
-        name: Of this worker; must be unique in the cluster.
-        on_failed: Called when a failure is recorded, with whether the task is dead by it.
-        about: Its `app` and `app_version`, for the list of workers; with None it is not announced.
+        client: The client of the cluster. The caller closes it.
+        queues: One queue, or several in order of preference.
+        handler: The async function that runs one attempt. See `Handler`.
+        concurrency: The maximum number of handlers that run at a time. Defaults to 16.
+        queue_limits: The maximum number of tasks to hold per queue. A queue with a limit is polled
+            independently of the order and always keeps one slot. No limits by default.
+        prefetch: How many tasks to lease in addition to those that run. Defaults to 0. Other
+            workers cannot take them, and a more urgent task that arrives later waits for them. None
+            prefetches the next 0.1 s of work, as long as attempts are short and no queue has a
+            limit. A task with an expiry, a crash limit, a rate or a concurrency limit is never
+            prefetched.
+        lease: The lease duration, which is how soon another worker gets the tasks if this one dies.
+            The worker extends its leases automatically. Defaults to 30 s.
+        drain_timeout: How long `stop` waits for running handlers and tries to record their
+            outcomes. Defaults to 10 s.
+        name: A name that is unique in the cluster. Defaults to the host name, the process id and a
+            random suffix.
+        on_failed: Called after a failure is recorded, with the `Run`, the failure and whether the
+            task is now dead. None by default.
+        about: The `app` and `app_version` to show in the list of workers. Both are empty by
+            default. With None the worker is not listed.
+        clock: Measures leases, in seconds. Only a simulation needs to replace the default.
+        uses_keeper: Whether a helper process renews the leases while this process is blocked, for
+            example by a C call that holds the GIL. Defaults to False.
+        takes_steps: Whether the handler can continue tasks that have recorded durable steps.
+            Defaults to False, which leaves them to other workers.
+        batches: For `raftq worker`: the queues to lease in batches, which have slots of their own.
+        spread: The queues to declare as spread. Those among `queues` are leased from every Raft
+            group. None by default.
 
     Raises:
         InvalidRequest: An argument is out of range.
@@ -80,6 +137,11 @@ class Worker:
         name: str | None = None,
         on_failed: Callable[[Run, FailItem, bool], None] | None = None,
         about: WorkerDescription | None = NO_APP,
+        clock: Callable[[], float] = machine_seconds,
+        uses_keeper: bool = False,
+        takes_steps: bool = False,
+        batches: Sequence[BatchQueue] = (),
+        spread: Collection[str] = (),
     ) -> None:
         _check_range("concurrency", concurrency, 1)
         _check_range("prefetch", prefetch or 0, 0)
@@ -90,87 +152,125 @@ class Worker:
         self._drain_seconds = seconds(drain_timeout)
         self.name = name or worker_name()
         about = None if about is None else described(about, names, concurrency)
+        self._about = about
         self._announced = partial(announced, client, self.name, about)
-        self.unbegun = UnbegunLeases(self._give_back)
+        self.prefetched = PrefetchBuffer(self._requeue)
         if prefetch is None and not queue_limits:
-            self.unbegun.lookahead = Lookahead()
+            self.prefetched.estimator = PrefetchEstimator()
+        self._batch_queues = {each.name for each in batches}
+        self._batch_items = 0
+        """How many of the running handlers are items of batches."""
         self._slots = Slots(
-            concurrency + (prefetch or 0), names, queue_limits or {}, self.unbegun.wanted
+            concurrency + (prefetch or 0),
+            [name for name in names if name not in self._batch_queues],
+            queue_limits or {},
+            self.prefetched.wanted,
+            prefetch or 0,
         )
-        self._holding = HeldLeases(client, seconds(lease), self._on_lost)
-        self._standstill = FreezeDetector()
-        self._waits = WaitingRuns(self._slots, self._holding, self._on_room)
+        lease_seconds = seconds(lease)
+        self._isolation = Isolation()
+        self._keeper = LeaseKeeper.of(client, lease_seconds) if uses_keeper else LeaseKeeper()
+        self._leases = HeldLeases[AttemptLease](
+            client, lease_seconds, clock, self._on_lost, self._on_removed
+        )
+        self._waits = SlotLender(self._slots, self._leases, self._on_slot_free)
         self._stopping = asyncio.Event()
         self._abandoning = asyncio.Event()
-        self._leasing = LeaseCalls(
-            client, self._slots, self.name, seconds(lease), self._on_leases, self._stopping
+
+        terms = LeaseTerms(self.name, lease_seconds, takes_steps, clock)
+        shared = [spread] if isinstance(spread, str) else spread
+        self._spread = SpreadQueues(client, shared, terms, about) if shared else None
+
+        def new_request() -> LeaseRequest:
+            if self._spread is not None:
+                return self._spread.new_request(self._isolation)
+            return LeaseRequest(
+                client, self._isolation, self.name, lease_seconds, clock(), takes_steps=takes_steps
+            )
+
+        self._poller = LeasePoller(
+            self._slots,
+            new_request,
+            self._on_leases,
+            self._stopping,
+            [partial(poll_batches, each, new_request, self._on_batch) for each in batches]
+            + ([partial(self._spread.run)] if self._spread else []),
         )
-        self._waiting = self.unbegun.line
+        self._waiting = self.prefetched.leases
         self._running: set[asyncio.Task[None]] = set()
-        self._last_words: list[FailItem] = []
-        """Failures to be recorded when everything else has ended."""
-        self._is_giving_back = False
-        self._acks: OutcomeBatches[AckItem] = OutcomeBatches(
-            client.ack_many, ack_bytes, self._on_settled
-        )
-        self._fails: OutcomeBatches[FailItem] = OutcomeBatches(
-            client.fail_many, lambda item: 4 * len(item.error), self._on_settled
-        )
-        self._requeues: OutcomeBatches[RequeueItem] = OutcomeBatches(
-            client.requeue_many, lambda item: 0, self._on_settled
-        )
+        self._deferred_failures: list[FailItem] = []
+        """Failures of attempts that cannot be stopped. They are recorded last, at shutdown."""
+        self._is_requeueing = False
+        self._is_quick = False
+        """Whether the last attempt finished within `_QUICK_SECONDS`."""
+        self._outcome: asyncio.Future[None] | None = None
+        self._settlements = Settlements(client, self._on_settled)
+        self._reports = defaultdict[int, AttemptReports](lambda: AttemptReports(client))
+        """By Raft group."""
         self.runs_total = 0
         self.failures_total = 0
         self.crashes_total = 0
         self.lost_total = 0
         self.cancelled_total = 0
         self.unrecorded_total = 0
-        """Runs that ended while this worker stopped, and of which no cluster could be told."""
+        """The number of outcomes that could not be recorded before the worker stopped."""
         self.given_up: str | None = None
-        """Why this worker stopped by itself."""
-        self.struck_by: str | None = None
-        """What stopped this worker, if it was none of those who may: probably one of its tasks.
-        Runs that are cut short are crashes then; given back, they would do it again for ever."""
+        """Why this worker stopped by itself, if it did."""
+        self.crash_reason: str | None = None
+        """Set if something other than the supervisor stopped this worker, probably one of its
+        tasks. Interrupted attempts then count as crashes, because a requeued task could repeat this
+        forever."""
 
     @property
     def is_stopping(self) -> bool:
-        """Whether it was told to stop, or stopped by itself."""
+        """Whether the worker was asked to stop or has stopped by itself."""
         return self._stopping.is_set()
 
+    def follow(self, queues: Sequence[str]) -> None:
+        """Lease from these queues from now on. Tasks that are already leased still run.
+
+        Raises:
+            InvalidRequest: The worker has `queue_limits`.
+        """
+        self._slots.follow([name for name in queues if name not in self._batch_queues])
+        if self._about is not None:
+            self._about.queues[:] = sorted(queues)
+
     def stop(self) -> None:
-        """Lease no more; finish what runs. A second call gives everything back at once."""
+        """Stop leasing and let running handlers finish. A second call acts like `abandon`."""
         if self._stopping.is_set():
             self.abandon()
         self._stopping.set()
 
     def abandon(self) -> None:
-        """Lease no more and give everything back at once."""
+        """Stop leasing, cancel running handlers and requeue their tasks immediately."""
         self._stopping.set()
         self._abandoning.set()
 
     def give_up(self, reason: str) -> None:
-        """Stop, because something here is broken that only the end of the process mends."""
+        """Stop because of a problem that only a new process can fix, and log `reason`."""
         if self.given_up is None:
             self.given_up = reason
             _log.error("worker_gives_up", extra={"reason": reason})
         self._stopping.set()
 
     async def run(self) -> None:
-        """Run tasks until `stop` was called and everything is settled or given back.
+        """Run tasks until the worker is stopped and every lease is settled.
 
-        A cancelled `run` gives everything back at once.
+        Cancelling this coroutine acts like `abandon`.
 
         Raises:
-            RequestError: The cluster refuses what this worker asks for, like a bad queue name.
+            RequestError: The cluster rejects the lease requests, for example for an invalid queue
+                name.
         """
         async with self._announced():
-            await self._run()
+            with self._keeper.running():
+                await self._run()
 
     async def _run(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._standstill.begin()
-        leaser = asyncio.create_task(self._leasing.run())
-        extender = asyncio.create_task(self._holding.extend_for_ever())
+        leaser = asyncio.create_task(self._poller.run())
+        extender = asyncio.create_task(self._leases.keep_alive())
         try:
             await asyncio.wait([leaser, extender], return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
@@ -179,9 +279,8 @@ class Worker:
         finally:
             self._stopping.set()
             await asyncio.wait([leaser])
-            await self._finish()
+            await self._shut_down()
             extender.cancel()
-            self._standstill.end()
             await asyncio.wait([extender])
             for task in (leaser, extender):
                 if not task.cancelled() and (error := task.exception()) is not None:
@@ -189,206 +288,345 @@ class Worker:
 
     # ------------------------------------------------------------ running
 
-    def _on_leases(self, leases: Sequence[LeasedTask]) -> int:
-        """Start what was leased, or keep it for the next free slot."""
-        # A repeated request may return a lease that runs here already.
+    async def _on_leases(
+        self, share: Share, leases: Sequence[LeasedTask], requested_at: float
+    ) -> None:
+        """Start or buffer new leases, and return when the worker may lease again."""
+        now = self._loop.time()
+        # A retried request may return a lease that is already held.
+        leases = [each for each in leases if each.token not in self._leases]
+        new = self._hold(leases, requested_at, now)
+        if estimator := self.prefetched.estimator:
+            if any(each.must_begin for each in leases):
+                estimator.reset(now)  # The next task probably cannot be prefetched either.
+            elif not self._running and len(new) >= self._slots.asked:
+                estimator.record_starvation(now)
+        self._slots.answered(share, len(new))
+        if (suspect := self._isolation.add(leases)) is None:
+            self._buffer(new)
+            if new and self._is_quick and len(self._running) == 1:
+                await self._wait_for_outcome()
+            return
+        *others, held = new
+        self._buffer(others)
+        await self._isolation.isolate(
+            suspect, partial(self._start, held), partial(self._requeue, held)
+        )
+
+    def _hold(
+        self, leases: Sequence[LeasedTask], requested_at: float, now: float
+    ) -> list[AttemptLease]:
         new = [
-            HeldLease(Run.of(each), must_begin=each.must_begin)
+            AttemptLease(each.token, run=Run.of(each), must_begin=each.must_begin, received_at=now)
             for each in leases
-            if each.token not in self._holding
         ]
         for held in new:
-            self._holding.add(held)
-            held.run.wait_for = partial(self._waits.change, held.run.token)
-        if self.unbegun.lookahead and not self._running and len(new) >= self._slots.asked:
-            self.unbegun.lookahead.starved(self._loop.time())
-        self.unbegun.add(new, self._concurrency + self._waits.lent - len(self._running))
-        self._start_next()
-        return len(new)
+            self._leases.add(held, requested_at)
+            self._keeper.hold(held.token)
+            # The callbacks take the token. A reference to the lease would form a cycle per task,
+            # which only the garbage collector could free.
+            held.run.tell = partial(self._leases.report_progress, held.token)
+            held.run.wait_for = partial(self._on_waiting, held.token)
+        return new
 
-    def _give_back(self, held: HeldLease) -> None:
-        self._slots.ended(held.run.queue)
-        self._settle(held, RequeueItem(held.run.token))
+    async def _on_batch(
+        self, leases: Sequence[LeasedTask], requested_at: float, free_slot: Callable[[], None]
+    ) -> None:
+        """Start the items of a batch. One whose previous attempt crashed runs on its own."""
+        leases = [each for each in leases if each.token not in self._leases]
+        if not leases:
+            free_slot()
+            return
+        new = self._hold(leases, requested_at, self._loop.time())
+        together = new[:-1] if leases[-1].needs_isolation and len(new) > 1 else new
+        group = LeaseGroup([each.token for each in together], free_slot)
+        for held in together:
+            held.run.group = group
+        last = new[-1]
+        last.run.group = last.run.group or LeaseGroup([last.token])
+        suspect = self._isolation.add(leases)
+        for held in new if suspect is None else new[:-1]:
+            self._start(held)
+        if suspect is not None:
+            await self._isolation.isolate(
+                suspect, partial(self._start, last), partial(self._requeue, last)
+            )
+
+    def _release_slot(self, run: Run) -> None:
+        if run.group is None:
+            self._slots.release(run.queue)
+        else:
+            run.group.finish(run.token)
+
+    async def _wait_for_outcome(self) -> None:
+        """Briefly hold back the next lease request, so that it shares a write with an ack."""
+        if self._outcome is not None and not self._outcome.done():
+            return  # The poll of another queue is waiting.
+        self._outcome = self._loop.create_future()
+        timer = self._loop.call_later(_QUICK_SECONDS, self._on_outcome)
+        try:
+            await self._outcome
+        finally:
+            timer.cancel()
+
+    def _on_outcome(self) -> None:
+        if self._outcome is not None and not self._outcome.done():
+            self._outcome.set_result(None)
+
+    def _buffer(self, leases: Sequence[AttemptLease]) -> None:
+        self.prefetched.add(leases, self._free_slots())
+        self._start_next()
+
+    def _free_slots(self) -> int:
+        return self._concurrency + self._waits.lent + self._batch_items - len(self._running)
+
+    def _on_waiting(self, token: int, task_ids: Sequence[UUID]) -> None:
+        # A task in a batch queue holds none of the slots that can be lent.
+        if not (task_ids and (held := self._leases.get(token)) and held.run.group):
+            self._waits.set_awaited(token, task_ids)
+        self._isolation.set_awaited(token, task_ids)
+
+    def _requeue(self, held: AttemptLease, delay_seconds: float = 0) -> None:
+        self._release_slot(held.run)
+        self._settle(held, RequeueItem(held.token, milliseconds(delay_seconds)))
 
     def _start_next(self) -> None:
-        """Start what was leased as far as there is room; runs that wait for others take none."""
-        while self._waiting and len(self._running) - self._waits.lent < self._concurrency:
+        """Start buffered leases while slots are free. Attempts that wait for tasks occupy none."""
+        while self._waiting and self._free_slots() > 0:
             self._start(self._waiting.popleft())
 
-    def _start(self, held: HeldLease) -> None:
+    def _start(self, held: AttemptLease) -> None:
         task = self._loop.create_task(self._handle(held))
         held.task = task
         self._running.add(task)
-        task.add_done_callback(partial(self._on_ended, held, self._loop.time()))
+        if held.run.group is not None:
+            self._batch_items += 1
+        task.add_done_callback(partial(self._on_handler_done, held, self._loop.time()))
 
-    def _on_ended(self, held: HeldLease, began_at: float, task: "asyncio.Task[None]") -> None:
-        if self.unbegun.lookahead is not None:
-            self.unbegun.lookahead.ran(began_at, self._loop.time())
+    def _on_handler_done(
+        self, held: AttemptLease, started_at: float, task: "asyncio.Task[None]"
+    ) -> None:
+        now = self._loop.time()
+        self._is_quick = now - started_at < _QUICK_SECONDS
+        if held.run.group is not None:
+            self._batch_items -= 1
+        elif self.prefetched.estimator is not None:
+            self.prefetched.estimator.record_attempt(started_at, now)
         self._running.discard(task)
-        if held.run.is_cancelled and not held.is_over and task.cancelled():  # It never began.
-            self._settle(held, RequeueItem(held.run.token))
-        self._waits.change(held.run.token, ())
-        self._slots.ended(held.run.queue)
-        self._on_room()
+        if held.run.is_cancelled and not held.is_settling and task.cancelled():  # It never started.
+            self._settle(held, RequeueItem(held.token))
+        self._on_waiting(held.token, ())
+        self._release_slot(held.run)
+        self._on_slot_free()
 
-    def _on_room(self) -> None:
+    def _on_slot_free(self) -> None:
         if not self._stopping.is_set():
             self._start_next()
 
-    async def _handle(self, held: HeldLease) -> None:
-        """Run a handler and queue its outcome, unless the lease is lost or being given back."""
+    async def _handle(self, held: AttemptLease) -> None:
+        """Run the handler and queue its outcome, unless the lease is lost or being requeued."""
         run = held.run
         self.runs_total += 1
         try:
-            if self._standstill.is_recent:
-                await self._holding.confirm(held)
+            # A task that waited for long may have been cancelled since the last extension.
+            has_waited = self._loop.time() - held.received_at > PREFETCH_HOLD_SECONDS
+            if has_waited or self._leases.needs_confirmation(held):
+                await self._confirm(held)
                 if run.lost.is_set():
                     raise asyncio.CancelledError
-            outcome: AckItem | FailItem | RequeueItem = success(run, await self._handler(run))
+            outcome: Settlement = success(run, await self._handler(run))
         except StillRunning as error:
-            held.is_over = True
+            held.is_settling = True
             self._give_up(run, failure(run, error))
             return
-        except LeaseOver:
-            self._holding.remove(run.token)
+        except LeaseEnded:
+            self._leases.remove(run.token)
             return
         except RunCrashed as error:
             outcome = self._crashed(run, error)
         except (Exception, SystemExit, asyncio.CancelledError) as error:
-            if self._is_giving_back and not run.is_cancelled:
-                return  # Cut short by this worker: given back, not failed.
-            if isinstance(error, GiveBack):
-                outcome = self._gave_back(run, error)
+            if self._is_requeueing and not run.is_cancelled:
+                return  # This worker interrupted it, so it is requeued rather than failed.
+            if isinstance(error, RunStopped) and error.suspension is not None:
+                outcome = error.suspension
+            elif isinstance(error, RequeueTask):
+                outcome = self._requeue_item(run, error)
             else:
                 outcome = failure(run, error)
         self._settle(held, outcome)
 
-    def _settle(self, held: HeldLease, outcome: AckItem | FailItem | RequeueItem) -> None:
+    async def _confirm(self, held: AttemptLease) -> None:
+        """Confirm a lease. A group that is down must not keep a slot from the other groups."""
+        has_groups = self._spread is not None and self._spread.has_groups
+        try:
+            async with asyncio.timeout(2 * TURN_SECONDS if has_groups else None):
+                await self._leases.confirm(held)
+        except TimeoutError:
+            raise RequeueTask("its group did not confirm the lease") from None
+
+    def _settle(self, held: AttemptLease, outcome: Settlement) -> None:
+        if held.run.log and not isinstance(outcome, RequeueItem | SuspendItem):
+            has_failed = isinstance(outcome, FailItem) and not held.run.is_cancelled
+            if has_failed or held.run.keeps_log:
+                self._report_log(held.run)
         if held.run.is_cancelled:
-            # Nothing of it is recorded; but what the task holds, like its place under a limit, is
-            # only free for others now that it has ended.
-            outcome = RequeueItem(held.run.token)
-            _log.info("cancelled_run_released", extra=held.run.facts)
-        elif held.run.token not in self._holding:
+            # The outcome is discarded. The requeue releases what the task holds, such as its place
+            # under a limit, which must not happen before the handler has finished.
+            outcome = RequeueItem(held.token)
+            _log.info("cancelled_run_released", extra=held.run.log_fields)
+        elif held.token not in self._leases:
             return
-        held.is_over = True
-        if isinstance(outcome, AckItem):
-            self._acks.add(outcome)
-        elif isinstance(outcome, FailItem):
+        held.is_settling = True
+        if isinstance(outcome, FailItem):
             if not outcome.is_crash:
                 self.failures_total += 1
                 log_failure(held.run, outcome)
-            self._fails.add(with_pause(held.run, outcome))
-        else:
-            self._requeues.add(outcome)
+            outcome = with_retry_delay(held.run, outcome)
+        if self._spread is not None and self._spread.has_groups:
+            # If its group is down, a suspect from another group must not wait for the response.
+            self._isolation.shorten(held.token, TURN_SECONDS)
+        self._settlements.add(outcome)
+        self._on_outcome()
 
-    def _on_settled(self, item: AckItem | FailItem | RequeueItem, outcome: SettledTask) -> None:
+    def _report_log(self, run: Run) -> None:
+        if log := run.log.decode(errors="ignore"):  # Its first character may be cut.
+            run.log.clear()
+            report = AttemptReport(run.task_id, run.token, run.queue, log)
+            self._reports[token_group(run.token)].add(report)
+
+    def _on_settled(self, item: Settlement, outcome: SettledTask) -> None:
         code = outcome.error_code
         if code and isinstance(item, AckItem) and item.follow_ups and code not in _LEASE_CODES:
-            # The cluster changed nothing, and the lease is still held: this run has failed.
+            # The cluster changed nothing and the lease is still held, so fail the attempt.
             self._fail_for_follow_ups(item, code)
             return
-        held = self._holding.remove(item.token)
+        if code and isinstance(item, SuspendItem) and code not in _ENDED_CODES:
+            self._fail_for_suspension(item, code)
+            return
+        held = self._leases.remove(item.token)
         if code == TaskCancelled.code:
-            if held is not None:  # It was cancelled after the last heartbeat of its run.
-                _log.info("run_cancelled", extra=held.run.facts)
+            if held is not None:  # It was cancelled after its last extension.
+                _log.info("run_cancelled", extra=held.run.log_fields)
         elif code:
             self.lost_total += 1
-            facts = {"token": item.token} if held is None else held.run.facts
-            _log.warning("outcome_refused", extra={**facts, "code": code})
+            fields = {"token": item.token} if held is None else held.run.log_fields
+            _log.warning("outcome_refused", extra={**fields, "code": code})
         elif held is not None and self._on_failed is not None and isinstance(item, FailItem):
             self._on_failed(held.run, item, outcome.state is TaskState.DEAD)
 
     def _fail_for_follow_ups(self, item: AckItem, code: str) -> None:
-        failed = FailItem(item.token, f"{code}: the cluster refused a follow-up of this run")
+        failed = FailItem(item.token, f"{code}: the cluster rejected a follow-up of this attempt")
         self.failures_total += 1
-        held = self._holding.get(item.token)
+        held = self._leases.get(item.token)
         if held is not None:
             log_failure(held.run, failed)
-            failed = with_pause(held.run, failed)
-        self._fails.add(failed)
+            self._report_log(held.run)
+            failed = with_retry_delay(held.run, failed)
+        self._settlements.add(failed)
 
-    def _on_lost(self, held: HeldLease, code: str) -> None:
+    def _fail_for_suspension(self, item: SuspendItem, code: str) -> None:
+        """Fail a task whose wait was rejected. A retry would only be rejected again."""
+        reason = (
+            f"the cluster rejected it ({code}). A task can have {limits.STEPS_MAX} steps with "
+            f"{limits.STEP_BYTES_MAX} bytes in all, and wait for {limits.STEP_CHILDREN_MAX} tasks"
+        )
+        error = InvalidStep(
+            f"the task cannot wait at step {item.name!r}: "
+            + (OLD_NODES if code == UnknownMethod.code else reason)
+        )
+        if (held := self._leases.get(item.token)) is not None:
+            self._settle(held, FailItem(item.token, RemoteError.of(error).text, is_final=True))
+
+    def _on_removed(self, token: int) -> None:
+        self._isolation.remove(token)
+        self._keeper.release(token)
+
+    def _on_lost(self, held: AttemptLease, code: str) -> None:
         run = held.run
         if code == TaskCancelled.code:
             self.cancelled_total += 1
             run.is_cancelled = True
-            _log.info("run_cancelled", extra=run.facts)
+            _log.info("run_cancelled", extra=run.log_fields)
         else:
             self.lost_total += 1
-            _log.warning("lease_lost", extra=run.facts)
+            _log.warning("lease_lost", extra=run.log_fields)
         run.lost.set()
         if held.task is not None:
             held.task.cancel()
-        elif held in self._waiting:
-            self._waiting.remove(held)
-            self._slots.ended(run.queue)
+        else:
+            if held in self._waiting:  # Otherwise it waits to run in isolation.
+                self._waiting.remove(held)
+            self._release_slot(run)
             if run.is_cancelled:
-                self._requeues.add(RequeueItem(run.token))
+                self._settlements.add(RequeueItem(run.token))
 
-    def _gave_back(self, run: Run, error: GiveBack) -> RequeueItem:
+    def _requeue_item(self, run: Run, error: RequeueTask) -> RequeueItem:
         if not error.is_known:
-            _log.warning("run_given_back", extra={**run.facts, "reason": str(error)})
+            _log.warning("run_given_back", extra={**run.log_fields, "reason": str(error)})
         return RequeueItem(run.token, milliseconds(error.delay_seconds))
 
     def _give_up(self, run: Run, failed: FailItem) -> None:
         self.failures_total += 1
         log_failure(run, failed)
-        self._last_words.append(with_pause(run, failed))
-        self.give_up("a run ignores its time limit")
+        self._report_log(run)
+        self._deferred_failures.append(with_retry_delay(run, failed))
+        self.give_up("an attempt ignores its time limit")
 
     def _crashed(self, run: Run, error: RunCrashed) -> FailItem:
         self.crashes_total += 1
-        _log.error("run_crashed", extra={**run.facts, "reason": str(error)})
+        _log.error("run_crashed", extra={**run.log_fields, "reason": str(error)})
         return FailItem(run.token, error_text(f"crashed: {error}"), is_crash=True)
 
     # ------------------------------------------------------------ stopping
 
-    async def _finish(self) -> None:
-        """Let handlers finish for a while, record outcomes, give back what is left."""
+    async def _shut_down(self) -> None:
+        """Wait for handlers up to the drain timeout, record outcomes, and requeue the rest."""
         give_up_at = asyncio.get_running_loop().time() + self._drain_seconds
-        if prefetched := self.unbegun.close():
-            await self._holding.give_back(_SETTLE_SECONDS, prefetched)
+        if tokens := self.prefetched.close():
+            await self._leases.requeue(_SETTLE_SECONDS, tokens)
         await self._let_handlers_finish()
-        self._is_giving_back = True
-        cut_short = [held for held in self._holding.all() if held.task is not None]
+        self._is_requeueing = True
+        interrupted = [held for held in self._leases.all() if held.task is not None]
         for task in self._running:
             task.cancel()
         if self._running:
             _, stubborn = await asyncio.wait(self._running, timeout=_CANCEL_SECONDS)
             if stubborn:
                 _log.error("handlers_ignore_cancellation", extra={"handlers": len(stubborn)})
-        if self.struck_by is not None:
-            for held in cut_short:
-                if not held.is_over:
-                    self._settle(held, self._crashed(held.run, RunCrashed(self.struck_by)))
-        for failed in self._last_words:
-            self._fails.add(failed)
+        if self.crash_reason is not None:
+            for held in interrupted:
+                if not held.is_settling:
+                    self._settle(held, self._crashed(held.run, RunCrashed(self.crash_reason)))
+        for failed in self._deferred_failures:
+            self._settlements.add(failed)
+        # The reports are sent meanwhile, so they do not prolong a shutdown during an outage.
+        reports_end_at = self._loop.time() + _SETTLE_SECONDS
         await self._record_all(give_up_at)
-        await self._holding.give_back(_SETTLE_SECONDS)
+        await self._leases.requeue(_SETTLE_SECONDS)
+        for reports in list(self._reports.values()):
+            await reports.flush(reports_end_at - self._loop.time())
 
     async def _record_all(self, give_up_at: float) -> None:
-        """Have every outcome judged; a run of which nobody hears is done, and paid for, again."""
-        settling = (self._acks, self._fails, self._requeues)
-        recording = asyncio.gather(*(each.drain() for each in settling))
+        """Try to record every outcome, because a task with an unrecorded outcome runs again."""
+        recording = asyncio.gather(*self._settlements.senders)
         await asyncio.wait([recording], timeout=_SETTLE_SECONDS)
         left = give_up_at - asyncio.get_running_loop().time()
         await self._unless_abandoned(recording, left)
         recording.cancel()
         await asyncio.gather(recording, return_exceptions=True)
-        unrecorded = [held.run for held in self._holding.all() if held.is_over]
+        unrecorded = [held.run for held in self._leases.all() if held.is_settling]
         self.unrecorded_total = len(unrecorded)
         for run in unrecorded:
-            _log.error("outcome_not_recorded", extra=run.facts)
+            _log.error("outcome_not_recorded", extra=run.log_fields)
 
     async def _let_handlers_finish(self) -> None:
         if self._running:
-            ended = asyncio.create_task(_wait_for(set(self._running)))
-            await self._unless_abandoned(ended, self._drain_seconds)
-            ended.cancel()
+            finished = asyncio.create_task(_wait_for(set(self._running)))
+            await self._unless_abandoned(finished, self._drain_seconds)
+            finished.cancel()
 
     async def _unless_abandoned(self, work: "asyncio.Future[Any]", timeout: float) -> None:
-        """Wait for work, but no longer than that, and not when all is to be given back at once."""
+        """Wait for `work` until the timeout passes or `abandon` is called."""
         if work.done() or timeout <= 0:
             return
         abandoning = asyncio.create_task(self._abandoning.wait())
@@ -399,9 +637,66 @@ class Worker:
 def _check_range(what: str, value: int, low: int) -> None:
     if not low <= value <= limits.SETTLEMENTS_PER_CALL_MAX:
         raise InvalidRequest(
-            f"{what} is {value}; allowed is {low} to {limits.SETTLEMENTS_PER_CALL_MAX}"
+            f"{what} is {value}; expected {low} to {limits.SETTLEMENTS_PER_CALL_MAX}"
         )
 
 
 async def _wait_for(tasks: "set[asyncio.Task[None]]") -> None:
     await asyncio.wait(tasks)
+
+
+async def run_worker(
+    addresses: str | Sequence[str],
+    queues: str | Sequence[str],
+    handler: Handler,
+    *,
+    concurrency: int = 16,
+    lease: Duration = limits.LEASE_MS_DEFAULT / 1_000,
+    drain_timeout: Duration = 10.0,
+    name: str | None = None,
+    token: str | None = None,
+    tls_ca: str | os.PathLike[str] | None = None,
+) -> None:
+    """Connect to a cluster and run a `Worker` until SIGTERM or SIGINT.
+
+    The first signal lets running handlers finish. The second requeues their tasks immediately. Call
+    this on the main thread, because it installs signal handlers.
+
+    Example:
+        >>> async def shout(run: Run) -> bytes:
+        ...     return run.payload.upper()
+        >>> asyncio.run(run_worker("127.0.0.1:7601", "words", shout))  # doctest: +SKIP
+
+    Args:
+        addresses: The nodes of the cluster, as for `AsyncClient`.
+        queues: One queue, or several in order of preference.
+        handler: The async function that runs one attempt. See `Handler`.
+        concurrency: The maximum number of handlers that run at a time. Defaults to 16.
+        lease: The lease duration. The worker extends its leases automatically. Defaults to 30 s.
+        drain_timeout: How long running handlers may take after the first signal. Defaults to 10 s.
+        name: A name that is unique in the cluster. Generated by default.
+        token: The API token, as for `AsyncClient`. None by default.
+        tls_ca: The file with the CA certificate, as for `AsyncClient`. None by default.
+
+    Raises:
+        InvalidRequest: An argument is out of range.
+        RequestError: The cluster rejects the lease requests, for example for an invalid queue name.
+    """
+    async with AsyncClient(addresses, name="worker", token=token, tls_ca=tls_ca) as client:
+        worker = Worker(
+            client,
+            queues,
+            handler,
+            concurrency=concurrency,
+            lease=lease,
+            drain_timeout=drain_timeout,
+            name=name,
+        )
+        loop = asyncio.get_running_loop()
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signal_number, worker.stop)
+        try:
+            await worker.run()
+        finally:
+            for signal_number in (signal.SIGTERM, signal.SIGINT):
+                loop.remove_signal_handler(signal_number)

@@ -1,4 +1,4 @@
-"""The command `raftq worker`: worker processes that run an App's tasks, and their parent.
+"""The processes of `raftq worker`: the workers that run an App's tasks, and their supervisor.
 
-The parent imports no App. It starts the processes, restarts those that die, and passes signals on.
+The supervisor never imports the App. It starts the processes, restarts them and forwards signals.
 """

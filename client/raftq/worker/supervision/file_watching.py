@@ -1,4 +1,4 @@
-"""For development: replace the worker processes when a file of the program changes."""
+"""Restarts the worker processes when a source file changes, for use in development."""
 
 import asyncio
 import logging
@@ -9,42 +9,35 @@ from pathlib import Path
 from typing import Final, cast
 
 from raftq.protocol.errors import InvalidRequest
-from raftq.worker.loop.settings import Settings
+from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision.supervisor import Supervisor
 
 _log = logging.getLogger(__name__)
 _DRAIN_SECONDS: Final = 2.0
-"""How long runs may take to end when the code has changed; then they are given back."""
+"""How long attempts may take to finish after a change, before their tasks are requeued."""
 
 
 def require_watchfiles() -> None:
-    """Raise InvalidRequest, with what to do, if what watches files is not installed."""
     if find_spec("watchfiles") is None:
         raise InvalidRequest("--reload needs the package watchfiles: pip install 'raftq[reload]'")
 
 
-async def supervise_and_reload(settings: Settings, processes: int, folder: Path) -> int:
-    """Do what `supervise` does, and replace the processes when a Python file changes.
-
-    Args:
-        settings: Of each process.
-        processes: How many.
-        folder: What is watched, with all that is below it.
-    """
+async def supervise_and_reload(settings: WorkerSettings, processes: int, directory: Path) -> int:
+    """Like `supervise`, but restart the processes when a Python file under `directory` changes."""
     supervisor = Supervisor(settings, processes, waits_for_changes=True)
-    watching = asyncio.create_task(_watch(supervisor, folder))
+    watching = asyncio.create_task(_watch(supervisor, directory))
     try:
-        await asyncio.sleep(0)  # The watch begins before a process has read the files.
+        await asyncio.sleep(0)  # Start watching before any process reads the files.
         return await supervisor.run()
     finally:
         watching.cancel()
         await asyncio.wait([watching])
 
 
-async def _watch(supervisor: Supervisor, folder: Path) -> None:
-    watchfiles = import_module("watchfiles")  # Not installed with everybody.
-    watching = watchfiles.awatch(folder, watch_filter=watchfiles.PythonFilter())
+async def _watch(supervisor: Supervisor, directory: Path) -> None:
+    watchfiles = import_module("watchfiles")  # It is an optional dependency.
+    watching = watchfiles.awatch(directory, watch_filter=watchfiles.PythonFilter())
     async for changes in cast("AsyncIterator[set[tuple[object, str]]]", watching):
-        files = sorted({str(Path(path).relative_to(folder)) for _, path in changes})
+        files = sorted({str(Path(path).relative_to(directory)) for _, path in changes})
         _log.info("files_changed", extra={"files": files})
         supervisor.restart(_DRAIN_SECONDS)

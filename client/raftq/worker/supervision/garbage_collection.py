@@ -1,25 +1,24 @@
-"""When Python looks for garbage that holds itself in cycles, in a worker process.
+"""Tunes the cyclic garbage collector in a worker process.
 
-Runs come and go by the hundred, and Python looks at the young objects after 700 new ones: most of
-what it finds belongs to runs that go on. What was imported is not garbage, and is looked at no
-more. Measured with 200 tasks that do nothing at a time: async 49 -> 36 us of CPU a task, in threads
-47 -> 39 us.
+Python collects the youngest generation after 700 allocations, when most new objects belong to
+attempts that are still running. Imported objects are not garbage and need no scanning either.
+Measured with 200 concurrent no-op tasks, the tuning reduces the CPU time per task from 49 to 36 us
+for async tasks, and from 47 to 39 us in threads.
 """
 
 import gc
 from typing import Final
 
 _AT_START: Final = gc.get_threshold()
-"""Python's own thresholds: this is imported before the App is."""
+"""Python's default thresholds. This module is imported before the App."""
 _YOUNG: Final = 10_000
-"""New objects before the young are looked at; a look takes well under a millisecond."""
+"""The threshold for the youngest generation. A collection takes well under a millisecond."""
 
 
-def look_less_often() -> None:
-    """Leave alone what was loaded so far, and look at new objects in larger groups.
+def tune_garbage_collector() -> None:
+    """Freeze the objects loaded so far and collect less often. Call this before the first task.
 
-    An App that has thresholds of its own, or has the collector off or frozen, knows better. Call it
-    when the App is loaded, before its first task.
+    Nothing changes if the App has set thresholds, disabled the collector or frozen objects itself.
     """
     if gc.get_threshold() != _AT_START or not gc.isenabled() or gc.get_freeze_count():
         return

@@ -1,6 +1,6 @@
 """One worker process: `python -m raftq.worker.supervision.process SETTINGS LINK NUMBER`.
 
-It is started by `raftq worker`, whose process is its parent, and stops when that is gone.
+The supervisor of `raftq worker` starts it, and it stops if the supervisor dies.
 """
 
 import asyncio
@@ -16,39 +16,33 @@ from typing import Final, NoReturn
 
 import msgspec
 
+from raftq.app.application.app import App
+from raftq.app.application.loading import load_app
+from raftq.app.application.schedules import left_over, sync_schedules
+from raftq.app.execution.logs import configure_logs, keep_logs
+from raftq.app.tasks.limits import declared_limits, sync_limits
 from raftq.client.async_client import AsyncClient
+from raftq.client.consuming.spread_queues import declare
 from raftq.protocol.errors import Forbidden, RaftqError, RequestError
-from raftq.worker.apps.app import App
-from raftq.worker.apps.loading import load_app
-from raftq.worker.apps.schedules import left_over, sync_schedules
-from raftq.worker.apps.topics import sync_bindings
-from raftq.worker.executors.fork_signals import keep_for_this_process
+from raftq.worker.executors.fork_signals import reset_handlers_on_fork
 from raftq.worker.loop.app_worker import AppWorker
-from raftq.worker.loop.settings import QueuePlan, Settings, plan_queues
+from raftq.worker.loop.settings import QueuePlan, WorkerSettings, plan_queues
 from raftq.worker.loop.worker import Worker
-from raftq.worker.runs.logs import configure_logs, keep_logs
 from raftq.worker.supervision import link
-from raftq.worker.supervision.garbage_collection import look_less_often
-from raftq.worker.tasks.limits import declared_limits, sync_limits
+from raftq.worker.supervision.garbage_collection import tune_garbage_collector
+from raftq.worker.supervision.subscriptions import Subscriptions
 
 _log = logging.getLogger(__name__)
 _ALIVE_SECONDS: Final = 1.0
 _PROBE_SECONDS: Final = 5.0
-_LOOK_SECONDS: Final = 0.1
+_POLL_SECONDS: Final = 0.1
 
 
-class Process:
-    """Runs an App's tasks, and listens to signals and to the parent meanwhile.
-
-    Args:
-        app: Whose tasks.
-        settings: Of this process.
-        plan: What is leased from.
-        parent: The socket to the parent.
-    """
+class WorkerRuntime:
+    """Runs an App's tasks, and handles signals and the messages on the `parent` socket."""
 
     def __init__(
-        self, app: App, settings: Settings, plan: QueuePlan, parent: socket.socket
+        self, app: App, settings: WorkerSettings, plan: QueuePlan, parent: socket.socket
     ) -> None:
         self._app = app
         self._settings = settings
@@ -56,92 +50,101 @@ class Process:
         self._parent = parent
         self._limits = declared_limits(app.tasks.values())
         self._signals = 0
-        self._refusal: RequestError | None = None
-        """Why the cluster does not take what the App declares."""
+        self._rejection: RequestError | None = None
+        """The error with which the cluster rejected the App's declarations."""
 
     async def run(self) -> int:
-        """Run until the end and return the exit code."""
+        """Run until the worker stops, and return the exit status."""
         reader, writer = await asyncio.open_connection(sock=self._parent)
         async with self._app.new_async_client("worker") as client:
             try:
-                runtime = AppWorker(self._app, client, self._settings, self._plan)
+                app_worker = AppWorker(self._app, client, self._settings, self._plan)
             except RequestError as error:
-                return _refuse(error)
-            worker = runtime.worker
+                return _report_error(error)
+            worker = app_worker.worker
             loop = asyncio.get_running_loop()
             for number in (signal.SIGTERM, signal.SIGINT):
                 loop.add_signal_handler(number, self._on_signal, worker)
-            keep_for_this_process((signal.SIGTERM, signal.SIGINT))
-            beside = [
+            reset_handlers_on_fork((signal.SIGTERM, signal.SIGINT))
+            background = [
                 asyncio.create_task(_listen(reader, worker)),
-                asyncio.create_task(_show_life(writer)),
+                asyncio.create_task(_send_heartbeats(writer)),
             ]
 
-            async def begin() -> None:
+            async def on_started() -> None:
                 writer.write(link.LOADED)
-                announcing = asyncio.create_task(self._announce(client, worker, writer))
-                beside.append(announcing)
-                await self._until_limited(announcing, worker)
+                subscriptions = Subscriptions(client, self._app.tasks, self._plan.queues)
+                registering = asyncio.create_task(
+                    self._register(client, worker, writer, subscriptions)
+                )
+                background.extend([registering, asyncio.create_task(subscriptions.maintain())])
+                await self._wait_for_limits(registering, worker)
 
             try:
-                await runtime.run(begin)
+                await app_worker.run(on_started)
             except RequestError as error:
-                return _refuse(error)
+                return _report_error(error)
             except Exception:
                 _log.exception("worker_process_broke")
                 return link.EXIT_FAILED
             finally:
-                for task in beside:
+                for task in background:
                     task.cancel()
-                await asyncio.wait(beside)
+                await asyncio.wait(background)
                 writer.close()
-        if self._refusal is not None:
-            return _refuse(self._refusal)
+        if self._rejection is not None:
+            return _report_error(self._rejection)
         if worker.given_up is not None:
             return link.EXIT_RECYCLE
         return link.EXIT_UNRECORDED if worker.unrecorded_total else link.EXIT_STOPPED
 
-    async def _until_limited(self, announcing: asyncio.Task[None], worker: Worker) -> None:
-        """Wait until the cluster knows the App's limits, or there is nothing to wait for."""
-        while self._limits and not announcing.done() and not worker.is_stopping:
-            await asyncio.wait([announcing], timeout=_LOOK_SECONDS)
+    async def _wait_for_limits(self, registering: asyncio.Task[None], worker: Worker) -> None:
+        """Wait until the cluster has the App's limits, if it has any, or the worker stops."""
+        while self._limits and not registering.done() and not worker.is_stopping:
+            await asyncio.wait([registering], timeout=_POLL_SECONDS)
 
     def _on_signal(self, worker: Worker) -> None:
         self._signals += 1
         if self._signals == 1:
-            if not worker.is_stopping:  # The parent passes its own signals on by other means.
-                worker.struck_by = "a signal ended its worker process, and not the whole worker"
+            if not worker.is_stopping:  # The supervisor forwards its own signals over the socket.
+                worker.crash_reason = "a signal ended its worker process, but not the supervisor"
             _drain(worker)
         else:
             worker.abandon()
 
-    async def _announce(
-        self, client: AsyncClient, worker: Worker, writer: asyncio.StreamWriter
+    async def _register(
+        self,
+        client: AsyncClient,
+        worker: Worker,
+        writer: asyncio.StreamWriter,
+        subscriptions: Subscriptions,
     ) -> None:
-        """Say that this process works once the cluster answers, and until then that it cannot.
+        """Send the App's limits, schedules and bindings to the cluster, and then report readiness.
 
-        The cluster is told of the App's schedules before; if it refuses one, the worker ends.
+        This retries while the cluster is unreachable. If the cluster rejects a declaration, the
+        worker stops.
         """
         while True:
             try:
                 cluster = await client.cluster(timeout=_PROBE_SECONDS)
                 limited = await sync_limits(client, self._limits)
                 changed = await sync_schedules(client, list(self._app.schedules.values()))
-                unheard = await sync_bindings(client, self._app.tasks)
+                await subscriptions.try_to_bind()
+                await declare(client, self._app.spread)
                 queues = {task.queue for task in self._app.tasks.values()}
                 left = await left_over(client, self._app.schedules, queues)
             except RequestError as error:
-                self._refusal = error
+                self._rejection = error
                 worker.abandon()
                 return
             except RaftqError as error:
-                advice = "is the cluster running? `raftq dev` starts a local one; the App's "
-                advice += "addresses or RAFTQ_ADDRESSES say where it is"
+                advice = "is the cluster running? `raftq dev` starts a local one; check the App's "
+                advice += "addresses or RAFTQ_ADDRESSES"
                 _log.warning("cluster_unreachable", extra={"error": str(error), "advice": advice})
                 await asyncio.sleep(_PROBE_SECONDS)
                 continue
             writer.write(link.READY)
-            facts = {
+            fields = {
                 "app": self._settings.target,
                 "queues": list(self._plan.queues),
                 "limits": dict(self._plan.queue_limits),
@@ -152,14 +155,10 @@ class Process:
                 "limits_changed": limited,
                 "cluster": cluster.cluster_id,
             }
-            _log.info("worker_ready", extra=facts)
-            for each in unheard:
-                advice = "no task of the App declares it; if nobody needs it: `raftq topic unbind "
-                advice += f"{each.queue} '{each.pattern}' --name {each.name}`"
-                _log.warning("binding_left_over", extra={"advice": advice})
+            _log.info("worker_ready", extra=fields)
             if left:
-                advice = "the App declares them no more, but the cluster still fires them: "
-                advice += "once no worker of the old code is left, take them away with "
+                advice = "the App no longer declares them, but the cluster still runs them: "
+                advice += "once no worker of the old code is left, delete them with "
                 advice += f"`raftq schedule delete {' '.join(left)}`"
                 _log.warning("schedules_left_over", extra={"schedules": left, "advice": advice})
             return
@@ -172,11 +171,11 @@ def _drain(worker: Worker) -> None:
 
 
 async def _listen(reader: asyncio.StreamReader, worker: Worker) -> None:
-    """Do what the parent says; without a parent, drain."""
+    """Follow the supervisor's commands, and drain if it dies."""
     try:
-        while word := await reader.read(1):
-            worker.struck_by = None
-            if word == link.STOP:
+        while command := await reader.read(1):
+            worker.crash_reason = None
+            if command == link.STOP:
                 worker.abandon()
             else:
                 _drain(worker)
@@ -185,44 +184,43 @@ async def _listen(reader: asyncio.StreamReader, worker: Worker) -> None:
     _drain(worker)
 
 
-async def _show_life(writer: asyncio.StreamWriter) -> None:
+async def _send_heartbeats(writer: asyncio.StreamWriter) -> None:
     while True:
         writer.write(link.ALIVE)
         await asyncio.sleep(_ALIVE_SECONDS)
 
 
-def _refuse(error: RequestError) -> int:
-    """Say what is wrong with what was asked for, and return the exit code for it."""
+def _report_error(error: RequestError) -> int:
+    """Print a configuration error and return the matching exit status."""
     sentence, line_end, rest = error.message.partition("\n")
     print(f"raftq: {sentence.removesuffix(':')} [{error.code}]{line_end}{rest}", file=sys.stderr)
     return link.EXIT_NOT_ALLOWED if isinstance(error, Forbidden) else link.EXIT_USAGE
 
 
-def _end_while_loading(_signal: int, _frame: FrameType | None) -> NoReturn:
+def _exit_while_loading(_signal: int, _frame: FrameType | None) -> NoReturn:
     sys.exit(link.EXIT_STOPPED)
 
 
 def _exit(code: int) -> NoReturn:
-    """End this process as usual, but not later than in a few seconds.
+    """Exit normally, but force the exit after a few seconds.
 
-    Programs clean up at exit; a thread that cannot be stopped must not keep them from ending.
+    Exit handlers get to run, and a thread that cannot be stopped does not keep the process alive.
     """
 
-    def end() -> None:
+    def force_exit() -> None:
         time.sleep(link.EXIT_SECONDS)
         os._exit(code)
 
-    threading.Thread(target=end, name="raftq-exit", daemon=True).start()
+    threading.Thread(target=force_exit, name="raftq-exit", daemon=True).start()
     sys.exit(code)
 
 
 def main() -> None:
-    """Be a worker process."""
-    settings = msgspec.json.decode(sys.argv[1], type=Settings)
+    settings = msgspec.json.decode(sys.argv[1], type=WorkerSettings)
     parent = socket.socket(fileno=int(sys.argv[2]))
     os.set_inheritable(parent.fileno(), False)
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, _end_while_loading)
+        signal.signal(number, _exit_while_loading)
     log = configure_logs(settings.log_level, settings.log_style, sys.argv[3])
     try:
         app = load_app(settings.target)
@@ -232,11 +230,11 @@ def main() -> None:
             task.validate()
         declared_limits(app.tasks.values())
     except RequestError as error:
-        _exit(_refuse(error))
+        _exit(_report_error(error))
     for warning in plan.warnings:
         _log.warning("queue_without_tasks", extra={"advice": warning})
-    look_less_often()
-    _exit(asyncio.run(Process(app, settings, plan, parent).run()))
+    tune_garbage_collector()
+    _exit(asyncio.run(WorkerRuntime(app, settings, plan, parent).run()))
 
 
 if __name__ == "__main__":

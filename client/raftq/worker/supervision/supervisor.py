@@ -1,8 +1,12 @@
-"""The parent of worker processes: starts them, restarts what dies, passes signals on.
+"""The parent of the worker processes, which starts them, restarts them and forwards signals.
 
-The first SIGTERM or SIGINT has the processes lease no more and let runs end; the second has them
-give everything back at once; the third kills them. SIGHUP replaces them by others, which load the
-code anew. The parent reaps orphans, too, for it may be process 1 of a container.
+The first SIGTERM or SIGINT drains the processes, the second makes them requeue their tasks
+immediately, and the third kills them. SIGHUP replaces them with processes that load the current
+code. The supervisor also reaps orphans, because it may be process 1 of a container.
+
+A worker under `nohup` ignores SIGHUP. A process that receives a signal without its supervisor is
+drained and replaced. The attempts that it interrupts count as crashes, because one of them probably
+sent the signal.
 """
 
 import asyncio
@@ -14,85 +18,87 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.worker.loop.settings import Settings
+from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
 from raftq.worker.supervision.worker_process import WorkerProcess
 
 _log = logging.getLogger(__name__)
 _BACKOFF_SECONDS: Final = 0.5
 _BACKOFF_MAX_SECONDS: Final = 30.0
-_WELL_SECONDS: Final = 60.0
-"""A process that lived so long is restarted as if it were the first time."""
-_LOOK_SECONDS: Final = 5.0
+_HEALTHY_SECONDS: Final = 60.0
+"""The restart backoff is reset for a process that has lived this long."""
+_CHECK_SECONDS: Final = 5.0
 _SILENT_SECONDS: Final = 60.0
-"""A process that shows no life for so long is killed; and for no less than two leases, so that
-whatever it holds has run out by then."""
+"""A process without a heartbeat for this long is killed. The timeout is at least two lease
+durations, so that its leases have expired by then."""
 
 
 class Supervisor:
-    """Keeps worker processes running until it is told to stop.
+    """Keeps worker processes running until it is stopped.
 
-    Args:
-        settings: Of each process.
-        processes: How many.
-        waits_for_changes: Whether a process that cannot work is kept down until `restart`.
+    With `waits_for_changes`, a process that cannot load the App stays down until `restart`.
     """
 
-    def __init__(self, settings: Settings, processes: int, waits_for_changes: bool = False) -> None:
+    def __init__(
+        self, settings: WorkerSettings, processes: int, waits_for_changes: bool = False
+    ) -> None:
         self._settings = settings
         self._waits_for_changes = waits_for_changes
-        self._places = [
+        self._processes = [
             WorkerProcess(number, settings, self._start_rest) for number in range(1, processes + 1)
         ]
         self._next: list[WorkerProcess] = []
-        """What is to replace them when the first of it has imported the App."""
-        self._leaving: list[WorkerProcess] = []
-        """What was replaced, and lets its runs end."""
-        self._backoffs = {place.number: _BACKOFF_SECONDS for place in self._places}
+        """The replacements, which take over once the first of them has imported the App."""
+        self._draining: list[WorkerProcess] = []
+        """Replaced processes that are still draining."""
+        self._backoffs = {process.number: _BACKOFF_SECONDS for process in self._processes}
         self._starts: dict[int, asyncio.TimerHandle] = {}
-        """Restarts that are due later."""
+        """Pending restarts by process number."""
         self._signals = 0
         self._code = link.EXIT_STOPPED
         self._finished = asyncio.Event()
         self._timers: list[asyncio.TimerHandle] = []
 
     async def run(self) -> int:
-        """Run until everything has stopped and return the exit code."""
+        """Run until all processes have stopped, and return the exit status."""
         loop = asyncio.get_running_loop()
         handled: tuple[signal.Signals, ...] = (signal.SIGTERM, signal.SIGINT)
         for number in handled:
             loop.add_signal_handler(number, self.stop)
-        for number in (signal.SIGUSR1, signal.SIGUSR2):  # Of logrotate; there is no file to open.
+        # logrotate sends these, but there is no log file to reopen.
+        for number in (signal.SIGUSR1, signal.SIGUSR2):
             handled = (*handled, number)
             loop.add_signal_handler(number, lambda: None)
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # As `nohup` has it.
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # `nohup` ignores it.
             handled = (*handled, signal.SIGHUP)
             loop.add_signal_handler(signal.SIGHUP, self._on_hangup, _has_terminal())
         loop.add_signal_handler(signal.SIGCHLD, self._on_child)
-        looking = asyncio.create_task(self._look_for_life())
+        checking = asyncio.create_task(self._check_heartbeats())
         try:
-            self._start(self._places[0])
+            self._start(self._processes[0])
             await self._finished.wait()
         finally:
-            looking.cancel()
-            await asyncio.wait([looking])
+            checking.cancel()
+            await asyncio.wait([checking])
             for timer in (*self._timers, *self._starts.values()):
                 timer.cancel()
             for number in (*handled, signal.SIGCHLD):
                 loop.remove_signal_handler(number)
         return self._code
 
-    # ------------------------------------------------------------ ending
+    # ------------------------------------------------------------ stopping
 
     def stop(self) -> None:
-        """Let runs end; again: give everything back; again: kill."""
+        """Drain on the first call, requeue all tasks on the second, and kill on the third."""
         self._signals += 1
         if self._signals == 1:
-            _log.info("worker_stops", extra={"advice": "a second signal gives everything back"})
+            _log.info("worker_stops", extra={"advice": "a second signal requeues running tasks"})
             self._drain()
         elif self._signals == 2:
-            _log.warning("worker_gives_back", extra={"advice": "a third signal kills"})
-            self._tell_all(link.STOP)
+            _log.warning(
+                "worker_gives_back", extra={"advice": "a third signal kills the processes"}
+            )
+            self._request_stop_all(link.STOP)
         else:
             self._kill_all()
 
@@ -100,190 +106,196 @@ class Supervisor:
         for timer in self._starts.values():
             timer.cancel()
         self._starts.clear()
-        self._tell_all(link.DRAIN)
-        patience = self._settings.drain_seconds + link.EXTRA_SECONDS
-        self._timers.append(asyncio.get_running_loop().call_later(patience, self._kill_all))
-        self._finish_if_over()
+        self._request_stop_all(link.DRAIN)
+        timeout = self._settings.drain_seconds + link.EXTRA_SECONDS
+        self._timers.append(asyncio.get_running_loop().call_later(timeout, self._kill_all))
+        self._finish_if_stopped()
 
-    def _tell_all(self, word: bytes) -> None:
-        for place in self._all:
-            place.tell(word)
+    def _request_stop_all(self, command: bytes) -> None:
+        for process in self._all:
+            process.request_stop(command)
 
     def _kill_all(self) -> None:
-        for place in self._all:
-            _end_now(place)
+        for process in self._all:
+            _kill_if_running(process)
 
     @property
     def _all(self) -> list[WorkerProcess]:
-        return [*self._places, *self._next, *self._leaving]
+        return [*self._processes, *self._next, *self._draining]
 
     @property
     def _is_stopping(self) -> bool:
         return self._signals > 0
 
-    def _finish_if_over(self) -> None:
-        if self._is_stopping and not any(place.is_running for place in self._all):
+    def _finish_if_stopped(self) -> None:
+        if self._is_stopping and not any(process.is_running for process in self._all):
             self._finished.set()
 
-    # ------------------------------------------------------------ processes that end
+    # ------------------------------------------------------------ processes that exit
 
     def _on_child(self) -> None:
-        for place in self._all:
-            facts = _facts(place)
-            code = place.poll()
+        for process in self._all:
+            fields = _log_fields(process)
+            code = process.poll()
             if code is not None:
-                self._on_ended(place, code, {**facts, "code": code})
-        _reap_orphans([place.pid for place in self._all])
+                self._on_exit(process, code, {**fields, "code": code})
+        _reap_orphans([process.pid for process in self._all])
 
-    def _on_ended(self, place: WorkerProcess, code: int, facts: dict[str, object]) -> None:
+    def _on_exit(self, process: WorkerProcess, code: int, fields: dict[str, object]) -> None:
         if self._is_stopping:
             if code not in (link.EXIT_STOPPED, link.EXIT_RECYCLE):
                 self._code = self._code or (code if code > 0 else link.EXIT_FAILED)
-            self._finish_if_over()
-        elif place in self._leaving:
-            self._leaving.remove(place)
-            _log.info("worker_process_replaced", extra=facts)
-        elif place in self._next:
+            self._finish_if_stopped()
+        elif process in self._draining:
+            self._draining.remove(process)
+            _log.info("worker_process_replaced", extra=fields)
+        elif process in self._next:
             self._next = []
-            advice = "the processes that run go on; mend the code, then send SIGHUP again"
-            _log.error("reload_failed", extra={**facts, "advice": advice})
-        elif code in link.EXITS_FOR_GOOD and not any(each.is_ready for each in self._places):
-            self._on_misfit(code)
-        elif place.was_told_to_end or code == link.EXIT_RECYCLE:
-            _log.info("worker_process_replaced", extra=facts)
-            self._start(place)
+            advice = "the old processes keep running; fix the code, then send SIGHUP again"
+            _log.error("reload_failed", extra={**fields, "advice": advice})
+        elif code in link.PERMANENT_EXITS and not any(each.is_ready for each in self._processes):
+            self._on_permanent_exit(code)
+        elif process.was_asked_to_stop or code == link.EXIT_RECYCLE:
+            _log.info("worker_process_replaced", extra=fields)
+            self._start(process)
         else:
-            self._restart_later(place, facts)
+            self._restart_later(process, fields)
 
-    def _on_misfit(self, code: int) -> None:
-        """A process says that it can never work, and so will the others: nothing is left to do."""
+    def _on_permanent_exit(self, code: int) -> None:
+        """Handle a configuration error, which every other process would also have."""
         if self._waits_for_changes:
-            _log.warning("worker_waits", extra={"advice": "it is tried again when a file changes"})
+            _log.warning("worker_waits", extra={"advice": "it restarts when a file changes"})
             return
         self._code = code
         self._signals = max(self._signals, 1)
         self._drain()
 
-    def _restart_later(self, place: WorkerProcess, facts: dict[str, object]) -> None:
-        if time.monotonic() - place.started_at > _WELL_SECONDS:
-            self._backoffs[place.number] = _BACKOFF_SECONDS
-        pause = self._backoffs[place.number]
-        self._backoffs[place.number] = min(2 * pause, _BACKOFF_MAX_SECONDS)
-        _log.error("worker_process_died", extra={**facts, "restart_in_seconds": pause})
+    def _restart_later(self, process: WorkerProcess, fields: dict[str, object]) -> None:
+        if time.monotonic() - process.started_at > _HEALTHY_SECONDS:
+            self._backoffs[process.number] = _BACKOFF_SECONDS
+        delay = self._backoffs[process.number]
+        self._backoffs[process.number] = min(2 * delay, _BACKOFF_MAX_SECONDS)
+        _log.error("worker_process_died", extra={**fields, "restart_in_seconds": delay})
         loop = asyncio.get_running_loop()
-        self._starts[place.number] = loop.call_later(pause, self._start, place)
+        self._starts[process.number] = loop.call_later(delay, self._start, process)
 
     def _start_rest(self) -> None:
-        """One process can work, so start the others: of a mistake one tells, and not each."""
-        for place in self._places:
-            if not place.is_running and place.number not in self._starts:
-                self._start(place)
+        """Start the other processes once one has loaded the App, so that an error is printed
+        once."""
+        for process in self._processes:
+            if not process.is_running and process.number not in self._starts:
+                self._start(process)
 
-    def _start(self, place: WorkerProcess) -> None:
-        self._starts.pop(place.number, None)
+    def _start(self, process: WorkerProcess) -> None:
+        self._starts.pop(process.number, None)
         if self._is_stopping:
             return
         try:
-            place.start()
-        except OSError as error:  # No more processes, files or memory just now.
-            self._restart_later(place, {"number": place.number, "error": str(error)})
+            process.start()
+        except OSError as error:  # The system is temporarily out of resources.
+            self._restart_later(process, {"number": process.number, "error": str(error)})
 
     def restart(self, drain_seconds: float) -> None:
-        """Replace every process, because the code has changed.
-
-        Args:
-            drain_seconds: How long runs may take to end; then they are given back.
-        """
-        for place in self._places:
-            if place.is_running:
-                place.tell(link.DRAIN)
+        """Restart every process after a code change, giving attempts `drain_seconds` to finish."""
+        for process in self._processes:
+            if process.is_running:
+                process.request_stop(link.DRAIN)
                 loop = asyncio.get_running_loop()
-                timer = loop.call_later(drain_seconds, self._hurry, place, place.pid)
+                timer = loop.call_later(drain_seconds, self._abandon, process, process.pid)
                 self._timers = [
                     *(each for each in self._timers if each.when() > loop.time()),
                     timer,
                 ]
-            elif place is self._places[0] and place.number not in self._starts:
-                self._start(place)
+            elif process is self._processes[0] and process.number not in self._starts:
+                self._start(process)
 
     def reload(self) -> None:
-        """Load the code anew, without a gap: the processes that run lease until others can.
+        """Load new code without downtime. The old processes keep leasing until a new one has
+        loaded.
 
-        If the new code cannot work, they go on.
+        If the new code fails to load, they continue.
         """
         if self._is_stopping:
             return
         _log.info("worker_reloads")
-        for place in self._next:  # It has not imported the App yet, and this is newer.
-            place.kill()
-        self._leaving += [place for place in self._next if place.is_running]
-        coming = [
-            WorkerProcess(place.number, self._settings, lambda: self._replace(coming))
-            for place in self._places
+        # An earlier reload is still importing, and this one supersedes it.
+        for process in self._next:
+            process.kill()
+        self._draining += [process for process in self._next if process.is_running]
+        replacements = [
+            WorkerProcess(process.number, self._settings, lambda: self._replace(replacements))
+            for process in self._processes
         ]
-        self._next = coming
+        self._next = replacements
         try:
-            coming[0].start()
+            replacements[0].start()
         except OSError as error:
             self._next = []
             _log.error("reload_failed", extra={"error": str(error)})
 
-    def _replace(self, coming: list[WorkerProcess]) -> None:
-        """One of the new processes can work: start the others, and let the old ones end."""
-        if coming is self._next and not self._is_stopping:
-            patience = self._settings.drain_seconds + link.EXTRA_SECONDS
+    def _replace(self, replacements: list[WorkerProcess]) -> None:
+        """Drain the old processes and start the remaining new ones, now that one has loaded."""
+        if replacements is self._next and not self._is_stopping:
+            timeout = self._settings.drain_seconds + link.EXTRA_SECONDS
             for timer in self._starts.values():
                 timer.cancel()
             self._starts.clear()
-            for place in self._places:
-                if place.is_running:
-                    place.tell(link.DRAIN)
-                    self._leaving.append(place)
-                    timer = asyncio.get_running_loop().call_later(patience, _end_now, place)
+            for process in self._processes:
+                if process.is_running:
+                    process.request_stop(link.DRAIN)
+                    self._draining.append(process)
+                    timer = asyncio.get_running_loop().call_later(
+                        timeout, _kill_if_running, process
+                    )
                     self._timers.append(timer)
-            self._places, self._next = coming, []
+            self._processes, self._next = replacements, []
         self._start_rest()
 
     def _on_hangup(self, had_terminal: bool) -> None:
-        """Reload; but a worker whose terminal was closed ends, like any other program."""
+        """Reload, unless the terminal was closed. In that case stop, as any other program would."""
         if had_terminal and not _has_terminal():
             self.stop()
         else:
             self.reload()
 
-    def _hurry(self, place: WorkerProcess, pid: int | None) -> None:
-        if place.pid == pid:
-            place.tell(link.STOP)
+    def _abandon(self, process: WorkerProcess, pid: int | None) -> None:
+        if process.pid == pid:
+            process.request_stop(link.STOP)
 
     # ------------------------------------------------------------ processes that hang
 
-    async def _look_for_life(self) -> None:
-        """Kill a process whose loop does not turn: code that holds the interpreter's lock stops
-        heartbeats and signals alike, and its leases have run out by now."""
+    async def _check_heartbeats(self) -> None:
+        """Kill processes whose event loop has stalled.
+
+        Code that holds the GIL blocks time limits and signal handlers, while the lease keeper
+        would renew its leases forever.
+        """
         limit = max(_SILENT_SECONDS, 2 * self._settings.lease_seconds)
         while True:
-            began = time.monotonic()
-            await asyncio.sleep(_LOOK_SECONDS)
+            slept_at = time.monotonic()
+            await asyncio.sleep(_CHECK_SECONDS)
             now = time.monotonic()
-            was_stopped = now - began > 2 * _LOOK_SECONDS
-            for place in self._all:
-                if place.heard_at is None:
+            was_stopped = now - slept_at > 2 * _CHECK_SECONDS
+            for process in self._all:
+                if process.heartbeat_at is None:
                     continue
                 if was_stopped:
-                    place.heard_at = now  # This process slept, too: nobody could be heard.
-                elif now - place.heard_at > limit:
-                    _log.error("worker_process_silent", extra=_facts(place))
-                    place.kill()
+                    # The supervisor was suspended too, so it could not receive heartbeats.
+                    process.heartbeat_at = now
+                elif now - process.heartbeat_at > limit:
+                    advice = "if a task holds the GIL for this long, give it execution='process'"
+                    fields = {**_log_fields(process), "advice": advice}
+                    _log.error("worker_process_silent", extra=fields)
+                    process.kill()
 
 
-def _end_now(place: WorkerProcess) -> None:
-    if place.is_running:
-        _log.error("worker_process_killed", extra=_facts(place))
-        place.kill()
+def _kill_if_running(process: WorkerProcess) -> None:
+    if process.is_running:
+        _log.error("worker_process_killed", extra=_log_fields(process))
+        process.kill()
 
 
 def _has_terminal() -> bool:
-    """Tell whether this process belongs to a terminal that is open."""
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
@@ -291,13 +303,13 @@ def _has_terminal() -> bool:
     return True
 
 
-def _facts(place: WorkerProcess) -> dict[str, object]:
-    return {"number": place.number, "pid": place.pid}
+def _log_fields(process: WorkerProcess) -> dict[str, object]:
+    return {"number": process.number, "pid": process.pid}
 
 
 def _reap_orphans(ours: Sequence[int | None]) -> None:
-    """Reap what has ended and is nobody's: process 1 of a container inherits such processes."""
-    if sys.platform == "darwin":  # It has no containers, and Python no `os.waitid` there.
+    """Reap the orphaned zombies that process 1 of a container inherits."""
+    if sys.platform == "darwin":  # macOS has no containers, and Python lacks `os.waitid` there.
         return
     while True:
         try:
@@ -309,6 +321,6 @@ def _reap_orphans(ours: Sequence[int | None]) -> None:
         os.waitpid(found.si_pid, 0)
 
 
-async def supervise(settings: Settings, processes: int) -> int:
-    """Run worker processes until a signal ends them; return the exit code."""
+async def supervise(settings: WorkerSettings, processes: int) -> int:
+    """Run worker processes until a signal stops them, and return the exit status."""
     return await Supervisor(settings, processes).run()

@@ -1,4 +1,4 @@
-"""One worker process, as its parent sees it."""
+"""The supervisor's handle on a worker process."""
 
 import asyncio
 import logging
@@ -15,94 +15,88 @@ from typing import Final
 import msgspec
 
 from raftq.worker.executors import started_programs
-from raftq.worker.loop.settings import Settings
+from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
 
 _log = logging.getLogger(__name__)
 _READ_BYTES: Final = 4_096
-_SWEEPS_MAX: Final = 10
-"""What is killed may have started something just before."""
-_SWEEP_SECONDS: Final = 0.01
+_KILL_ROUNDS_MAX: Final = 10
+"""A process may have started another one just before it was killed."""
+_KILL_ROUND_SECONDS: Final = 0.01
 
 
 class WorkerProcess:
-    """A place for a worker process; the process in it may be replaced.
+    """One of the supervisor's numbered processes. The same object is reused for restarts.
 
-    Args:
-        number: Which of the worker's processes it is, from 1.
-        settings: What the process is told.
-        on_loaded: Called when the process has imported the App.
+    `on_loaded` is called when the process has imported the App.
     """
 
-    def __init__(self, number: int, settings: Settings, on_loaded: Callable[[], None]) -> None:
+    def __init__(
+        self, number: int, settings: WorkerSettings, on_loaded: Callable[[], None]
+    ) -> None:
         self.number: Final = number
         self._settings = settings
         self._on_loaded = on_loaded
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self.started_at = 0.0
-        self.heard_at: float | None = None
-        """When the process last showed life; None if it never did."""
+        self.heartbeat_at: float | None = None
+        """When the process last sent a message, or None if it has not yet."""
         self.is_ready = False
-        self.was_told_to_end = False
+        self.was_asked_to_stop = False
 
     @property
     def is_running(self) -> bool:
-        """Whether there is a process that has not been seen to end."""
+        """Whether there is a process whose exit has not been seen yet."""
         return self._process is not None
 
     @property
     def pid(self) -> int | None:
-        """Of the process."""
         return None if self._process is None else self._process.pid
 
     def start(self) -> None:
-        """Start a process.
-
-        Raises:
-            OSError: The system can start none now.
-        """
-        ours, its = socket.socketpair()
+        """Start the process. Raises OSError if the system cannot."""
+        ours, theirs = socket.socketpair()
         ours.setblocking(False)
         settings = msgspec.json.encode(self._settings).decode()
         module = "raftq.worker.supervision.process"
-        # A session of its own: Ctrl-C reaches the parent only, which lets runs end, and what tasks
-        # have started can be ended with the process.
+        # In a session of its own, the process does not receive Ctrl-C, so the supervisor can drain
+        # it. The subprocesses of tasks can also be killed together with it.
         try:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", module, settings, str(its.fileno()), str(self.number)],
+                [sys.executable, "-m", module, settings, str(theirs.fileno()), str(self.number)],
                 stdin=subprocess.DEVNULL,
-                pass_fds=[its.fileno()],
+                pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
         except OSError:
             ours.close()
             raise
         finally:
-            its.close()
+            theirs.close()
         self._socket = ours
         self.started_at = time.monotonic()
-        self.heard_at, self.is_ready, self.was_told_to_end = None, False, False
+        self.heartbeat_at, self.is_ready, self.was_asked_to_stop = None, False, False
         asyncio.get_running_loop().add_reader(ours, self._on_readable)
 
-    def tell(self, word: bytes) -> None:
-        """Tell the process to end, in this way or that."""
-        self.was_told_to_end = True
+    def request_stop(self, command: bytes) -> None:
+        """Send `link.DRAIN` or `link.STOP`."""
+        self.was_asked_to_stop = True
         if self._socket is not None:
             with suppress(OSError):
-                self._socket.send(word)
+                self._socket.send(command)
 
     def kill(self) -> None:
-        """End the process at once, with all that it has started."""
+        """Kill the process and its process group."""
         if self._process is not None:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process.pid, signal.SIGKILL)
 
     def poll(self) -> int | None:
-        """Return the exit code if the process has just ended: minus the signal if one killed it."""
+        """Return the exit status if the process has just exited, or the negated signal number."""
         if self._process is None or (code := self._process.poll()) is None:
             return None
-        self._sweep(self._process.pid)
+        self._kill_leftovers(self._process.pid)
         self._process = None
         self._close()
         return code
@@ -110,17 +104,17 @@ class WorkerProcess:
     def _on_readable(self) -> None:
         assert self._socket is not None
         try:
-            words = self._socket.recv(_READ_BYTES)
+            received = self._socket.recv(_READ_BYTES)
         except BlockingIOError:
             return
         except OSError:
-            words = b""
-        if not words:
+            received = b""
+        if not received:
             self._close()
             return
-        self.heard_at = time.monotonic()
-        self.is_ready = self.is_ready or link.READY in words
-        if link.LOADED in words:
+        self.heartbeat_at = time.monotonic()
+        self.is_ready = self.is_ready or link.READY in received
+        if link.LOADED in received:
             self._on_loaded()
 
     def _close(self) -> None:
@@ -129,16 +123,16 @@ class WorkerProcess:
             self._socket.close()
             self._socket = None
 
-    def _sweep(self, group: int) -> None:
-        """End what the process left behind: its child processes, and what tasks have started."""
+    def _kill_leftovers(self, group: int) -> None:
+        """Kill the child processes and task subprocesses that the process left behind."""
         was_there = started_programs.send_group(group, signal.SIGKILL)
-        # Child processes lead groups of their own.
-        for _ in range(_SWEEPS_MAX):
-            left = started_programs.where(lambda each: each.session == group)
+        # Child processes have their own groups, so search the whole session.
+        for _ in range(_KILL_ROUNDS_MAX):
+            left = started_programs.find_all(lambda each: each.session == group)
             if not left:
                 break
             started_programs.send(left, signal.SIGKILL)
             was_there = True
-            time.sleep(_SWEEP_SECONDS)
+            time.sleep(_KILL_ROUND_SECONDS)
         if was_there:
             _log.warning("left_behind", extra={"number": self.number, "group": group})

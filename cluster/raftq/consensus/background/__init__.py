@@ -1,1 +1,1 @@
-"""Long work beside the event loop: in slices between its turns, or in a forked child process."""
+"""Long-running work, done in slices between event-loop iterations or in a forked child."""

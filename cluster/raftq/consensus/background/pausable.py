@@ -1,7 +1,7 @@
-"""Work that goes on over several turns of the event loop, without being written for it.
+"""Spreads synchronous code over several event-loop iterations.
 
-It runs on a stack of its own. Where it says that it may `pause`, the event loop goes on, and the
-work stands still until it is told to go on. Nothing runs at the same time.
+A job runs in its own greenlet. When it calls `pause`, control returns to the event loop until the
+job is resumed. Nothing runs concurrently.
 """
 
 from collections.abc import Callable
@@ -13,33 +13,33 @@ Result = TypeVar("Result")
 
 
 class PausableJob(Generic[Result]):
-    """Does one piece of work at a time."""
+    """Runs one pausable function at a time."""
 
     def __init__(self) -> None:
         self._stack: _Stack | None = None
-        """Kept for the next piece: a new one takes forty times as long as a small log entry."""
+        """The greenlet is reused, because creating one costs forty times a small log entry."""
         self._do: Callable[[], Result] | None = None
         self._results: list[Result] = []
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is begun and not done."""
+        """Whether no function is partly executed."""
         return self._do is None
 
-    def go_on(self, do: Callable[[], Result]) -> bool:
-        """Go on with what was begun, or else begin something; tell whether it is done now.
+    def resume(self, do: Callable[[], Result]) -> bool:
+        """Resume the paused function, or else start `do`. Return whether it has finished.
 
-        Raises whatever the work raises, which is over then.
+        An exception from the function propagates and finishes it.
         """
         if self._stack is None:
             self._stack = _Stack(_serve)
         if self._do is None:
             self._do = do
-        self._stack.parent = getcurrent()  # Where this goes on, which may be work itself.
+        self._stack.parent = getcurrent()  # The caller may itself be a pausable job.
         try:
             found = self._stack.switch(self._do)
         except BaseException:
-            self.give_up()
+            self.abandon()
             raise
         if found is None:
             return False
@@ -48,34 +48,34 @@ class PausableJob(Generic[Result]):
         return True
 
     def take(self) -> Result:
-        """Return what the work came to that was just done."""
+        """Return the result of the function that just finished."""
         return self._results.pop()
 
-    def give_up(self) -> None:
-        """Leave undone what was begun."""
+    def abandon(self) -> None:
+        """Abandon the paused function."""
         self._do = self._stack = None
 
 
 class _Stack(greenlet):
-    """Told from stacks of others, who may use greenlets, too."""
+    """Distinguishes our greenlets from those of other libraries."""
 
 
 def _serve(do: Callable[[], object]) -> NoReturn:
-    """Do one piece after the other; hold on to none of them, nor to who asked."""
+    """Run one function after another, keeping no reference to them or their callers."""
     while True:
-        results = [do()]  # Who takes the result leaves an empty list here.
+        results = [do()]  # `take` empties this list.
         del do
         do = cast("Callable[[], object]", _switch_back(results))
 
 
 def _switch_back(results: list[object] | None) -> object:
-    """Go on where `go_on` was called; tell it of results, or that there are none yet."""
+    """Switch to the caller of `resume`, with the result or with None for a pause."""
     parent = getcurrent().parent
     assert parent is not None, "the event loop has no stack"
     return parent.switch(results)
 
 
 def pause() -> None:
-    """Let the event loop go on if this is called by a piece of work."""
+    """Yield to the event loop, if the caller runs inside a `PausableJob`."""
     if isinstance(getcurrent(), _Stack):
         _switch_back(None)

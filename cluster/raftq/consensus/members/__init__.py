@@ -1,1 +1,1 @@
-"""Who belongs to the cluster, who is let in, and how that changes."""
+"""Cluster membership: admitting peers, probation, and configuration changes."""

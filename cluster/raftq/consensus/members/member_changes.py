@@ -1,11 +1,11 @@
-"""Changes of the member list, made by the leader: one at a time, learner first.
+"""Membership changes, which the leader makes one at a time.
 
-A change is proposed only when the one before is committed and an entry of the leader's own term is
-committed, so that any majority of one list and any majority of the next share a voter. Source: Raft
-dissertation 4.1, and the correction of 2015 (raft-dev, "bug in single-server membership changes").
+A change is proposed only after the previous one and an entry of the leader's own term are
+committed, so that every quorum of one list overlaps every quorum of the next. Source: Raft
+dissertation 4.1, and its 2015 correction (raft-dev, "bug in single-server membership changes").
 
-A node is added as a learner, which counts nowhere; once it has caught up the leader makes it a
-voter. The leader never removes itself: it hands leadership over, and its successor removes it.
+A node joins as a learner and is promoted to a voter once it has caught up. A leader never removes
+itself. It transfers leadership, and its successor removes it.
 """
 
 import asyncio
@@ -25,57 +25,41 @@ _ENTRIES_BEHIND_MAX: Final = 64
 
 
 class Leader(Protocol):
-    """What a change needs of the replica that leads."""
+    """The part of `Leadership` that membership changes use."""
 
     @property
     def is_leader(self) -> bool: ...
-    def may_change_members(self) -> bool:
-        """Whether this node leads, with an entry of its term and the list in force committed."""
-        ...
+    def may_change_members(self) -> bool: ...
 
     def not_leader(self) -> NotLeader: ...
     def reachable(self) -> Mapping[str, bool]: ...
-    def lag(self, peer: str) -> int:
-        """Return how many committed entries a peer is not known to have."""
-        ...
+    def lag(self, peer: str) -> int: ...
 
     def propose_members(self, members: MemberList, done: Callable[[bool], None]) -> bool:
-        """Append a list; False if that must wait for the disk."""
+        """Append a list, or return False if the journal must drain first."""
         ...
 
     async def transfer(self, deadline: float, to: str | None = None) -> bool: ...
 
 
 class MemberChanges:
-    """Adds, promotes and removes members.
-
-    Args:
-        node: This node.
-        leader: The replica of this node.
-        membership: The list in force.
-    """
+    """Adds, promotes and removes members."""
 
     def __init__(self, node: str, leader: Leader, membership: Membership) -> None:
         self._node = node
         self._leader = leader
         self._membership = membership
         self.is_busy = False
-        """Whether a change is being proposed at somebody's request."""
+        """Whether a requested change is being proposed."""
 
     async def add(self, node: str, address: str, deadline: float) -> None:
-        """Add a node as a learner, or give a member another address; again changes nothing.
-
-        Raises:
-            Conflict: There are too many members, or the address is another member's.
-            NotLeader, NoLeader: Nothing happened.
-            LeadershipLost, CommitTimeout: It may have happened; the same call again will tell.
-        """
+        """Add a learner or change a member's address. See `Replica.add_member`."""
 
         def added(members: MemberList) -> MemberList | None:
             known = members.members.get(node)
             if known is not None and known.address == address:
                 return None
-            self._check_room(members, node, address)
+            self._check_can_add(members, node, address)
             if known is not None:
                 return members.with_member(node, structs.replace(known, address=address))
             return members.with_member(node, Member(address, is_voter=False))
@@ -83,13 +67,7 @@ class MemberChanges:
         await self._change(added, deadline)
 
     async def remove(self, node: str, deadline: float) -> None:
-        """Remove a member; one that is none already is no error.
-
-        Raises:
-            Conflict: No voter, or no majority within reach, would be left.
-            NotLeader, NoLeader: Nothing happened; another node leads now, if it is about itself.
-            LeadershipLost, CommitTimeout: It may have happened; the same call again will tell.
-        """
+        """Remove a member. See `Replica.remove_member`."""
 
         def removed(members: MemberList) -> MemberList | None:
             if node not in members.members:
@@ -106,13 +84,12 @@ class MemberChanges:
             raise self._leader.not_leader()
         await self._change(removed, deadline)
 
-    def look(self) -> None:
-        """Write down which folders the members are, and make a voter of a learner that has caught
-        up; to be called by a timer."""
+    def tick(self) -> None:
+        """Record the members' data directories and promote learners. A timer calls this."""
         if self.is_busy or not self._leader.may_change_members():
             return
         members = self._membership.current
-        named = self._membership.with_folders()
+        named = self._membership.with_directories()
         if named != members:
             self._leader.propose_members(named, lambda _: None)
             return
@@ -131,7 +108,7 @@ class MemberChanges:
     async def _change(
         self, change: Callable[[MemberList], MemberList | None], deadline: float
     ) -> None:
-        """Wait for the change before to be committed, propose this one, and wait for it, too."""
+        """Wait for the previous change to commit, then propose this one and wait for it."""
         committed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
         def on_outcome(is_committed: bool) -> None:
@@ -172,7 +149,7 @@ class MemberChanges:
         if not committed.result():
             raise self._leader.not_leader()
 
-    def _check_room(self, members: MemberList, node: str, address: str) -> None:
+    def _check_can_add(self, members: MemberList, node: str, address: str) -> None:
         if node not in members.members and len(members.members) >= limits.MEMBERS_MAX:
             raise Conflict(
                 f"the cluster has {len(members.members)} members, the limit is "

@@ -1,10 +1,8 @@
-"""Who this node counts, talks to and lets in: the member list of its log, put in force.
+"""Applies the log's current member list to quorums and links.
 
-Follows the log: each change of the list in force reaches the engine, the elector and the guard at
-once, in the middle of the change of the log, so that nothing is ever counted by an older list. The
-links follow in the next pump; they also serve who is leaving until the change is committed.
-
-Not here: which changes are made (`member_changes.py`).
+A new list reaches the engine, the elector and the guard in the middle of the log operation, so that
+nothing is ever counted against an older list. The links follow soon after, and a departing
+member stays connected until its removal is committed. `member_changes.py` proposes the changes.
 """
 
 import logging
@@ -12,9 +10,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from raftq.consensus.members.data_folders import DataFolders, is_listed
+from raftq.common.addresses import Address, parse_address
+from raftq.consensus.members.data_directories import DataDirectories, is_listed
 from raftq.consensus.members.handshake import Handshake, Introduction
-from raftq.consensus.members.probation import Probation, Promises, Trust
+from raftq.consensus.members.probation import PeerProbations, Probation, ProbationStore
 from raftq.consensus.members.removal_notices import RemovalNotices
 from raftq.consensus.peers.links import Links
 from raftq.consensus.peers.messages import (
@@ -25,47 +24,40 @@ from raftq.consensus.peers.messages import (
     PeerMessage,
     ProbationEnded,
     ProbationProven,
-    Trouble,
+    ProblemReport,
 )
 from raftq.consensus.raft.elector import Elector
-from raftq.consensus.raft.engine import Engine
-from raftq.consensus.raft.entry_versions import VersionsRead
+from raftq.consensus.raft.entry_versions import VersionsRead, is_new_cluster
 from raftq.consensus.raft.member_list import MemberHistory, MemberList
 from raftq.consensus.raft.message_guard import Guard
+from raftq.consensus.raft.progress import ProgressTracker
 from raftq.consensus.raft.quorum import Quorum, quorum_of
+from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol import limits
-from raftq.protocol.addresses import Address, parse_address
 from raftq.protocol.errors import RemovedFromCluster
-from raftq.protocol.versions import (
-    ENTRY_VERSION_THAT_REMEMBERS,
-)
+from raftq.protocol.versions import ENTRY_VERSION, ENTRY_VERSION_WITH_IDEMPOTENCY
 
 _log: Final = logging.getLogger(__name__)
 
-_FORGETFUL: Final = (
-    "it began with an empty data folder, and counts for nothing until it has caught up"
+_ON_PROBATION: Final = (
+    "it started with an empty data directory, and does not vote until it has caught up"
 )
 
 
 class Membership:
-    """The member list in force on one node.
+    """The current member list of one node, and what it knows about its peers.
 
     Args:
-        introduction: Who this node is.
-        history: The lists in the log.
-        promises: What is written down on the disk.
-        term: Returns the newest term that this node took part in.
-        send: Sends a message to a peer; False if there is no link.
-        stop_with: Stops this node because of an error.
-        clock: Monotonic seconds.
-        applied_version: Returns the newest version of the entries that were applied.
+        term: Returns the newest term in which this node took part.
+        send: Sends a message to a peer; returns False if there is no link.
+        applied_version: Returns the newest entry version that has been applied.
     """
 
     def __init__(
         self,
         introduction: Introduction,
         history: MemberHistory,
-        promises: Promises,
+        store: ProbationStore,
         term: Callable[[], int],
         send: Callable[[str, PeerMessage], bool],
         stop_with: Callable[[BaseException], None],
@@ -74,89 +66,93 @@ class Membership:
     ) -> None:
         self._me = introduction
         self.history = history
-        self._promises = promises
+        self._store = store
         self._send = send
         self._stop_with = stop_with
-        self.probation = Probation(promises, term)
-        self.trust = Trust()
+        self.probation = Probation(store, term)
+        self.trust = PeerProbations()
         self._versions = VersionsRead()
         self._applied_version = applied_version
-        self._folders = DataFolders(clock)
-        self.handshake = Handshake(introduction, history, promises, self.probation, self._folders)
+        self._directories = DataDirectories(clock)
+        self.handshake = Handshake(introduction, history, store, self.probation, self._directories)
         self._removal_notices = RemovalNotices(introduction.node)
-        self._troubles: dict[str, str] = {}
-        """What members said is wrong with them."""
+        self._problems: dict[str, str] = {}
+        """The problem that each member last reported."""
         self.quorum = quorum_of(introduction.node, history.current, ())
         self._guests: dict[str, int] = {}
-        """Who was let in for a newer list than this node's, with that list's index."""
+        """Non-members that were accepted because they claim a newer list, with its index."""
 
-    def join(self, engine: Engine, elector: Elector, guard: Guard, links: Links) -> None:
-        """Give the parts that follow the list, and let them follow."""
+    def join(
+        self,
+        engine: Engine,
+        elector: Elector,
+        guard: Guard,
+        links: Links,
+        progress: ProgressTracker,
+    ) -> None:
+        """Connect the components that follow the member list, and apply the list to them."""
         self._engine = engine
         self._elector = elector
         self._guard = guard
         self._links = links
+        self._progress = progress
         self.handshake.join(engine, elector, links)
         self._apply(self.quorum)
         self.history.on_change = self.refresh
 
-    # ------------------------------------------------------------ facts
+    # ------------------------------------------------------------ state
 
     @property
     def current(self) -> MemberList:
-        """The list in force."""
         return self.history.current
 
     @property
-    def folder(self) -> str:
-        """The id of this node's data folder."""
-        return self._me.folder
+    def directory(self) -> str:
+        return self._me.directory
 
     @property
     def is_settled(self) -> bool:
-        """Whether the list in force is committed, as far as this node knows."""
+        """Whether this node knows that the current list is committed."""
         return self.history.index <= self._engine.commit_index
 
     @property
     def is_member(self) -> bool:
-        """Whether the list in force names this node."""
         return self._me.node in self.current.members
 
     @property
     def entry_version(self) -> int:
-        """The version of the entries to write as a leader: the newest that all members read, and
-        never again an older one than was applied."""
-        return max(self._applied_version(), self._versions.common(self.quorum.others))
+        """The entry version to write: the newest that all members read, or the applied one."""
+        return max(self._applied_version(), self._versions.choose(self.quorum.others))
 
     def has_majority(self, members: MemberList, reachable: Mapping[str, bool]) -> bool:
-        """Tell whether this node reaches a majority of a list's voters whose answers count."""
+        """Return whether this node can reach a quorum of a list's voters."""
         quorum = quorum_of(self._me.node, members, self.trust.untrusted)
         return quorum.decides([peer for peer, is_up in reachable.items() if is_up])
 
     @property
-    def troubles(self) -> dict[str, str]:
-        """What is wrong with members, in words, as far as this node knows."""
-        forgetful = dict.fromkeys(self.trust.untrusted, _FORGETFUL)
+    def problems(self) -> dict[str, str]:
+        """A description of each member's known problem."""
+        on_probation = dict.fromkeys(self.trust.untrusted, _ON_PROBATION)
         if self.probation.memory is Memory.LOST:
-            forgetful[self._me.node] = _FORGETFUL
-        return forgetful | {peer: text for peer, text in self._troubles.items() if text}
+            on_probation[self._me.node] = _ON_PROBATION
+        return on_probation | {peer: text for peer, text in self._problems.items() if text}
 
-    def tell_trouble(self, text: str) -> None:
-        """Note what is wrong with this node, and let the others know it, too."""
-        if self._troubles.get(self._me.node, "") == text:
+    def report_problem(self, text: str) -> None:
+        """Record this node's problem, and send it to the peers if it has changed."""
+        if self._problems.get(self._me.node, "") == text:
             return
-        self._troubles[self._me.node] = text
+        self._problems[self._me.node] = text
         for peer in self._links.reachable():
             if self._versions.is_new(peer):
-                self._send(peer, Trouble(text))
+                self._send(peer, ProblemReport(text))
 
     # ------------------------------------------------------------ following the log
 
     def refresh(self) -> None:
-        """Count by the list in force and by who is trusted, from now on."""
-        untrusted = {*self.trust.untrusted, *self._folders.others(self.current)}
+        """Recompute the quorum from the current list and the peers on probation."""
+        untrusted = {*self.trust.untrusted, *self._directories.others(self.current)}
         quorum = quorum_of(self._me.node, self.current, untrusted)
-        if not is_listed(self.current, self._me.node, self._me.folder):
+        if not is_listed(self.current, self._me.node, self._me.directory):
             quorum = replace(quorum, is_voter=False)
         if quorum != self.quorum:
             self._apply(quorum)
@@ -164,26 +160,26 @@ class Membership:
     def _apply(self, quorum: Quorum) -> None:
         self.quorum = self._elector.quorum = self._guard.quorum = quorum
         self._engine.log.sync_each = quorum.is_alone and quorum.is_voter
-        self._engine.followers.set_quorum(quorum)
+        self._engine.set_quorum(quorum)
 
     def follow(self) -> bool:
-        """Let the links follow, from the pump; tell whether the list in force changed."""
+        """Update the links to match the member list, and return whether they changed."""
         index, committed = self.history.at(self._engine.commit_index)
         if committed is self.current and committed is self.handshake.linked and not self._guests:
-            return False  # As nearly always; what follows is not for every turn of the loop.
+            return False  # The common case, which must be cheap.
         linked = committed
         if committed is not self.current:
             linked = MemberList({**committed.members, **self.current.members})
         if self._guests:
-            self._part_with_guests(index, linked)
-        self._part_with_replaced(index, committed)
+            self._disconnect_guests(index, linked)
+        self._disconnect_replaced(index, committed)
         before, self.handshake.linked = self.handshake.linked, linked
         if before is not None and linked.addresses == before.addresses:
             return False
         for peer in before.members if before is not None else ():
-            if peer not in linked.members and self._promises.cluster_id is not None:
+            if peer not in linked.members and self._store.cluster_id is not None:
                 self._send(
-                    peer, self.handshake.farewell(self._promises.cluster_id, self.history.index)
+                    peer, self.handshake.farewell(self._store.cluster_id, self.history.index)
                 )
         self._links.set_peers(
             {
@@ -195,69 +191,68 @@ class Membership:
         _log.info("members_changed", extra={"members": ", ".join(sorted(linked.members))})
         return True
 
-    def _part_with_guests(self, index: int, linked: MemberList) -> None:
-        """Tell guests whose list has been overtaken, and who are not in it, that they were removed.
+    def _disconnect_guests(self, index: int, linked: MemberList) -> None:
+        """Disconnect the guests that are not members and whose claimed list is now outdated.
 
-        One that has meanwhile brought or learned a newer list still is welcome when it comes again.
+        A guest that has since learned an even newer list is accepted when it reconnects.
         """
         overtaken = [guest for guest, claimed in self._guests.items() if claimed < index]
         for guest in overtaken:
             del self._guests[guest]
-            if guest not in linked.members and self._promises.cluster_id is not None:
-                self._send(guest, self.handshake.farewell(self._promises.cluster_id, index))
+            if guest not in linked.members and self._store.cluster_id is not None:
+                self._send(guest, self.handshake.farewell(self._store.cluster_id, index))
                 self._links.end(guest)
 
-    def _part_with_replaced(self, index: int, committed: MemberList) -> None:
-        """Tell data folders in whose place the members have others, and listen no longer."""
-        for peer in self._folders.replaced(index, committed):
-            if self._links.is_linked(peer) and self._promises.cluster_id is not None:
-                farewell = self.handshake.farewell(
-                    self._promises.cluster_id, index, is_replaced=True
-                )
+    def _disconnect_replaced(self, index: int, committed: MemberList) -> None:
+        """Notify and disconnect the data directories that have been replaced."""
+        for peer in self._directories.replaced(index, committed):
+            if self._links.is_linked(peer) and self._store.cluster_id is not None:
+                farewell = self.handshake.farewell(self._store.cluster_id, index, is_replaced=True)
                 self._send(peer, farewell)
                 self._links.end(peer)
 
-    def part_with_strays(self) -> None:
-        """End links to folders that no leader takes; to be called by a follower's timer.
+    def disconnect_unknown_replicas(self) -> None:
+        """Disconnect directories that no leader accepts. A follower's timer calls this.
 
-        There is one link for each id: such a one would keep this node from the member for good.
+        There is one link per node id, so such a peer would otherwise keep the real member out.
         """
-        for peer in self._folders.not_taken(self.current):
+        for peer in self._directories.unaccepted(self.current):
             if self._links.is_linked(peer):
                 self._links.end(peer)
 
     def _addresses(self, peer: str, address: str) -> list[Address]:
-        """Return where to try to reach a peer: by the list, and by this node's configuration,
-        which alone is right when every node has moved."""
+        """Return a peer's listed address and its configured one.
+
+        Only the configured address is right after all nodes have moved.
+        """
         configured = self._me.addresses.get(peer, "")
         return [parse_address(each) for each in dict.fromkeys((address, configured)) if each]
 
-    # ------------------------------------------------------------ what peers say
+    # ------------------------------------------------------------ messages from peers
 
     def meet(self, peer: str, hello: PeerHello) -> None:
-        """Learn from a hello who may have forgotten something: the peer, or this node."""
+        """Process a hello, which may show that the peer or this node has lost its data."""
         self.probation.meet(hello.cluster_id)
         self._versions.meet(peer, hello.entry_version)
-        self._folders.meet(peer, hello.folder, hello.memory, hello.members_index)
-        self._removal_notices.forget(peer)
-        self._troubles.pop(peer, None)
-        if (trouble := self._troubles.get(self._me.node, "")) and self._versions.is_new(peer):
-            self._send(peer, Trouble(trouble))
+        self._directories.meet(peer, hello.directory, hello.memory, hello.members_index)
+        self._removal_notices.discard(peer)
+        self._problems.pop(peer, None)
+        if (problem := self._problems.get(self._me.node, "")) and self._versions.is_new(peer):
+            self._send(peer, ProblemReport(problem))
         if not self.handshake.links_to(peer):
             self._guests[peer] = hello.members_index
-            if len(self._guests) > limits.MEMBERS_MAX:  # More are no members of anything.
+            if len(self._guests) > limits.MEMBERS_MAX:  # No real cluster has more.
                 del self._guests[next(iter(self._guests))]
-        cluster_id, last_index = self._promises.cluster_id, self._engine.log.last_index
+        cluster_id, last_index = self._store.cluster_id, self._engine.log.last_index
         self.trust.meet(peer, hello.memory, cluster_id, last_index)
         if hello.memory is Memory.LOST:
             _log.warning("peer_on_probation", extra={"peer": peer})
-        if self._promises.votes_after_term and not self._promises.is_on_probation:
-            # Our hello may have left before the end, and the end was told when there was no link.
+        if self._store.votes_after_term and not self._store.is_on_probation:
+            # Our probation may have ended after we sent our hello, but before the link was up.
             self._send(peer, ProbationEnded())
         self.refresh()
 
     def on_message(self, peer: str, message: MembershipMessage) -> None:
-        """Handle what a peer says of membership."""
         match message:
             case NotMember():
                 self._on_not_member(peer, message)
@@ -269,59 +264,64 @@ class Membership:
             case ProbationEnded():
                 self.trust.trust(peer)
                 self.refresh()
-            case Trouble(text=text):
-                self._troubles[peer] = text
+            case ProblemReport(text=text):
+                self._problems[peer] = text
 
     def _on_not_member(self, peer: str, message: NotMember) -> None:
-        """Stop if this node was removed; a node that waits to be added goes on waiting."""
+        """Stop if this node was removed. A node that is waiting to be added keeps waiting."""
         node = self._me.node
-        if message.cluster_id != self._promises.cluster_id or not self._removal_notices.hear(
+        # A node may be replaced on probation before it has learned the id of its cluster.
+        is_unfounded = self._store.cluster_id is None and self._store.is_on_probation
+        is_ours = message.cluster_id == self._store.cluster_id or (
+            message.is_replaced and is_unfounded
+        )
+        if not is_ours or not self._removal_notices.record(
             peer, message, self.current, self.history.index, self._engine.term
         ):
             return
         advice = (
-            f"was removed from the cluster, says {peer}: to use it again, add it with "
+            f"was removed from the cluster, according to {peer}: to use it again, add it with "
             f"`raftq cluster add {node} HOST:PORT` and start it"
         )
         if message.is_replaced:
             advice = (
-                f"has another data folder in the cluster now, says {peer}: leave this process off. "
-                "What is in its folder is known to the others; start it with an empty folder and "
-                f"an id of its own to add it again. If the other one is a mistake, stop that, then "
+                f"has another data directory in the cluster now, according to {peer}: keep this "
+                "process stopped. The other nodes have its data. To add it again, start it with an "
+                "empty directory and a new id. If the replacement is a mistake, stop that, then "
                 f"`raftq cluster remove {node}` and `raftq cluster add {node} HOST:PORT`"
             )
         self._stop_with(RemovedFromCluster(f"{node} {advice}"))
 
     # ------------------------------------------------------------ leading
 
-    def with_folders(self) -> MemberList:
-        """Return the list in force with the data folders that this node knows and it does not."""
-        if self.entry_version < ENTRY_VERSION_THAT_REMEMBERS:
+    def with_directories(self) -> MemberList:
+        """Return the current list, updated with the data directories that this node knows."""
+        if self.entry_version < ENTRY_VERSION_WITH_IDEMPOTENCY:
             return self.current
-        named = self._folders.named(self.current, self._links.is_linked)
+        named = self._directories.named(self.current, self._links.is_linked)
         own = named.members.get(self._me.node)
-        if own is None or own.folder:
+        if own is None or own.directory:
             return named
-        return named.with_folder(self._me.node, self._me.folder)
+        return named.with_directory(self._me.node, self._me.directory)
 
     def on_leadership(self) -> None:
-        """Begin to lead."""
         self.trust.on_leadership(self._engine.log.last_index)
+        is_new = self._applied_version() < ENTRY_VERSION and is_new_cluster(self._engine.log)
+        self._versions.on_leadership(is_new_cluster=is_new)
 
     def end_probations(self) -> None:
-        """Tell who has caught up that it may vote again; to be called by a leader's timer."""
-        if not self.is_settled or self.with_folders() != self.current:
+        """Notify the peers that have caught up that they may vote. A leader's timer calls this."""
+        if not self.is_settled or self.with_directories() != self.current:
             return
         for peer in self.trust.untrusted:
-            if self._folders.is_another(peer, self.current):
+            if self._directories.is_another(peer, self.current):
                 continue
-            matched = self._guard.matched.get(peer, 0)
+            matched = self._progress[peer].match_index
             if self.trust.proven(peer, self._engine.read_index, matched):
                 self._send(peer, ProbationProven(self._engine.term))
 
     def needs_entry(self) -> bool:
-        """Tell whether an entry should be proposed so that a newer version of entries begins, or
-        somebody's probation can end."""
+        """Return whether an entry is needed to raise the entry version or to end a probation."""
         if self.entry_version > self._applied_version():
             return True
         reachable = self._links.reachable()

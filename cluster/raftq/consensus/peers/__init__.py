@@ -1,1 +1,1 @@
-"""Links between nodes: the messages, the connections, and who the other side proves to be."""
+"""Links between nodes: messages, connections and peer authentication."""

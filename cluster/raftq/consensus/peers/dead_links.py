@@ -1,11 +1,11 @@
-"""Ends a connection whose other side is gone, and keeps one whose other side is busy.
+"""Closes a connection whose peer is gone, but keeps one whose peer is merely busy.
 
-A node that loses its network address (a container that moves, a cable that is pulled) sends no
-farewell. Left alone, TCP would believe in such a connection for a quarter of an hour, and the node
-that dials would not dial again before. The kernel of a node that is only busy still answers.
+A node that loses its address, for example when a container moves or a cable is pulled, sends no
+FIN. TCP would keep such a connection for a quarter of an hour, and the dialing node would not
+reconnect before then. The kernel of a busy node, in contrast, still acknowledges packets.
 
-Linux's TCP_USER_TIMEOUT does not tell the two apart: it also counts the time in which the receiver
-has no room (tcp(7)). So it is only the last bound, and the kernel is asked what it has heard.
+Linux's TCP_USER_TIMEOUT cannot distinguish the two, because it also counts time during which the
+receive window is zero (tcp(7)). It is therefore only a backstop, and this module polls TCP_INFO.
 """
 
 import asyncio
@@ -15,18 +15,18 @@ import sys
 from typing import Any, Final
 
 DEAD_AFTER_SECONDS: Final = 3
-"""Longer than the retransmissions of a lossy network need, shorter than anybody waits."""
+"""Longer than the retransmissions on a lossy network take, and shorter than callers wait."""
 UNREAD_SECONDS_MAX: Final = 120
-"""How long a node that lives may read nothing of what waits for it."""
+"""How long a live peer may leave pending data unread."""
 _PROBE_SECONDS: Final = 1
-_LOOK_SECONDS_MIN: Final = 0.25
+_POLL_SECONDS_MIN: Final = 0.25
 _TCP_INFO: Final = struct.Struct("=2xBB48xII")
-"""Of `struct tcp_info` in linux/tcp.h: retransmits, probes, last_data_recv, last_ack_recv."""
+"""Fields of `struct tcp_info` (linux/tcp.h): retransmits, probes, last_data_recv, last_ack_recv."""
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
 
 
 def end_when_dead(stream: Any) -> None:
-    """Close a stream once the kernel of its other side has answered nothing for a while."""
+    """Close a stream once the peer's kernel has not responded for `DEAD_AFTER_SECONDS`."""
     if stream.closed():
         return
     connection = stream.socket
@@ -46,14 +46,14 @@ def end_when_dead(stream: Any) -> None:
 def _watch(stream: Any) -> None:
     if sys.platform != "linux" or stream.closed():
         return
-    told = stream.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-    retransmits, probes, since_data_ms, since_ack_ms = _TCP_INFO.unpack(told)
+    info = stream.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    retransmits, probes, since_data_ms, since_ack_ms = _TCP_INFO.unpack(info)
     seconds_left = DEAD_AFTER_SECONDS - min(since_data_ms, since_ack_ms) / 1_000
-    # Silence alone says nothing: a receiver without room is probed ever more rarely. And the answer
-    # to a single probe may be on its way.
+    # Silence alone proves nothing, because a zero window is probed ever more rarely. The response
+    # to a single probe may also still be in flight.
     if seconds_left <= 0 and max(retransmits, probes) > 1:
-        # What is unsent must not arrive when the network is back.
+        # Unsent data must not arrive when the network recovers.
         stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
         stream.close()
     else:
-        asyncio.get_running_loop().call_later(max(seconds_left, _LOOK_SECONDS_MIN), _watch, stream)
+        asyncio.get_running_loop().call_later(max(seconds_left, _POLL_SECONDS_MIN), _watch, stream)

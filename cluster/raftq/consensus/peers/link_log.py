@@ -1,4 +1,4 @@
-"""Says in the log why there is no link to a node, without filling the disk."""
+"""Logs why a peer is not connected, with rate limiting."""
 
 import asyncio
 import logging
@@ -7,8 +7,8 @@ from typing import Final
 
 from tornado.iostream import StreamClosedError
 
-from raftq.protocol.addresses import Address, address_text
-from raftq.protocol.connecting import why_no_answer
+from raftq.common.addresses import Address, address_text
+from raftq.common.connecting import timeout_reason
 from raftq.protocol.errors import InvalidRequest
 
 _log = logging.getLogger(__name__)
@@ -16,33 +16,31 @@ _log = logging.getLogger(__name__)
 _AGAIN_SECONDS: Final = 600.0
 """How long the same reason is not logged again."""
 _LOGGED_MAX: Final = 100
-"""Different reasons that are logged in that time."""
+"""The most distinct reasons that are logged in that time."""
 _UNREACHABLE_SECONDS: Final = 2.0
-"""How long dials fail before that is logged: nodes do not start in the same moment."""
+"""How long dials must fail before that is logged, because nodes do not start simultaneously."""
 
 
 class LinkLog:
-    """What one node has logged of its links."""
-
     def __init__(self) -> None:
         self._logged_at: dict[tuple[str, str], float] = {}
-        self.refusals: dict[str, str] = {}
-        """Why the newest connection with each peer was refused, if it was."""
+        self.rejections: dict[str, str] = {}
+        """Why the latest connection with each peer was rejected, if it was."""
 
-    def refused(self, peer: str, error: Exception) -> None:
-        """Log why a connection ended, if it is for a person to mend: a hello or a certificate."""
+    def rejected(self, peer: str, error: Exception) -> None:
+        """Log why a connection closed, if an operator must fix it: a bad hello or certificate."""
         reason = _reason(error)
         if reason is None:
-            self.refusals.pop(peer, None)
+            self.rejections.pop(peer, None)
         else:
-            self.refusals[peer] = reason
+            self.rejections[peer] = reason
             self._warn("peer_refused", peer, reason)
 
     def unreachable(self, peer: str, address: Address, error: Exception, since: float) -> None:
-        """Log why a dial failed, if dials have failed since a time that is long enough ago."""
-        self.refusals.pop(peer, None)
+        """Log why a dial failed, if dials have been failing for long enough."""
+        self.rejections.pop(peer, None)
         if asyncio.get_running_loop().time() - since >= _UNREACHABLE_SECONDS:
-            reason = why_no_answer(address[0]) if isinstance(error, TimeoutError) else str(error)
+            reason = timeout_reason(address[0]) if isinstance(error, TimeoutError) else str(error)
             self._warn("peer_unreachable", peer, f"{address_text(address)}: {reason}")
 
     def _warn(self, event: str, peer: str, reason: str) -> None:
@@ -58,7 +56,7 @@ def _reason(error: Exception) -> str | None:
     if isinstance(error, InvalidRequest):
         return str(error)
     if isinstance(error, TimeoutError):
-        return "it said no whole hello in time"
+        return "it did not send a complete hello in time"
     cause = error.real_error if isinstance(error, StreamClosedError) else error
     went_away = isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError)
     return f"TLS: {cause}" if isinstance(cause, ssl.SSLError) and not went_away else None

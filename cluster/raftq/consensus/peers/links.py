@@ -1,4 +1,4 @@
-"""The seam between a replica and its peers' sockets: one live link for each pair of nodes."""
+"""The interface between a replica and its peers' sockets, with one live link per pair of nodes."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -8,29 +8,31 @@ from raftq.consensus.peers.messages import PeerHello, PeerMessage
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
-    """Why the sender of a hello must not be talked to, and what it is told before the end."""
+class Rejection:
+    """Why a peer is rejected, and the message that it is sent before the connection closes."""
 
     reason: str
     farewell: PeerMessage | None = None
 
 
 class LinkReceiver(Protocol):
-    """Told on the event loop what happens on the links. Nothing of a superseded link arrives."""
+    """Receives link events on the event loop. A superseded link delivers nothing."""
 
-    def hello_for(self, peer: str) -> PeerHello:
-        """Return what this node says first on a new link."""
-        ...
+    def hello_for(self, peer: str) -> PeerHello: ...
 
-    def refuse(self, hello: PeerHello) -> Refusal | None:
-        """Return why the sender of this hello must not be talked to, or None."""
+    def check_hello(self, hello: PeerHello) -> Rejection | None:
+        """Return why the sender of this hello must be rejected, or None to accept it."""
         ...
 
     def on_link_up(self, peer: str, hello: PeerHello) -> None: ...
     def on_link_down(self, peer: str) -> None: ...
     def on_message(self, peer: str, message: PeerMessage) -> None: ...
+    def on_messages(self) -> None:
+        """Called after the last `on_message` of each read from a link."""
+        ...
+
     def on_congestion(self, peer: str, is_congested: bool) -> None:
-        """Too many bytes wait for this peer, or no longer."""
+        """Called when a peer's send buffer becomes too full, and when it has drained."""
         ...
 
 
@@ -40,19 +42,21 @@ class Links(Protocol):
     async def start(self, receiver: LinkReceiver) -> None: ...
     async def stop(self) -> None: ...
     def send(self, peer: str, message: PeerMessage) -> bool:
-        """Queue a message; False if there is no link. Order is kept within a link."""
+        """Queue a message, or return False if there is no link. A link preserves order."""
+        ...
+
+    def cork(self) -> None:
+        """Announce a `flush` in this callback, so that `send` need not schedule one."""
         ...
 
     def flush(self) -> None:
-        """Write what is queued now, and not at the end of this turn of the loop."""
+        """Write the queued messages now, instead of at the end of this event-loop iteration."""
         ...
 
-    def is_linked(self, peer: str) -> bool:
-        """Tell whether a link to a peer is up."""
-        ...
+    def is_linked(self, peer: str) -> bool: ...
 
-    def refusals(self) -> Mapping[str, str]:
-        """Return why the newest connection with each peer was refused, while it has no link."""
+    def rejections(self) -> Mapping[str, str]:
+        """Return why the latest connection with each disconnected peer was rejected."""
         ...
 
     def reachable(self) -> Mapping[str, bool]:
@@ -60,9 +64,10 @@ class Links(Protocol):
         ...
 
     def set_peers(self, peers: Mapping[str, Sequence[tuple[str, int]]]) -> None:
-        """Keep links to these nodes, and end those to others; each has addresses to try."""
+        """Keep links to these nodes, given the addresses to try, and close those to former
+        peers."""
         ...
 
     def end(self, peer: str) -> None:
-        """End the link to a node, if there is one, after what is queued for it."""
+        """Flush and close the link to a node, if there is one."""
         ...

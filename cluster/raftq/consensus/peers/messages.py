@@ -1,8 +1,7 @@
-"""Everything that one node says to another, as typed MessagePack arrays.
+"""All messages between nodes, as typed MessagePack arrays.
 
-A frame on the peer port is `u32 length (little-endian) | message`. The first frame of each side
-is `PeerHello`; nothing else is accepted before it. There is no pickle and no message that is not
-in this file.
+A frame on the peer port is `u32 length (little-endian) | message`. The first frame from each side
+must be `PeerHello`. Nothing is pickled, and no message outside this file is accepted.
 """
 
 import struct
@@ -12,35 +11,36 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import Meta, Struct
 
-from raftq.protocol.codec import MALFORMED
-from raftq.protocol.errors import Fact, InvalidRequest
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.errors import ErrorDetail, InvalidRequest
+from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.wire.codec import MALFORMED
 
 LogIndex: TypeAlias = Annotated[int, Meta(ge=0, le=2**62)]
 Term: TypeAlias = Annotated[int, Meta(ge=0, le=2**62)]
 Sequence: TypeAlias = Annotated[int, Meta(ge=0, le=2**62)]
 Name: TypeAlias = Annotated[str, Meta(max_length=128)]
+StateHash: TypeAlias = Annotated[str, Meta(pattern="^[0-9a-f]{16}$")]
 
 FRAME_HEADER: Final = struct.Struct("<I")
 
 
 class Memory(StrEnum):
-    """What a node knows of its own past, as it says in its hello."""
+    """Whether a node still has its Raft state, as reported in its hello."""
 
     KEPT = "kept"
-    """Everything that it promised."""
+    """It has all its votes and acknowledged entries."""
     FRESH = "fresh"
-    """Nothing: its folder is new, and it took part in nothing."""
+    """Its data directory is new, and it has not taken part in any term."""
     LOST = "lost"
     """It is on probation."""
 
 
 class PeerHello(Struct, array_like=True, frozen=True, tag=0):
-    """Introduce a node to a peer; `facts` are addresses that others may hand to clients.
+    """Introduces a node to a peer.
 
-    `members_index` is the log index of the member list that the sender goes by, `memory` tells
-    whether it may have forgotten what it promised, `entry_version` which log entries it can apply,
-    and `folder` which data folder it has: two processes may go by one id.
+    `metadata` holds addresses that the peer may pass to clients. `members_index` is the log index
+    of the sender's member list, and `entry_version` is the newest entry version that it can apply.
+    `directory` identifies its data directory, because two processes may use the same node id.
     """
 
     version: int
@@ -48,11 +48,11 @@ class PeerHello(Struct, array_like=True, frozen=True, tag=0):
     receiver: Name
     cluster_id: Name | None
     boot_id: Name
-    facts: Annotated[dict[Name, Name], Meta(max_length=16)]
+    metadata: Annotated[dict[Name, Name], Meta(max_length=16)]
     members_index: LogIndex = 0
     memory: Memory = Memory.KEPT
     entry_version: Annotated[int, Meta(ge=0, le=2**16)] = 2
-    folder: Name = ""
+    directory: Name = ""
 
 
 class AppendEntries(Struct, array_like=True, frozen=True, tag=1):
@@ -69,7 +69,7 @@ class AppendEntries(Struct, array_like=True, frozen=True, tag=1):
 
 
 class SnapshotPart(Struct, array_like=True, frozen=True, tag=2):
-    """One piece of a snapshot; `stream` and `offset` tie the pieces of one file together."""
+    """The paper's InstallSnapshot. `stream` and `offset` tie the parts of one file together."""
 
     term: Term
     stream: tuple[Name, Sequence]
@@ -80,9 +80,9 @@ class SnapshotPart(Struct, array_like=True, frozen=True, tag=2):
     snapshot_term: Term
 
 
-class NextIndex(Struct, array_like=True, frozen=True, tag=3):
-    """Answer to AppendEntries: `success` acknowledges everything before `next_index`;
-    `reset` asks the leader to go on from there. `term` is the sender's."""
+class AppendEntriesResponse(Struct, array_like=True, frozen=True, tag=3):
+    """`success` acknowledges all entries before `next_index`, and `reset` asks the leader to
+    continue from there. `term` is the sender's."""
 
     term: Term
     next_index: LogIndex
@@ -91,7 +91,7 @@ class NextIndex(Struct, array_like=True, frozen=True, tag=3):
 
 
 class RequestVote(Struct, array_like=True, frozen=True, tag=4):
-    """Ask for a vote; `is_transfer` if the leader itself asked for this election."""
+    """Requests a vote. `is_transfer` is set if the leader asked for this election."""
 
     term: Term
     last_index: LogIndex
@@ -99,8 +99,8 @@ class RequestVote(Struct, array_like=True, frozen=True, tag=4):
     is_transfer: bool
 
 
-class Vote(Struct, array_like=True, frozen=True, tag=5):
-    """Grant a vote in a term."""
+class RequestVoteResponse(Struct, array_like=True, frozen=True, tag=5):
+    """Grants a vote. A denial is not sent."""
 
     term: Term
 
@@ -112,7 +112,7 @@ class TimeoutNow(Struct, array_like=True, frozen=True, tag=6):
 
 
 class PreVote(Struct, array_like=True, frozen=True, tag=7):
-    """Ask whether a vote would be granted, without disturbing anyone (dissertation 9.6)."""
+    """Asks whether a vote would be granted, without changing any term (dissertation 9.6)."""
 
     round: Sequence
     term: Term
@@ -120,38 +120,38 @@ class PreVote(Struct, array_like=True, frozen=True, tag=7):
     last_term: Term
 
 
-class PreVoteReply(Struct, array_like=True, frozen=True, tag=8):
-    """Answer to PreVote, with the sender's term."""
-
+class PreVoteResponse(Struct, array_like=True, frozen=True, tag=8):
     round: Sequence
     term: Term
     granted: bool
 
 
 class Heartbeat(Struct, array_like=True, frozen=True, tag=9):
-    """Prove leadership of a term; `round` numbers the heartbeats of one leader."""
+    """Asserts leadership of a term. `round` numbers the heartbeats of one leader."""
 
     term: Term
     round: Sequence
 
 
-class HeartbeatReply(Struct, array_like=True, frozen=True, tag=10):
-    """Confirm that the sender still follows the leader of `term`, and tell its wall clock."""
+class HeartbeatResponse(Struct, array_like=True, frozen=True, tag=10):
+    """Confirms that the sender follows the leader of `term`, and reports its wall clock."""
 
     term: Term
     round: Sequence
     wall_at_ms: Annotated[int, Meta(ge=0, le=2**53)]
+    held_jump_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
+    """A jump of its clock that the sender is holding back. Older releases ignore the field."""
 
 
-class TermNote(Struct, array_like=True, frozen=True, tag=11):
-    """Tell a peer with an old term that a newer one exists."""
+class StaleTermResponse(Struct, array_like=True, frozen=True, tag=11):
+    """Notifies the sender of a message with an old term that a newer term exists."""
 
     term: Term
 
 
 class NotMember(Struct, array_like=True, frozen=True, tag=12):
-    """Tell a node that the committed member list, of log index `members_index`, lacks it, or names
-    another data folder for it. `term` is that of a sender who leads, else 0."""
+    """Notifies a node that the committed member list at `members_index` omits it, or lists another
+    data directory for it. `term` is the sender's if it is the leader, else 0."""
 
     cluster_id: Name
     members_index: LogIndex
@@ -160,20 +160,27 @@ class NotMember(Struct, array_like=True, frozen=True, tag=12):
 
 
 class ProbationProven(Struct, array_like=True, frozen=True, tag=13):
-    """The leader of `term` tells a node that forgot its promises that it may vote again."""
+    """The leader of `term` notifies a node on probation that it may vote again."""
 
     term: Term
 
 
 class ProbationEnded(Struct, array_like=True, frozen=True, tag=14):
-    """The sender's probation is over, durably: its answers count from here on."""
+    """The sender has durably ended its probation, so its responses count from now on."""
 
 
-class Trouble(Struct, array_like=True, frozen=True, tag=15):
-    """The sender says what is wrong with it, for people who ask another node; empty if nothing is
-    any more."""
+class ProblemReport(Struct, array_like=True, frozen=True, tag=15):
+    """Describes the sender's problem, for the status of other nodes. Empty once it is resolved."""
 
     text: Annotated[str, Meta(max_length=512)]
+
+
+class StateHashes(Struct, array_like=True, frozen=True, tag=42):
+    """The sender's state hashes by log index. Only nodes that read entry version 6 receive it."""
+
+    cluster_id: Name
+    applied_index: LogIndex
+    hashes: Annotated[dict[LogIndex, StateHash], Meta(max_length=64)]
 
 
 class ForwardedCall(Struct, array_like=True, frozen=True, tag=20):
@@ -182,37 +189,42 @@ class ForwardedCall(Struct, array_like=True, frozen=True, tag=20):
     call_id: Sequence
     timeout_ms: Annotated[int, Meta(ge=0, le=2**31)]
     call: msgspec.Raw
-    mark: Mark | None = None
+    idempotency_key: IdempotencyKey | None = None
 
 
 class ForwardedReply(Struct, array_like=True, frozen=True, tag=21):
-    """The reply to a forwarded call."""
-
     call_id: Sequence
     reply: msgspec.Raw
 
 
 class ForwardedError(Struct, array_like=True, frozen=True, tag=22):
-    """The error of a forwarded call."""
-
     call_id: Sequence
     code: Name
     message: str
-    facts: dict[str, Fact]
+    details: dict[str, ErrorDetail]
 
 
 class ForwardedCancel(Struct, array_like=True, frozen=True, tag=23):
-    """Nobody waits for the answer to a forwarded call any more."""
+    """The caller no longer waits for the reply to a forwarded call."""
 
     call_id: Sequence
 
 
-RaftMessage: TypeAlias = AppendEntries | SnapshotPart | NextIndex | RequestVote | Vote | TimeoutNow
-ElectorMessage: TypeAlias = PreVote | PreVoteReply | Heartbeat | HeartbeatReply | TermNote
-MembershipMessage: TypeAlias = NotMember | ProbationProven | ProbationEnded | Trouble
+RaftMessage: TypeAlias = (
+    AppendEntries
+    | SnapshotPart
+    | AppendEntriesResponse
+    | RequestVote
+    | RequestVoteResponse
+    | TimeoutNow
+)
+ElectorMessage: TypeAlias = (
+    PreVote | PreVoteResponse | Heartbeat | HeartbeatResponse | StaleTermResponse
+)
+MembershipMessage: TypeAlias = NotMember | ProbationProven | ProbationEnded | ProblemReport
 ForwardMessage: TypeAlias = ForwardedCall | ForwardedReply | ForwardedError | ForwardedCancel
 PeerMessage: TypeAlias = (
-    PeerHello | RaftMessage | ElectorMessage | MembershipMessage | ForwardMessage
+    PeerHello | RaftMessage | ElectorMessage | MembershipMessage | ForwardMessage | StateHashes
 )
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -220,7 +232,6 @@ _decoder: Final[msgspec.msgpack.Decoder[PeerMessage]] = msgspec.msgpack.Decoder(
 
 
 def encode_frame(message: PeerMessage) -> bytearray:
-    """Return a message as one frame."""
     frame = bytearray(FRAME_HEADER.size)
     _encoder.encode_into(message, frame, FRAME_HEADER.size)
     FRAME_HEADER.pack_into(frame, 0, len(frame) - FRAME_HEADER.size)
@@ -228,11 +239,7 @@ def encode_frame(message: PeerMessage) -> bytearray:
 
 
 def decode_message(body: bytes | memoryview) -> PeerMessage:
-    """Return the message in a frame's body.
-
-    Raises:
-        InvalidRequest: The bytes are no message of this protocol.
-    """
+    """Decode a frame's body, or raise `InvalidRequest` if it is malformed."""
     try:
         return _decoder.decode(body)
     except MALFORMED as error:

@@ -1,8 +1,7 @@
-"""Byte streams between processes: the `Network` interface, and the operating system's TCP.
+"""Byte streams between processes: the `Network` interface and its TCP implementation.
 
-Owns opening and accepting connections. Does not own what is said on them (`tcp_links.py`,
-`raftq.server.native`). The simulator is the other implementation; it can break a connection in
-every way that TCP can.
+This module opens and accepts connections. The protocols on them are in `tcp_links.py` and
+`raftq.server.native`. The simulator's implementation can break a connection in every way TCP can.
 """
 
 import asyncio
@@ -13,9 +12,9 @@ from typing import Protocol
 from tornado.iostream import IOStream, SSLIOStream
 from tornado.tcpserver import TCPServer
 
+from raftq.common.connecting import connect, resolve
 from raftq.consensus.peers.dead_links import end_when_dead
 from raftq.consensus.peers.socket_stream import READ_BYTES, SocketStream
-from raftq.protocol.connecting import connect, resolve
 
 
 class Stream(Protocol):
@@ -23,7 +22,7 @@ class Stream(Protocol):
 
     def set_nodelay(self, value: bool) -> None: ...
     def read_bytes(self, num_bytes: int, partial: bool = False) -> Awaitable[bytes]:
-        """Read exactly so many bytes, or at least one and at most so many if `partial`."""
+        """Read exactly `num_bytes`, or between one and `num_bytes` if `partial`."""
         ...
 
     def write(self, data: bytes) -> "asyncio.Future[None]":
@@ -35,12 +34,12 @@ class Stream(Protocol):
 
 
 def direct(accepted: Stream) -> Stream:
-    """Take a connection without TLS over from Tornado, which has only accepted it."""
+    """Take over a plain TCP connection that Tornado has accepted but not yet read from."""
     return SocketStream(accepted.socket) if type(accepted) is IOStream else accepted
 
 
 async def read_while(stream: Stream, take: Callable[[bytes], bool]) -> None:
-    """Call a function with all that comes, until it returns False."""
+    """Pass all received data to a function, until it returns False."""
     if isinstance(stream, SocketStream):
         await stream.read_while(take)
         return
@@ -49,54 +48,46 @@ async def read_while(stream: Stream, take: Callable[[bytes], bool]) -> None:
 
 
 async def write_out(stream: Stream, data: bytes) -> None:
-    """Write, and wait until the operating system has taken the bytes.
+    """Write, and wait until the operating system has taken the bytes."""
+    await wait_for_write(stream.write(data))
 
-    Whoever waits may be cancelled, and the write may not: Tornado reports that as an error.
+
+async def wait_for_write(written: "asyncio.Future[None]") -> None:
+    """Wait for a write without cancelling it, which Tornado would report as an error.
+
+    Since Python 3.14, `asyncio.shield` logs the failure of a write that nobody waits for any more.
     """
-    await asyncio.shield(stream.write(data))
+    if not written.done():
+        written.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.wait([written])
+    written.result()
 
 
 async def finish_handshake(stream: Stream) -> None:
-    """Wait until TLS is set up, if the stream has it.
-
-    Raises:
-        OSError, StreamClosedError: The handshake failed.
-    """
+    """Wait for the TLS handshake, if any. A failure raises `OSError` or `StreamClosedError`."""
     if isinstance(stream, SSLIOStream):
         await stream.wait_for_handshake()
 
 
 def listen_on(server: TCPServer, host: str, port: int) -> None:
-    """Have a server listen; `0.0.0.0` and `::` both mean every address, of IPv4 and of IPv6.
-
-    Raises:
-        OSError: The address cannot be bound.
-    """
+    """Bind a server, or raise `OSError`. `0.0.0.0` and `::` both mean all of IPv4 and IPv6."""
     # Without a host, Tornado binds each family that the machine has.
     server.listen(port, None if host in ("0.0.0.0", "::") else host)
 
 
 Serve = Callable[[Stream], Awaitable[None]]
-"""Serves one accepted connection to its end."""
+"""Serves one accepted connection until it closes."""
 
 
 class Network(Protocol):
     """Opens and accepts connections for one node."""
 
     async def dial(self, host: str, port: int) -> Stream:
-        """Resolve and connect; nothing is left open when this is cancelled.
-
-        Raises:
-            OSError, StreamClosedError: There is no such host, or it refuses.
-        """
+        """Resolve and connect, or raise `OSError` or `StreamClosedError`. Safe to cancel."""
         ...
 
     def listen(self, host: str, port: int, serve: Serve) -> None:
-        """Accept connections from now on.
-
-        Raises:
-            OSError: The address cannot be bound.
-        """
+        """Start accepting connections, or raise `OSError` if the address cannot be bound."""
         ...
 
     def stop_listening(self) -> None: ...
@@ -111,7 +102,7 @@ class TornadoNetwork:
         self._server: _Server | None = None
 
     def renew(self, accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> None:
-        """Use TLS with these credentials for connections to come; those that are open stay."""
+        """Use TLS with these credentials for new connections. Open ones are unaffected."""
         self._accepting, self._dialling = accepting, dialling
         if self._server is not None:
             self._server.ssl_options = accepting
@@ -134,7 +125,7 @@ class TornadoNetwork:
         listen_on(self._server, host, port)
 
     def stop_listening(self) -> None:
-        """Accept no more; what was accepted goes on."""
+        """Stop accepting connections. Accepted ones stay open."""
         if self._server is not None:
             self._server.stop()
 

@@ -1,6 +1,6 @@
-"""A connection without TLS that hands on what comes, and sends what fits, without a future.
+"""A plain TCP stream that reads and writes without creating a future for each operation.
 
-Each future costs a turn of the loop, and each read of Tornado's a buffer and a system call in vain.
+Each future costs an event-loop iteration, and each Tornado read wastes a buffer and a system call.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ READ_BYTES: Final = 256 * limits.KIB
 
 
 class SocketStream:
-    """Implements `Stream`; owns a connected socket that nobody has read from."""
+    """Implements `Stream` on a connected socket that has not been read from."""
 
     def __init__(self, connection: socket.socket) -> None:
         connection.setblocking(False)
@@ -32,12 +32,10 @@ class SocketStream:
         self._is_closed = False
 
     def set_nodelay(self, value: bool) -> None:
-        """Have small writes leave at once."""
-        with suppress(OSError):  # It is reset already.
+        with suppress(OSError):  # The connection was already reset.
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, value)
 
     async def read_bytes(self, num_bytes: int, partial: bool = False) -> bytes:
-        """See `Stream`."""
         read = bytearray()
         while len(read) < num_bytes and not (partial and read):
             await self.read_while(read.extend, num_bytes - len(read))
@@ -46,7 +44,7 @@ class SocketStream:
     async def read_while(
         self, take: Callable[[bytes], object], bytes_max: int = READ_BYTES
     ) -> None:
-        """Call a function with all that comes, for as long as it returns something true."""
+        """Pass all received data to a function, for as long as it returns a true value."""
         if self._is_closed:
             raise StreamClosedError
         reading = self._reading = self._loop.create_future()
@@ -82,7 +80,7 @@ class SocketStream:
         return b""
 
     def write(self, data: bytes | bytearray) -> "asyncio.Future[None]":
-        """See `Stream`; the future is done already if all has left."""
+        """Write data. The returned future is already done if everything was sent immediately."""
         count = 0 if self._unsent or self._is_closed else self._send(data)
         if self._is_closed:
             raise StreamClosedError
@@ -117,11 +115,10 @@ class SocketStream:
         return 0
 
     def closed(self) -> bool:
-        """Tell whether it has ended, by either side."""
         return self._is_closed
 
     def close(self, error: OSError | None = None) -> None:
-        """End it, and all that waits for it; harmless when repeated."""
+        """Close the stream and fail its pending operations. This is idempotent."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -131,5 +128,5 @@ class SocketStream:
         for waiting in (self._reading, *(written for _, written in self._unsent)):
             if waiting is not None and not waiting.done():
                 waiting.set_exception(StreamClosedError(error))
-                waiting.exception()  # Seen: most writes are awaited by nobody.
+                waiting.exception()  # Mark it as retrieved: most writes are never awaited.
         self._unsent.clear()

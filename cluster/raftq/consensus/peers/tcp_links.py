@@ -1,11 +1,9 @@
-"""Links over byte streams: framing, hello, one connection per peer, reconnection.
+"""Peer links over byte streams: framing, handshake and reconnection.
 
-The node with the greater id dials; the other one, too, if it waits in vain: the greater may not
-know yet that it is a member. A new connection of a peer supersedes the old one, which is closed and
-never read again (its late messages could be acks of another life). Frames of one turn of the loop
-leave in one write.
-
-Anything malformed closes its connection and changes nothing.
+The node with the greater id dials. The other one dials too after a delay, because the first may not
+know yet that it is a member. A peer's new connection supersedes the old one, which is closed and
+never read again, because its late messages could be acks from a previous process. The frames of one
+event-loop iteration share a write. A malformed frame closes its connection and changes nothing.
 """
 
 import asyncio
@@ -34,28 +32,25 @@ from raftq.protocol.versions import PEER_PROTOCOL_VERSION
 _log = logging.getLogger(__name__)
 
 _DIAL_TIMEOUT_SECONDS = 1.0
-"""For TCP. A name that takes longer is known at a later dial; TLS has the time of the hello."""
+"""For DNS and TCP. A slower lookup is ready at a later dial. TLS falls under the hello timeout."""
 _DIAL_PAUSE_SECONDS = 0.1
 _DIAL_PAUSE_MAX_SECONDS = 1.0
-_IN_VAIN_SECONDS = 2.0
+_FALLBACK_DIAL_SECONDS = 2.0
 """How long the node with the smaller id waits to be dialled."""
 _HELLO_BYTES_MAX = 4 * limits.KIB
 _DRAIN_SECONDS = 0.5
 _TLS_RECORD_START = b"\x16\x03"
-"""How a TLS handshake begins, where a hello has its length."""
+"""The first bytes of a TLS handshake, where a hello would have its length."""
 
 
 class TcpLinks:
-    """The links of one node; implements `Links`.
+    """The links of one node. Implements `Links`, which documents the methods.
 
     Args:
-        node: This member's id.
-        listen: (host, port) to bind.
-        addresses: (host, port) of every other member by id, until `set_peers`.
-        random: Jitter of redials.
-        network: Opens and accepts connections.
-        proven_node: Returns the id that the other side of a fresh connection proved, or raises
-            InvalidRequest; None on a network in which nobody proves anything.
+        addresses: The (host, port) of every other member, until `set_peers` is called.
+        random: Adds jitter to reconnects.
+        proven_node: Returns the authenticated node id of a new connection, or raises
+            `InvalidRequest`. None if peers are not authenticated.
     """
 
     def __init__(
@@ -80,15 +75,16 @@ class TcpLinks:
         self._network = network
         self._receiver: LinkReceiver | None = None
         self._link_log = LinkLog()
+        self._is_corked = False
+        self._unflushed: list[_Link] = []
 
     @property
     def receiver(self) -> LinkReceiver:
-        """Who is told; only after `start`."""
         assert self._receiver is not None
         return self._receiver
 
     async def start(self, receiver: LinkReceiver) -> None:
-        """Listen, and dial the peers for ever."""
+        """Listen, and keep dialing the peers."""
         self._receiver = receiver
         host, port = self._listen
         self._network.listen(host, port, self._accept)
@@ -96,7 +92,6 @@ class TcpLinks:
             self._start_dialling(peer)
 
     def set_peers(self, peers: Mapping[str, Sequence[tuple[str, int]]]) -> None:
-        """Keep links to these nodes, and end those to others; each has addresses to try."""
         before, self._peers = self._peers, dict(peers)
         for peer in [peer for peer in before if peer not in peers]:
             self.end(peer)
@@ -110,17 +105,16 @@ class TcpLinks:
                 self._start_dialling(peer)
 
     def end(self, peer: str) -> None:
-        """End the link to a node, if there is one, after what is queued for it."""
         link = self._links.get(peer)
         if link is not None:
             link.end()
 
     def _start_dialling(self, peer: str) -> None:
-        dialler = asyncio.create_task(self._dial_for_ever(peer), name=f"dial {peer}")
+        dialler = asyncio.create_task(self._dial_forever(peer), name=f"dial {peer}")
         self._dialers[peer] = dialler
 
     async def stop(self) -> None:
-        """Stop listening and dialling; what was queued still leaves if the peer takes it."""
+        """Stop listening and dialing, and close the links after a brief drain."""
         self._network.stop_listening()
         diallers = [*self._dialers.values(), *self._ending]
         for dialler in diallers:
@@ -130,54 +124,65 @@ class TcpLinks:
         await asyncio.gather(*(link.drain() for link in links))
         for link in links:
             link.close()
-        await asyncio.sleep(0)  # Let the readers of closed connections end.
+        await asyncio.sleep(0)  # Let the readers of the closed connections finish.
 
     def send(self, peer: str, message: PeerMessage) -> bool:
-        """Queue a message for a peer; False if there is no link."""
         link = self._links.get(peer)
         if link is None:
             return False
         link.send(message)
         return True
 
+    def cork(self) -> None:
+        self._is_corked = True
+
     def flush(self) -> None:
-        """Write what is queued now, and not at the end of this turn of the loop."""
-        for link in list(self._links.values()):
-            if not link.is_congested:  # Else it would be sent as much again in this turn.
-                link.flush()
+        self._is_corked = False
+        try:
+            while self._unflushed:
+                link = self._unflushed.pop(0)
+                if link.is_congested:  # It would be sent as much again in this iteration.
+                    asyncio.get_running_loop().call_soon(link.flush)
+                else:
+                    link.flush()
+        finally:
+            if self._unflushed:  # A link that failed must not strand the others.
+                asyncio.get_running_loop().call_soon(self.flush)
+
+    def schedule_flush(self, link: "_Link") -> None:
+        if not self._is_corked and not self._unflushed:
+            asyncio.get_running_loop().call_soon(self.flush)
+        self._unflushed.append(link)
 
     def is_linked(self, peer: str) -> bool:
-        """Tell whether a link to a peer is up."""
         return peer in self._links
 
-    def refusals(self) -> Mapping[str, str]:
-        """Return why the newest connection with each peer was refused, while it has no link."""
+    def rejections(self) -> Mapping[str, str]:
         unlinked = self._peers.keys() - self._links.keys()
-        return {peer: why for peer, why in self._link_log.refusals.items() if peer in unlinked}
+        return {peer: why for peer, why in self._link_log.rejections.items() if peer in unlinked}
 
     def reachable(self) -> Mapping[str, bool]:
-        """Return for each peer, and each linked node, whether a link to it is up."""
         peers = dict.fromkeys(self._peers, False)
         return peers | dict.fromkeys(self._links, True)
 
     # ------------------------------------------------------------ connections
 
-    async def _dial_for_ever(self, peer: str) -> None:
+    async def _dial_forever(self, peer: str) -> None:
         pause = _DIAL_PAUSE_SECONDS
-        tries = 0
+        attempts = 0
         failing_since: float | None = None
         while True:
             addresses = self._peers[peer]
             if peer > self._node:
-                await asyncio.sleep(_IN_VAIN_SECONDS * (1 + self._random.random()))
+                await asyncio.sleep(_FALLBACK_DIAL_SECONDS * (1 + self._random.random()))
                 if peer in self._links:
                     failing_since = None
                     continue
             if not addresses:
-                await asyncio.sleep(_DIAL_PAUSE_MAX_SECONDS)  # It is known by name only.
+                await asyncio.sleep(_DIAL_PAUSE_MAX_SECONDS)  # The peer has no known address.
                 continue
-            address = addresses[tries % len(addresses)]
-            tries += 1
+            address = addresses[attempts % len(addresses)]
+            attempts += 1
             try:
                 async with asyncio.timeout(_DIAL_TIMEOUT_SECONDS):
                     stream = await self._network.dial(*address)
@@ -188,7 +193,7 @@ class TcpLinks:
                 failing_since = failing_since or asyncio.get_running_loop().time()
                 self._link_log.unreachable(peer, address, error, failing_since)
                 pause = min(2 * pause, _DIAL_PAUSE_MAX_SECONDS)
-            except Exception:  # Like memory that is short for a moment: nobody else would dial.
+            except Exception:  # For example, a transient MemoryError. The dialer must survive.
                 _log.exception("link_failed", extra={"peer": peer})
                 pause = _DIAL_PAUSE_MAX_SECONDS
             await asyncio.sleep(pause * (0.5 + self._random.random()))
@@ -197,31 +202,29 @@ class TcpLinks:
         await self.run(stream, None)
 
     async def run(self, stream: Stream, dialled: str | None) -> bool:
-        """Introduce both sides, then read until the connection ends; True if it was a link.
+        """Exchange hellos and read until the connection closes. Return whether it became a link.
 
-        Args:
-            stream: A fresh connection.
-            dialled: The peer it was dialled to, or None for an accepted one.
+        `dialled` is the peer that this node dialed, or None for an accepted connection.
         """
         stream.set_nodelay(True)
         try:
             async with asyncio.timeout(limits.HELLO_TIMEOUT_MS / 1_000):
                 hello = await self._exchange_hello(stream, dialled)
         except (InvalidRequest, StreamClosedError, OSError) as error:
-            self._link_log.refused(dialled or "unknown", error)
+            self._link_log.rejected(dialled or "unknown", error)
             stream.close()
             return False
         except asyncio.CancelledError:
             stream.close()
             raise
         link = _Link(hello.sender, stream, self)
-        self._link_log.refusals.pop(link.peer, None)
+        self._link_log.rejections.pop(link.peer, None)
         self._supersede(link)
         self.receiver.on_link_up(hello.sender, hello)
         try:
-            await link.read_for_ever()
+            await link.read_forever()
         except InvalidRequest as error:
-            self._link_log.refused(hello.sender, error)
+            self._link_log.rejected(hello.sender, error)
         except StreamClosedError:
             pass
         finally:
@@ -238,28 +241,30 @@ class TcpLinks:
         if size > _HELLO_BYTES_MAX:
             if header.startswith(_TLS_RECORD_START):
                 raise InvalidRequest("it speaks TLS, and this node has no peer_tls_ settings")
-            raise InvalidRequest(f"a hello of {size} bytes: this is no peer of raftq")
+            raise InvalidRequest(f"a hello of {size} bytes is too large: this is not a raftq peer")
         hello = decode_message(await stream.read_bytes(size))
         if isinstance(hello, NotMember) and dialled is not None:
             self.receiver.on_message(dialled, hello)
             raise InvalidRequest(f"{dialled} does not know this node as a member")
         if not isinstance(hello, PeerHello):
-            raise InvalidRequest("the first message was no hello")
+            raise InvalidRequest("the first message was not a hello")
         if dialled is None:
             self._require_proof(stream, hello.sender)
         self._check(hello, dialled)
-        refusal = self.receiver.refuse(hello)
-        if refusal is None and dialled is None:
+        rejection = self.receiver.check_hello(hello)
+        if rejection is None and dialled is None:
             await write_out(stream, bytes(encode_frame(self.receiver.hello_for(hello.sender))))
-            refusal = self.receiver.refuse(hello)  # It may have been removed during the write.
-        if refusal is not None:
-            if refusal.farewell is not None and dialled is None:
-                await write_out(stream, bytes(encode_frame(refusal.farewell)))
-            raise InvalidRequest(refusal.reason)
+            rejection = self.receiver.check_hello(
+                hello
+            )  # It may have been removed during the write.
+        if rejection is not None:
+            if rejection.farewell is not None and dialled is None:
+                await write_out(stream, bytes(encode_frame(rejection.farewell)))
+            raise InvalidRequest(rejection.reason)
         return hello
 
     def _require_proof(self, stream: Stream, node: str) -> None:
-        """Refuse a connection whose other side proved to be another node than it should be."""
+        """Reject a connection whose certificate belongs to a different node."""
         proven = node if self._proven_node is None else self._proven_node(stream)
         if proven != node:
             raise InvalidRequest(f"it should be {node}, and its certificate is that of {proven}")
@@ -292,7 +297,6 @@ class TcpLinks:
             self.receiver.on_link_down(link.peer)
 
     def is_current(self, link: "_Link") -> bool:
-        """Tell whether this is the live link of its peer."""
         return self._links.get(link.peer) is link
 
 
@@ -303,22 +307,23 @@ class _Link:
         self.peer = peer
         self._stream = stream
         self._links = links
+        self._receiver = links.receiver
         self._outbox: list[bytearray] = []
         self._buffer = bytearray()
         self._unsent_bytes = 0
         self.is_congested = False
 
     def send(self, message: PeerMessage) -> None:
-        """Queue a frame for the write at the end of this turn of the loop."""
+        """Queue a frame for the write at the end of this event-loop iteration."""
         if not self._outbox:
-            asyncio.get_running_loop().call_soon(self.flush)
+            self._links.schedule_flush(self)
         frame = encode_frame(message)
         self._outbox.append(frame)
         self._unsent_bytes += len(frame)
-        self._report_congestion()
+        if self._unsent_bytes > limits.PEER_BUFFER_BYTES_MAX:
+            self._report_congestion()
 
     def flush(self) -> None:
-        """Write what is queued."""
         outbox, self._outbox = self._outbox, []
         if not outbox or self._stream.closed():
             return
@@ -328,7 +333,7 @@ class _Link:
         except StreamClosedError:
             return
         except BaseException:
-            self.close()  # What is lost would be missed; a new link begins anew.
+            self.close()  # Frames were lost, so only a new link is safe.
             raise
         size = len(data)
         if written.done():
@@ -338,25 +343,36 @@ class _Link:
 
     def _on_written(self, size: int) -> None:
         self._unsent_bytes -= size
-        self._report_congestion()
+        if self.is_congested:
+            self._report_congestion()
 
     def _report_congestion(self) -> None:
         bound = limits.PEER_BUFFER_BYTES_MAX
         congested = self._unsent_bytes > (bound // 2 if self.is_congested else bound)
         if congested != self.is_congested and self._links.is_current(self):
             self.is_congested = congested
-            self._links.receiver.on_congestion(self.peer, congested)
+            self._receiver.on_congestion(self.peer, congested)
 
-    async def read_for_ever(self) -> None:
-        """Pass on every message until the connection ends or is superseded.
+    async def read_forever(self) -> None:
+        """Deliver messages until the connection closes or is superseded.
 
         Raises:
-            StreamClosedError: The connection ended.
-            InvalidRequest: The peer sent something malformed.
+            StreamClosedError: The connection closed.
+            InvalidRequest: The peer sent a malformed frame.
         """
         await read_while(self._stream, self._take)
 
     def _take(self, data: bytes) -> bool:
+        links = self._links
+        links.cork()
+        try:
+            self._deliver(data)
+        finally:
+            links.flush()
+            self._receiver.on_messages()
+        return links.is_current(self)
+
+    def _deliver(self, data: bytes) -> None:
         buffer, offset = self._buffer, 0
         buffer += data
         while len(buffer) - offset >= FRAME_HEADER.size:
@@ -370,22 +386,20 @@ class _Link:
             message = decode_message(bytes(memoryview(buffer)[offset + FRAME_HEADER.size : end]))
             offset = end
             if self._links.is_current(self):
-                self._links.receiver.on_message(self.peer, message)
+                self._receiver.on_message(self.peer, message)
         del buffer[:offset]
-        return self._links.is_current(self)
 
     def end(self) -> None:
-        """Send what is queued, as far as it can leave at once, and close the connection."""
+        """Send as much of the queue as can be sent immediately, and close the connection."""
         self.flush()
         self.close()
 
     async def drain(self) -> None:
-        """Give queued frames a moment to leave."""
+        """Wait briefly for the queued frames to be sent."""
         self.flush()
         with contextlib.suppress(StreamClosedError, TimeoutError):
             async with asyncio.timeout(_DRAIN_SECONDS):
                 await write_out(self._stream, b"")
 
     def close(self) -> None:
-        """Close the connection."""
         self._stream.close()

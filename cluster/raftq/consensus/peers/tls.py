@@ -1,8 +1,8 @@
-"""How nodes prove to each other who they are: mutual TLS with a CA of the cluster.
+"""Peer authentication by mutual TLS with the cluster's CA.
 
-A link is trusted only if the certificate of the other side was signed by that CA and names the
-node that the hello claims (`credentials.node_uri`). Host names are not looked at: addresses
-change, and whoever has a node's key is that node wherever it runs.
+A link is trusted only if the peer's certificate is signed by that CA and names the node that the
+hello claims (`credentials.node_uri`). Host names are not checked, because addresses change. The
+holder of a node's key is that node, wherever it runs.
 """
 
 import ssl
@@ -13,27 +13,27 @@ from typing import Any, cast
 from tornado.iostream import SSLIOStream
 
 from raftq.consensus.peers.network import Stream
-from raftq.protocol.credentials import NODE_URI_PREFIX
+from raftq.protocol.auth.credentials import NODE_URI_PREFIX
 from raftq.protocol.errors import InvalidRequest
 
 
 @dataclass(frozen=True, slots=True)
 class PeerTls:
-    """The two sides of this node's links."""
+    """The TLS contexts for inbound and outbound links."""
 
     accepting: ssl.SSLContext
     dialling: ssl.SSLContext
 
 
 def load_peer_tls(ca: Path, certificate: Path, key: Path) -> PeerTls:
-    """Read this node's credentials. Both sides of our links are raftq, so only TLS 1.3 is spoken.
+    """Load this node's credentials. Both ends are raftq, so only TLS 1.3 is allowed.
 
     Raises:
-        OSError: A file cannot be read, or is not what it should be (`ssl.SSLError`).
+        OSError: A file is unreadable or invalid (`ssl.SSLError`).
     """
     accepting = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     accepting.verify_mode = ssl.CERT_REQUIRED
-    # A resumed session would skip the proof; links live long enough to make one each time.
+    # A resumed session would skip authentication, and links are long-lived anyway.
     accepting.num_tickets = 0
     dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     dialling.check_hostname = False
@@ -45,10 +45,10 @@ def load_peer_tls(ca: Path, certificate: Path, key: Path) -> PeerTls:
 
 
 def proven_node(stream: Stream) -> str:
-    """Return the id of the node that the other side of a link proved to be.
+    """Return the node id in the peer's certificate.
 
     Raises:
-        InvalidRequest: Its certificate names no node, or several, or there is none.
+        InvalidRequest: There is no certificate, or it does not name exactly one node.
     """
     certificate = _certificate(stream)
     names = cast("tuple[tuple[str, str], ...]", certificate.get("subjectAltName", ()))

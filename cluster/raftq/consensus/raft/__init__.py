@@ -1,1 +1,1 @@
-"""The Raft algorithm: PySyncObj, its log, the rules that it lacks, elections and quorums."""
+"""The Raft rules that raftq implements itself: the log, pre-vote, quorums and durable acks."""

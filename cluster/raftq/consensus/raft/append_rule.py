@@ -1,9 +1,9 @@
-"""The follower's decision on one AppendEntries, as a pure function.
+"""A follower's decision on one AppendEntries, as a pure function.
 
-PySyncObj cuts off everything after `previous_index`, even entries that match, even ones that it
-has acknowledged or applied; under pipelining that happens all the time. Here the matching prefix
-is skipped, so that PySyncObj only ever sees entries it lacks, and cuts only what truly differs
-(Raft figure 2, "if an existing entry conflicts with a new one").
+PySyncObj truncates everything after `previous_index`, including matching entries that it has
+already acknowledged or applied. With pipelining, that happens constantly. This module skips the
+matching prefix, so that PySyncObj sees only entries that it lacks and truncates only real conflicts
+(Raft paper, figure 2: "if an existing entry conflicts with a new one").
 """
 
 from dataclasses import dataclass
@@ -13,8 +13,6 @@ from raftq.consensus.peers.messages import AppendEntries
 
 
 class LogView(Protocol):
-    """What the rule needs to know of the follower's log."""
-
     @property
     def first_index(self) -> int: ...
     @property
@@ -24,43 +22,39 @@ class LogView(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """Give this message to PySyncObj: it continues our verified log."""
+    """Pass this message to the engine, because it continues our verified log."""
 
     message: AppendEntries
 
 
 @dataclass(frozen=True, slots=True)
-class AskAgain:
-    """The message does not connect to our log; the leader should go on from `next_index`."""
+class RejectAppend:
+    """The message does not match our log, so the leader should resend from `next_index`."""
 
     next_index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Acknowledge:
-    """Everything in the message is here already, and the entries behind it are not verified:
-    acknowledge up to `last_index` and keep the rest untouched."""
+    """The log already has these entries. Acknowledge `last_index` and keep the unverified rest."""
 
     last_index: int
 
 
-Decision: TypeAlias = Deliver | AskAgain | Acknowledge
+Decision: TypeAlias = Deliver | RejectAppend | Acknowledge
 
 
 def decide(message: AppendEntries, log: LogView, commit_index: int) -> Decision:
-    """Decide what to do with an AppendEntries of the current term.
+    """Decide how to handle an AppendEntries from the leader of the current term.
 
-    Args:
-        message: From the leader of the current term.
-        log: This node's log.
-        commit_index: This node's commit index; everything up to it equals the leader's log.
+    `commit_index` is this node's own. Up to that index, its log equals the leader's.
     """
     trimmed = _skip_compacted(message, log)
     if trimmed is None or trimmed.previous_index is None:
-        return AskAgain(min(log.last_index, max(commit_index, log.first_index)) + 1)
+        return RejectAppend(min(log.last_index, max(commit_index, log.first_index)) + 1)
     previous = trimmed.previous_index
     if previous > log.last_index or log.term_at(previous) != trimmed.previous_term:
-        return AskAgain(_start_of_conflict(previous, log, commit_index))
+        return RejectAppend(_start_of_conflict(previous, log, commit_index))
     position = 0
     for _, index, term in trimmed.entries:
         if index > log.last_index or log.term_at(index) != term:
@@ -82,7 +76,7 @@ def decide(message: AppendEntries, log: LogView, commit_index: int) -> Decision:
 def replace_start(
     message: AppendEntries, index: int, term: int, entries: list[tuple[bytes, int, int]]
 ) -> AppendEntries:
-    """Return the message as if it had begun after (`index`, `term`)."""
+    """Return the message as if it had started after (`index`, `term`)."""
     return AppendEntries(message.term, message.commit_index, index, term, entries)
 
 
@@ -98,17 +92,14 @@ def _skip_compacted(message: AppendEntries, log: LogView) -> AppendEntries | Non
     if len(message.entries) < offset:
         return None
     return replace_start(
-        message,
-        log.first_index,
-        log.term_at(log.first_index),
-        message.entries[offset:],
+        message, log.first_index, log.term_at(log.first_index), message.entries[offset:]
     )
 
 
 def _start_of_conflict(previous: int, log: LogView, commit_index: int) -> int:
-    """Return where the leader should go on: the start of our conflicting term.
+    """Return the first index of our conflicting term, from which the leader should resend.
 
-    One step back per round, as PySyncObj does it, takes minutes for a long wrong tail.
+    PySyncObj steps back one entry per round trip, which takes minutes for a long conflicting tail.
     """
     if previous > log.last_index:
         return log.last_index + 1

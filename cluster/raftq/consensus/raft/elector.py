@@ -1,11 +1,15 @@
-"""Who may lead, and whether a leader may still speak for the cluster.
+"""Election timing, pre-vote, leader stickiness and linearizable reads.
 
-PySyncObj's own election timer is switched off. This one asks before it disturbs (pre-vote),
-ignores candidates while a leader is alive (stickiness), starts an election at once when the
-leader's connection breaks, tells a deposed leader so, and confirms leadership with a quorum
-before a read (read index). Source: Raft dissertation 4.2.3, 6.4, 9.6.
+PySyncObj's election timer is disabled, and this one replaces it. A follower that times out first
+runs a pre-vote, and increments its term only if a quorum would vote for it. A node that has a live
+leader ignores candidates (stickiness). Together these keep a node that rejoins after a partition
+from deposing a healthy leader. A broken connection to the leader starts a pre-vote almost
+immediately, and a deposed leader is sent the newer term.
 
-Times are seconds of the injected clock.
+Reads use the read index algorithm. The leader records its commit index, waits until a quorum has
+answered a heartbeat round that started after the read, and responds once that index is applied.
+
+Times are seconds of the injected clock. Source: Raft dissertation 4.2.3, 6.4 and 9.6.
 """
 
 from collections.abc import Callable, Collection
@@ -15,59 +19,56 @@ from typing import Final
 
 from raftq.consensus.peers.messages import (
     AppendEntries,
+    AppendEntriesResponse,
     ElectorMessage,
     Heartbeat,
-    HeartbeatReply,
+    HeartbeatResponse,
     PreVote,
-    PreVoteReply,
+    PreVoteResponse,
     RaftMessage,
     RequestVote,
     SnapshotPart,
-    TermNote,
+    StaleTermResponse,
     TimeoutNow,
 )
 from raftq.consensus.raft.interfaces import (
+    ElectionHealth,
     Electorate,
     FullRight,
     FullyHealthy,
     LogEnd,
-    NodeHealth,
     VoterClocks,
     VotingRight,
 )
 from raftq.consensus.raft.pending_reads import PendingReads
+from raftq.consensus.raft.progress import ProgressTracker
 from raftq.consensus.raft.quorum import Quorum, quorum_of_voters
 
 ROUNDS_TIMED_MAX: Final = 1_000
-"""Heartbeat rounds whose time of sending is kept; a reply to an older one took long."""
-_UNHEARD_TIMEOUTS: Final = 4.0
-"""Election timeouts after which a leader does not hear a peer that answers nothing."""
+"""How many heartbeat rounds keep their send time. A reply to an older round counts as slow."""
+_UNRESPONSIVE_TIMEOUTS: Final = 4.0
+"""Election timeouts without a reply after which a leader considers a peer unresponsive."""
 
 
 @dataclass(frozen=True, slots=True)
 class ElectionTimes:
-    """Seconds; a follower that hears nothing for `timeout` (to twice that) asks for votes."""
+    """Timing in seconds. A follower starts a pre-vote after one to two times `timeout`."""
 
     timeout: float
     heartbeat: float
     reelection: float = 0.05
-    """The base of the short pause between tries while the leader is known to be gone."""
+    """The initial backoff between attempts while the leader is known to be gone."""
 
 
 class Elector:
-    """Pre-vote, stickiness, heartbeat rounds and read index of one node.
+    """Runs the pre-votes, heartbeat rounds and read confirmations of one node.
 
     Args:
-        raft: The engine.
-        log: This node's log.
-        peers: The other members, until `quorum` is set: all voters, all trusted.
-        times: Election timing.
-        clock: Monotonic seconds.
-        random: Uniform numbers in [0, 1).
-        send: Sends a message to a peer.
-        clocks: Learns the wall clocks that voters tell.
-        right: Whether this node may vote and campaign.
-        health: Whether it could.
+        peers: The other members. All count as voters until `quorum` is set.
+        random: Returns uniform numbers in [0, 1).
+        clocks: Receives the wall clocks that voters report in heartbeat replies.
+        right: Whether this node is allowed to vote and campaign.
+        health: Whether this node is able to.
     """
 
     def __init__(
@@ -80,8 +81,9 @@ class Elector:
         random: Callable[[], float],
         send: Callable[[str, ElectorMessage | TimeoutNow], object],
         clocks: VoterClocks,
+        progress: ProgressTracker,
         right: VotingRight | None = None,
-        health: NodeHealth | None = None,
+        health: ElectionHealth | None = None,
     ) -> None:
         self._raft = raft
         self._log = log
@@ -94,30 +96,28 @@ class Elector:
         self._send = send
         self._clocks = clocks
         now = clock()
-        # After a start, refuse votes as if a leader had just been heard: this node does not
-        # know what its previous process promised.
-        self._heard_leader_at = now
+        # After a restart, deny votes as if a leader had just been in contact, because this node
+        # does not know what its previous process promised.
+        self._leader_contact_at = now
         self._deadline = now + self._timeout()
         self._leader_is_gone = False
-        self._tries = 0
-        """Own ones since there was a leader."""
+        self._attempts = 0
+        """This node's pre-votes since it last had a leader."""
         self._round = 0
         self._pre_vote_term = 0
         self._grants: set[str] = set()
         self._led_term: int | None = None
         self._heartbeat_round = 0
         self._sent_at: dict[int, float] = {}
-        """When each of the newest heartbeat rounds was sent."""
         self._next_heartbeat_at = 0.0
-        self._confirmed: dict[str, int] = {}
+        self._progress = progress
         self._reads = PendingReads()
         self._transfer_term: int | None = None
         self.yields_to: str | None = None
-        """Whom a leader that is of no use asks to take over, instead of proving that it lives."""
+        """The peer that an unhealthy leader asks to take over, instead of sending heartbeats."""
 
     @property
     def quorum(self) -> Quorum:
-        """Whose answers count; replaced when that changes."""
         return self._quorum
 
     @quorum.setter
@@ -131,29 +131,30 @@ class Elector:
 
     @property
     def silence(self) -> float:
-        """Seconds since a leader was last heard, on a follower."""
-        return self._clock() - self._heard_leader_at
+        """On a follower, the seconds since the last message from a leader."""
+        return self._clock() - self._leader_contact_at
 
     # ------------------------------------------------------------ timer
 
     @property
     def due_at(self) -> float:
-        """When `tick` next has something to do, unless something happens before."""
+        """When `tick` next has work to do, unless an event comes first."""
         return self._next_heartbeat_at if self._raft.is_leader else self._deadline
 
     @property
-    def rounds_begun(self) -> int:
-        """How many heartbeat rounds this node has sent."""
+    def heartbeat_round(self) -> int:
         return self._heartbeat_round
 
-    def hears(self, peer: str) -> bool:
-        """Tell whether a leader has had an answer of a peer lately. Its connection says less: the
-        operating system of a process that stands still goes on answering."""
-        asked_at = self._sent_at.get(self._confirmed.get(peer, 0), -inf)
-        return self._clock() - asked_at < _UNHEARD_TIMEOUTS * self._times.timeout
+    def is_responsive(self, peer: str) -> bool:
+        """Return whether a peer has answered a recent heartbeat of this leader.
+
+        An open connection proves less, because the kernel of a stalled process still answers.
+        """
+        asked_at = self._sent_at.get(self._progress[peer].answered_round, -inf)
+        return self._clock() - asked_at < _UNRESPONSIVE_TIMEOUTS * self._times.timeout
 
     def tick(self) -> None:
-        """Do what is due: heartbeats on a leader, a pre-vote on a follower without one."""
+        """Send heartbeats as a leader, or start a pre-vote as a follower, if that is due."""
         now = self._clock()
         if self._raft.is_leader:
             self._lead(now)
@@ -163,18 +164,19 @@ class Elector:
             self._reads.fail()
             self._deadline = now + self._timeout()
         if now >= self._deadline and self._may_campaign:
-            self._ask_for_pre_votes(now)
+            self._start_pre_vote(now)
 
     def _lead(self, now: float) -> None:
         if self._led_term != self._raft.term:
             self._led_term = self._raft.term
-            self._tries = 0
-            self._confirmed.clear()
+            self._attempts = 0
+            for progress in self._progress.values():
+                progress.answered_round = progress.confirmed_round = 0
             self._reads.fail()
             self._next_heartbeat_at = now
         if now >= self._next_heartbeat_at:
             self._send_heartbeats(now)
-        self._finish_reads()
+        self.finish_reads()
 
     def _send_heartbeats(self, now: float) -> None:
         self._next_heartbeat_at = now + self._times.heartbeat
@@ -187,50 +189,52 @@ class Elector:
         for peer in self.quorum.others:
             self._send(peer, Heartbeat(self._raft.term, self._heartbeat_round))
 
-    def _ask_for_pre_votes(self, now: float) -> None:
+    def _start_pre_vote(self, now: float) -> None:
         self._deadline = now + self._pause()
-        self._tries += 1
+        self._attempts += 1
         self._round += 1
         self._pre_vote_term = self._raft.term
         self._grants = set()
-        question = PreVote(
+        request = PreVote(
             self._round, self._pre_vote_term, self._log.last_index, self._log.last_term
         )
         for peer in self.quorum.counted:
-            self._send(peer, question)
+            self._send(peer, request)
         self._elect_if_granted()
 
     def _elect_if_granted(self) -> None:
         granted = self.quorum.decides(self._grants) and self._may_campaign
         if granted and self._raft.term == self._pre_vote_term and not self._raft.is_leader:
             self._pre_vote_term = -1
-            self._leader_is_gone = True  # A majority has not heard it either.
+            self._leader_is_gone = True  # A quorum has lost contact with it too.
             self._deadline = self._clock() + self._pause()
-            self._raft.start_election()
+            self._raft.campaign()
 
     def on_leader_connection_lost(self) -> None:
-        """Start over at once: a broken connection says more than a missing heartbeat."""
+        """Expire the election timeout early: a broken connection is stronger evidence."""
         now = self._clock()
         self._leader_is_gone = True
-        self._heard_leader_at = now - 2 * self._times.timeout
+        self._leader_contact_at = now - 2 * self._times.timeout
         self._deadline = now + self._pause()
 
-    def _heard_leader(self) -> None:
+    def _record_leader_contact(self) -> None:
         now = self._clock()
         self._leader_is_gone = False
-        self._tries = 0
-        self._heard_leader_at = now
+        self._attempts = 0
+        self._leader_contact_at = now
         self._deadline = now + self._timeout()
 
     def _timeout(self) -> float:
         return self._times.timeout * (1 + self._random())
 
     def _pause(self) -> float:
-        """The time to the next try: short while the leader is known to be gone, and longer after
-        each try. Else those of distant nodes, or of slow disks, would cut each other off for ever.
+        """Return the time until the next attempt.
+
+        It is short while the leader is known to be gone, and doubles with each attempt. Without
+        that backoff, candidates with slow links or disks would interrupt each other forever.
         """
         if self._leader_is_gone:
-            longer = 2.0 ** min(max(self._tries - 1, 0), 16)
+            longer = 2.0 ** min(max(self._attempts - 1, 0), 16)
             base = min(self._times.reelection * longer, self._times.timeout)
             return base * (0.2 + 2 * self._random())
         return self._timeout()
@@ -238,26 +242,28 @@ class Elector:
     # ------------------------------------------------------------ messages
 
     def admits(self, peer: str, message: RaftMessage) -> bool:
-        """Look at a Raft message before the guard does; False if it must not go further."""
+        """Return whether a Raft message may proceed to the guard, and update the timers."""
+        if type(message) is AppendEntriesResponse:
+            return True
         raft = self._raft
-        if not self._health.may_promise and _wants_promise(message, raft.term):
+        if _needs_disk_write(message, raft.term) and not self._health.can_persist:
             return False
         match message:
-            case AppendEntries(term=term) | SnapshotPart(term=term):
-                if term < raft.term:
-                    self._send(peer, TermNote(raft.term))
+            case AppendEntries() | SnapshotPart():
+                if message.term < raft.term:
+                    self._send(peer, StaleTermResponse(raft.term))
                     return False
-                self._heard_leader()
+                self._record_leader_contact()
             case RequestVote(term=term, is_transfer=is_transfer):
                 if term < raft.term:
-                    self._send(peer, TermNote(raft.term))
+                    self._send(peer, StaleTermResponse(raft.term))
                     return False
                 if term > raft.term and not is_transfer and self._follows_living_leader():
                     return False
                 if not self._right.may_vote(term):
                     return False
-                # Short if the leader is known to be gone: both may ask, and then nobody wins. But
-                # who is the first to ask in a term gets the vote, and the time to win.
+                # The delay is short if the leader is known to be gone, because the vote may be
+                # split. The first candidate of a term gets the vote, and extra time to win.
                 to_win = self._times.heartbeat if term > raft.term else 0.0
                 self._deadline = max(self._deadline, self._clock() + to_win + self._pause())
             case TimeoutNow():
@@ -269,72 +275,78 @@ class Elector:
         return True
 
     def tag(self, message: RaftMessage) -> RaftMessage:
-        """Mark this node's vote requests in an election that the old leader asked for."""
+        """Flag this node's RequestVote if the old leader asked for the election."""
         if isinstance(message, RequestVote) and message.term == self._transfer_term:
             return RequestVote(message.term, message.last_index, message.last_term, True)
         return message
 
     def on_message(self, peer: str, message: ElectorMessage) -> None:
-        """Handle the elector's own messages."""
         raft = self._raft
         match message:
             case PreVote():
                 granted = self._grants_pre_vote(message)
                 if granted:
-                    # Leave the candidate the time to win before trying ourselves.
+                    # Give the candidate time to win before this node campaigns.
                     self._deadline = max(self._deadline, self._clock() + self._times.heartbeat)
-                self._send(peer, PreVoteReply(message.round, raft.term, granted))
-            case PreVoteReply(round=round_, term=term, granted=granted):
+                self._send(peer, PreVoteResponse(message.round, raft.term, granted))
+            case PreVoteResponse(round=round_, term=term, granted=granted):
                 if term > raft.term:
-                    self._adopt_term(peer, term)
+                    self._adopt_term(term)
                 elif granted and round_ == self._round:
                     self._grants.add(peer)
                     self._elect_if_granted()
             case Heartbeat(term=term, round=round_):
                 if term < raft.term:
-                    self._send(peer, TermNote(raft.term))
+                    self._send(peer, StaleTermResponse(raft.term))
                 elif term == raft.term and raft.leader == peer:
-                    self._heard_leader()
-                    self._send(peer, HeartbeatReply(term, round_, self._clocks.own_wall_ms))
-            case HeartbeatReply(term=term, round=round_, wall_at_ms=wall_at_ms):
-                is_counted = peer in self.quorum.counted
-                if is_counted and raft.is_leader and term == raft.term == self._led_term:
-                    self._confirmed[peer] = max(round_, self._confirmed.get(peer, 0))
+                    self._record_leader_contact()
+                    wall_at_ms, held_jump_ms = (
+                        self._clocks.own_wall_ms,
+                        self._clocks.own_held_jump_ms,
+                    )
+                    self._send(peer, HeartbeatResponse(term, round_, wall_at_ms, held_jump_ms))
+            case HeartbeatResponse(term=term, round=round_, wall_at_ms=wall_at_ms):
+                is_current = raft.is_leader and term == raft.term == self._led_term
+                progress = self._progress[peer]
+                if is_current:
+                    progress.answered_round = max(round_, progress.answered_round)
+                if is_current and peer in self.quorum.counted:
+                    progress.confirmed_round = max(round_, progress.confirmed_round)
                     round_trip = self._clock() - self._sent_at.get(round_, -inf)
-                    self._clocks.heard(peer, wall_at_ms, round_trip * 1_000)
-                    raft.touch(peer)
-                    self._finish_reads()
-            case TermNote(term=term):
+                    self._clocks.record_clock(peer, wall_at_ms, round_trip * 1_000)
+                    self._clocks.record_held_jump(peer, message.held_jump_ms)
+                    raft.record_contact(peer)
+                    self.finish_reads()
+            case StaleTermResponse(term=term):
                 if term > raft.term:
-                    self._adopt_term(peer, term)
+                    self._adopt_term(term)
 
-    def _adopt_term(self, peer: str, term: int) -> None:
-        if self._health.may_promise:
-            self._raft.adopt_term(peer, term)
+    def _adopt_term(self, term: int) -> None:
+        if self._health.can_persist:
+            self._raft.become_follower(term)
 
     def _follows_living_leader(self) -> bool:
         return self._raft.is_leader or self.silence < self._times.timeout
 
-    def _grants_pre_vote(self, question: PreVote) -> bool:
-        log_is_as_new = (question.last_term, question.last_index) >= (
+    def _grants_pre_vote(self, request: PreVote) -> bool:
+        log_is_as_new = (request.last_term, request.last_index) >= (
             self._log.last_term,
             self._log.last_index,
         )
         return (
-            question.term >= self._raft.term
+            request.term >= self._raft.term
             and log_is_as_new
             and not self._follows_living_leader()
-            and self._right.may_vote(question.term + 1)
-            and self._health.may_promise
+            and self._right.may_vote(request.term + 1)
+            and self._health.can_persist
         )
 
     # ------------------------------------------------------------ reads
 
     def confirm_read(self, done: Callable[[bool], None]) -> None:
-        """Call `done(True)` once this node, after now, was confirmed as leader by a quorum and
-        has applied everything that was committed before; `done(False)` if it lost leadership.
+        """Call `done(True)` when a read is linearizable, or `done(False)` if leadership is lost.
 
-        The next tick sends the heartbeats that all reads of this loop turn share.
+        The next tick sends one heartbeat round for all reads of this event-loop iteration.
         """
         index = self._raft.read_index
         if not self._raft.is_leader or self._led_term != self._raft.term or index is None:
@@ -343,12 +355,14 @@ class Elector:
         self._reads.add(self._heartbeat_round + 1, index, done)
         self._next_heartbeat_at = 0.0
 
-    def _finish_reads(self) -> None:
-        """Finish the reads whose heartbeat round a majority has answered."""
-        if not self._reads:
+    def finish_reads(self) -> None:
+        """Complete the reads whose heartbeat round a quorum has answered."""
+        if not self._reads or self._led_term != self._raft.term or not self._raft.is_leader:
             return
         quorum = self.quorum
-        rounds = sorted((self._confirmed.get(peer, 0) for peer in quorum.counted), reverse=True)
+        rounds = sorted(
+            (self._progress[peer].confirmed_round for peer in quorum.counted), reverse=True
+        )
         needed = quorum.majority - quorum.is_voter
         if needed > len(rounds):
             return
@@ -356,13 +370,8 @@ class Elector:
         self._reads.finish(confirmed, self._raft.applied_index)
 
 
-def _wants_promise(message: RaftMessage, term: int) -> bool:
-    """Tell whether a message could only be answered by writing to the disk, on the event loop: a
-    vote, a newer term, a snapshot."""
-    match message:
-        case RequestVote() | SnapshotPart():
-            return True
-        case AppendEntries(term=newer):
-            return newer > term
-        case _:
-            return False
+def _needs_disk_write(message: RaftMessage, term: int) -> bool:
+    """Return whether a message needs a disk write on the event loop: a vote, term or snapshot."""
+    if type(message) is AppendEntries:
+        return message.term > term
+    return isinstance(message, RequestVote | SnapshotPart)

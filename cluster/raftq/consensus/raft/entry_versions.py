@@ -1,55 +1,76 @@
-"""Which entries a leader writes and a follower takes: only those that could be applied.
+"""Negotiates the version of log entries during a rolling upgrade.
 
-An entry of a newer version must not be acknowledged by a node that does not know it: the entry
-would be committed with the help of a node that then has to stop, or worse, that takes it for
-something else. So that no node has to, a leader writes the newest version that every member reads.
+A node must not acknowledge an entry of a version that it does not know. The entry would be
+committed with the help of a node that then has to stop or, worse, misreads it. A leader therefore
+writes the newest version that every member can read.
+
+A member that has not connected to the leader may run any release. In an existing cluster it counts
+as the oldest, because it may be waiting for its upgrade. In a new cluster it counts as the newest.
+Otherwise one node that has not started would disable idempotency, task names and topics for all.
 """
 
 from collections.abc import Iterable
 from typing import Final
 
-from raftq.protocol.entries import entry_version
+from raftq.consensus.raft.raft_log import RaftLog
 from raftq.protocol.errors import StorageError
 from raftq.protocol.versions import (
     ENTRY_VERSION,
-    ENTRY_VERSION_THAT_REMEMBERS,
+    ENTRY_VERSION_WITH_IDEMPOTENCY,
     ENTRY_VERSIONS_READABLE,
 )
+from raftq.protocol.wire.entries import entry_version
 
 ENTRY_COMMAND: Final = 16
-"""Our command type in the log, its first byte; PySyncObj carries it untouched."""
+"""The first byte of a log entry that holds commands."""
+NO_OP: Final = bytes([1])
+"""The entry that a new leader appends at the start of its term."""
 
 
 class VersionsRead:
-    """Which entries the other members can apply, as each said when it was last met."""
+    """The newest entry version that each peer can apply, according to its latest hello."""
 
     def __init__(self) -> None:
         self._newest: dict[str, int] = {}
+        self._unmet = self._chosen = min(ENTRY_VERSIONS_READABLE)
+
+    def on_leadership(self, *, is_new_cluster: bool) -> None:
+        self._chosen = min(ENTRY_VERSIONS_READABLE)
+        self._unmet = ENTRY_VERSION if is_new_cluster else self._chosen
 
     def meet(self, peer: str, newest: int) -> None:
-        """Note the newest version that a peer reads."""
         self._newest[peer] = newest
 
     def is_new(self, peer: str) -> bool:
-        """Tell whether a peer knows the messages that came with version 3 of entries."""
-        return self._newest.get(peer, 0) >= ENTRY_VERSION_THAT_REMEMBERS
+        """Return whether a peer knows the messages that were added with entry version 3."""
+        return self._newest.get(peer, 0) >= ENTRY_VERSION_WITH_IDEMPOTENCY
 
-    def common(self, others: Iterable[str]) -> int:
-        """Return the newest version that this node and some others read. Who was not met since this
-        node started is taken for an old one."""
-        oldest = min(ENTRY_VERSIONS_READABLE)
-        return min([ENTRY_VERSION, *(self._newest.get(peer, oldest) for peer in others)])
+    def choose(self, others: Iterable[str]) -> int:
+        """Return the newest version that this node and the others read.
+
+        The result never decreases within a term, because entries of a version that was chosen
+        earlier may already be in the log without having been applied.
+        """
+        if self._chosen < ENTRY_VERSION:
+            read = [self._newest.get(peer, self._unmet) for peer in others]
+            self._chosen = max(self._chosen, min([ENTRY_VERSION, *read]))
+        return self._chosen
+
+
+def is_new_cluster(log: RaftLog) -> bool:
+    """Return whether a log shows that its cluster was founded or restored and has done nothing.
+
+    Each leader appends one no-op. The log of a founded cluster starts with the no-op of term 0, and
+    that of a restored cluster starts with two no-ops of one term, which no other log has.
+    """
+    first = log.first_index
+    is_restored = first < log.last_index and log.term_at(first) == log.term_at(first + 1)
+    indexes = range(first, log.last_index + 1)
+    return (first == 1 or is_restored) and all(log.command_at(each) == NO_OP for each in indexes)
 
 
 def check_versions(entries: Iterable[tuple[bytes, int, int]]) -> None:
-    """Refuse entries that this node could not apply, before any of them is kept.
-
-    Args:
-        entries: (command, index, term) as they are replicated.
-
-    Raises:
-        StorageError: A newer version of raftq wrote one; this node must stop.
-    """
+    """Raise `StorageError` if a newer raftq wrote one of the (command, index, term) entries."""
     for command, index, _ in entries:
         if command[:1] != bytes([ENTRY_COMMAND]):
             continue

@@ -1,23 +1,21 @@
-"""What the engine and the elector ask of the parts around them."""
+"""The interfaces that the engine and the elector require of other components."""
 
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final, Protocol
 
-from pysyncobj.config import SERIALIZER_STATE
-
 from raftq.consensus.peers.messages import RaftMessage
 from raftq.consensus.raft.log_entries import LogEntry
 from raftq.storage.journal import JournalEntry
 
-SNAPSHOT_IDLE: Final = SERIALIZER_STATE.NOT_SERIALIZING
-SNAPSHOT_WRITING: Final = SERIALIZER_STATE.SERIALIZING
-SNAPSHOT_WRITTEN: Final = SERIALIZER_STATE.SUCCESS
-SNAPSHOT_FAILED: Final = SERIALIZER_STATE.FAILED
+SNAPSHOT_IDLE: Final = 0
+SNAPSHOT_WRITING: Final = 1
+SNAPSHOT_WRITTEN: Final = 2
+SNAPSHOT_FAILED: Final = 3
 
 
 class Outbox(Protocol):
-    """Where PySyncObj's messages go: through the guard to the wire."""
+    """The destination of the engine's outgoing messages."""
 
     def outgoing(self, peer: str, message: RaftMessage) -> None: ...
     def snapshot_chunk(self, peer: str, term: int, chunk: tuple[bytes, bool, bool]) -> None:
@@ -25,46 +23,34 @@ class Outbox(Protocol):
         ...
 
     def pause(self, peer: str) -> None:
-        """Stop offering entries to a peer for a moment."""
+        """Briefly stop replicating to a peer."""
         ...
 
 
 class SnapshotHooks(Protocol):
-    """How snapshots are written and read; see `snapshotter.py`."""
+    """Writes and loads snapshots. `Snapshotter` implements and documents these methods."""
 
     path: Path
 
-    def begin(self, last: LogEntry, previous: LogEntry) -> None:
-        """Start writing a snapshot of the machine as it is now."""
-        ...
+    def begin(self, last: LogEntry, previous: LogEntry) -> None: ...
 
     def poll(self) -> int:
-        """Return one of the states above, which are PySyncObj's SERIALIZER_STATE values."""
+        """Return one of the `SNAPSHOT_` states."""
         ...
 
-    def cancel(self) -> None:
-        """Give up the snapshot being written, because a received one replaces it."""
-        ...
+    def cancel(self) -> None: ...
 
-    def receive(self, part: bytes, *, is_first: bool, is_last: bool) -> bool:
-        """Take a part of a snapshot; True when all of it is durably in place of that at `path`."""
-        ...
+    def receive(self, part: bytes, *, is_first: bool, is_last: bool) -> bool: ...
 
-    def may_receive(self) -> bool:
-        """Tell whether a snapshot that is sent now may find room on the disk."""
-        ...
+    def may_receive(self) -> bool: ...
 
-    def forget_received(self) -> None:
-        """Remove what came of a snapshot whose rest will not come."""
-        ...
+    def discard_received(self) -> None: ...
 
-    def load(self) -> tuple[JournalEntry, JournalEntry]:
-        """Load the snapshot at `path` into the machine; return its last and previous entry."""
-        ...
+    def load(self) -> tuple[JournalEntry, JournalEntry]: ...
 
 
 class Electorate(Protocol):
-    """What the elector asks of, and tells, the PySyncObj engine."""
+    """The part of `Engine` that the elector uses."""
 
     @property
     def term(self) -> int: ...
@@ -73,37 +59,34 @@ class Electorate(Protocol):
     @property
     def leader(self) -> str | None: ...
     @property
-    def read_index(self) -> int | None:
-        """The commit index, if an entry of the current term is committed; else None."""
-        ...
+    def read_index(self) -> int | None: ...
 
     @property
     def applied_index(self) -> int: ...
 
-    def start_election(self) -> None: ...
-    def adopt_term(self, peer: str, term: int) -> None: ...
-    def touch(self, peer: str) -> None: ...
+    def campaign(self) -> None: ...
+    def become_follower(self, term: int) -> None: ...
+    def record_contact(self, peer: str) -> None: ...
 
 
 class VoterClocks(Protocol):
-    """Where the voters' wall clocks meet; heartbeats carry them."""
+    """Collects the wall clocks that heartbeat replies carry. See `LeaderClock`."""
 
     @property
-    def own_wall_ms(self) -> int:
-        """This node's wall clock, milliseconds since 1970."""
-        ...
+    def own_wall_ms(self) -> int: ...
 
-    def heard(self, voter: str, wall_at_ms: int, round_trip_ms: float) -> None:
-        """Note the clock that a reply told, which arrived so long after it was asked for."""
-        ...
+    @property
+    def own_held_jump_ms(self) -> int: ...
 
-    def keep(self, voters: Collection[str]) -> None:
-        """Forget the clocks of everybody else."""
-        ...
+    def record_held_jump(self, voter: str, held_jump_ms: int) -> None: ...
+
+    def record_clock(self, voter: str, wall_at_ms: int, round_trip_ms: float) -> None: ...
+
+    def keep(self, voters: Collection[str]) -> None: ...
 
 
 class LogEnd(Protocol):
-    """Where this node's log ends: what votes compare."""
+    """The position of the last log entry, which elections compare."""
 
     @property
     def last_index(self) -> int: ...
@@ -112,7 +95,7 @@ class LogEnd(Protocol):
 
 
 class VotingRight(Protocol):
-    """Whether this node may act on promises that it might have forgotten."""
+    """Whether this node may vote and campaign. See `Probation`."""
 
     def may_vote(self, term: int) -> bool: ...
     @property
@@ -120,28 +103,23 @@ class VotingRight(Protocol):
 
 
 class FullRight:
-    """Of a node that remembers everything."""
+    """The voting right of a node that has never lost its data."""
 
     may_campaign = True
 
     def may_vote(self, term: int) -> bool:
-        """It always may."""
         return True
 
 
-class NodeHealth(Protocol):
-    """What this node can do at the moment."""
+class ElectionHealth(Protocol):
+    """Whether this node is currently able to vote and lead. See `health.py`."""
 
     @property
-    def may_promise(self) -> bool:
-        """Whether the disk would take a vote or a newer term."""
-        ...
+    def can_persist(self) -> bool: ...
 
     @property
     def may_lead(self) -> bool: ...
 
 
 class FullyHealthy:
-    """Of a node that nothing ails."""
-
-    may_promise = may_lead = True
+    can_persist = may_lead = True

@@ -1,4 +1,4 @@
-"""Log entries: the newest in memory, the others read from the disk when they are asked for."""
+"""Log entries: the newest are cached in memory, and the others are read on demand."""
 
 from collections.abc import Callable
 from typing import Final, TypeAlias
@@ -8,10 +8,7 @@ from raftq.storage.journal import JournalEntry
 
 
 class StoredEntry:
-    """Looks like a `JournalEntry`.
-
-    PySyncObj asks for many entries only to see their indexes and terms.
-    """
+    """A `JournalEntry` whose command is read lazily. Often only the index and term are needed."""
 
     __slots__ = ("_read", "index", "term")
 
@@ -22,7 +19,6 @@ class StoredEntry:
 
     @property
     def command(self) -> bytes:
-        """The command, read anew each time."""
         return self._read(self.index)
 
     def __getitem__(self, position: int) -> bytes | int:
@@ -31,7 +27,6 @@ class StoredEntry:
         return self.term if position == 2 else self.command
 
     def __eq__(self, other: object) -> bool:
-        """Compare with an entry of any kind."""
         if not isinstance(other, JournalEntry | StoredEntry):
             return NotImplemented
         is_same_place = (self.index, self.term) == (other.index, other.term)
@@ -45,48 +40,45 @@ LogEntry: TypeAlias = JournalEntry | StoredEntry
 
 
 _OVERHEAD_BYTES: Final = 150
-"""Of one command in memory, roughly."""
+"""The approximate memory overhead of one cached command."""
 
 
 class NewestCommands:
-    """An unbroken run of commands that ends with the newest, bounded in bytes.
+    """A cache of the newest consecutive commands, bounded in bytes.
 
-    A command that is not written yet is kept whatever its size: it is nowhere else.
+    A command that has not been written yet is kept regardless of its size.
     """
 
     def __init__(self) -> None:
         self._commands: dict[int, bytes] = {}
         self._first = 0
-        """Index of the oldest; a dict searches for its first key past all emptied places."""
+        """The oldest index. Asking the dict for its first key would scan all deleted slots."""
         self._bytes = 0
 
     def get(self, index: int) -> bytes | None:
-        """Return a command if it is in memory."""
         return self._commands.get(index)
 
     def add(self, index: int, command: bytes, written_index: int) -> None:
-        """Add the newest command, and let the oldest go that are written."""
+        """Add the newest command, and evict the oldest ones that have been written."""
         if not self._commands:
             self._first = index
         assert index == self._first + len(self._commands), f"command {index} leaves a gap"
         self._commands[index] = command
         self._bytes += len(command) + _OVERHEAD_BYTES
         while self._bytes > limits.LOG_CACHE_BYTES and self._first <= written_index:
-            self._forget_first()
+            self._evict_first()
 
     def cut_from(self, index: int) -> None:
-        """Forget the commands from an index on."""
         while self._commands and (newest := self._first + len(self._commands) - 1) >= index:
-            self._forget(newest)
+            self._evict(newest)
 
     def drop_before(self, index: int) -> None:
-        """Forget the commands before an index."""
         while self._commands and self._first < index:
-            self._forget_first()
+            self._evict_first()
 
-    def _forget_first(self) -> None:
-        self._forget(self._first)
+    def _evict_first(self) -> None:
+        self._evict(self._first)
         self._first += 1
 
-    def _forget(self, index: int) -> None:
+    def _evict(self, index: int) -> None:
         self._bytes -= len(self._commands.pop(index)) + _OVERHEAD_BYTES

@@ -1,10 +1,10 @@
-"""The member list: who belongs to the cluster, where, who votes, and which list is in force.
+"""The cluster configuration: its members, their addresses, and which of them vote.
 
-A list is a value; each change makes a new one, and a log entry of its own kind carries the whole of
-it. A *learner* gets the log and counts in no majority; a *voter* counts.
+A member list is immutable. Each change creates a new one, which is stored whole in a log entry of
+its own type. A *learner* receives the log but, unlike a *voter*, counts towards no quorum.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,21 +15,26 @@ from raftq.protocol.errors import StorageError
 
 ENTRY_MEMBERS: Final = 17
 """The command type of a log entry that holds a member list."""
-_WITHOUT_FOLDERS: Final = 1
+_WITHOUT_DIRECTORIES: Final = 1
 _FORMAT: Final = 2
+REPLACED_MAX: Final = 16
+"""How many replaced data directories the list records for each member."""
 
 
 class Member(msgspec.Struct, array_like=True, frozen=True):
-    """One member: where its peers reach it, as `host:port`, and whether it votes."""
+    """A member's peer address, as `host:port`, and whether it votes."""
 
     address: str
     is_voter: bool
-    folder: str = ""
-    """The id of its data folder; empty until a leader has met it."""
+    directory: str = ""
+    """The id of its data directory. It is empty until the member has connected to a leader."""
+    replaced: tuple[str, ...] = ()
+    """The ids of data directories that may never be this member again, oldest first. Releases that
+    do not know this field ignore it."""
 
 
 class _Stored(msgspec.Struct, array_like=True, frozen=True):
-    """A list as it is written; `index` is that of its log entry, 0 for one that has none."""
+    """The stored form of a list. `index` is that of its log entry, or 0 if it has none."""
 
     format: int
     index: int
@@ -43,71 +48,79 @@ class _PlainMember(msgspec.Struct, array_like=True, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class MemberList:
-    """Who belongs to the cluster, by id."""
+    """The members of the cluster, by id."""
 
     members: Mapping[str, Member]
 
     @classmethod
     def of_voters(cls, addresses: Mapping[str, str]) -> "MemberList":
-        """Return a list of voters."""
         return cls({node: Member(address, True) for node, address in addresses.items()})
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """Ids of the voters, sorted."""
         return tuple(sorted(node for node, each in self.members.items() if each.is_voter))
 
     @property
     def learners(self) -> tuple[str, ...]:
-        """Ids of the learners, sorted."""
         return tuple(sorted(node for node, each in self.members.items() if not each.is_voter))
 
     @property
     def addresses(self) -> dict[str, str]:
-        """Where the members are reached."""
         return {node: each.address for node, each in self.members.items()}
 
     def with_member(self, node: str, member: Member) -> "MemberList":
         """Return the list with one member added or replaced."""
         return MemberList({**self.members, node: member})
 
-    def with_folder(self, node: str, folder: str) -> "MemberList":
-        """Return the list with the data folder of one member."""
-        return self.with_member(node, structs.replace(self.members[node], folder=folder))
+    def with_directory(self, node: str, directory: str, rivals: Iterable[str] = ()) -> "MemberList":
+        """Return the list with a member's data directory set.
+
+        Its previous directory and the `rivals`, which used the same node id, count as replaced.
+        """
+        member = self.members[node]
+        known = dict.fromkeys((*member.replaced, *rivals, member.directory))
+        replaced = tuple(each for each in known if each not in ("", directory))[-REPLACED_MAX:]
+        return self.with_member(
+            node, structs.replace(member, directory=directory, replaced=replaced)
+        )
+
+    def is_replaced(self, node: str, directory: str) -> bool:
+        """Return whether another data directory has permanently replaced this one."""
+        member = self.members.get(node)
+        return member is not None and directory in member.replaced
 
     def without(self, node: str) -> "MemberList":
-        """Return the list without one member."""
         return MemberList({id_: each for id_, each in self.members.items() if id_ != node})
 
     def entry(self) -> bytes:
-        """Return the log entry that puts this list in force, without its type."""
+        """Return the log entry for this list, without its type byte."""
         return encode_list(0, self)
 
 
 def encode_list(index: int, members: MemberList) -> bytes:
-    """Return a list with the index of its log entry as bytes.
+    """Encode a list with the index of its log entry.
 
-    One that names no folder has the older format: nodes that know no other may still be members.
+    A list without data directories uses the older format, because old nodes may still be members.
     """
     in_order = dict(sorted(members.members.items()))
-    if any(member.folder for member in in_order.values()):
+    if any(member.directory for member in in_order.values()):
         return msgspec.msgpack.encode(_Stored(_FORMAT, index, in_order))
     plain = {node: _PlainMember(each.address, each.is_voter) for node, each in in_order.items()}
-    return msgspec.msgpack.encode((_WITHOUT_FOLDERS, index, plain))
+    return msgspec.msgpack.encode((_WITHOUT_DIRECTORIES, index, plain))
 
 
 def decode_list(data: bytes) -> tuple[int, MemberList]:
-    """Return (index, list) of what `encode_list` made.
+    """Return the (index, list) that `encode_list` encoded.
 
     Raises:
-        StorageError: A newer version wrote it, or it is damaged: going on without knowing the
-            members could elect two leaders.
+        StorageError: The list is damaged or was written by a newer version. Continuing without
+            knowing the members could elect two leaders.
     """
     try:
         stored = msgspec.msgpack.decode(data, type=_Stored)
     except msgspec.MsgspecError as error:
         raise StorageError(f"a member list in the log is unreadable: {error}") from None
-    if stored.format not in (_WITHOUT_FOLDERS, _FORMAT):
+    if stored.format not in (_WITHOUT_DIRECTORIES, _FORMAT):
         raise StorageError(
             f"a member list in the log has format {stored.format}, this version knows {_FORMAT}; "
             "upgrade this node"
@@ -119,15 +132,12 @@ _TYPE: Final = bytes([ENTRY_MEMBERS])
 
 
 class MemberHistory:
-    """The member lists that the log holds, oldest first.
+    """The member lists in the log, oldest first.
 
-    The list in force is the newest one **in the log**, committed or not; below the log the
-    snapshot's; below that the one that the node was started with. A node that waited for the commit
-    would campaign, after a restart, by a list that may be two changes old: the commit index is not
-    stored. Source: Raft dissertation 4.1.
-
-    Args:
-        bootstrap: The list before any that a log held.
+    The current list is the newest one in the log, whether or not it is committed. If the log has
+    none, the snapshot's list applies, and otherwise the bootstrap list. The commit index is not
+    stored, so a node that waited for the commit could campaign after a restart with a list that is
+    two changes old. Source: Raft dissertation 4.1.
     """
 
     def __init__(self, bootstrap: MemberList) -> None:
@@ -137,20 +147,19 @@ class MemberHistory:
         self._in_log: list[tuple[int, MemberList]] = []
         self._was_cleared = False
         self.on_change: Callable[[], None] = lambda: None
-        """Called, in the middle of a change of the log, when another list is in force."""
+        """Called in the middle of a log operation when the current list changes."""
 
     @property
     def current(self) -> MemberList:
-        """The list in force."""
         return self._newest()[1]
 
     @property
     def index(self) -> int:
-        """The log index of the list in force; 0 for the one that the node was started with."""
+        """The log index of the current list, or 0 for the bootstrap list."""
         return self._newest()[0]
 
     def at(self, index: int) -> tuple[int, MemberList]:
-        """Return (its index, list) that was in force at a log index."""
+        """Return the (index, list) that applied at a log index."""
         found = self._base
         for each in self._in_log:
             if each[0] <= index:
@@ -158,20 +167,16 @@ class MemberHistory:
         return found
 
     def stored_at(self, index: int) -> bytes:
-        """Return the list that was in force at a log index, as a snapshot keeps it."""
+        """Return the encoded list that applied at a log index, for a snapshot."""
         return encode_list(*self.at(index))
 
     def _newest(self) -> tuple[int, MemberList]:
         return self._in_log[-1] if self._in_log else self._base
 
-    # ------------------------------------------------------------ what happens to the log
+    # ------------------------------------------------------------ log events
 
     def added(self, index: int, command: bytes) -> None:
-        """Notice an entry that was appended.
-
-        Raises:
-            StorageError: It holds a list that this version cannot read.
-        """
+        """Process an appended entry. Raise `StorageError` if it is an unreadable list."""
         is_list = command[:1] == _TYPE
         if is_list:
             self._in_log.append((index, decode_list(command[1:])[1]))
@@ -180,25 +185,24 @@ class MemberHistory:
             self.on_change()
 
     def cut_from(self, index: int) -> None:
-        """Forget the lists from an index on: another leader has other entries there."""
+        """Drop the lists from an index on, because the log was truncated."""
         if self._in_log and self._in_log[-1][0] >= index:
             self._in_log = [each for each in self._in_log if each[0] < index]
             self.on_change()
 
     def dropped_before(self, index: int) -> None:
-        """The log begins at an index now: the newest list below it is in the snapshot."""
+        """Drop the lists before an index. The newest of them is now in the snapshot."""
         self._base = self.at(index - 1)
         self._in_log = [each for each in self._in_log if each[0] >= index]
 
     def loaded(self, stored: bytes) -> None:
-        """Remember the list of a snapshot that is being loaded; empty if it has none."""
+        """Record the list of a snapshot that is being loaded. `stored` is empty if it has none."""
         self._loaded = decode_list(stored) if stored else (0, self._bootstrap)
 
     def cleared(self) -> None:
-        """The log is empty: the snapshot that was loaded replaces it, and its list is in force.
+        """Switch to the loaded snapshot's list, because the log was cleared.
 
-        Nobody is told before the snapshot's last entries are there: PySyncObj cannot look at a log
-        that is empty.
+        `on_change` is delayed until the next entry, because the engine cannot handle an empty log.
         """
         self._base, self._in_log = self._loaded, []
         self._was_cleared = True

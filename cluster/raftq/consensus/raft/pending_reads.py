@@ -1,7 +1,4 @@
-"""Reads that wait until a quorum has confirmed that this node still leads (read index).
-
-Source: Raft dissertation 6.4.
-"""
+"""Reads that wait for a quorum to confirm leadership (read index, Raft dissertation 6.4)."""
 
 from collections import deque
 from collections.abc import Callable
@@ -16,8 +13,6 @@ class _Read:
 
 
 class PendingReads:
-    """The reads of one leader, oldest first."""
-
     def __init__(self) -> None:
         self._reads: deque[_Read] = deque()
 
@@ -25,8 +20,7 @@ class PendingReads:
         return bool(self._reads)
 
     def add(self, round_: int, index: int, done: Callable[[bool], None]) -> None:
-        """Wait for a heartbeat round that begins after the read, and for what was committed then to
-        be applied."""
+        """Wait for a heartbeat round that starts after the read, and for `index` to be applied."""
         self._reads.append(_Read(round_, index, done))
 
     def finish(self, confirmed_round: int, applied_index: int) -> None:
@@ -37,6 +31,5 @@ class PendingReads:
             self._reads.popleft().done(True)
 
     def fail(self) -> None:
-        """This node leads no longer."""
         while self._reads:
             self._reads.popleft().done(False)

@@ -1,4 +1,4 @@
-"""Who counts, as one node sees it: the member list, less those who forgot what they promised."""
+"""Whose votes and acks count: the voters in the member list, except those on probation."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -8,15 +8,14 @@ from raftq.consensus.raft.member_list import MemberList
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """Whose votes and acknowledgements count.
+    """One node's view of the quorum.
 
-    Args:
+    Attributes:
         is_voter: Whether this node votes.
-        voters: How many voters there are, this one included if it is one.
-        counted: Ids of the other voters whose answers count.
-        absent: Ids of the other voters whose answers do not count; they still make the majority
-            greater.
-        others: Ids of all other members: who is sent the log.
+        voters: The number of voters, including this node if it is one.
+        counted: The other voters whose responses count.
+        absent: The other voters whose responses do not count. They still increase the majority.
+        others: All other members, to which the log is replicated.
     """
 
     is_voter: bool
@@ -27,32 +26,24 @@ class Quorum:
 
     @property
     def majority(self) -> int:
-        """How many voters decide."""
         return self.voters // 2 + 1
 
     @property
     def is_alone(self) -> bool:
-        """Whether this node is the only voter, so that nobody's answer is waited for."""
+        """Whether this node is the only voter, and so waits for no responses."""
         return not self.counted and not self.absent
 
     def decides(self, agreeing: Collection[str]) -> bool:
-        """Tell whether some other nodes and this one are a majority."""
+        """Return whether the agreeing peers and this node form a majority."""
         return sum(peer in agreeing for peer in self.counted) + self.is_voter >= self.majority
 
 
 def quorum_of_voters(peers: Collection[str]) -> Quorum:
-    """Return the quorum of a voter among voters who all count."""
+    """Return the quorum of a voter whose peers are all voters that count."""
     return Quorum(True, len(peers) + 1, tuple(peers), (), tuple(peers))
 
 
 def quorum_of(node: str, members: MemberList, untrusted: Collection[str]) -> Quorum:
-    """Return who counts for a node.
-
-    Args:
-        node: This node.
-        members: The list in force.
-        untrusted: Who forgot what they promised.
-    """
     voters = members.voters
     return Quorum(
         is_voter=node in voters,

@@ -1,20 +1,17 @@
-"""The log as PySyncObj sees it, kept in our journal.
+"""The Raft log, with the current term and vote.
 
-PySyncObj addresses its log like a list whose first element is the entry before the snapshot's
-last one; `RaftLog` is that list, and writes every change to the `Journal` and every term and vote
-to the `VoteFile`. Invariants: the list is contiguous; `entries[0]` is index 1 or the snapshot's
-previous entry; nothing at or below the commit index is ever cut off; the commit index is not
-stored (a restarted node learns it from a leader), so a torn journal can never make it lie.
+`RaftLog` writes every change to the `Journal`, and every term and vote to the `VoteFile`. It keeps
+the term and size of each entry in memory, but only the newest commands.
 
-Only the newest commands are in memory; the others are read from the journal when they are asked
-for. Of each entry its term and its size are known.
+Invariants:
+- The log is contiguous. It starts at index 1, or at the entry before the snapshot's last one.
+- Nothing at or below the commit index is ever truncated.
+- The commit index is not stored, so a torn journal cannot contradict it. A restarted node learns it
+  from the leader.
 """
 
 from array import array
 from collections.abc import Iterator
-from typing import overload
-
-from pysyncobj.journal import Journal as PySyncObjJournal
 
 from raftq.consensus.raft.log_entries import LogEntry, NewestCommands, StoredEntry
 from raftq.consensus.raft.member_list import ENTRY_MEMBERS, MemberHistory, MemberList
@@ -26,16 +23,14 @@ from raftq.storage.snapshots import SnapshotMeta
 from raftq.storage.vote import VoteFile
 
 
-class RaftLog(PySyncObjJournal):
-    """The list of log entries that PySyncObj works on.
+class RaftLog:
+    """The log entries of one node.
 
     Args:
-        journal: Where entries become durable.
-        vote: Where the term and the vote become durable.
-        snapshot: The newest durable snapshot's description, or None.
-        sync_each: True for a cluster of one node: it has no follower whose acknowledgement
-            could wait for the disk, so each entry is synced before it is counted.
-        members: Is told of each member list in the log.
+        snapshot: The metadata of the newest durable snapshot, if there is one.
+        sync_each: Sync each entry before it is counted. A single voter needs this, because it has
+            no follower whose ack could be held until the disk has the entry.
+        members: Is notified of each member list in the log.
     """
 
     def __init__(
@@ -53,19 +48,18 @@ class RaftLog(PySyncObjJournal):
         self.members = members or MemberHistory(MemberList({}))
         self._commit_index = 0
         self.first_index = journal.first_index
-        """Index of the first entry in the list."""
         self._terms: array[int] = array("Q")
         self._sizes: array[int] = array("I")
         self._newest = NewestCommands()
         self._last: JournalEntry | None = None
-        self._of_snapshot: dict[int, bytes] = {}
-        """Commands that the journal need not have: the two that a snapshot brings along."""
+        self._snapshot_commands: dict[int, bytes] = {}
+        """The last two commands of the snapshot, which the journal may lack."""
         if journal.last_index and journal.term_at(journal.last_index) > vote.term:
             # Terms are stored before they are used, so the vote file must be the newer one.
             raise CorruptRecord(
-                f"the log in {journal.folder} holds term {journal.term_at(journal.last_index)}, "
+                f"the log in {journal.directory} holds term {journal.term_at(journal.last_index)}, "
                 f"the vote file {vote.term}: that file was lost or replaced. "
-                f"{how_to_rebuild(journal.folder.parent)}",
+                f"{how_to_rebuild(journal.directory.parent)}",
                 term=vote.term,
             )
         if snapshot is not None:
@@ -73,17 +67,18 @@ class RaftLog(PySyncObjJournal):
             self.members.cleared()
             self._reconcile(snapshot)
         elif journal.last_index:
-            _check_beginning(journal)
-            self._take_journal(journal.first_index)
+            _check_first_index(journal)
+            self._load_journal(journal.first_index)
+        self.last_index = self.first_index + len(self._terms) - 1
         self._bytes = sum(self._sizes)
         self._find_members()
 
     def _reconcile(self, snapshot: SnapshotMeta) -> None:
-        """Make the list start at the snapshot, keeping every entry after it.
+        """Start the log at the snapshot, and keep every entry after it.
 
-        A node may die between making a snapshot durable and cutting the log, or between
-        installing a received snapshot and resetting the log. PySyncObj would clear the log in
-        both cases; in the first that would forget entries that this node acknowledged.
+        A node may crash between writing a snapshot and compacting the log, or between installing a
+        received snapshot and resetting the log. PySyncObj would clear the log in both cases. In the
+        first, that would lose entries that this node has acknowledged.
         """
         journal, last_index = self.journal, snapshot.last_index
         first, is_empty = journal.first_index, not journal.last_index
@@ -91,9 +86,9 @@ class RaftLog(PySyncObjJournal):
         is_held = is_inside and journal.term_at(last_index) == snapshot.last_term
         if not is_empty and first > last_index + 1:
             raise CorruptRecord(
-                f"the log in {journal.folder} begins at index {first}, but the snapshot ends at "
+                f"the log in {journal.directory} begins at index {first}, but the snapshot ends at "
                 f"{last_index}: a segment of the journal is missing, or the snapshot was replaced. "
-                f"{how_to_rebuild(journal.folder.parent)}",
+                f"{how_to_rebuild(journal.directory.parent)}",
                 index=last_index + 1,
             )
         is_continued = is_held or (not is_empty and first == last_index + 1)
@@ -106,15 +101,15 @@ class RaftLog(PySyncObjJournal):
         ):
             self._terms.append(term)
             self._sizes.append(len(command))
-            self._of_snapshot[index] = command
+            self._snapshot_commands[index] = command
             if not is_continued:
                 journal.append(index, term, command)
         self._last = JournalEntry(snapshot.last_command, last_index, snapshot.last_term)
         if is_continued:
-            self._take_journal(last_index + 1)
+            self._load_journal(last_index + 1)
 
-    def _take_journal(self, first_index: int) -> None:
-        """Append the entries that the journal has from an index on."""
+    def _load_journal(self, first_index: int) -> None:
+        """Load the journal's entries from an index on."""
         for index in range(first_index, self.journal.last_index + 1):
             self._terms.append(self.journal.term_at(index))
             self._sizes.append(self.journal.bytes_at(index))
@@ -122,35 +117,38 @@ class RaftLog(PySyncObjJournal):
             self._last = self.journal.read(self.journal.last_index)
 
     def _find_members(self) -> None:
-        """Tell of the member lists in the log, after its first entry, which puts them in force."""
+        """Report the log's member lists. The first entry activates the snapshot's list."""
         if not self._terms:
             return
-        found = {self.first_index, *self._of_snapshot}
+        found = {self.first_index, *self._snapshot_commands}
         found.update(self.journal.indexes_of(bytes([ENTRY_MEMBERS])))
         for index in sorted(found):
             if self.first_index <= index <= self.last_index:
                 self.members.added(index, self._command(index))
 
-    # ------------------------------------------------------------ what raftq reads
-
-    @property
-    def last_index(self) -> int:
-        """Index of the newest entry."""
-        return self.first_index + len(self._terms) - 1
+    # ------------------------------------------------------------ reading
 
     @property
     def last_term(self) -> int:
-        """Term of the newest entry."""
         return self._terms[-1]
 
     @property
     def stored_term(self) -> int:
-        """The newest term that this node took part in; 0 if it never did."""
+        """The newest term in which this node took part, or 0."""
         return self._vote.term
 
     @property
+    def voted_for(self) -> str | None:
+        return self._vote.voted_for
+
+    @property
+    def last_entry(self) -> LogEntry:
+        assert self._last is not None, "the log is empty"
+        return self._last
+
+    @property
     def payload_bytes(self) -> int:
-        """Bytes of all commands in the list."""
+        """The total size of all commands in the log."""
         return self._bytes
 
     def term_at(self, index: int) -> int:
@@ -158,53 +156,48 @@ class RaftLog(PySyncObjJournal):
         return self._terms[index - self.first_index]
 
     def entries_from(self, index: int) -> Iterator[LogEntry]:
-        """Yield the entries from an index on."""
-        return (self._entry(each) for each in range(index, self.last_index + 1))
+        return (self.entry_at(each) for each in range(index, self.last_index + 1))
 
     def entries(self, index: int, count: int | None) -> list[LogEntry]:
-        """Return entries from an index on: so many, or with None about one message's worth."""
+        """Return `count` entries from an index on, or about one message's worth if it is None."""
         last_index = self.last_index
         if index == last_index and count != 0 and self._last is not None:
             return [self._last]
         if count is None:
             return self._batch(index)
-        return [self._entry(each) for each in range(index, min(index + count, last_index + 1))]
+        return [self.entry_at(each) for each in range(index, min(index + count, last_index + 1))]
 
     def command_at(self, index: int) -> bytes:
-        """Return the command of an entry.
-
-        Raises:
-            CorruptRecord: It was damaged; this node must stop.
-        """
+        """Return an entry's command, or raise `CorruptRecord` if it is damaged."""
         assert self.first_index <= index <= self.last_index, f"entry {index} is not in the log"
         return self._command(index)
 
     def _command(self, index: int) -> bytes:
         command = self._newest.get(index)
         if command is None:
-            command = self._of_snapshot.get(index)
+            command = self._snapshot_commands.get(index)
         return self.journal.read(index).command if command is None else command
 
-    def _entry(self, index: int) -> LogEntry:
+    def entry_at(self, index: int) -> LogEntry:
         term = self.term_at(index)
         command = self._newest.get(index)
         if command is None:
             return StoredEntry(index, term, self._command)
         return JournalEntry(command, index, term)
 
-    # ------------------------------------------------------------ what PySyncObj calls
+    # ------------------------------------------------------------ writing
 
-    def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append one entry."""
-        self.journal.append(idx, term, command)
+    def add(self, command: bytes, index: int, term: int) -> None:
+        self.journal.append(index, term, command)
         if not self._terms:
-            self.first_index = idx
+            self.first_index = index
+        self.last_index = index
         self._terms.append(term)
         self._sizes.append(len(command))
-        self._last = JournalEntry(command, idx, term)
-        self._newest.add(idx, command, self.journal.written_index)
+        self._last = JournalEntry(command, index, term)
+        self._newest.add(index, command, self.journal.written_index)
         self._bytes += len(command)
-        self.members.added(idx, command)
+        self.members.added(index, command)
         if self.sync_each:
             job = self.journal.begin_sync()
             if job is not None:
@@ -212,61 +205,52 @@ class RaftLog(PySyncObjJournal):
                 self.journal.finish_sync(job)
 
     def clear(self) -> None:
-        """Forget the whole log: a received snapshot replaces it."""
+        """Discard the whole log, because a received snapshot replaces it."""
         self.journal.reset()
         self._terms, self._sizes = array("Q"), array("I")
+        self.last_index = self.first_index - 1
         self._newest.cut_from(0)
-        self._of_snapshot.clear()
+        self._snapshot_commands.clear()
         self._last = None
         self._bytes = 0
         self.members.cleared()
 
-    def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Cut off the entries from a list position on: a leader has others."""
-        index = self.first_index + entryFrom
+    def truncate_from(self, index: int) -> None:
+        """Remove the entries from an index on, because they conflict with the leader's."""
+        position = index - self.first_index
         assert index > self._commit_index, (
             f"cutting the log at index {index} would remove committed entries "
             f"(commit index {self._commit_index})"
         )
         self.journal.truncate_after(index - 1)
-        self._bytes -= sum(self._sizes[entryFrom:])
-        del self._terms[entryFrom:]
-        del self._sizes[entryFrom:]
+        self._bytes -= sum(self._sizes[position:])
+        del self._terms[position:]
+        del self._sizes[position:]
+        self.last_index = self.first_index + len(self._terms) - 1
         self._newest.cut_from(index)
         self._last = JournalEntry(self._command(index - 1), index - 1, self.last_term)
         self.members.cut_from(index)
 
-    def deleteEntriesTo(self, entryTo: int) -> None:
-        """Drop the entries before a list position: a durable snapshot holds their effect."""
-        self._bytes -= sum(self._sizes[:entryTo])
-        del self._terms[:entryTo]
-        del self._sizes[:entryTo]
-        self.first_index += entryTo
+    def compact_before(self, first_index: int) -> None:
+        """Remove the entries before an index, because a durable snapshot covers them."""
+        count = first_index - self.first_index
+        self._bytes -= sum(self._sizes[:count])
+        del self._terms[:count]
+        del self._sizes[:count]
+        self.first_index = first_index
+        self.last_index = first_index + len(self._terms) - 1
         self.journal.drop_through(self.first_index - 1)
-        for index in [each for each in self._of_snapshot if each < self.first_index]:
-            del self._of_snapshot[index]
+        for index in [each for each in self._snapshot_commands if each < self.first_index]:
+            del self._snapshot_commands[index]
         self._newest.drop_before(self.first_index)
         self.members.dropped_before(self.first_index)
 
-    @overload
-    def __getitem__(self, item: int) -> LogEntry: ...
-    @overload
-    def __getitem__(self, item: slice) -> list[LogEntry]: ...
-    def __getitem__(self, item: int | slice) -> LogEntry | list[LogEntry]:
-        if isinstance(item, slice):
-            count = None if item.stop is None else item.stop - item.start
-            return self.entries(self.first_index + item.start, count)
-        if item == -1:
-            assert self._last is not None, "the log is empty"
-            return self._last
-        return self._entry(self.first_index + item)
-
     def _batch(self, start: int) -> list[LogEntry]:
-        """Return entries from an index on: at least two, and about one message's worth.
+        """Return about one message's worth of entries from an index on, and at least two.
 
-        PySyncObj asks for the whole tail each time it sends; copying a long one for every
-        message would make catching up quadratic. Two, because a follower asks the same way
-        whether anything follows an entry, and cuts it off only if it sees it.
+        PySyncObj requests the whole tail each time it sends, and copying it for every message would
+        make catching up quadratic. The minimum is two because a follower uses the same request to
+        see whether anything follows an entry, and truncates only what it sees.
         """
         end = min(start + limits.ENTRIES_PER_MESSAGE_MAX, self.last_index + 1)
         total, stop = 0, start
@@ -281,36 +265,16 @@ class RaftLog(PySyncObjJournal):
     def __len__(self) -> int:
         return len(self._terms)
 
-    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Remember the commit index as a bound for truncation; it is not stored."""
-        self._commit_index = max(self._commit_index, raftCommitIndex)
+    def record_commit_index(self, commit_index: int) -> None:
+        """Protect the entries up to an index from truncation. The index is not stored."""
+        self._commit_index = max(self._commit_index, commit_index)
 
-    def getRaftCommitIndex(self) -> int:
-        """Return what is certainly committed at start: the first entry of the list."""
-        return self.first_index if self._terms else 1
-
-    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        """Store term and vote durably before anyone can learn of them."""
-        self._vote.store(term, votedForNodeId)
-
-    def getCurrentTerm(self) -> int:
-        """Return the stored term."""
-        return self._vote.term
-
-    def getVotedForNodeId(self) -> str | None:
-        """Return whom this node voted for in the stored term."""
-        return self._vote.voted_for
-
-    def onOneSecondTimer(self) -> None:
-        """Do nothing: this log has no lazy writes."""
+    def store_vote(self, term: int, voted_for: str | None) -> None:
+        """Store the term and vote durably, before any peer can learn of them."""
+        self._vote.store(term, voted_for)
 
 
-def _check_beginning(journal: Journal) -> None:
-    """Refuse a log without a snapshot that does not begin with the first entry: those before were
-    cut off behind one.
-
-    Raises:
-        CorruptRecord: The snapshot is missing.
-    """
+def _check_first_index(journal: Journal) -> None:
+    """Raise `CorruptRecord` if the log was compacted although there is no snapshot."""
     if journal.first_index != 1:
-        raise missing(journal.folder.parent, "snapshots/current.snapshot")
+        raise missing(journal.directory.parent, "snapshots/current.snapshot")

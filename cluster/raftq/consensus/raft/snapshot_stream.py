@@ -1,9 +1,9 @@
-"""Snapshots on the wire as verified streams.
+"""Transfers snapshots as verified streams.
 
-PySyncObj's snapshot chunks carry neither an identity nor an offset: a chunk lost at a reconnect,
-or two interleaved streams, would be pieced together and acknowledged. Here each stream has an
-identity, each part its offset, and the file's last index and term; a part that does not continue
-its stream ends it, and the leader starts again.
+PySyncObj's chunks carry neither an id nor an offset, so a follower would assemble and acknowledge a
+file with a lost chunk, or one mixed from two streams. Here each part carries its stream id, its
+offset, and the snapshot's last index and term. A part that does not continue its stream aborts it,
+and the leader starts again.
 """
 
 from dataclasses import dataclass
@@ -23,8 +23,7 @@ class _Outgoing:
 class SnapshotSender:
     """Numbers the parts of each stream that this process sends.
 
-    Args:
-        boot_id: Unique for this process, so that a restarted node never continues a stream.
+    `boot_id` is unique to the process, so that a restarted node never continues a stream.
     """
 
     def __init__(self, boot_id: str) -> None:
@@ -52,7 +51,7 @@ class SnapshotSender:
             stream.snapshot_term,
         )
         if stream.offset < 0:
-            # The start went to an earlier connection: no part may fit, so that the peer drops it.
+            # The start went to an earlier connection. Send an invalid part to abort the stream.
             part = SnapshotPart(part.term, part.stream, 1, b"", False, *snapshot)
         else:
             stream.offset += len(data)
@@ -62,11 +61,9 @@ class SnapshotSender:
 
     @property
     def is_sending(self) -> bool:
-        """Whether a stream has begun and not ended."""
         return bool(self._streams)
 
-    def forget(self, peer: str) -> None:
-        """End the stream to a peer whose connection is gone."""
+    def discard(self, peer: str) -> None:
         self._streams.pop(peer, None)
 
 
@@ -75,20 +72,17 @@ class SnapshotReceiver:
 
     def __init__(self) -> None:
         self.sender: str | None = None
-        """Whose stream it is; None if there is none."""
         self._next: tuple[tuple[str, int], int] | None = None
-        """Its identity, and where its next part begins."""
+        """The stream id and the offset that the next part must have."""
 
     def begins(self, part: SnapshotPart) -> bool:
-        """Tell whether this part is the start of a stream."""
         return part.offset == 0 and (bool(part.data) or part.is_last)
 
     def start(self, peer: str, part: SnapshotPart) -> None:
-        """Accept a stream from its first part on."""
         self.sender, self._next = peer, (part.stream, 0)
 
     def accept(self, peer: str, part: SnapshotPart) -> bool:
-        """Take the next part; False if it does not fit, after which the stream is to be ended."""
+        """Return whether a part continues the stream. If not, the caller must end the stream."""
         if peer != self.sender:
             return False
         fits = self._next == (part.stream, part.offset)
@@ -96,5 +90,4 @@ class SnapshotReceiver:
         return fits
 
     def end(self) -> None:
-        """Expect no further part: the last one came, or the rest will not."""
         self.sender = self._next = None

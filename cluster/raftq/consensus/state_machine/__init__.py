@@ -1,1 +1,1 @@
-"""The queue machine on this node: its entries, payloads and snapshots, and reading it offline."""
+"""This node's state machine, with its payloads, snapshots and offline replay."""

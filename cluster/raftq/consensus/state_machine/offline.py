@@ -1,7 +1,6 @@
-"""What a node's files mean while no node runs: where its log leads, and how a cluster begins.
+"""Reads the files of a stopped node, to recover from a lost quorum or to restore a backup.
 
-For recovering from a lost majority and for restoring a backup. Nothing here decides what was
-committed: without a majority nobody can.
+Nothing here decides what was committed, which is impossible without a quorum.
 """
 
 from collections.abc import Callable, Iterable
@@ -9,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
+from raftq.consensus.raft.entry_versions import ENTRY_COMMAND, NO_OP
 from raftq.consensus.state_machine.payload_store import PayloadStore
 from raftq.core.machine import Machine
 from raftq.protocol.errors import StorageError
@@ -21,38 +20,31 @@ from raftq.storage.record import corrupt
 from raftq.storage.recovery import read_log
 from raftq.storage.snapshots import SnapshotMeta, read_snapshot
 
-_NO_OP: Final = bytes([1])
-"""The command that PySyncObj itself puts into the log when a leader begins."""
 FIRST_TERM: Final = 1
-"""The term of a restored cluster's first snapshot: nobody led it, and nobody voted in it."""
+"""The term of a restored cluster's first snapshot. It had no leader and no votes."""
 
 
 @dataclass(frozen=True, slots=True)
 class OfflineState:
-    """Where a node's log leads if everything in it is applied, committed or not."""
+    """The state after applying a node's whole log, whether or not it was committed."""
 
     machine: Machine
     index: int
     term: int
-    """Of the last entry: of several nodes, the one with the greatest (term, index) knows most."""
+    """The last entry's term. The node with the greatest (term, index) is the most up to date."""
     snapshot_index: int
     """0 if there is no snapshot."""
     close: Callable[[], None]
-    """Releases the files, from which the machine reads payloads."""
+    """Closes the files from which the state machine reads payloads."""
 
 
-def replay_folder(files: Files, path: Path, through: int | None = None) -> OfflineState:
-    """Load a stopped node's snapshot and apply the entries of its log; changes nothing.
-
-    Args:
-        files: The disk.
-        path: The data folder.
-        through: The last index to apply; None for all that there is.
+def replay_directory(files: Files, path: Path, through: int | None = None) -> OfflineState:
+    """Load a stopped node's snapshot and apply its log up to `through`. No file is modified.
 
     Raises:
         CorruptRecord: The files are damaged.
         UnsupportedFormat: Another version of raftq wrote them.
-        StorageError: An entry cannot be applied by this version.
+        StorageError: This version cannot apply one of the entries.
     """
     loaded = read_snapshot(files, path / SNAPSHOTS_NAME)
     log = read_log(files, path / JOURNAL_NAME)
@@ -79,16 +71,12 @@ def replay_folder(files: Files, path: Path, through: int | None = None) -> Offli
 
 
 def indexes_after(index: int, term: int, log: EntryLocations, path: Path) -> range:
-    """Return the entries that continue a snapshot, by the rule by which a node starts.
+    """Return the log indexes that continue a snapshot, by the same rule as a starting node.
 
-    Args:
-        index: Of the snapshot's last entry; 0 if there is no snapshot.
-        term: Of the same entry.
-        log: What the journal holds.
-        path: The data folder.
+    `index` and `term` are those of the snapshot's last entry, or 0 if there is no snapshot.
 
     Raises:
-        CorruptRecord: Entries between the two are missing.
+        CorruptRecord: Entries between the snapshot and the log are missing.
     """
     first, last = log.first_index, log.last_index
     if not last:
@@ -106,7 +94,7 @@ def indexes_after(index: int, term: int, log: EntryLocations, path: Path) -> ran
 
 def _apply(machine: Machine, entry: JournalEntry) -> None:
     if entry.command[0] != ENTRY_COMMAND:
-        return  # Of a leader's beginning, or of the members, who do not matter any more.
+        return  # No-ops and member lists do not affect the state.
     rejected = machine.apply(entry.command[1:], entry.index).rejected
     if rejected is not None and rejected.code == "unsupported_version":
         raise StorageError(
@@ -117,18 +105,18 @@ def _apply(machine: Machine, entry: JournalEntry) -> None:
 
 
 def first_snapshot(machine: Machine, index: int, members: Iterable[str]) -> SnapshotMeta:
-    """Describe the snapshot with which a restored cluster begins.
+    """Return the metadata of a restored cluster's first snapshot.
 
-    The index goes on from the backup. The last two entries, which PySyncObj wants to see, hold
-    nothing: what they did is in the state, and what they said of members is void.
+    The index continues from the backup. The two last entries, which the engine requires, are
+    no-ops: their effect is already in the state, and any member list in them is obsolete.
     """
     return SnapshotMeta(
         last_index=index,
         last_term=FIRST_TERM,
         previous_index=index - 1,
         previous_term=FIRST_TERM,
-        last_command=_NO_OP,
-        previous_command=_NO_OP,
+        last_command=NO_OP,
+        previous_command=NO_OP,
         state_hash=machine.state_hash,
         members=sorted(members),
         cluster_id=machine.cluster_id,

@@ -1,4 +1,4 @@
-"""The few payloads that are in memory, so that a short queue and a drain need no disk."""
+"""Payload caches, which spare a short queue and a draining backlog most disk reads."""
 
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
@@ -9,25 +9,23 @@ from raftq.protocol.options import NewTask
 
 Key = TypeVar("Key")
 _OVERHEAD_BYTES: Final = 120
-"""Of one payload in a dict, roughly."""
+"""The approximate memory overhead of one cached payload."""
 
 
 class RecentPayloads:
-    """Payloads of the tasks that were enqueued last and are not finished."""
+    """The payloads of the most recently enqueued unfinished tasks."""
 
     def __init__(self) -> None:
         self._payloads: dict[int, bytes] = {}
         self._oldest = 0
-        """No payload of a sequence before this is here. Asking the dict for its first key would
-        search it past all places that were emptied."""
+        """A lower bound on the cached sequences. Finding a dict's first key scans deleted slots."""
         self._bytes = 0
 
     def get(self, sequence: int) -> bytes | None:
-        """Return a payload if it is here."""
         return self._payloads.get(sequence)
 
     def add(self, first_sequence: int, tasks: Iterable[NewTask]) -> None:
-        """Add the payloads of tasks of consecutive sequences, and let the oldest go."""
+        """Add the payloads of consecutive tasks, and evict the oldest."""
         payloads, size = self._payloads, self._bytes
         if not payloads:
             self._oldest = first_sequence
@@ -42,7 +40,6 @@ class RecentPayloads:
         self._bytes = size
 
     def drop(self, sequences: Iterable[int]) -> None:
-        """Forget the payloads that are here."""
         payloads, size = self._payloads, self._bytes
         for sequence in sequences:
             payload = payloads.pop(sequence, None)
@@ -52,7 +49,7 @@ class RecentPayloads:
 
 
 class Block(Generic[Key]):
-    """What one read from the disk brought: payloads by sequence, or by task id."""
+    """The payloads from one disk read, by sequence number or by task id."""
 
     __slots__ = ("payloads", "size_bytes")
 
@@ -62,14 +59,13 @@ class Block(Generic[Key]):
 
 
 class Blocks(Generic[Key]):
-    """The blocks that were used last, by their number; the newest one whatever its size."""
+    """An LRU cache of blocks. It keeps the newest block regardless of its size."""
 
     def __init__(self) -> None:
         self._blocks: OrderedDict[int, Block[Key]] = OrderedDict()
         self._bytes = 0
 
     def get(self, number: int) -> Mapping[Key, bytes] | None:
-        """Return a block's payloads if it is here."""
         block = self._blocks.get(number)
         if block is None:
             return None
@@ -77,13 +73,11 @@ class Blocks(Generic[Key]):
         return block.payloads
 
     def add(self, number: int, payloads: Mapping[Key, bytes]) -> None:
-        """Add a block, and let those go that were not used for longest."""
         block = self._blocks[number] = Block(payloads)
         self._bytes += block.size_bytes
         while self._bytes > limits.PAYLOAD_CACHE_BYTES // 4 and len(self._blocks) > 1:
             self._bytes -= self._blocks.popitem(last=False)[1].size_bytes
 
     def clear(self) -> None:
-        """Forget all blocks."""
         self._blocks.clear()
         self._bytes = 0

@@ -1,9 +1,8 @@
-"""Payloads on the disk: each is in the newest snapshot, or in a log entry after it.
+"""Finds payloads on disk, where each is in the newest snapshot or in a later log entry.
 
-Owns the choice between the two. Does not own the files: `storage` reads and checks their records.
-Invariants: a payload that a live task has can be read at every moment, and across any crash,
-because the log is cut only after the snapshot that replaces it is in use here; what is returned
-has the checksum of what was enqueued, or this node stops.
+The payload of a live task is always readable, even across a crash, because the log is compacted
+only after this store has switched to the new snapshot. A returned payload matches the checksum
+recorded at its enqueue, or the node stops.
 """
 
 from array import array
@@ -17,20 +16,20 @@ from raftq.consensus.state_machine.payload_caches import Blocks, RecentPayloads
 from raftq.core.machine import Machine
 from raftq.core.snapshots.chunks import payload_rows
 from raftq.protocol.commands import new_tasks
-from raftq.protocol.entries import decode_entry
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.options import NewTask
 from raftq.protocol.topics import FAMILY_BYTES, Publish, family_of
+from raftq.protocol.wire.entries import decode_entry
 from raftq.storage.chunk_index import ChunkIndex
 from raftq.storage.record_chain import Chunk, KeyedChunk
 
 
 class PayloadStore:
-    """The payloads of one machine; implements the core's `Payloads`.
+    """Implements the core's `Payloads` for one state machine.
 
     Args:
         command_at: Returns the command of an applied log entry.
-        open_log: Opens the log's files, and returns their descriptors.
+        open_log: Opens the log's files and returns their descriptors.
     """
 
     def __init__(
@@ -42,32 +41,29 @@ class PayloadStore:
         self._snapshot_through = 0
         """The newest sequence whose payload is in the snapshot, if its task has one."""
         self._recent = RecentPayloads()
+        self._replaced: dict[int, bytes] = {}
+        """Edited payloads. A start finds them in the snapshot, or replays the edit."""
         self._blocks: Blocks[int] = Blocks()
         self._chunk: Mapping[int, bytes] = {}
-        """The block that was used last: a backlog is leased in the order in which it is stored."""
+        """The last block used, because a backlog is leased in storage order."""
 
     # ------------------------------------------------------------ where payloads are
 
     def begin_with(self, snapshot: ChunkIndex, last_sequence: int) -> None:
-        """Begin with the snapshot that the machine was just loaded from; closes it in the end."""
+        """Take ownership of the snapshot from which the state machine was just loaded."""
         self._snapshot, self._snapshot_through = snapshot, last_sequence
 
     def change_to(self, snapshot: ChunkIndex, last_sequence: int) -> None:
-        """Read from a newer snapshot from now on.
-
-        Args:
-            snapshot: Has every payload that a live task up to the sequence has.
-            last_sequence: The newest when it was begun.
-        """
+        """Switch to a newer snapshot, which has all live payloads up to `last_sequence`."""
         self.close()
         self.begin_with(snapshot, last_sequence)
         self._blocks.clear()
         self._chunk = {}
-        self._entries.forget_through(last_sequence)
+        self._entries.drop_through(last_sequence)
 
     @property
     def snapshot_bytes(self) -> int:
-        """Bytes of the snapshot that hold payloads, of finished tasks too."""
+        """The size of the snapshot's payloads, including those of finished tasks."""
         return 0 if self._snapshot is None else self._snapshot.keyed_bytes
 
     def descriptors(self) -> list[int]:
@@ -76,7 +72,6 @@ class PayloadStore:
         return held + self._open_log()
 
     def close(self) -> None:
-        """Release the snapshot."""
         if self._snapshot is not None:
             self._snapshot.close()
             self._snapshot = None
@@ -84,32 +79,31 @@ class PayloadStore:
     # ------------------------------------------------------------ core.Payloads
 
     def keep(self, index: int, first_sequence: int, tasks: Sequence[NewTask]) -> None:
-        """Note that the log entry of an index has the payloads of new tasks."""
+        """Record that the log entry at `index` holds the payloads of new tasks."""
         if tasks:
             self._entries.note(first_sequence, index)
             self._recent.add(first_sequence, tasks)
 
+    def replace(self, sequence: int, payload: bytes) -> None:
+        self._replaced[sequence] = payload
+
     def drop(self, sequences: Iterable[int]) -> None:
-        """Forget payloads; their bytes go with the file that has them."""
+        """Evict payloads from the cache. Their disk space is freed with their file."""
+        if self._replaced:
+            sequences = list(sequences)
+            for sequence in sequences:
+                self._replaced.pop(sequence, None)
         self._recent.drop(sequences)
 
     def restore(self, rows: Sequence[tuple[int, bytes]]) -> None:
-        """Refuse payloads among the state: a snapshot keeps them apart, where they stay.
-
-        Raises:
-            CorruptRecord: Always.
-        """
+        """Raise `CorruptRecord`, because a snapshot must store payloads apart from the state."""
         raise CorruptRecord(
             f"a snapshot has {len(rows)} payloads among its state; rebuild this node from its peers"
         )
 
     def payload(self, sequence: int, task_id: bytes, payload_crc: int) -> bytes:
-        """Return a payload.
-
-        Raises:
-            CorruptRecord: It is not where it should be, or not what was enqueued.
-        """
-        payload = self._recent.get(sequence)
+        """Return a payload, or raise `CorruptRecord` if it is missing or fails its checksum."""
+        payload = self._replaced.get(sequence) or self._recent.get(sequence)
         if payload is not None:
             return payload
         if sequence <= self._snapshot_through:
@@ -152,11 +146,10 @@ def dump_chunks(machine: Machine) -> Iterator[Chunk]:
 
 
 class EntryPayloads:
-    """Which entry of the log has the payload of a task: 16 bytes of memory for each entry that made
-    tasks, whose sequences are consecutive. Only applied entries are known here, so none is cut off.
+    """Maps sequence numbers to the log entries that hold their payloads.
 
-    Args:
-        command_at: Returns the command of a log entry, as the log has it.
+    The tasks of one entry have consecutive sequence numbers, so this takes 16 bytes per entry. Only
+    applied entries are recorded, and those are never truncated.
     """
 
     def __init__(self, command_at: Callable[[int], bytes]) -> None:
@@ -165,27 +158,23 @@ class EntryPayloads:
         self._indexes: array[int] = array("Q")
         self._blocks: Blocks[bytes] = Blocks()
         self._last: tuple[range, int, Mapping[bytes, bytes]] = (range(0), 0, {})
-        """Sequences, index and payloads of the entry that was used last."""
+        """The sequence numbers, index and payloads of the last entry used."""
 
     def note(self, first_sequence: int, index: int) -> None:
-        """Remember that an entry makes tasks from a sequence on."""
+        """Record that an entry creates tasks from a sequence number on."""
         if not self._indexes or self._indexes[-1] != index:
             self._first_sequences.append(first_sequence)
             self._indexes.append(index)
 
-    def forget_through(self, sequence: int) -> None:
-        """Forget the entries that made the tasks up to a sequence."""
+    def drop_through(self, sequence: int) -> None:
+        """Drop the entries that created the tasks up to a sequence number."""
         count = bisect_right(self._first_sequences, sequence)
         del self._first_sequences[:count]
         del self._indexes[:count]
         self._last = (range(0), 0, {})
 
     def find(self, sequence: int, task_id: bytes, payload_crc: int) -> bytes | None:
-        """Return a payload, or None if the entry does not have it.
-
-        Raises:
-            CorruptRecord: The entry is damaged.
-        """
+        """Return a payload, or None if it is missing. A damaged entry raises `CorruptRecord`."""
         if sequence not in self._last[0]:
             firsts = self._first_sequences
             position = bisect_right(firsts, sequence)
@@ -200,7 +189,7 @@ class EntryPayloads:
             payload = payloads.get(task_id[:FAMILY_BYTES])
         if payload is None or crc32c(payload) == payload_crc:
             return payload
-        # Another command of the entry has the same id; one of the two was refused.
+        # Two commands in the entry have the same id, and one of them was rejected.
         family = task_id[:FAMILY_BYTES]
         found = (other for id_, other in self._payloads_in(index) if id_ in (task_id, family))
         return next((other for other in found if crc32c(other) == payload_crc), None)

@@ -1,10 +1,11 @@
-"""The machine of one member: applies entries, is replaced by snapshots, knows its cluster."""
+"""One member's state machine: applies entries, installs snapshots and checks the cluster id."""
 
 import logging
 from collections.abc import Callable
 from typing import Protocol
 
 from raftq.consensus.background.pausable import pause
+from raftq.consensus.state_machine.hash_history import HashHistory
 from raftq.consensus.state_machine.payload_store import PayloadStore
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
@@ -13,8 +14,8 @@ from raftq.protocol.errors import StorageError, UnsupportedFormat
 _log = logging.getLogger(__name__)
 
 
-class Identity(Protocol):
-    """Where the cluster's identity is kept on this node's disk."""
+class ClusterIdStore(Protocol):
+    """The cluster id in this node's data directory."""
 
     @property
     def cluster_id(self) -> str | None: ...
@@ -22,17 +23,11 @@ class Identity(Protocol):
 
 
 class ReplicatedState:
-    """Holds the machine.
-
-    Args:
-        identity: Compared with the identity that the log gives the cluster.
-        command_at: Returns the command of a log entry, in which payloads are.
-        open_log: Opens the log's files, and returns their descriptors.
-    """
+    """Holds the state machine. `PayloadStore` explains `command_at` and `open_log`."""
 
     def __init__(
         self,
-        identity: Identity,
+        identity: ClusterIdStore,
         command_at: Callable[[int], bytes],
         open_log: Callable[[], list[int]],
     ) -> None:
@@ -41,18 +36,19 @@ class ReplicatedState:
         self.payloads = self.new_payloads()
         self.machine = Machine(self.payloads, pause)
         self.base_index = 0
-        """Of the snapshot that the machine was loaded from."""
+        """The index of the snapshot from which the state machine was loaded."""
+        self.hashes = HashHistory()
         self._identity = identity
-        self.entries_refused_total = 0
+        self.entries_rejected_total = 0
         self.commands_failed_total = 0
 
     def apply(self, index: int, entry: bytes) -> Applied:
         """Apply one log entry.
 
         Raises:
-            StorageError: The entry was written by a newer version: going on would make this
-                replica differ from the others.
-            UnsupportedFormat: The entry names another cluster than the data folder does.
+            StorageError: A newer version wrote the entry. Continuing would make this replica
+                diverge.
+            UnsupportedFormat: The entry belongs to a different cluster than the data directory.
         """
         applied = self.machine.apply(entry, index)
         rejected = applied.rejected
@@ -62,8 +58,9 @@ class ReplicatedState:
                 f"({rejected.message}); upgrade this node",
                 index=index,
             )
+        self.hashes.record(index, self.machine.state_hash)
         if rejected is not None:
-            self.entries_refused_total += 1
+            self.entries_rejected_total += 1
             _log.error("entry_refused", extra={"index": index, "reason": rejected.message})
         if applied.errors:
             self.commands_failed_total += applied.errors
@@ -73,28 +70,25 @@ class ReplicatedState:
         return applied
 
     def new_payloads(self) -> PayloadStore:
-        """Return a store for the payloads of a machine that is going to be loaded."""
+        """Return an empty payload store for a state machine that is about to be loaded."""
         return PayloadStore(self._command_at, self._open_log)
 
     def install(self, machine: Machine, payloads: PayloadStore, index: int) -> None:
-        """Replace the machine by one loaded from a snapshot of a log index."""
+        """Replace the state machine with one loaded from the snapshot at `index`."""
         self.payloads.close()
         self.machine, self.payloads = machine, payloads
         self.base_index = index
+        self.hashes.restart(index, machine.state_hash)
         self.check_identity()
 
     def check_identity(self) -> None:
-        """Compare the machine's cluster with the data folder's; record it when it is new.
-
-        Raises:
-            UnsupportedFormat: The data folder is of another cluster.
-        """
+        """Record the cluster id, or raise `UnsupportedFormat` if the directory has another one."""
         found, known = self.machine.cluster_id, self._identity.cluster_id
         if found is None or found == known:
             return
         if known is not None:
             raise UnsupportedFormat(
-                f"this data folder belongs to cluster {known}, its log to cluster {found}: "
+                f"this data directory belongs to cluster {known}, its log to cluster {found}: "
                 "files of two clusters were mixed; restore the right ones"
             )
         self._identity.record_cluster_id(found)

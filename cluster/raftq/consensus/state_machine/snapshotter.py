@@ -1,7 +1,7 @@
-"""Snapshots without a stall: a forked child writes while the node goes on.
+"""Writes snapshots from a forked child, while the node keeps serving.
 
-The child sees the machine as it was at the fork (copy on write), writes, syncs, verifies and
-renames through `SnapshotStore`, and exits. The log is cut only after the child reported success.
+Copy-on-write gives the child the state as of the fork. It writes, syncs, verifies and renames the
+file through `SnapshotStore`, and exits. The log is compacted only after the child has succeeded.
 Source: Redis' background save; docs/decisions/0003-forked-snapshots.md.
 """
 
@@ -32,46 +32,34 @@ from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 _log = logging.getLogger(__name__)
 
 _HEADS_PER_POLL: Final = 256
-"""Records of a new snapshot that are looked at before others get their turn of the loop."""
+"""How many record headers of a new snapshot are read per event-loop iteration."""
 _WAIT_FOR_FOLLOWERS_SECONDS: Final = 2.0
-"""How long a durable snapshot waits before the log is cut, so that a follower which is a little
-behind is served from the log instead of being sent the whole snapshot."""
+"""How long compaction waits after a snapshot is durable, so that a slightly lagging follower can
+catch up from the log instead of receiving the whole snapshot."""
 
 
 class Background(Protocol):
-    """Runs one job beside the node and tells when it ended."""
+    """Runs one job in the background. See `ForkedChild`."""
 
     def start(self, job: Callable[[], None], keep: Collection[int]) -> None:
-        """Start a job that needs some open files.
-
-        Raises:
-            OSError: There is no process to be had; then `poll` returns False.
-        """
+        """Start a job. If that raises `OSError`, `poll` returns False."""
         ...
 
     def poll(self) -> bool | None:
-        """Return None while the job runs, else whether it succeeded.
-
-        Raises:
-            CorruptRecord: It met damaged files.
-        """
+        """Return None while the job runs, else whether it succeeded. May raise `CorruptRecord`."""
         ...
 
     def stop(self) -> None:
-        """End a running job for certain; it counts as failed."""
+        """Kill a running job, which then counts as failed."""
         ...
 
 
 class Snapshotter:
-    """Writes and loads the snapshots of one node; implements the engine's `SnapshotHooks`.
+    """Writes and loads one node's snapshots. Implements the engine's `SnapshotHooks`.
 
     Args:
-        store: The snapshot files.
-        members: The member lists in the log; each snapshot holds the one in force at its index.
-        state: Whose machine is saved, and replaced by a loaded one.
-        background: Runs the writing.
-        clock: Monotonic seconds.
-        followers_passed: Tells whether every connected follower has the log up to an index.
+        members: Supplies the member list that each snapshot stores.
+        followers_passed: Returns whether every connected follower has the log up to an index.
     """
 
     def __init__(
@@ -96,38 +84,41 @@ class Snapshotter:
         self._unread_heads: Iterator[None] = iter(())
         self._durable_since: float | None = None
         self._identity = (0, 0)
-        self._is_given_up = False
-        self._again_at = self._receive_again_at = 0.0
+        self._is_cancelled = False
+        self._retry_at = self._receive_retry_at = 0.0
         self.written_total = 0
         self.failed_total = 0
+        self.state_bytes = self._writing_bytes = 0
+        """`Machine.snapshot_bytes` of the state in the current snapshot."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether no snapshot is being written."""
         return self._writing is None
 
     @property
     def may_begin(self) -> bool:
-        """Whether a snapshot may be begun: none is being written, and none failed just now."""
-        return self._writing is None and self._clock() >= self._again_at
+        """Whether no snapshot is being written, and none has failed recently."""
+        return self._writing is None and self._clock() >= self._retry_at
+
+    def free_bytes(self) -> int:
+        return self._store.free_bytes()
 
     def begin(self, last: LogEntry, previous: LogEntry) -> None:
-        """Start writing a snapshot of the machine as it is now.
+        """Start writing a snapshot of the current state.
 
         Raises:
-            OSError: There is no process, or no open file, to be had; the snapshot has failed.
-            CorruptRecord: A file is damaged; this node must stop.
+            OSError: Forking or opening a file failed, so the snapshot has failed.
+            CorruptRecord: A file is damaged, so this node must stop.
         """
         machine, meta = self._state.machine, self.describe(last, previous)
         self._writing, self._last_sequence = meta, machine.last_sequence
-        version = machine.format_version
+        version, self._writing_bytes = machine.format_version, machine.snapshot_bytes
         self._background.start(
             lambda: self._store.write(meta, dump_chunks(machine), version),
             machine.payloads.descriptors(),
         )
 
     def describe(self, last: LogEntry, previous: LogEntry) -> SnapshotMeta:
-        """Return what a snapshot of the machine as it is now covers."""
         machine = self._state.machine
         return SnapshotMeta(
             last_index=last.index,
@@ -143,7 +134,7 @@ class Snapshotter:
         )
 
     def poll(self) -> int:
-        """Return the state of the snapshot being written, in PySyncObj's terms."""
+        """Advance the snapshot that is being written, and return its state."""
         if self._writing is None:
             return SNAPSHOT_IDLE
         now = self._clock()
@@ -161,13 +152,14 @@ class Snapshotter:
         self._identity = (self._writing.last_index, self._writing.last_term)
         self._writing = self._durable_since = None
         self.written_total += 1
+        self.state_bytes = self._writing_bytes
         return SNAPSHOT_WRITTEN
 
     def _take_over(self, meta: SnapshotMeta) -> bool | None:
-        """Read payloads from the snapshot once it is written; None until then, False if it failed.
+        """Switch payload reads to the new snapshot. Return None until then, or False on failure.
 
         Raises:
-            CorruptRecord: A file is damaged; this node must stop.
+            CorruptRecord: A file is damaged, so this node must stop.
         """
         if self._written is None:
             succeeded = self._background.poll()
@@ -176,8 +168,7 @@ class Snapshotter:
             found, self._written = self._store.open_current()
             self._unread_heads = self._written.read_heads()
             if (found.last_index, found.last_term) != (meta.last_index, meta.last_term):
-                # A newer one is there. It lacks payloads that the machine, which is behind it,
-                # may still be asked for.
+                # The file is a newer snapshot, which lacks payloads that our state still needs.
                 return False
         if len(list(islice(self._unread_heads, _HEADS_PER_POLL))) == _HEADS_PER_POLL:
             return None
@@ -189,10 +180,10 @@ class Snapshotter:
         self._writing = None
         self._close_written()
         self.failed_total += 1
-        if not self._is_given_up:
-            self._again_at = now + limits.SNAPSHOT_AGAIN_AFTER_MS / 1_000
+        if not self._is_cancelled:
+            self._retry_at = now + limits.SNAPSHOT_AGAIN_AFTER_MS / 1_000
             _log.warning("snapshot_failed", extra={"failed_total": self.failed_total})
-        self._is_given_up = False
+        self._is_cancelled = False
 
     def _close_written(self) -> None:
         self._unread_heads = iter(())
@@ -201,45 +192,44 @@ class Snapshotter:
             self._written = None
 
     def cancel(self) -> None:
-        """Give up the snapshot being written: a newer one has arrived from the leader, and an
-        older file must not be renamed over it."""
+        """Abort the snapshot being written, so that it cannot overwrite a newer, received one."""
         if self._writing is not None:
             self._background.stop()
-            self._is_given_up = True
+            self._is_cancelled = True
             self._durable_since = None
             self._close_written()
 
     def receive(self, part: bytes, *, is_first: bool, is_last: bool) -> bool:
-        """Take a part of a snapshot that the leader sends.
+        """Store a part of the leader's snapshot.
 
         Returns:
-            True when the whole file is checked, durable, and in place of the current one. A file
-            that finds no room, or that is damaged, is thrown away: the leader will send another.
+            True once the whole file is verified, durable and current. A file that is damaged or
+                does not fit on the disk is discarded, and the leader sends another.
 
         Raises:
-            SyncFailed: The disk failed; this node must stop.
+            SyncFailed: The disk failed, so this node must stop.
         """
         received = self._store.received
         if is_first:
             received.begin()
         elif not received.is_arriving:
-            return False  # It was given up, and its rest still comes.
+            return False  # The rest of an abandoned snapshot is still arriving.
         if received.is_arriving:
             received.add(part)
         if not received.is_arriving:
-            self._receive_again_at = self._clock() + limits.SNAPSHOT_AGAIN_AFTER_MS / 1_000
+            self._receive_retry_at = self._clock() + limits.SNAPSHOT_AGAIN_AFTER_MS / 1_000
             _log.warning("snapshot_refused", extra={"reason": "no room on the disk"})
             return False
         return is_last and self._adopt()
 
     def may_receive(self) -> bool:
-        """Tell whether a snapshot that is sent now may find room.
+        """Return whether a snapshot sent now might fit on the disk.
 
-        One that found none is not asked for again until there is more room than it had, or until a
-        while has passed: the next one may be smaller.
+        After one did not fit, this is False until more space is free or some time has passed,
+        because the next snapshot may be smaller.
         """
         received = self._store.received
-        return self._clock() >= self._receive_again_at or received.has_more_room()
+        return self._clock() >= self._receive_retry_at or received.has_more_space()
 
     def _adopt(self) -> bool:
         try:
@@ -248,18 +238,14 @@ class Snapshotter:
             _log.warning("snapshot_refused", extra={"reason": error.message})
             return False
 
-    def forget_received(self) -> None:
-        """Remove what came of a snapshot whose rest will not come: it only takes room."""
+    def discard_received(self) -> None:
+        """Delete a partly received snapshot that will not be completed."""
         self._store.received.discard()
 
     def load(self) -> tuple[JournalEntry, JournalEntry]:
-        """Load the snapshot file into the machine; return its last and previous entry.
-
-        Raises:
-            CorruptRecord: The file is damaged; the node must not go on.
-        """
+        """Load the snapshot and return its last and previous entries. May raise `CorruptRecord`."""
         loaded = self._store.load()
-        assert loaded is not None, "PySyncObj asked for a snapshot that does not exist"
+        assert loaded is not None, "the engine asked for a snapshot that does not exist"
         meta, chunks, index = loaded
         self._members.loaded(meta.configuration)
         payloads = self._state.new_payloads()
@@ -267,6 +253,7 @@ class Snapshotter:
         payloads.begin_with(index, machine.last_sequence)
         self._state.install(machine, payloads, meta.last_index)
         self._identity = (meta.last_index, meta.last_term)
+        self.state_bytes = machine.snapshot_bytes
         return (
             JournalEntry(meta.last_command, meta.last_index, meta.last_term),
             JournalEntry(meta.previous_command, meta.previous_index, meta.previous_term),

@@ -1,1 +1,1 @@
-"""What commands, and time, do to tasks."""
+"""The handlers of commands, and of the passage of time."""

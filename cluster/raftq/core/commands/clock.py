@@ -1,21 +1,22 @@
-"""Both clocks, and what falls due by them: leases run out, tasks start or expire, and so on."""
+"""Advances both clocks and processes the timers that are due."""
 
-from raftq.core.commands import readiness, settle, task_end, values
+from raftq.core.commands import deleted_queues, readiness, settle, task_end, values
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import EXPIRED, Task
+from raftq.core.tasks.task import EXPIRED, TaskRecord
 from raftq.protocol import limits
+from raftq.protocol.versions import ENTRY_VERSION_6
 
 
 def advance(table: Table, lease_advance_ms: int, wall_at_ms: int) -> None:
-    """Move both clocks and do what has fallen due, in a fixed order.
+    """Advance both clocks and process everything that is due, in a fixed order.
 
-    Of each kind so many at most: who waits for the rest is served by the next entries, which are
-    proposed as long as anything is due.
+    Most kinds of timer have a limit per entry. The leader keeps proposing entries while anything is
+    due, and those process the rest.
     """
     table.lease_now_ms += lease_advance_ms
     table.wall_now_ms = max(table.wall_now_ms, wall_at_ms)
     table.children_left = limits.CHILDREN_PER_ENTRY_MAX
-    table.ties_left = limits.TIES_PER_ENTRY_MAX
+    table.unlinks_left = limits.TIES_PER_ENTRY_MAX
     while (leased := table.lease_timers.pop_due(table.lease_now_ms)) is not None:
         settle.run_out(table, leased)
         table.may_pause()
@@ -32,11 +33,13 @@ def advance(table: Table, lease_advance_ms: int, wall_at_ms: int) -> None:
         _free_limits(table)
     if table.to_notify:
         task_end.notify_relatives(table)
-    task_end.forget_old(table)
+    task_end.evict_old(table)
+    if table.tasks.eviction_candidates and table.entry_version >= ENTRY_VERSION_6:
+        deleted_queues.evict_unreferenced(table)
     if table.values.by_key:
-        values.remove_ended(table)
-    table.lease_requests.forget_silent(table.lease_now_ms)
-    table.first_answers.forget_old(table.lease_now_ms)
+        values.remove_expired(table)
+    table.lease_requests.evict_idle(table.lease_now_ms)
+    table.stored_responses.evict_old(table.lease_now_ms)
 
 
 def _end_waits(table: Table) -> None:
@@ -48,8 +51,8 @@ def _end_waits(table: Table) -> None:
         table.may_pause()
 
 
-def _end_wait(table: Table, task: Task) -> None:
-    """A waiting task expires, or was not confirmed in time and goes to be checked."""
+def _end_wait(table: Table, task: TaskRecord) -> None:
+    """Expire a waiting task, or move one that was not confirmed in time to its check queue."""
     extras = task.extras
     assert extras is not None
     extras.wait_timer_ms = 0
@@ -60,16 +63,15 @@ def _end_wait(table: Table, task: Task) -> None:
         task_end.end(table, task, EXPIRED)
         return
     extras.confirm_by_ms = 0
-    extras.home_queue = task.queue
+    table.set_home_queue(task, task.queue)
     extras.home_not_before_at_ms, task.not_before_at_ms = task.not_before_at_ms, 0
     table.move(task, check_queue)
     readiness.place(table, task)
 
 
 def _start(table: Table, sequence: int) -> None:
-    """The time of a scheduled task has come."""
     task = table.tasks.get(sequence)
-    if task.extras is None:
+    if task.extras is None and task.durable is None:
         table.put_ready(task, at_front=False)
         table.tasks.started(sequence)
     else:
@@ -77,11 +79,11 @@ def _start(table: Table, sequence: int) -> None:
 
 
 def _free_limits(table: Table) -> None:
-    """Let on what waited for a token of a rate, and free unique keys whose time is up."""
+    """Wake the tasks and queues that waited for a rate token, and release expired unique keys."""
     while (key := table.limit_keys.due(table.wall_now_ms)) is not None:
         table.unpark(table.limit_keys.unpark(key, table.wall_now_ms))
         table.may_pause()
     while (name := table.queue_timers.pop_due(table.wall_now_ms)) is not None:
         table.became_ready[name] = None
-    for key in table.unique_keys.pass_time(table.wall_now_ms):
-        table.mix_text(key)
+    for key in table.unique_keys.release_expired(table.wall_now_ms):
+        table.mix_string(key)

@@ -1,6 +1,8 @@
-"""How tasks are enqueued: plain ones many at a time, others one by one; all of a call or none.
+"""Enqueues tasks atomically: everything is validated before anything changes.
 
-A task is plain if it has no option but a name. Everything is checked before anything changes.
+A task is *plain* if it has no option other than a name. Plain tasks become packed rows, and the
+others become objects. Both are created in batches. Replicas that run different releases must agree,
+so a batch has exactly the effect of creating its tasks one by one, including the state hash.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,12 +11,14 @@ from itertools import groupby, islice
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import readiness, task_end
+from raftq.core.commands import debounce, readiness, task_end
 from raftq.core.commands.enqueue_plan import PlannedTask, plan
-from raftq.core.commands.quotas import is_limited, refusal, take_from_rates
+from raftq.core.commands.quotas import check_quotas, is_limited, take_from_rates
+from raftq.core.commands.time_forward import note_start
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import Created, Event
-from raftq.core.state.state_hash import fold_tasks
+from raftq.core.state.history_events import Linked
+from raftq.core.state.state_hash import fold_new_object, fold_ready_objects, fold_tasks
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.task import (
@@ -22,31 +26,31 @@ from raftq.core.tasks.task import (
     DEAD,
     DONE,
     EXPIRED,
+    NO_LABEL,
     READY,
     SCHEDULED,
-    Extras,
     Label,
-    Task,
+    TaskExtras,
+    TaskRecord,
     state_of,
 )
 from raftq.protocol import limits
 from raftq.protocol.commands import Enqueue, EnqueuePart
 from raftq.protocol.errors import RaftqError
-from raftq.protocol.fields import OVER, OVER_FOR_GOOD, OnParentFailure, TaskState
+from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, OnParentFailure, TaskState
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Enqueued, EnqueuedTask, Rejected
-from raftq.protocol.versions import ENTRY_VERSION_WITH_NAMES
+from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_WITH_NAMES
 
 
 def enqueue(table: Table, command: Enqueue) -> Created | Enqueued | Rejected:
-    """Create the tasks of one queue."""
     if _enqueue_plain(table, command.queue, command.tasks):
         return Created(command.tasks, table.index)
     return enqueue_parts(table, [EnqueuePart(command.queue, command.tasks)])
 
 
 def enqueue_together(table: Table, commands: Sequence[Enqueue]) -> list[Created]:
-    """Execute enqueues to one queue together if that is simple; return the replies, or none."""
+    """Execute enqueues on one queue as a batch. Return no replies if that is not possible."""
     tasks = [new for command in commands for new in command.tasks]
     if not _enqueue_plain(table, commands[0].queue, tasks):
         return []
@@ -56,49 +60,45 @@ def enqueue_together(table: Table, commands: Sequence[Enqueue]) -> list[Created]
 def enqueue_parts(
     table: Table, parts: Sequence[EnqueuePart], *, passes_quotas: bool = False
 ) -> Enqueued | Rejected:
-    """Create the tasks that are not known yet, if nothing speaks against any of them."""
+    """Create the tasks that do not exist yet, or reject the whole request."""
     try:
-        planned = plan(table, parts)
+        planned = plan(table, parts, passes_quotas=passes_quotas)
     except RaftqError as error:
         return Rejected(error.code, error.message)
     if not passes_quotas:
-        if (refused := refusal(table, _sizes(planned.new))) is not None:
-            return refused
-        take_from_rates(table, _sizes(planned.new))
+        sizes = list(_sizes(planned.new))
+        if (rejection := check_quotas(table, sizes)) is not None:
+            return rejection
+        take_from_rates(table, sizes)
     created = _create_all(table, planned.new)
     task_end.notify_relatives(table)
     states = {task.id: state_of(task) for task in created}
     answers = [
         EnqueuedTask(created[each].id, states[created[each].id], True)
         if isinstance(each, int)
-        else _known_now(each, states)
+        else _existing_task_response(each, states)
         for each in planned.answers
     ]
     return Enqueued(answers, table.index)
 
 
 def _sizes(new: Sequence[PlannedTask]) -> Iterator[tuple[str, int, int]]:
-    """Yield (queue, tasks, payload bytes) of what is new."""
     for queue, group in groupby(new, key=lambda each: each.queue):
         sizes = [len(each.task.payload) for each in group]
         yield queue, len(sizes), sum(sizes)
 
 
-def _known_now(planned: EnqueuedTask, states: Mapping[bytes, TaskState]) -> EnqueuedTask:
-    """Return the answer for a task that was there, or came earlier in the same enqueue.
-
-    Args:
-        planned: The answer before anything was created.
-        states: Of the tasks that were created, by id.
-    """
-    if planned.state in OVER:
-        return planned  # It may be forgotten, and a new task have its id.
+def _existing_task_response(
+    planned: EnqueuedTask, states: Mapping[bytes, TaskState]
+) -> EnqueuedTask:
+    """Return the response for an existing task, with its current state if it was just created."""
+    if planned.state in FINISHED_STATES:
+        return planned  # It may have been evicted, and a new task may have its id.
     return EnqueuedTask(planned.id, states.get(planned.id, planned.state), False)
 
 
 def _enqueue_plain(table: Table, queue: str, tasks: Sequence[NewTask]) -> bool:
-    """Create tasks if they are plain, nothing speaks against it and none is known; tell
-    whether they were."""
+    """Create new tasks without options, if no limit applies. Otherwise return False."""
     known = table.queues.get(queue)
     if (known is None and len(table.queues) >= limits.QUEUES_MAX) or is_limited(table, known):
         return False
@@ -115,48 +115,47 @@ def _enqueue_plain(table: Table, queue: str, tasks: Sequence[NewTask]) -> bool:
         part = tasks[at : at + limits.NEW_AT_ONCE]
         crcs = [crc32c(new.payload) for new in part]
         are_new = _create_plain(table, queue, part, ids[at : at + limits.NEW_AT_ONCE], crcs)
-        assert are_new, "a task that was looked for in vain is known"
+        assert are_new, "a task id appeared after it was checked"
         table.may_pause()
     return True
-
-
-# ---------------------------------------------------------------- plain tasks
 
 
 def _create_plain(
     table: Table, queue_name: str, tasks: Sequence[NewTask], ids: list[bytes], crcs: Sequence[int]
 ) -> bool:
-    """Create plain tasks, ready or scheduled, if none of their ids is known.
+    """Create one or more plain tasks. If any id is known, create none and return False.
 
-    Args:
-        table: Of the cluster.
-        queue_name: Where they wait.
-        tasks: At least one, without options.
-        ids: Theirs, which differ; takes the list.
-        crcs: Of their payloads.
-
-    Returns:
-        Whether they were created.
+    `ids` and `crcs` are parallel to `tasks`, and the ids must be distinct.
     """
     first = table.last_sequence + 1
     if not table.tasks.add_ids(first, ids):
         return False
     table.work += 3 * len(ids)
     queue = table.queue_of(queue_name)
-    numbers = _label_numbers(table, tasks)
+    numbers, labels, unnumbered = _labels(table, tasks)
     table.tasks.add(first, tasks, crcs, numbers, queue.number, table.wall_now_ms)
     _count_new(table, queue, first, tasks)
     table.hash = fold_tasks(table.hash, first, tasks, ids, crcs, table.wall_now_ms)
-    labels = table.tasks.names.labels
-    _line_up(table, queue, first, tasks, ids, [labels[each] for each in numbers])
+    for position in unnumbered:
+        task = table.tasks.get(first + position)
+        task.label = labels[position]
+        table.tasks.own(task)
+        table.work += 5
+    _place_new(table, queue, first, tasks, ids, labels)
     return True
 
 
-def _label_numbers(table: Table, tasks: Sequence[NewTask]) -> list[int]:
-    """Count new tasks by their names; return the numbers of their labels."""
+def _labels(table: Table, tasks: Sequence[NewTask]) -> tuple[list[int], list[Label], list[int]]:
+    """Count new tasks by name, and return label numbers, labels, and unnumbered positions."""
     if table.entry_version < ENTRY_VERSION_WITH_NAMES:
-        return [0] * len(tasks)
-    return table.tasks.names.count_new(tasks)
+        return [0] * len(tasks), [NO_LABEL] * len(tasks), []
+    names = table.tasks.names
+    unnumbered: dict[int, Label] = {}
+    numbers = names.count_new(tasks, unnumbered if table.entry_version >= ENTRY_VERSION_6 else None)
+    labels = [names.labels[each] for each in numbers]
+    for position, label in unnumbered.items():
+        labels[position] = label
+    return numbers, labels, list(unnumbered)
 
 
 def _count_new(table: Table, queue: ReadyQueue, first: int, tasks: Sequence[NewTask]) -> None:
@@ -169,7 +168,7 @@ def _count_new(table: Table, queue: ReadyQueue, first: int, tasks: Sequence[NewT
     table.live_payload_bytes += payload_bytes
 
 
-def _line_up(
+def _place_new(
     table: Table,
     queue: ReadyQueue,
     first: int,
@@ -177,7 +176,6 @@ def _line_up(
     ids: list[bytes],
     labels: list[Label],
 ) -> None:
-    """Put new tasks in line, or among those whose time is to come."""
     begin, priority = first, tasks[0].priority
     for sequence, new in enumerate(tasks, first):
         if new.delay_ms or new.priority != priority:
@@ -200,7 +198,6 @@ def _push_new(
     ids: list[bytes],
     labels: list[Label],
 ) -> None:
-    """Put a run of new tasks, perhaps none, in line."""
     if ids:
         queue.push_back(begin, priority, len(ids))
         table.count(queue, None, READY, len(ids))
@@ -208,12 +205,9 @@ def _push_new(
         table.events.append(Event(READY, queue.name, ids, labels))
 
 
-# ---------------------------------------------------------------- tasks with options
-
-
-def _create_all(table: Table, new: Sequence[PlannedTask]) -> list[Task]:
-    """Create tasks in order; plain ones of one queue together, as many as one go takes."""
-    created: list[Task] = []
+def _create_all(table: Table, new: Sequence[PlannedTask]) -> list[TaskRecord]:
+    """Create tasks in order, batching consecutive tasks of one queue."""
+    created: list[TaskRecord] = []
     for queue, is_plain, group in _runs(new):
         first = table.last_sequence + 1
         if is_plain:
@@ -222,14 +216,26 @@ def _create_all(table: Table, new: Sequence[PlannedTask]) -> list[Task]:
             is_new = _create_plain(table, queue, tasks, ids, crcs)
             assert is_new, "a task that was planned is known"
         else:
-            for each in group:
-                if each.cancels is not None:
-                    task_end.cancel(table, each.cancels)
-                _create(table, queue, each.task)
+            for batch in _batches(group, table.wall_now_ms):
+                if (holder := batch[0].cancels) is not None:
+                    task_end.cancel(table, holder)
+                _create_batch(table, queue, [each.task for each in batch])
                 table.may_pause()
+        for sequence, each in enumerate(group, first):
+            if each.task.not_before_at_ms > table.wall_now_ms and not each.task.delay_ms:
+                note_start(table, sequence, is_timestamp=True)
         table.may_pause()
         created += [table.tasks.get(each) for each in range(first, table.last_sequence + 1)]
     return created
+
+
+def _create_batch(table: Table, queue: str, new: Sequence[NewTask]) -> None:
+    if new[0].options is None or new[0].options.debounce_key is None:
+        _create_objects(table, queue, new)
+        return
+    stored, debounced = debounce.supersede(table, new[0])
+    _create_objects(table, queue, [stored])
+    debounce.start(table, table.tasks.objects[table.last_sequence], debounced)
 
 
 def _runs(new: Sequence[PlannedTask]) -> Iterator[tuple[str, bool, list[PlannedTask]]]:
@@ -248,78 +254,148 @@ def _is_plain(options: TaskOptions | None) -> bool:
 
 
 def _with_delay(new: NewTask, wall_now_ms: int) -> NewTask:
-    """Return a plain task whose time is told by its delay alone."""
     if not new.not_before_at_ms:
         return new
     delay_ms = max(new.delay_ms, new.not_before_at_ms - wall_now_ms)
     return structs.replace(new, delay_ms=delay_ms, not_before_at_ms=0)
 
 
-def _create(table: Table, queue_name: str, new: NewTask) -> None:
-    """Create a task with options."""
-    options, now_ms = new.options, table.wall_now_ms
+def _batches(new: Sequence[PlannedTask], now_ms: int) -> Iterator[list[PlannedTask]]:
+    """Split tasks with options into the batches that are created without a pause."""
+    batch: list[PlannedTask] = []
+    for each in new:
+        is_alone = _may_finish_a_task(each, now_ms)
+        if batch and (is_alone or len(batch) == limits.NEW_OBJECTS_AT_ONCE):
+            yield batch
+            batch = []
+        if is_alone:
+            yield [each]
+        else:
+            batch.append(each)
+    if batch:
+        yield batch
+
+
+def _may_finish_a_task(planned: PlannedTask, now_ms: int) -> bool:
+    """Return whether creating a task may cancel or expire it, or cancel the holder of its key.
+
+    Such a task cannot share a batch. A batch numbers the names of all its tasks first, and a task
+    that finishes may free the number that the next name gets.
+    """
+    options = planned.task.options
     assert options is not None
+    has_expired = 0 < options.expires_at_ms <= now_ms
+    replaces = planned.cancels is not None or options.debounce_key is not None
+    return has_expired or replaces or bool(options.depends_on)
+
+
+def _create_objects(table: Table, queue_name: str, new: Sequence[NewTask]) -> None:
+    """Create tasks with options. There must be no pause until all of them have a place."""
     queue = table.queue_of(queue_name)
+    ready: list[TaskRecord] = []
+    for task in _store_objects(table, queue, new):
+        extras = task.extras
+        assert extras is not None
+        if (key := extras.options.unique_key) is not None:
+            unique_ms = extras.options.unique_ms
+            until_ms = table.wall_now_ms + unique_ms if unique_ms else 0
+            table.unique_keys.take(key, Holder(task.sequence, task.id, until_ms))
+        if readiness.is_ready_at_once(task, extras, table.wall_now_ms):
+            ready.append(task)
+            continue
+        if ready:
+            _place_ready(table, queue, ready)
+            ready = []
+        _place_object(table, task, extras)
+    if ready:
+        _place_ready(table, queue, ready)
+
+
+def _store_objects(table: Table, queue: ReadyQueue, new: Sequence[NewTask]) -> list[TaskRecord]:
+    """Store and count new tasks, which have no state and no place yet."""
+    first, now_ms = table.last_sequence + 1, table.wall_now_ms
+    _, labels, _ = _labels(table, new)
+    tasks = [
+        TaskRecord(
+            first + position,
+            queue.name,
+            each.id,
+            len(each.payload),
+            crc32c(each.payload),
+            each.priority,
+            each.attempts_max,
+            max(now_ms + each.delay_ms, each.not_before_at_ms),
+            now_ms,
+            label=labels[position],
+            extras=_extras(each.options, now_ms),
+        )
+        for position, each in enumerate(new)
+    ]
+    table.work += 30 + 10 * len(tasks)
+    are_new = table.tasks.add_ids(first, [each.id for each in new])
+    assert are_new, "a task that was planned is known"
+    table.tasks.enter_run(tasks)
+    _count_new(table, queue, first, new)
+    return tasks
+
+
+def _extras(options: TaskOptions | None, now_ms: int) -> TaskExtras:
+    assert options is not None
+    extras = TaskExtras(options, options.expires_at_ms)
+    if options.expires_after_ms:
+        end_ms = now_ms + options.expires_after_ms
+        extras.expires_at_ms = min(end_ms, options.expires_at_ms or end_ms)
+    if options.confirm_within_ms:
+        extras.confirm_by_ms = now_ms + options.confirm_within_ms
+    return extras
+
+
+def _place_object(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
+    """Hash a new task and give it its first state, whichever options it has."""
+    options = extras.options
     if options.check_queue is not None:
-        table.queue_of(options.check_queue)  # Now, because later there may be no room for it.
-    task = Task(
-        table.last_sequence + 1,
-        queue.name,
-        new.id,
-        len(new.payload),
-        crc32c(new.payload),
-        new.priority,
-        new.attempts_max,
-        max(now_ms + new.delay_ms, new.not_before_at_ms),
-        now_ms,
-        label=table.tasks.names.labels[_label_numbers(table, [new])[0]],
-        extras=_extras(options, now_ms),
-    )
-    table.work += 40
-    is_new = table.tasks.add_ids(task.sequence, [task.id])
-    assert is_new, "a task that was planned is known"
-    table.tasks.enter(task)
-    _count_new(table, queue, task.sequence, [new])
-    high, low = int.from_bytes(task.id[:8]), int.from_bytes(task.id[8:])
-    table.mix(task.payload_crc, high, low, task.priority, task.attempts_max, task.sequence)
-    _take_keys(table, task, options)
-    if not _meet_parents(table, task, options):
+        table.queue_of(options.check_queue)  # The limit on queues may be reached later.
+    table.hash = fold_new_object(table.hash, task, options)
+    if not _link_to_parents(table, task, options):
         task_end.end(table, task, CANCELLED)
-    elif task.extras is not None and 0 < task.extras.expires_at_ms <= now_ms:
+    elif table.entry_version >= ENTRY_VERSION_6 and task_end.has_failed_parent(table, task):
+        task_end.cancel_resumably(table, task)
+    elif 0 < extras.expires_at_ms <= table.wall_now_ms:
         task_end.end(table, task, EXPIRED)
     else:
         readiness.place(table, task)
 
 
-def _extras(options: TaskOptions, now_ms: int) -> Extras:
-    ends = [options.expires_at_ms] if options.expires_at_ms else []
-    if options.expires_after_ms:
-        ends.append(now_ms + options.expires_after_ms)
-    confirm_by_ms = now_ms + options.confirm_within_ms if options.confirm_within_ms else 0
-    return Extras(options, min(ends, default=0), confirm_by_ms=confirm_by_ms)
+def _place_ready(table: Table, queue: ReadyQueue, tasks: Sequence[TaskRecord]) -> None:
+    """Do what `_place_object` does, for consecutive tasks that are ready at once."""
+    table.hash = fold_ready_objects(table.hash, tasks)
+    for task in tasks:
+        assert task.extras is not None
+        task.state = READY
+        queue.push_back(task.sequence, task.priority, 1, task.extras.options.fair_key or "")
+        if task.extras.expires_at_ms:
+            table.set_wait_timer(task)
+    table.count(queue, None, READY, len(tasks))
+    table.became_ready[queue.name] = None
+    table.note(READY, queue.name, [task.id for task in tasks], [task.label for task in tasks])
 
 
-def _take_keys(table: Table, task: Task, options: TaskOptions) -> None:
-    if options.unique_key is not None:
-        until_ms = table.wall_now_ms + options.unique_ms if options.unique_ms else 0
-        table.unique_keys.take(options.unique_key, Holder(task.sequence, task.id, until_ms))
-    for text in (options.unique_key, options.order_key, options.limit_key, options.fair_key):
-        table.mix_text(text or "")
-
-
-def _meet_parents(table: Table, task: Task, options: TaskOptions) -> bool:
-    """Tie a new task to its parents; tell whether it can still run."""
+def _link_to_parents(table: Table, task: TaskRecord, options: TaskOptions) -> bool:
+    """Link a new task to its parents, and return whether it can still run."""
     extras, tasks = task.extras, table.tasks
     if not options.depends_on or extras is None:
         return True
     table.work += len(options.depends_on)
-    parents: list[Task] = []
+    linked = [tasks.get(tasks.find(each)) for each in options.depends_on]
+    table.history_events.append(Linked(task, linked))
+    parents: list[TaskRecord] = []
     for parent_id in options.depends_on:
-        # One after the other: what is owned may turn other rows into objects.
+        # Read one parent at a time, because `own` may convert other rows to objects.
         parent = tasks.get(tasks.find(parent_id))
         tasks.own(parent)
         parents.append(parent)
-        if _is_waited_for(parent, options.on_parent_failure):
+        may_resume = task_end.may_resume(table, parent, extras)
+        if may_resume or _is_waited_for(parent, options.on_parent_failure):
             extras.waits_for.add(parent.sequence)
         elif parent.state is not DONE and options.on_parent_failure is not OnParentFailure.RUN:
             return False
@@ -333,8 +409,8 @@ def _meet_parents(table: Table, task: Task, options: TaskOptions) -> bool:
     return True
 
 
-def _is_waited_for(parent: Task, policy: OnParentFailure) -> bool:
-    """Tell whether a task must wait for a parent; if not, the parent is over."""
-    if parent.state in OVER_FOR_GOOD:
+def _is_waited_for(parent: TaskRecord, policy: OnParentFailure) -> bool:
+    """Return whether a task must wait for a parent. If not, the parent has finished."""
+    if parent.state in TERMINAL_STATES:
         return False
     return not (parent.state is DEAD and policy is not OnParentFailure.WAIT)

@@ -1,6 +1,6 @@
-"""What an enqueue comes to: which of its tasks are new, and whether anything speaks against it.
+"""Validates an enqueue and determines which of its tasks are new.
 
-Nothing is changed here; `enqueue` does, and trusts what was checked.
+Nothing is changed here. `enqueue` carries out the plan without validating it again.
 """
 
 from collections.abc import Sequence
@@ -8,112 +8,113 @@ from typing import NamedTuple
 from uuid import UUID
 
 from google_crc32c import value as crc32c
-from msgspec import structs
+from msgspec import Struct, structs
 
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import DONE, LEASED, READY, Task, state_of
+from raftq.core.state.unique_keys import Holder
+from raftq.core.tasks.task import DONE, LEASED, READY, TaskRecord, has_progressed, state_of
 from raftq.protocol import limits
-from raftq.protocol.commands import EnqueuePart
+from raftq.protocol.commands import WAITING, EnqueuePart
 from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, RaftqError, UnknownTask
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.options import NewTask, TaskOptions
-from raftq.protocol.replies import EnqueuedTask
+from raftq.protocol.replies import EnqueuedTask, Rejected
+from raftq.protocol.versions import ENTRY_VERSION_6
 
 
-class PlannedTask(NamedTuple):
-    """One task that is going to be created, and who loses a key to it."""
+class PlannedTask(Struct, frozen=True, gc=False):
+    """A task to create, and the holder of its unique key that must be cancelled first."""
 
     queue: str
     task: NewTask
-    cancels: Task | None = None
+    cancels: TaskRecord | None = None
 
 
-class Plan(NamedTuple):
-    """What an enqueue comes to: which tasks are new, and what is answered for each."""
-
+class EnqueuePlan(NamedTuple):
     new: list[PlannedTask]
     answers: list[EnqueuedTask | int]
-    """For each task that was asked for; a number is that of one of `new`."""
+    """For each requested task, its response or its position in `new`."""
 
 
-def plan(table: Table, parts: Sequence[EnqueuePart], ending: int = 0) -> Plan:
-    """Return what an enqueue comes to.
+def plan(
+    table: Table, parts: Sequence[EnqueuePart], ending: int = 0, *, passes_quotas: bool = False
+) -> EnqueuePlan:
+    """Validate an enqueue and return its plan.
 
     Args:
-        table: Of the cluster.
-        parts: What is asked for.
-        ending: The sequence of a task that will have ended by then.
+        table: The state.
+        parts: The requested tasks, by queue.
+        ending: The sequence number of a task that is about to finish and release its unique key.
+        passes_quotas: Whether the tasks are follow-ups or ticks, which may use reserved queues.
 
     Raises:
-        RaftqError: Nothing; something speaks against it.
+        RaftqError: The enqueue must be rejected.
     """
-    _check_queues(table, parts)
-    planning = _Planning(table, ending)
+    _check_queues(table, parts, passes_quotas)
+    planner = _Planner(table, ending)
     answers: list[EnqueuedTask | int] = []
     for part in parts:
         for new in part.tasks:
-            answers.append(planning.add(part.queue, new))
+            answers.append(planner.add(part.queue, new))
             table.may_pause()
-    return Plan(planning.new, answers)
+    return EnqueuePlan(planner.new, answers)
 
 
-def _check_queues(table: Table, parts: Sequence[EnqueuePart]) -> None:
+def _check_queues(table: Table, parts: Sequence[EnqueuePart], passes_quotas: bool) -> None:
     known = table.queues
     unknown = {part.queue for part in parts} - known.keys()
     for options in (new.options for part in parts for new in part.tasks):
         if options is not None and options.check_queue is not None:
             unknown |= {options.check_queue} - known.keys()
-    if len(known) + len(unknown) > limits.QUEUES_MAX and unknown:
-        raise InvalidRequest(f"there are {len(known)} queues already; use one of them")
+    if unknown and len(known) + len(unknown) > limits.QUEUES_MAX:
+        if table.entry_version < ENTRY_VERSION_6:
+            raise InvalidRequest(f"there are {len(known)} queues already; use one of them")
+        reserved = limits.QUEUES_RESERVED if passes_quotas else 0
+        if len(known) + len(unknown) > limits.QUEUES_MAX + reserved:
+            raise InvalidRequest(table.queue_limit_error())
 
 
-def refuses(table: Table, parts: Sequence[EnqueuePart], ending: Task) -> str | None:
-    """Return the code of what speaks against tasks that follow another one, or None.
+def rejection_code(table: Table, parts: Sequence[EnqueuePart], ending: TaskRecord) -> str | None:
+    """Return the error code with which follow-ups or a tick would be rejected, or None.
 
-    Args:
-        table: As it is.
-        parts: The follow-ups, or the next run of a schedule.
-        ending: The task that ends with them, whose unique key is free for them.
+    `ending` is the task that finishes in the same step, so its unique key is available to them.
     """
+    rejection = rejection_of(table, parts, ending.sequence)
+    return None if rejection is None else rejection.code
+
+
+def rejection_of(table: Table, parts: Sequence[EnqueuePart], ending: int = 0) -> Rejected | None:
     if sum(len(part.tasks) for part in parts) > limits.FOLLOW_UPS_MAX:
-        return InvalidRequest.code
+        return Rejected(InvalidRequest.code, f"a step can start {limits.FOLLOW_UPS_MAX} tasks")
     try:
-        plan(table, parts, ending.sequence)
+        plan(table, parts, ending, passes_quotas=True)
     except RaftqError as error:
-        return error.code
+        return Rejected(error.code, error.message)
     return None
 
 
-class _Planning:
-    """The checks of one enqueue.
-
-    Args:
-        table: As it is.
-        ending: The sequence of a task that will have ended by then.
-    """
-
+class _Planner:
     def __init__(self, table: Table, ending: int) -> None:
         self._table = table
         self._ending = ending
         self.new: list[PlannedTask] = []
         self._seen: set[bytes] = set()
+        self._debounced: set[bytes] = set()
         self._ids: dict[bytes, bytes] = {}
-        """Id asked for → id of the task that there will be."""
+        """Maps each requested id to the id of the task that will represent it."""
         self._keys: dict[str, EnqueuedTask] = {}
-        """Who has the unique keys that tasks of this enqueue ask for, as it is answered; of a new
-        task the state is not known yet."""
+        """The response for the holder of each unique key that this enqueue has requested so far.
+        For a new task the state is a placeholder."""
         self._children: dict[bytes, int] = {}
-        """How many tasks will depend on a parent, with those of this enqueue so far."""
+        """The number of children of each parent, including those planned so far."""
 
     def add(self, queue: str, new: NewTask) -> EnqueuedTask | int:
-        """Return the answer for a task, or its number among the new ones."""
+        """Return the response for an existing task, or the position of a new one in `new`."""
         self._table.work += 5
         if new.id in self._seen:
             raise InvalidRequest("an id occurs twice in one enqueue")
         self._seen.add(new.id)
-        tasks = self._table.tasks
-        sequence = tasks.find(new.id)
-        known = tasks.get(sequence) if sequence else tasks.find_over(new.id)
+        known = self._table.tasks.get_by_id(new.id)
         if known is not None:
             return _answer_known(queue, new, known)
         options = new.options
@@ -122,6 +123,8 @@ class _Planning:
         cancels = None
         if options is not None:
             _check_options(options)
+            if options.debounce_key is not None:
+                self._debounced.add(new.id)
             if options.depends_on:
                 options = self._with_parents(new.id, options)
                 new = structs.replace(new, options=options)
@@ -138,7 +141,7 @@ class _Planning:
         return len(self.new) - 1
 
     def _with_parents(self, child_id: bytes, options: TaskOptions) -> TaskOptions:
-        """Return options whose parents are tasks that there will be."""
+        """Validate the parents, and resolve the ids of those that were deduplicated."""
         self._table.work += len(options.depends_on)
         parents = [self._ids.get(each, each) for each in options.depends_on]
         if len(set(parents)) < len(parents):
@@ -156,8 +159,11 @@ class _Planning:
 
     def _children_of(self, parent_id: bytes) -> int:
         sequence = self._table.tasks.find(parent_id)
-        if sequence:
-            return len(self._table.tasks.get(sequence).children or ())
+        parent = self._table.tasks.get(sequence) if sequence else None
+        if parent_id in self._debounced or (parent and parent.extras and parent.extras.debounce):
+            raise InvalidRequest("a debounced task can be replaced, so no task can depend on it")
+        if parent is not None:
+            return len(parent.children or ())
         if parent_id not in self._ids:
             raise UnknownTask(
                 f"depends_on names {UUID(bytes=parent_id)}, which is not known; enqueue it before, "
@@ -165,8 +171,10 @@ class _Planning:
             )
         return 0
 
-    def _take_key(self, new: NewTask, options: TaskOptions, key: str) -> EnqueuedTask | Task | None:
-        """Return who is answered for, who is cancelled, or None if nobody has the key."""
+    def _take_key(
+        self, new: NewTask, options: TaskOptions, key: str
+    ) -> EnqueuedTask | TaskRecord | None:
+        """Return the holder's response, a holder to cancel, or None if the key is free."""
         policy = options.on_conflict
         if key in self._keys:
             if policy is OnConflict.EXISTING:
@@ -176,20 +184,49 @@ class _Planning:
         self._keys[key] = EnqueuedTask(new.id, READY, False)
         if holder is None or (holder.sequence == self._ending and not holder.until_ms):
             return None
-        kept = self._table.tasks.objects.get(holder.sequence)
-        held = kept if kept is not None and kept.id == holder.task_id else None
         if policy is OnConflict.EXISTING:
-            is_over = holder.state is not None
-            state = holder.state if is_over or held is None else held.state
-            self._keys[key] = EnqueuedTask(holder.task_id, state or DONE, False)
+            self._keys[key] = _answer_holder(self._table, holder)
             return self._keys[key]
-        if policy is OnConflict.REJECT or (held is not None and held.state is LEASED):
+        held = _held_task(self._table, holder)
+        if policy is OnConflict.REJECT or (held is not None and _is_mid_run(held)):
             raise KeyTaken(f"task {UUID(bytes=holder.task_id)} has the unique key {key!r}")
         return held if holder.state is None else None
 
 
-def _answer_known(queue: str, new: NewTask, task: Task) -> EnqueuedTask:
-    """Return the answer for a task that has the id of a new one already."""
+def _is_mid_run(task: TaskRecord) -> bool:
+    return task.state is LEASED or (task.state in WAITING and has_progressed(task))
+
+
+def existing_task(table: Table, queue: str, new: NewTask) -> EnqueuedTask | None:
+    """Return the response to an enqueue that would create nothing, or else None. This is a read.
+
+    Raises:
+        Conflict: Another task has the same id.
+    """
+    known = table.tasks.get_by_id(new.id)
+    if known is not None:
+        return _answer_known(queue, new, known)
+    options = new.options
+    if options is None or options.unique_key is None:
+        return None
+    holder = table.unique_keys.get(options.unique_key)
+    if holder is None or options.on_conflict is not OnConflict.EXISTING:
+        return None
+    return _answer_holder(table, holder)
+
+
+def _held_task(table: Table, holder: Holder) -> TaskRecord | None:
+    kept = table.tasks.objects.get(holder.sequence)
+    return kept if kept is not None and kept.id == holder.task_id else None
+
+
+def _answer_holder(table: Table, holder: Holder) -> EnqueuedTask:
+    held = _held_task(table, holder)
+    state = holder.state if holder.state is not None or held is None else held.state
+    return EnqueuedTask(holder.task_id, state or DONE, False)
+
+
+def _answer_known(queue: str, new: NewTask, task: TaskRecord) -> EnqueuedTask:
     home = None if task.extras is None else task.extras.home_queue
     is_same_queue = queue in (task.queue, home, task.moved_from)
     if not is_same_queue or task.payload_crc != crc32c(new.payload):
@@ -202,3 +239,11 @@ def _check_options(options: TaskOptions) -> None:
         raise InvalidRequest("check_queue needs confirm_within_ms")
     if options.unique_ms and options.unique_key is None:
         raise InvalidRequest("unique_ms needs a unique_key")
+    if options.debounce_max_ms and options.debounce_key is None:
+        raise InvalidRequest("debounce_max_ms needs a debounce_key")
+    has_other_key = options.unique_key is not None or options.order_key is not None
+    if options.debounce_key and (has_other_key or options.depends_on or options.confirm_within_ms):
+        raise InvalidRequest(
+            "a debounced task cannot have a unique key, an order key, parents or a confirmation; "
+            "its debounce key already deduplicates and orders it"
+        )

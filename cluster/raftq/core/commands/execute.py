@@ -1,4 +1,4 @@
-"""Executes the commands of a log entry; each has a function in the module of its name."""
+"""Dispatches the commands of a log entry to their handlers."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeVar, assert_never
@@ -8,21 +8,27 @@ from google_crc32c import value as crc32c
 from raftq.core.commands import (
     control,
     enqueue,
+    group_rules,
+    groups,
     lease,
+    records,
     schedules,
     settings,
     settle,
+    steps,
     task_end,
     topics,
     values,
 )
 from raftq.core.commands.time_back import set_time_back
+from raftq.core.commands.time_forward import step_time
 from raftq.core.state.effects import Applied, AppliedReply, Created, Granted
 from raftq.core.state.table import Table
-from raftq.protocol import codec
+from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
     Cancel,
+    Checkpoint,
     Command,
     Confirm,
     DeleteQueue,
@@ -41,13 +47,21 @@ from raftq.protocol.commands import (
     SetQuota,
     SetSchedule,
     SetTimeBack,
+    Signal,
+    StepTime,
+    Suspend,
     Sweep,
 )
-from raftq.protocol.entries import Entry, EntryMark
-from raftq.protocol.errors import OutcomeUnknown
+from raftq.protocol.errors import OutcomeUnknown, RateLimited
+from raftq.protocol.groups import JoinGroup, PreferLeader, PutGroup, RetireGroup, SpreadQueue
+from raftq.protocol.history import Erase, ReportAttempts, RetryTask
 from raftq.protocol.replies import Founded, Rejected, Settled, SettledTask
+from raftq.protocol.steps import Recorded
 from raftq.protocol.topics import Bind, Publish, Unbind
-from raftq.protocol.values import AddToValue, DeleteValues, SetValue
+from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
+from raftq.protocol.versions import ENTRY_VERSION_6
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.entries import Entry, EntryIdempotencyKey
 
 Item = TypeVar("Item")
 
@@ -55,33 +69,43 @@ _UNKNOWN: Final = Rejected(
     OutcomeUnknown.code,
     "an earlier try may have been done; its answer is not kept any more",
 )
+_TOO_MANY_KEYS: Final = Rejected(
+    RateLimited.code,
+    "too many idempotency keys were used in the last ten minutes: retry later, or batch requests",
+    limits.RETRY_AFTER_MS,
+)
 
 
 def execute_entry(table: Table, entry: Entry, applied: Applied) -> None:
-    """Execute the commands of an entry, and add the replies to them.
+    """Execute the commands of an entry, and append their replies to `applied`.
 
-    Some commands may have a mark; those between them go together where that is simple.
+    A command with an idempotency key is executed alone. The others are batched where possible.
     """
     done = 0
-    for mark in entry.marks:
-        if done <= mark.place < len(entry.commands):
-            _execute_all(table, entry.commands[done : mark.place], applied)
-            applied.replies.append(_execute_once(table, entry.commands[mark.place], mark, applied))
-            done = mark.place + 1
+    for key in entry.idempotency_keys:
+        if done <= key.place < len(entry.commands):
+            _execute_all(table, entry.commands[done : key.place], applied)
+            applied.replies.append(_execute_once(table, entry.commands[key.place], key, applied))
+            done = key.place + 1
     _execute_all(table, entry.commands[done:] if done else entry.commands, applied)
+    if table.durable.watchers:
+        steps.notify_watchers(table)
 
 
 def _execute_all(table: Table, all_commands: Sequence[Command], applied: Applied) -> None:
     for commands in _runs(all_commands):
-        done = _execute_together(table, commands, applied) if len(commands) > 1 else 0
+        are_together = len(commands) > 1 and not (
+            table.groups.installation
+            and any([group_rules.rejection_of(table, each) for each in commands])
+        )
+        done = _execute_together(table, commands, applied) if are_together else 0
         for command in commands[done:]:
             applied.replies.append(_execute_shielded(table, command, applied))
             table.may_pause()
 
 
 def _runs(commands: Iterable[Command]) -> Iterator[list[Command]]:
-    """Yield all commands in order: enqueues in a row to one queue together, acks in a row together,
-    others alone."""
+    """Group consecutive acks and consecutive enqueues on one queue. Other commands stay alone."""
     run: list[Command] = []
     before: object = None
     for command in commands:
@@ -96,7 +120,7 @@ def _runs(commands: Iterable[Command]) -> Iterator[list[Command]]:
 
 
 def _execute_together(table: Table, commands: Sequence[Command], applied: Applied) -> int:
-    """Do what the first commands of a run do one after the other; return how many."""
+    """Execute a prefix of a group as one batch, and return the length of that prefix."""
     replies: Sequence[AppliedReply]
     try:
         if isinstance(commands[0], Ack):
@@ -115,32 +139,46 @@ def _execute_together(table: Table, commands: Sequence[Command], applied: Applie
 
 
 def _execute_once(
-    table: Table, command: Command, mark: EntryMark, applied: Applied
+    table: Table, command: Command, key: EntryIdempotencyKey, applied: Applied
 ) -> AppliedReply:
-    """Execute a command with a mark once: a repetition gets the first answer.
+    """Execute a command with an idempotency key. A retry gets the original response.
 
-    Also if it was refused or found nothing to do: a copy that was held up on its way must not do,
-    long after its caller was answered, what could not be done then.
+    Rejections and no-ops are stored too. Otherwise a delayed duplicate could succeed long after the
+    client was notified that the request had failed.
     """
-    answers = table.first_answers
-    known = answers.recall(mark.id)
+    answers = table.stored_responses
+    known = answers.recall(key.id)
     if known is not None:
         return codec.decode_answer(known)
-    if mark.age_ms and table.lease_now_ms - mark.age_ms <= answers.lost_until_ms:
+    if key.age_ms and table.lease_now_ms - key.age_ms <= answers.lost_until_ms:
         return _UNKNOWN
+    is_caller_key = key.is_caller_key and table.entry_version >= ENTRY_VERSION_6
+    if is_caller_key:
+        table.work += 10
+        if key.id in answers.used_keys:
+            return _UNKNOWN
+        if len(answers.used_keys) >= limits.USED_KEYS_MAX:
+            return _TOO_MANY_KEYS
     reply = _execute_shielded(table, command, applied)
-    if not isinstance(reply, Granted | Founded):
+    if is_caller_key:
+        if isinstance(reply, Rejected) and reply.retry_after_ms:
+            return reply  # The caller is asked to retry later, and does so with the same key.
+        answers.used_keys.add(key.id, table.lease_now_ms)
+    if not isinstance(reply, Granted | Founded | Recorded):
         answer = reply.enqueued() if isinstance(reply, Created) else reply
-        answers.remember(mark.id, codec.encode(answer), table.lease_now_ms)
+        answers.remember(key.id, codec.encode(answer), table.lease_now_ms)
     return reply
 
 
 def _execute_shielded(table: Table, command: Command, applied: Applied) -> AppliedReply:
-    """Execute a command; a bug in a handler must stop neither the others nor a replica."""
+    """Execute a command so that a bug in its handler stops neither the entry nor the replica."""
     try:
+        has_rules = table.groups.installation or table.groups.revisions
+        if has_rules and (rejection := group_rules.rejection_of(table, command)):
+            return rejection
         return execute(table, command)
     except MemoryError:
-        raise  # This replica's own trouble: a rejection would make it differ from the others.
+        raise  # This is a local problem. A rejection would make this replica diverge.
     except Exception as error:
         applied.errors += 1
         return _internal(error)
@@ -151,7 +189,6 @@ def _internal(error: Exception) -> Rejected:
 
 
 def execute(table: Table, command: Command) -> AppliedReply:
-    """Execute one command and return its reply."""
     match command:
         case Enqueue():
             return enqueue.enqueue(table, command)
@@ -165,6 +202,12 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return _each(table, settle.requeue, items)
         case Extend(items=items):
             return _each(table, settle.extend, items)
+        case Checkpoint():
+            return steps.checkpoint(table, command)
+        case Suspend(items=items):
+            return _each(table, steps.suspend, items)
+        case Signal():
+            return steps.signal(table, command)
         case EnqueueParts(parts=parts):
             return enqueue.enqueue_parts(table, parts)
         case Publish():
@@ -173,6 +216,16 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return topics.bind(table, command)
         case Unbind():
             return topics.unbind(table, command)
+        case ReportAttempts():
+            return records.report_attempts(table, command)
+        case Erase():
+            return records.erase(table, command)
+        case RetryTask():
+            return records.retry_task(table, command)
+        case ReleaseResults():
+            return values.release_results(table, command)
+        case SetResult():
+            return values.set_result(table, command)
         case SetValue():
             return values.set_value(table, command)
         case AddToValue():
@@ -190,8 +243,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return control.sweep(table, command)
         case SetQueue():
             return settings.set_queue(table, command)
-        case DeleteQueue(queue=name):
-            return settings.delete_queue(table, name)
+        case DeleteQueue():
+            return settings.delete_queue(table, command.queue)
         case SetLimit():
             return settings.set_limit(table, command)
         case SetQuota(quota=quota):
@@ -200,10 +253,14 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return schedules.set_schedule(table, command)
         case DeleteSchedule(name=name):
             return schedules.delete_schedule(table, name)
+        case PutGroup() | JoinGroup() | RetireGroup() | SpreadQueue() | PreferLeader():
+            return groups.execute(table, command)
         case FireSchedule():
             return schedules.fire(table, command)
         case SetTimeBack():
             return set_time_back(table, command)
+        case StepTime():
+            return step_time(table, command)
         case FoundCluster(cluster_id=cluster_id):
             if table.cluster_id is None:
                 table.cluster_id = cluster_id
@@ -214,7 +271,6 @@ def execute(table: Table, command: Command) -> AppliedReply:
 
 
 def _each(table: Table, do: Callable[[Table, Item], SettledTask], items: Iterable[Item]) -> Settled:
-    """Do something with each item; others may have their turn between."""
     settled: list[SettledTask] = []
     for item in items:
         settled.append(do(table, item))

@@ -1,26 +1,36 @@
-"""How tasks are leased: what may be, and then one by one, or a run of plain ones at once.
+"""Grants leases, either one by one or for a whole run of packed rows.
 
-A task is plain if it has no options and no children. What is done for a run of them at once comes
-to what is done for one after the other: the same places, counts, events and state hash.
+The batch path is only an optimization. It produces the same places, counts, events and state hash
+as leasing the tasks one by one.
 """
 
+from collections.abc import Iterable
 from itertools import accumulate
 
 from google_crc32c import value as crc32c
+from msgspec.structs import force_setattr
 
 from raftq.core.commands import task_end
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import Granted, GrantedTask
 from raftq.core.state.state_hash import fold_lease, fold_leases
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import EXPIRED, LEASED, READY, Blocked, Task
-from raftq.core.tasks.task import Lease as TaskLease
+from raftq.core.tasks.task import (
+    EXPIRED,
+    LEASED,
+    READY,
+    Blocked,
+    LeaseRecord,
+    TaskRecord,
+    has_progressed,
+)
 from raftq.protocol import limits
-from raftq.protocol.commands import Lease
+from raftq.protocol.commands import Lease, WorkerLease
+from raftq.protocol.replies import LeasedTask
 
 
 def lease(table: Table, command: Lease) -> Granted:
-    """Grant ready tasks to a worker; a repeated call gets the same ones."""
+    """Grant ready tasks to a worker. A retry returns those of its leases that are still held."""
     repeated = table.lease_requests.recall(command.worker, command.request_id)
     if repeated:
         held = [table.by_token.get(token) for token in repeated]
@@ -34,7 +44,9 @@ def lease(table: Table, command: Lease) -> Granted:
     for name in command.queues:
         queue = table.queues.get(name)
         if queue is not None and queue.ready and len(granted) < command.count:
-            _lease_from(table, queue, command, granted)
+            may_continue = _lease_from(table, queue, command, granted)
+            if not may_continue:
+                break
     if granted:
         tokens = tuple([each.token for each in granted])
         table.lease_requests.remember(
@@ -46,9 +58,20 @@ def lease(table: Table, command: Lease) -> Granted:
 
 def _lease_from(
     table: Table, queue: ReadyQueue, command: Lease, granted: list[GrantedTask]
-) -> None:
-    """Grant tasks of one queue, as far as there is room."""
-    count = len(granted) + min(room(table, queue), command.count - len(granted))
+) -> bool:
+    """Grant tasks of one queue, and return whether later queues may be tried.
+
+    A task that cannot be prefetched ends the whole command. If the worker prefetched from a later
+    queue instead, it would never have a free slot, and the task would starve.
+    """
+    count = len(granted) + min(leasable_count(table, queue), command.count - len(granted))
+    is_worker = isinstance(command, WorkerLease)
+    prefetch = command.prefetch if isinstance(command, WorkerLease) else 0
+    takes_steps = isinstance(command, WorkerLease) and command.takes_steps
+    start_count = max(command.count - prefetch, 0)
+    may_continue = True
+    if count > max(start_count, len(granted)) and not queue_allows_prefetch(queue):
+        count, may_continue = start_count, False
     payload_bytes = sum([each.payload_bytes for each in granted])
     passed_over = 0
     is_rated = queue.settings.rate is not None
@@ -61,24 +84,35 @@ def _lease_from(
                 payload_bytes += sum([task.payload_bytes for task in leased])
                 continue
         task = table.tasks.get(queue.first())
-        if task.extras is not None and (_expire(table, task) or _park(table, queue, task)):
+        is_skipped = task.durable is not None and not takes_steps and _pass_over(table, task)
+        if is_skipped or (
+            task.extras is not None and (_expire(table, task) or _park(table, queue, task))
+        ):
             passed_over += 1
             if passed_over >= limits.PARKED_PER_COMMAND_MAX:
-                table.became_ready[queue.name] = None  # To be asked again.
+                table.became_ready[queue.name] = None  # Prompts another lease attempt.
                 break
             continue
+        is_suspect = is_worker and previous_attempt_crashed(task)
+        if len(granted) >= start_count and (is_suspect or not task_allows_prefetch(table, task)):
+            may_continue = False
+            break
         payload_bytes += task.payload_bytes
         if granted and payload_bytes > limits.LEASE_REPLY_BYTES_MAX:
             break
         grant(table, queue, task, command.worker, command.lease_ms)
         granted.append(_granted(task, command.lease_ms))
+        if is_suspect:
+            may_continue = False
+            break
     if is_rated:
         set_queue_timer(table, queue)
     if table.to_notify:
         task_end.notify_relatives(table)
+    return may_continue
 
 
-def _granted(task: Task, lease_ms: int) -> GrantedTask:
+def _granted(task: TaskRecord, lease_ms: int) -> GrantedTask:
     return GrantedTask(
         task.id,
         task.queue,
@@ -91,10 +125,62 @@ def _granted(task: Task, lease_ms: int) -> GrantedTask:
     )
 
 
-# ---------------------------------------------------------------- what may be leased
+def queue_allows_prefetch(queue: ReadyQueue) -> bool:
+    """Return whether tasks of a queue may wait in a worker.
+
+    A lease spends a token of the rate, takes a place under the concurrency limit that an idle
+    worker could use, and counts a crash if the worker dies, whether the task started or not.
+    """
+    settings = queue.settings
+    return (
+        settings.rate is None
+        and settings.concurrency is None
+        and settings.crashes_max >= limits.CRASHES_MAX
+    )
 
 
-def room(table: Table, queue: ReadyQueue, coming: int = 0) -> int:
+def task_allows_prefetch(table: Table, task: TaskRecord) -> bool:
+    """Return the same for a task's own options. A lease also ends the task's expiry."""
+    if task.extras is None:
+        return True
+    options = task.extras.options
+    if options.expires_at_ms or options.expires_after_ms or options.crashes_max:
+        return False
+    return options.limit_key is None or not table.limit_keys.is_set(options.limit_key)
+
+
+def previous_attempt_crashed(task: TaskRecord) -> bool:
+    """Return whether the task may be the reason why its previous worker died."""
+    if not task.crashes or not task.history:
+        return False
+    return task.history[-1].end in ("crashed", "lease ran out")
+
+
+def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bool) -> None:
+    """Fill in the prefetch and crash fields of a reply that has not been sent yet.
+
+    `isolates` is true if a `WorkerLease` granted the leases, so at most one of them has crashed.
+    """
+    for each in leases:
+        task = table.by_token.get(each.token)
+        if task is None:
+            continue
+        if task.durable is not None:
+            force_setattr(each, "has_steps", bool(task.durable.steps or task.durable.restarts))
+        queue = table.queues[task.queue]
+        if queue_allows_prefetch(queue) and task_allows_prefetch(table, task):
+            force_setattr(each, "must_begin", False)
+            if not task.crashes:
+                continue
+        if isolates:
+            crashes_max = task.extras and task.extras.options.crashes_max
+            is_last = task.crashes + 1 >= (crashes_max or queue.settings.crashes_max)
+            force_setattr(each, "dies_on_crash", is_last)
+            force_setattr(each, "crashes", task.crashes)
+            force_setattr(each, "needs_isolation", previous_attempt_crashed(task))
+
+
+def leasable_count(table: Table, queue: ReadyQueue, coming: int = 0) -> int:
     """Return how many tasks of a queue may be leased now, if `coming` more were ready."""
     settings = queue.settings
     if settings.paused:
@@ -108,7 +194,7 @@ def room(table: Table, queue: ReadyQueue, coming: int = 0) -> int:
 
 
 def set_queue_timer(table: Table, queue: ReadyQueue) -> None:
-    """See to it that a queue whose rate has no token now is looked at when it has one."""
+    """If a queue has ready tasks but no rate token, arm a timer for its next token."""
     rate, bucket = queue.settings.rate, queue.bucket
     if rate is not None and bucket is not None and queue.ready and not queue.settings.paused:
         at_ms = bucket.next_ms(rate, table.wall_now_ms)
@@ -116,8 +202,18 @@ def set_queue_timer(table: Table, queue: ReadyQueue) -> None:
             table.queue_timers.arm(queue.name, at_ms)
 
 
-def _expire(table: Table, task: Task) -> bool:
-    """Let a ready task expire whose time was up before its turn to do so came; tell whether."""
+def _pass_over(table: Table, task: TaskRecord) -> bool:
+    """Delay a task that has steps, because this worker would run it again from the top."""
+    if not has_progressed(task):
+        return False
+    table.take_out(task)
+    task.not_before_at_ms = table.wall_now_ms + limits.PASSED_OVER_MS
+    table.put_scheduled(task)
+    return True
+
+
+def _expire(table: Table, task: TaskRecord) -> bool:
+    """Expire a ready task that its timer has not reached yet, and return whether it expired."""
     extras = task.extras
     if extras is None or not 0 < extras.expires_at_ms <= table.wall_now_ms:
         return False
@@ -126,26 +222,23 @@ def _expire(table: Table, task: Task) -> bool:
     return True
 
 
-def _park(table: Table, queue: ReadyQueue, task: Task) -> bool:
-    """Take the first ready task of a queue out if its limit key has no room; tell whether."""
+def _park(table: Table, queue: ReadyQueue, task: TaskRecord) -> bool:
+    """Park the next task if its limit key does not admit it, and return whether it was parked."""
     extras = task.extras
     if extras is None or extras.home_queue is not None:
         return False
     key = extras.options.limit_key
     if key is None or table.limit_keys.admits(key, table.wall_now_ms):
         return False
-    # Not given out: that would be counted against its fair key.
+    # `pop` would charge the task to its fair key.
     queue.remove(task.sequence, task.priority, extras.options.fair_key or "")
     table.put_blocked(task, Blocked.LIMIT_KEY)
     table.limit_keys.park(key, queue.name, task.priority, task.sequence, table.wall_now_ms)
     return True
 
 
-# ---------------------------------------------------------------- granting
-
-
-def grant(table: Table, queue: ReadyQueue, task: Task, worker: str, lease_ms: int) -> None:
-    """Lease the first ready task of a queue, which was just read."""
+def grant(table: Table, queue: ReadyQueue, task: TaskRecord, worker: str, lease_ms: int) -> None:
+    """Lease the next task of a queue. `task` must be the record that was just read for it."""
     table.work += 5
     queue.pop()
     table.tasks.own(task)
@@ -156,9 +249,11 @@ def grant(table: Table, queue: ReadyQueue, task: Task, worker: str, lease_ms: in
     table.by_token[token] = task
     task.released_by = None
     deadline_ms = table.lease_now_ms + lease_ms
-    task.lease = TaskLease(worker, deadline_ms, table.wall_now_ms)
+    task.lease = LeaseRecord(worker, deadline_ms, table.wall_now_ms)
     table.count(queue, task.state, LEASED)
     task.state = LEASED
+    if task.history is not None:
+        table.retrying.update(task)
     table.note(LEASED, queue.name, [task.id], [task.label])
     table.hash = fold_lease(table.hash, task.sequence, token, deadline_ms)
     table.lease_timers.add(deadline_ms, token)
@@ -169,8 +264,8 @@ def grant(table: Table, queue: ReadyQueue, task: Task, worker: str, lease_ms: in
         queue.bucket.take(queue.settings.rate, table.wall_now_ms)
 
 
-def _stop_waiting(table: Table, task: Task) -> None:
-    """A task with options is leased: it does not expire any more, and its key is in use."""
+def _stop_waiting(table: Table, task: TaskRecord) -> None:
+    """Cancel the expiry of a task that was just leased, and charge its limit key."""
     extras = task.extras
     assert extras is not None
     if extras.home_queue is None:
@@ -183,21 +278,11 @@ def _stop_waiting(table: Table, task: Task) -> None:
 
 def _grant_run(
     table: Table, queue: ReadyQueue, command: Lease, count_max: int, payload_bytes_max: int
-) -> list[Task]:
-    """Lease the first ready tasks of a queue, as `grant` does, as long as they are rows of
-    consecutive sequences.
+) -> list[TaskRecord]:
+    """Lease a run of consecutive packed rows, with the same effect as `grant` for each.
 
-    In batches of 100 a lease takes 2.4 µs a task, and one by one 5.1.
-
-    Args:
-        table: Of the cluster.
-        queue: One without a rate.
-        command: Tells by whom and for how long.
-        count_max: More are not leased.
-        payload_bytes_max: Of all of them together.
-
-    Returns:
-        The tasks that are leased now; none if the first one is no such task.
+    In batches of 100 a lease takes 2.4 µs per task, against 5.1 µs one by one. The queue must not
+    have a rate. The result is empty if the next task does not start such a run.
     """
     first, ready = queue.run()
     tasks = table.tasks.rows.read_run(first, min(ready, count_max)) if ready else []
@@ -210,7 +295,7 @@ def _grant_run(
     queue.pop_run(len(tasks))
     table.tasks.own_run(tasks)
     deadline_ms, first_token = table.lease_now_ms + command.lease_ms, table.last_token + 1
-    granted = TaskLease(command.worker, deadline_ms, table.wall_now_ms)
+    granted = LeaseRecord(command.worker, deadline_ms, table.wall_now_ms)
     for token, task in enumerate(tasks, first_token):
         task.token = token
         task.lease = granted

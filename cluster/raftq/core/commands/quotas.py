@@ -1,7 +1,8 @@
-"""What a queue and the cluster may hold and take in; judged while applying, so exact.
+"""Enforces the size and rate quotas of queues and the cluster.
 
-What makes room (settlements, cancels) and what was let in before (retries, redrives, moves,
-follow-ups, the runs of schedules) passes always.
+Quotas are checked while an entry is applied, so they are exact. They never apply to commands that
+free capacity (settlements, cancellations) or to work that was already admitted (retries, moves,
+follow-ups and the ticks of schedules).
 """
 
 from collections.abc import Iterable
@@ -17,7 +18,6 @@ from raftq.protocol.replies import Rejected
 
 
 def is_limited(table: Table, queue: ReadyQueue | None) -> bool:
-    """Tell whether an enqueue must be judged at all."""
     quota = table.quota
     if quota.tasks_max is not None or quota.payload_bytes_max is not None or quota.enqueue_rate:
         return True
@@ -31,12 +31,10 @@ def is_limited(table: Table, queue: ReadyQueue | None) -> bool:
     )
 
 
-def refusal(table: Table, new: Iterable[tuple[str, int, int]]) -> Rejected | None:
-    """Return why tasks cannot be let in, or None.
+def check_quotas(table: Table, new: Iterable[tuple[str, int, int]]) -> Rejected | None:
+    """Return the rejection for tasks that exceed a quota, or None.
 
-    Args:
-        table: Before them.
-        new: (queue, tasks, payload bytes); a queue may occur more than once.
+    `new` yields (queue, tasks, payload bytes), and a queue may occur more than once.
     """
     tasks: dict[str, int] = {}
     payload_bytes: dict[str, int] = {}
@@ -45,73 +43,71 @@ def refusal(table: Table, new: Iterable[tuple[str, int, int]]) -> Rejected | Non
         payload_bytes[name] = payload_bytes.get(name, 0) + size
     if not tasks:
         return None
-    refused = _cluster_refuses(table, sum(tasks.values()), sum(payload_bytes.values()))
+    rejection = _check_cluster(table, sum(tasks.values()), sum(payload_bytes.values()))
     for name in tasks:
         queue = table.queues.get(name)
-        if refused is None and queue is not None:
-            refused = _queue_refuses(table, queue, tasks[name], payload_bytes[name])
-    return refused
+        if rejection is None and queue is not None:
+            rejection = _check_queue(table, queue, tasks[name], payload_bytes[name])
+    return rejection
 
 
-def _cluster_refuses(table: Table, tasks: int, payload_bytes: int) -> Rejected | None:
+def _check_cluster(table: Table, tasks: int, payload_bytes: int) -> Rejected | None:
     quota = table.quota
-    held = _Held("the cluster", table.live_tasks, table.live_payload_bytes)
-    return held.refuses(
+    held = _Usage("the cluster", table.live_tasks, table.live_payload_bytes)
+    return held.check(
         tasks, payload_bytes, quota.tasks_max, quota.payload_bytes_max
-    ) or _rate_refuses(held.what, quota.enqueue_rate, table.quota_bucket, tasks, table.wall_now_ms)
+    ) or _check_rate(held.owner, quota.enqueue_rate, table.quota_bucket, tasks, table.wall_now_ms)
 
 
-def _queue_refuses(
+def _check_queue(
     table: Table, queue: ReadyQueue, tasks: int, payload_bytes: int
 ) -> Rejected | None:
     settings, counts = queue.settings, queue.counts
     live = queue.enqueued - counts[DONE] - counts[CANCELLED] - counts[EXPIRED]
-    held = _Held(f"queue {queue.name}", live, queue.payload_bytes)
-    return held.refuses(
+    held = _Usage(f"queue {queue.name}", live, queue.payload_bytes)
+    return held.check(
         tasks, payload_bytes, settings.tasks_max, settings.payload_bytes_max
-    ) or _rate_refuses(
-        held.what, settings.enqueue_rate, queue.enqueue_bucket, tasks, table.wall_now_ms
+    ) or _check_rate(
+        held.owner, settings.enqueue_rate, queue.enqueue_bucket, tasks, table.wall_now_ms
     )
 
 
-class _Held:
-    """What somebody holds, and what that says to more of it."""
-
-    def __init__(self, what: str, tasks: int, payload_bytes: int) -> None:
-        self.what = what
+class _Usage:
+    def __init__(self, owner: str, tasks: int, payload_bytes: int) -> None:
+        self.owner = owner
         self._tasks = tasks
         self._payload_bytes = payload_bytes
 
-    def refuses(
+    def check(
         self, tasks: int, payload_bytes: int, tasks_max: int | None, bytes_max: int | None
     ) -> Rejected | None:
-        for held, more, most, unit in (
+        for held, more, maximum, unit in (
             (self._tasks, tasks, tasks_max, "unfinished tasks"),
             (self._payload_bytes, payload_bytes, bytes_max, "payload bytes of unfinished tasks"),
         ):
-            if most is not None and held + more > most:
+            if maximum is not None and held + more > maximum:
                 return Rejected(
                     QueueFull.code,
-                    f"{self.what} holds {held} {unit}; its quota is {most}: wait for workers to "
-                    "catch up",
+                    f"{self.owner} holds {held} {unit}; its quota is {maximum}: "
+                    "wait for workers to catch up",
                     limits.RETRY_AFTER_MS,
                 )
         return None
 
 
-def _rate_refuses(
-    what: str, rate: Rate | None, bucket: Bucket | None, tasks: int, now_ms: int
+def _check_rate(
+    owner: str, rate: Rate | None, bucket: Bucket | None, tasks: int, now_ms: int
 ) -> Rejected | None:
-    """Refuse tasks for which there are no tokens; more than the burst pass a full bucket only."""
+    """Reject tasks for which there are too few tokens. More than `burst` need a full bucket."""
     if rate is None or bucket is None or bucket.admits(rate, now_ms, tasks):
         return None
     wait_ms = max(bucket.next_ms(rate, now_ms, tasks) - now_ms, 1)
-    text = f"{what} takes {rate.count} tasks in {rate.per_ms} ms; try again later"
+    text = f"{owner} takes {rate.count} tasks in {rate.per_ms} ms; try again later"
     return Rejected(RateLimited.code, text, wait_ms)
 
 
 def take_from_rates(table: Table, new: Iterable[tuple[str, int, int]]) -> None:
-    """Count tasks that are let in against the rates, each queue's together."""
+    """Charge admitted tasks to the enqueue rates, once for each queue."""
     now_ms = table.wall_now_ms
     tasks: dict[str, int] = {}
     for name, count, _ in new:

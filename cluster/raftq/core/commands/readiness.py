@@ -1,21 +1,23 @@
-"""Where a waiting task belongs: it is blocked, scheduled or ready.
+"""Decides whether a waiting task is blocked, scheduled or ready.
 
-It must be confirmed, its parents over, its time come and its order key free, in this order. Then it
-is ready; the limit key is looked at when the task is about to be leased.
+A task is ready when it is confirmed, its parents have finished, its start time has been reached and
+it holds its order key, checked in this order. Its limit key is checked only when it is about to be
+leased.
 """
 
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import Blocked, Task
+from raftq.core.tasks.durable import Durable
+from raftq.core.tasks.task import Blocked, TaskExtras, TaskRecord
+from raftq.protocol.steps import RecordedStep, StepKind
 
 
-def place(table: Table, task: Task, *, at_front: bool = False) -> None:
-    """Put a task that is in no place where it waits now.
+def place(table: Table, task: TaskRecord, *, at_front: bool = False) -> None:
+    """Place a task that is stored as an object and has no place.
 
-    Args:
-        table: Of the cluster.
-        task: An object.
-        at_front: Whether it came back, and stands before those that did not.
+    With `at_front`, a ready task counts as returned and goes before the others in its line.
     """
+    if task.durable is not None and task.not_before_at_ms <= table.wall_now_ms:
+        _time_out(table, task, task.durable)
     if (blocked_by := _blocked_by(task)) is not None:
         table.put_blocked(task, blocked_by)
     elif task.not_before_at_ms > table.wall_now_ms:
@@ -27,8 +29,26 @@ def place(table: Table, task: Task, *, at_front: bool = False) -> None:
     table.set_wait_timer(task)
 
 
-def _blocked_by(task: Task) -> Blocked | None:
-    """Return what a task must wait for before its time matters."""
+def _time_out(table: Table, task: TaskRecord, durable: Durable) -> None:
+    """End the wait of a task whose start time has come. One without a timeout starts again."""
+    wait, durable.wait = durable.wait, None
+    if wait is not None and wait.has_timeout:
+        kind = StepKind.TIMEOUT if wait.signals or wait.tasks else StepKind.SLEEP
+        table.durable.size_bytes -= durable.size_bytes
+        table.add_step(task, RecordedStep(wait.name, kind, table.wall_now_ms))
+        table.durable.size_bytes += durable.size_bytes
+
+
+def is_ready_at_once(task: TaskRecord, extras: TaskExtras, now_ms: int) -> bool:
+    """Return whether a new task is certain to be ready, regardless of all other tasks."""
+    options = extras.options
+    if options.confirm_within_ms or options.depends_on or options.order_key is not None:
+        return False
+    return task.not_before_at_ms <= now_ms and not 0 < extras.expires_at_ms <= now_ms
+
+
+def _blocked_by(task: TaskRecord) -> Blocked | None:
+    """Return what blocks a task regardless of its start time."""
     extras = task.extras
     if extras is not None and extras.confirm_by_ms:
         return Blocked.UNCONFIRMED
@@ -37,8 +57,8 @@ def _blocked_by(task: Task) -> Blocked | None:
     return None
 
 
-def _has_order_key(table: Table, task: Task) -> bool:
-    """Let a task stand in line for its order key, if it has one; tell whether it is its turn."""
+def _has_order_key(table: Table, task: TaskRecord) -> bool:
+    """Queue a task for its order key, if it has one, and return whether it may proceed."""
     extras = task.extras
     if extras is None or extras.options.order_key is None or extras.home_queue is not None:
         return True

@@ -1,31 +1,47 @@
-"""What operators set: how a queue is run, limits of keys, the quota of the cluster."""
+"""Commands that change queue settings, key limits and the cluster's quota."""
 
 from google_crc32c import value as crc32c
 from msgspec import UNSET, structs
 
+from raftq.core.commands import deleted_queues, task_end
 from raftq.core.queues.token_bucket import bucket_of
 from raftq.core.state.limit_keys import NO_LIMIT
 from raftq.core.state.table import Table
-from raftq.protocol import codec, limits
-from raftq.protocol.commands import SetLimit, SetQueue
+from raftq.protocol import limits
+from raftq.protocol.commands import GroupSetQueue, SetLimit, SetQueue
 from raftq.protocol.errors import Conflict, InvalidRequest
-from raftq.protocol.fields import OVER_FOR_GOOD
+from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.options import QueueSettings, Quota
 from raftq.protocol.replies import Done, Rejected
-from raftq.protocol.versions import ENTRY_VERSION_WITH_TOPICS
+from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_WITH_TOPICS
+from raftq.protocol.wire import codec
 
 
 def set_queue(table: Table, command: SetQueue) -> Done | Rejected:
-    """Change settings of a queue."""
+    """Change the settings of a queue. Those of a spread queue get a new revision."""
+    reply = change_settings(table, command)
+    revision = table.groups.revisions.get(command.queue)
+    if revision is not None and isinstance(reply, Done):
+        revision_min = command.revision_min if isinstance(command, GroupSetQueue) else 0
+        raised = max(revision + reply.is_changed, revision_min)
+        if raised != revision:
+            table.groups.revisions[command.queue] = raised
+            table.mix(raised)
+    return reply
+
+
+def change_settings(table: Table, command: SetQueue) -> Done | Rejected:
     known = table.queues.get(command.queue)
     if known is None and len(table.queues) >= limits.QUEUES_MAX:
-        return Rejected(InvalidRequest.code, f"there are {limits.QUEUES_MAX} queues already")
+        return Rejected(InvalidRequest.code, table.queue_limit_error())
     is_changed = known is None or known.is_deleted
     queue = table.queue_of(command.queue)
     changes = structs.asdict(command.changes)
     new = {name: value for name, value in changes.items() if value is not UNSET}
     if "expires_unused_ms" in new:
         is_changed |= _set_expiry(table, queue.name, new.pop("expires_unused_ms"))
+    if "history_ms" in new:
+        is_changed |= _set_history(table, queue.name, new.pop("history_ms"))
     settings = structs.replace(queue.settings, **new)
     if settings == queue.settings:
         return Done(is_changed, table.index)
@@ -52,71 +68,67 @@ def _set_expiry(table: Table, queue: str, unused_ms: int | None) -> bool:
     return True
 
 
+def _set_history(table: Table, queue: str, history_ms: int | None) -> bool:
+    if table.history_ms.get(queue) == history_ms:
+        return False
+    # The dict is replaced, so that a node detects a change by its identity.
+    changed = {**table.history_ms, queue: history_ms}
+    table.history_ms = {name: each for name, each in changed.items() if each is not None}
+    table.work += len(changed) // 10
+    table.mix(crc32c(queue.encode()), 0 if history_ms is None else history_ms + 1)
+    return True
+
+
 def delete_queue(table: Table, name: str) -> Done | Rejected:
-    """Delete a queue that nothing needs."""
     queue = table.queues.get(name)
     if queue is None or queue.is_deleted:
         return Done(False, table.index)
-    if left := queue.enqueued - sum([queue.counts[each] for each in sorted(OVER_FOR_GOOD)]):
+    if left := queue.enqueued - sum([queue.counts[each] for each in sorted(TERMINAL_STATES)]):
         text = f"queue {name} has unfinished or dead tasks ({left}); cancel or move them first"
         return Rejected(Conflict.code, text)
-    table.work += len(table.schedules)
-    if users := [row.name for row in table.schedules.rows() if row.schedule.queue == name]:
+    if users := table.schedules.of_queue(name):
         text = f"schedule {min(users)} enqueues into {name}; delete or change it first"
         return Rejected(Conflict.code, text)
+    table.work += len(table.resumable) // 10
+    for sequence in sorted([x for x, task in table.resumable.items() if task.queue == name]):
+        task_end.cancel(table, table.resumable[sequence])
+        table.may_pause()
+    if table.entry_version >= ENTRY_VERSION_6:
+        task_end.notify_relatives(table)
     queue.set(QueueSettings())
     queue.bucket = queue.enqueue_bucket = None
     queue.is_deleted = True
-    table.mix_text(name)
+    table.mix_string(name)
     _set_expiry(table, name, None)
-    table.work += len(table.bindings.by_key) // 10
+    _set_history(table, name, None)
+    table.groups.revisions.pop(name, None)
     for binding in table.bindings.of_queue(name):
         table.bindings.remove(binding)
+        table.work += 3
+    table.work += 20
+    table.tasks.eviction_candidates.add(name)
     if table.entry_version >= ENTRY_VERSION_WITH_TOPICS:
         table.queue_deletions += 1
-        if not table.queue_deletions % limits.DELETIONS_PER_FORGETTING:
-            _forget_queues(table)
+        is_scan_due = not table.queue_deletions % limits.DELETIONS_PER_FORGETTING
+        if is_scan_due and table.entry_version < ENTRY_VERSION_6:
+            deleted_queues.evict_by_scan(table)
     return Done(True, table.index)
 
 
-def _forget_queues(table: Table) -> None:
-    """Free the numbers of deleted queues that nothing names any more.
-
-    A packed row names only the queue in which it waits, and that one is not deleted.
-    """
-    named: set[str | None] = {name for name, _ in table.queue_timers.rows()}
-    named.update(table.became_ready, (task.queue for task in table.to_notify))
-    for task in table.tasks.objects.values():
-        named.update((task.queue, task.moved_from))
-        if task.extras is not None:
-            named.update((task.extras.home_queue, task.extras.options.check_queue))
-        table.work += 1
-        table.may_pause()
-    for some in table.tasks.tombstones.queues():
-        named.update(some)
-        table.work += 1_000
-        table.may_pause()
-    for queue in list(table.queues.values()):
-        if queue.is_deleted and queue.name not in named:
-            table.forget_queue(queue)
-
-
 def set_limit(table: Table, command: SetLimit) -> Done | Rejected:
-    """Set or remove the limit of a key; tasks that may go on now do."""
     limit_keys = table.limit_keys
     is_more = command.limit != NO_LIMIT and not limit_keys.is_set(command.key)
     if is_more and limit_keys.is_full:
         return Rejected(InvalidRequest.code, f"there are {limits.LIMITS_MAX} key limits already")
     is_changed = limit_keys.set(command.key, command.limit, table.wall_now_ms)
     if is_changed:
-        table.mix_text(command.key)
+        table.mix_string(command.key)
         table.mix(crc32c(codec.encode(command.limit)))
         table.unpark(limit_keys.unpark_free(command.key, table.wall_now_ms))
     return Done(is_changed, table.index)
 
 
 def set_quota(table: Table, quota: Quota) -> Done:
-    """Set the quota of the cluster."""
     if quota == table.quota:
         return Done(False, table.index)
     old, new = table.quota.enqueue_rate, quota.enqueue_rate

@@ -1,4 +1,4 @@
-"""How tasks end, and what follows: for their keys, their parents and children, and for readers."""
+"""Finishes tasks: releases their keys, notifies their relatives and retains their outcomes."""
 
 from collections.abc import Sequence
 
@@ -6,20 +6,38 @@ from google_crc32c import value as crc32c
 
 from raftq.core.commands import readiness
 from raftq.core.queues.ready_queue import ReadyQueue
+from raftq.core.state.history_events import AttemptEnded, StepsDropped
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import CANCELLED, DEAD, DONE, LEASED, Blocked, Extras, Lease, Task
+from raftq.core.tasks.task import (
+    CANCELLED,
+    DEAD,
+    DONE,
+    LEASED,
+    Blocked,
+    LeaseRecord,
+    TaskExtras,
+    TaskRecord,
+    blocks_resuming,
+    due_since_ms,
+    is_final,
+    is_resumable,
+)
 from raftq.protocol import limits
-from raftq.protocol.fields import OVER, OVER_FOR_GOOD, OnParentFailure, TaskState
+from raftq.protocol.fields import FINISHED_STATES, OnParentFailure, TaskState
 from raftq.protocol.replies import Attempt
-from raftq.protocol.versions import ENTRY_VERSION_THAT_REMEMBERS
+from raftq.protocol.steps import StepKind
+from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_WITH_IDEMPOTENCY
 
 
-def cancel(table: Table, task: Task) -> None:
-    """Cancel a task that waits, is leased or dead.
+def cancel(table: Table, task: TaskRecord) -> None:
+    """Cancel a task that is waiting, leased, dead or resumable.
 
-    Of a leased one the lease stays, worth nothing, until its worker settles it or it runs out:
-    until then the worker may still run, and what its keys limit stays used.
+    A leased task keeps its lease until the worker settles it or it expires. The worker may still be
+    running the task, so its order key and its concurrency slots stay in use until then.
     """
+    if task.extras is not None and task.extras.is_resumable:
+        _cancel_permanently(table, task, task.extras)
+        return
     if task.state is LEASED:
         assert task.lease is not None
         note_attempt(table, task, task.lease, "cancelled", "")
@@ -30,13 +48,13 @@ def cancel(table: Table, task: Task) -> None:
     end(table, task, CANCELLED)
 
 
-def end(table: Table, task: Task, state: TaskState) -> None:
-    """End a task that is in no place; a dead one may begin anew."""
+def end(table: Table, task: TaskRecord, state: TaskState, acked: LeaseRecord | None = None) -> None:
+    """Finish a task that has no place. A dead task can be retried later."""
     table.work += 10
     queue = table.change(task, state)
     task.finished_at_ms = table.wall_now_ms
-    if state is not DEAD:  # A dead task keeps its payload, so it still counts as live.
-        table.drop_payloads([task], queue)
+    if state is not DEAD and not is_resumable(task):  # Those keep their payloads and stay live.
+        _drop_contents(table, task, acked)
     if task.extras is not None:
         _end_extras(table, task, task.extras, state)
     if task.lease is None:
@@ -45,17 +63,79 @@ def end(table: Table, task: Task, state: TaskState) -> None:
         table.to_notify.append(task)
 
 
-def _end_extras(table: Table, task: Task, extras: Extras, state: TaskState) -> None:
+def _drop_contents(table: Table, task: TaskRecord, acked: LeaseRecord | None) -> None:
+    table.finished.append((task, acked, task.payload_bytes))
+    table.drop_payloads([task], table.queues[task.queue])
+    if (durable := task.durable) is not None:
+        table.work += len(durable.children or ())
+        table.durable.remove(task.sequence, durable)
+        table.history_events.append(StepsDropped(task, durable.steps))
+        task.durable = None
+
+
+def may_resume(table: Table, parent: TaskRecord, extras: TaskExtras) -> bool:
+    """Return whether a child that a failed parent cancels can resume if that parent is retried.
+
+    An unconfirmed child cannot, because its confirmation is rejected while it is cancelled.
+    """
+    is_undecided = parent.state is DEAD or is_resumable(parent)
+    is_confirmed = not extras.confirm_by_ms and extras.home_queue is None
+    can_wait = is_confirmed and extras.options.on_parent_failure is not OnParentFailure.RUN
+    return is_undecided and can_wait and table.entry_version >= ENTRY_VERSION_6
+
+
+def has_failed_parent(table: Table, child: TaskRecord) -> bool:
+    assert child.extras is not None
+    waits_for, objects = child.extras.waits_for, table.tasks.objects
+    table.work += len(waits_for) // 5
+    return any(blocks_resuming(objects[each], child) for each in waits_for)
+
+
+def cancel_resumably(table: Table, task: TaskRecord) -> None:
+    """Cancel a task without a place until its dead ancestor is retried or discarded."""
+    assert task.extras is not None
+    task.extras.is_resumable = True
+    table.resumable[task.sequence] = task
+    end(table, task, CANCELLED)
+
+
+def _cancel_permanently(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
+    extras.is_resumable = False
+    del table.resumable[task.sequence]
+    table.work += 10
+    table.mix(task.sequence)
+    _drop_contents(table, task, None)
+    extras.waits_for.clear()
+    release_keys(table, task, table.queues[task.queue])
+
+
+def _resume(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
+    """Bring back a resumable task, unless another task has taken its unique key."""
+    key = extras.options.unique_key
+    if key is not None and not table.unique_keys.reacquire(key, task.sequence, task.id):
+        _cancel_permanently(table, task, extras)
+        return
+    extras.is_resumable = False
+    del table.resumable[task.sequence]
+    task.finished_at_ms = 0
+    readiness.place(table, task)
+    if task.children:
+        table.to_notify.append(task)
+
+
+def _end_extras(table: Table, task: TaskRecord, extras: TaskExtras, state: TaskState) -> None:
     extras.confirm_by_ms = 0
-    if state is not DEAD:  # One that died while it was checked still waits for them.
+    # A task that died in its check queue still waits for its parents.
+    if state is not DEAD and not extras.is_resumable:
         extras.waits_for.clear()
+    if extras.debounce is not None:
+        table.remove_debounced(task)
     table.set_wait_timer(task)
     if extras.options.unique_key is not None:
-        table.unique_keys.over(extras.options.unique_key, task.sequence, state)
+        table.unique_keys.note_finished(extras.options.unique_key, task.sequence, state)
 
 
-def note_attempt(table: Table, task: Task, lease: Lease, how: str, error: str) -> None:
-    """Add an attempt that did not succeed to the task's history."""
+def note_attempt(table: Table, task: TaskRecord, lease: LeaseRecord, how: str, error: str) -> None:
     table.work += 5
     attempt = Attempt(
         task.failures + task.crashes + 1,
@@ -65,62 +145,73 @@ def note_attempt(table: Table, task: Task, lease: Lease, how: str, error: str) -
         how,
         error,
     )
+    table.history_events.append(
+        AttemptEnded(task, task.queue, task.token, attempt, due_since_ms(task))
+    )
     history = [*(task.history or ()), attempt]
     task.history = history[-limits.ERRORS_KEPT_PER_TASK :]
     table.mix(crc32c(error.encode()))
 
 
-def redrive(table: Table, task: Task) -> None:
-    """Let a dead task begin anew."""
+def retry_dead(table: Table, task: TaskRecord, *, is_restart: bool = False) -> None:
+    """Retry a dead task. With `is_restart`, the caller has chosen which steps it keeps."""
     table.tasks.own(task)
     task.failures = task.crashes = 0
     task.finished_at_ms = 0
+    if task.extras is not None and task.extras.debounce is not None:
+        table.add_debounced(task)
+    durable = None if is_restart else task.durable
+    if durable and durable.steps and durable.steps[-1].kind in (StepKind.TIMEOUT, StepKind.TASKS):
+        # The task died of how its last wait ended, so it would only die again.
+        table.durable.size_bytes -= durable.size_bytes
+        durable.keep_steps(len(durable.steps) - 1)
+        table.durable.size_bytes += durable.size_bytes
     readiness.place(table, task)
+    if task.children and table.entry_version >= ENTRY_VERSION_6:
+        table.to_notify.append(task)
 
 
-def release_keys(table: Table, task: Task, queue: ReadyQueue) -> None:
-    """Free what a task held that is over and that nobody runs any more."""
+def release_keys(table: Table, task: TaskRecord, queue: ReadyQueue) -> None:
+    """Release the order key and parent links of a finished task that no worker is running."""
     extras = task.extras
-    is_untied = True
+    is_unlinked = True
     if extras is not None:
         key = extras.options.order_key
         if key is not None and (following := table.order_keys.leave(key, task.sequence)):
             _unblock(table, table.tasks.objects[following])
-        is_untied = task.state is DEAD or not extras.parents or _untie(table, task, extras.parents)
-    if not is_untied or task.children:
+        is_unlinked = (
+            not is_final(task) or not extras.parents or _unlink(table, task, extras.parents)
+        )
+    if not is_unlinked or task.children:
         table.to_notify.append(task)
-    elif task.state is not DEAD:
+    elif is_final(task):
         keep_outcomes(table, [task], queue)
 
 
-def _unblock(table: Table, task: Task) -> None:
-    """Let a task on that was blocked by its order key."""
+def _unblock(table: Table, task: TaskRecord) -> None:
     extras = task.extras
     if extras is not None and extras.blocked_by is Blocked.ORDER_KEY:
         extras.blocked_by = None
         readiness.place(table, task)
 
 
-# ---------------------------------------------------------------- parents and children
-
-
 def notify_relatives(table: Table) -> None:
-    """Let the children and the parents of tasks that are over know it.
+    """Notify the children of finished tasks, and unlink those tasks from their parents.
 
-    To be called after each command, and after each enqueue within one. An entry notifies a bounded
-    number, in the order in which the tasks ended; the next entries go on.
+    Call this after each command, and after each enqueue within a command. Tasks are processed in
+    the order in which they finished. The work per entry is bounded, and later entries continue it.
     """
     while table.to_notify:
         task = table.to_notify[0]
-        if not (_notify_children(table, task) and _untie_rest(table, task)):
+        if not (_notify_children(table, task) and _unlink_rest(table, task)):
             return
         table.to_notify.popleft()
         table.notified_until = 0
         table.may_pause()
 
 
-def _notify_children(table: Table, parent: Task) -> bool:
-    """Let the children of a task that is over know it; tell whether all of them do."""
+def _notify_children(table: Table, parent: TaskRecord) -> bool:
+    """Notify the children of a finished task, and return whether all have been notified."""
     notified_until = table.notified_until
     for sequence in sorted([each for each in parent.children or () if each > notified_until]):
         if not table.children_left:
@@ -135,41 +226,47 @@ def _notify_children(table: Table, parent: Task) -> bool:
     return True
 
 
-def _notify(table: Table, child: Task, extras: Extras, parent: Task) -> None:
-    if parent.state not in OVER:
-        return  # It was redriven before this child's turn came.
-    policy = extras.options.on_parent_failure
-    if parent.state is not DONE and policy is not OnParentFailure.RUN:
-        if policy is OnParentFailure.CANCEL or parent.state is not DEAD:
+def _notify(table: Table, child: TaskRecord, extras: TaskExtras, parent: TaskRecord) -> None:
+    """Act on the current state of a parent, which may have been retried since it finished."""
+    if blocks_resuming(parent, child):
+        if not may_resume(table, parent, extras):
             cancel(table, child)
+        elif not extras.is_resumable:
+            table.take_out(child)
+            cancel_resumably(table, child)
         return
-    extras.waits_for.remove(parent.sequence)
-    table.mix(child.sequence, parent.sequence)
-    if not extras.waits_for and extras.blocked_by is Blocked.PARENTS:
+    runs_anyway = extras.options.on_parent_failure is OnParentFailure.RUN
+    has_finished = parent.state is DONE or (runs_anyway and parent.state in FINISHED_STATES)
+    if has_finished:
+        extras.waits_for.remove(parent.sequence)
+        table.mix(child.sequence, parent.sequence)
+    if extras.is_resumable:
+        if not has_failed_parent(table, child):
+            _resume(table, child, extras)
+    elif has_finished and not extras.waits_for and extras.blocked_by is Blocked.PARENTS:
         extras.blocked_by = None
         readiness.place(table, child)
 
 
-def _untie_rest(table: Table, child: Task) -> bool:
-    """Take a task that is over from the parents that were too many; tell whether none is left.
+def _unlink_rest(table: Table, child: TaskRecord) -> bool:
+    """Continue unlinking a finished task from its parents, and return whether that is complete.
 
-    One that may still be run, because it was cancelled while it ran, keeps them until it is not;
-    one that is dead, until it is discarded.
+    A task that was cancelled while running keeps its links until its lease ends. A dead task keeps
+    them until it is discarded.
     """
     extras = child.extras
-    is_left = child.state in OVER_FOR_GOOD and child.lease is None
-    if extras is None or not extras.parents or not is_left:
+    if extras is None or not extras.parents or not is_final(child) or child.lease is not None:
         return True
-    is_untied = _untie(table, child, extras.parents)
-    if is_untied:
+    is_unlinked = _unlink(table, child, extras.parents)
+    if is_unlinked:
         _keep_if_unneeded(table, child)
-    return is_untied
+    return is_unlinked
 
 
-def _untie(table: Table, child: Task, parents: list[int]) -> bool:
-    """Take a task from as many parents as this entry may still; tell whether none is left."""
-    count = min(len(parents), table.ties_left)
-    table.ties_left -= count
+def _unlink(table: Table, child: TaskRecord, parents: list[int]) -> bool:
+    """Unlink a task from as many parents as this entry allows, and return whether none is left."""
+    count = min(len(parents), table.unlinks_left)
+    table.unlinks_left -= count
     for _ in range(count):
         parent = table.tasks.objects[parents.pop()]
         assert parent.children is not None
@@ -180,62 +277,57 @@ def _untie(table: Table, child: Task, parents: list[int]) -> bool:
     return not parents
 
 
-def _keep_if_unneeded(table: Table, task: Task) -> None:
-    """Remember a task for its time if it is over for good, and tied to nobody any more."""
-    is_over = task.state in OVER_FOR_GOOD and task.lease is None and not task.is_kept
-    is_tied = task.children or (task.extras is not None and task.extras.parents)
-    if is_over and not is_tied:
+def _keep_if_unneeded(table: Table, task: TaskRecord) -> None:
+    """Start the retention of a task if it is final and has no links to other tasks."""
+    is_ended = is_final(task) and task.lease is None and not task.is_kept
+    is_linked = task.children or (task.extras is not None and task.extras.parents)
+    if is_ended and not is_linked:
         keep_outcomes(table, [task], table.queues[task.queue])
 
 
-# ---------------------------------------------------------------- retention
+def keep_outcomes(table: Table, tasks: Sequence[TaskRecord], queue: ReadyQueue) -> None:
+    """Start the retention of finished tasks of one queue, which no child needs any more.
 
-
-def keep_outcomes(table: Table, tasks: Sequence[Task], queue: ReadyQueue) -> None:
-    """Remember a queue's tasks for their time; no child may want to read them any more.
-
-    Args:
-        table: Of the cluster.
-        tasks: One, or many without options.
-        queue: Theirs.
+    `tasks` is either one task, or several without options.
     """
     extras = tasks[0].extras
     own_ms = 0 if extras is None else extras.options.result_ttl_ms
     keep_ms = own_ms or queue.settings.result_ttl_ms
-    since_ms = table.lease_now_ms if table.entry_version >= ENTRY_VERSION_THAT_REMEMBERS else None
+    since_ms = table.lease_now_ms if table.entry_version >= ENTRY_VERSION_WITH_IDEMPOTENCY else None
     table.outcomes.add(tasks, max(keep_ms, limits.RETRY_MEMORY_MS), since_ms)
 
 
-def forget_old(table: Table) -> None:
-    """Forget what was kept for long enough, then drop the tombstones of what was forgotten."""
+def evict_old(table: Table) -> None:
+    """Evict the outcomes whose retention has ended, then drop expired tombstones."""
     left = limits.DUE_PER_ENTRY_MAX
     while old := table.outcomes.pop_old(table.wall_now_ms, min(left, limits.FORGOTTEN_AT_ONCE)):
-        _forget(table, old)
+        evict(table, old)
         left -= len(old)
         table.may_pause()
     if table.tasks.tombstones:
         ids = table.tasks.drop_tombstones(table.lease_now_ms, limits.DUE_PER_ENTRY_MAX)
         if ids:
-            table.forgotten.add(ids)
+            table.evicted_ids.add(ids)
             table.mix(crc32c(b"".join(ids)))
 
 
-def _forget(table: Table, tasks: Sequence[Task]) -> None:
-    """Drop tasks that were kept for long enough; one with children is kept again later, when the
-    last of them is over.
+def evict(table: Table, tasks: Sequence[TaskRecord]) -> None:
+    """Evict outcomes. A task with children stays, and is retained again when the last finishes.
 
-    A tombstone of each is left: what was kept for readers may be little or large, and the time by
-    which it is judged may jump, but a call that is repeated must find out that it was done.
+    Each evicted task leaves a tombstone. Retention depends on the size of results and on wall time,
+    which can jump, so it cannot guarantee that a retried request is recognized.
     """
     table.work += 4 * len(tasks)
     for task in tasks:
         task.is_kept = False
-    gone = [task for task in tasks if not task.children]
-    if table.entry_version >= ENTRY_VERSION_THAT_REMEMBERS:
-        table.tasks.reduce(gone, lambda name: table.queues[name].number, table.lease_now_ms)
+    evicted = [task for task in tasks if not task.children]
+    if table.entry_version >= ENTRY_VERSION_WITH_IDEMPOTENCY:
+        table.tasks.evict_to_tombstones(
+            evicted, lambda name: table.queues[name].number, table.lease_now_ms
+        )
     else:
-        table.tasks.forget(gone)
-        table.forgotten.add([task.id for task in gone])
-    for task in gone:
+        table.tasks.evict(evicted)
+        table.evicted_ids.add([task.id for task in evicted])
+    for task in evicted:
         table.by_token.pop(task.token, None)
-    table.mix(*[task.sequence for task in gone])
+    table.mix(*[task.sequence for task in evicted])

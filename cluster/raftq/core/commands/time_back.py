@@ -1,8 +1,9 @@
-"""Wall time is set back, after wrong clocks had carried it ahead.
+"""Sets wall time back after incorrect clocks moved it into the future.
 
-No task changes its state or its place in line, and none starts or expires sooner than it would have
-without this. An instant that was fixed before the clocks went wrong is right again, and stays. A
-wait that began since keeps what is left of it. See docs/decisions/0013-clocks-that-jump.md.
+No task changes its state or its position in line, and none starts or expires sooner than it would
+have otherwise. A timestamp that was set before the clocks went wrong is correct again, so it stays.
+A wait that started since then keeps its remaining duration. See
+docs/decisions/0013-clocks-that-jump.md.
 """
 
 from typing import NamedTuple
@@ -10,9 +11,11 @@ from typing import NamedTuple
 from msgspec import structs
 
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import SCHEDULED, Extras, Settling, Task
+from raftq.core.tasks.task import SCHEDULED, SettledBy, TaskExtras, TaskRecord, is_untouched
+from raftq.protocol import limits
 from raftq.protocol.commands import SetTimeBack
 from raftq.protocol.replies import Done
+from raftq.protocol.versions import ENTRY_VERSION_6
 
 
 class _Step(NamedTuple):
@@ -20,16 +23,16 @@ class _Step(NamedTuple):
     by_ms: int
 
     def moved(self, at_ms: int) -> int:
-        """Return an instant as far from the new time as it was from the old, if it lies ahead."""
+        """Shift a timestamp back with the clock if it is later than the new time."""
         return at_ms if at_ms <= self.to_ms else max(at_ms - self.by_ms, 1)
 
     def kept(self, at_ms: int) -> int:
-        """Return an instant as it is; but one that has come does not lie ahead again."""
+        """Keep a timestamp, but clamp one that was already reached so that it stays in the past."""
         return at_ms if at_ms > self.to_ms + self.by_ms else min(at_ms, self.to_ms)
 
 
 def set_time_back(table: Table, command: SetTimeBack) -> Done:
-    """Set wall time back, with everything that was measured from it."""
+    """Set wall time back, together with everything that was measured from it."""
     step = _Step(command.to_ms, table.wall_now_ms - command.to_ms)
     if step.by_ms <= 0:
         return Done(False, table.index)
@@ -41,11 +44,15 @@ def set_time_back(table: Table, command: SetTimeBack) -> Done:
         _set_task_back(table, task, step)
         table.work += 8
         table.may_pause()
+    # Older entries keep the stale cache, so that a stored log replays to the same leases.
+    if table.entry_version >= ENTRY_VERSION_6:
+        for queue in table.queues.values():
+            queue.invalidate_front()
     table.unique_keys.set_back(step.by_ms, after_sequence=last_older)
     _set_rates_back(table, step.by_ms)
     for kept in table.values.rows():
         if kept.written_at_ms > step.to_ms:
-            table.values.put(structs.replace(kept, written_at_ms=step.moved(kept.written_at_ms)))
+            table.values.shift(kept, step.moved(kept.written_at_ms))
         table.work += 3
         table.may_pause()
     for name, next_at_ms in command.ticks:
@@ -56,17 +63,25 @@ def set_time_back(table: Table, command: SetTimeBack) -> Done:
     return Done(True, table.index)
 
 
-def _set_task_back(table: Table, task: Task, step: _Step) -> None:
+def _set_task_back(table: Table, task: TaskRecord, step: _Step) -> None:
     is_recent = task.enqueued_at_ms > step.to_ms
     failed_at_ms = task.history[-1].ended_at_ms if task.history else 0
-    # When a task was given back is not kept. A short pause must not become as long as the step.
-    is_pause = failed_at_ms > step.to_ms or task.released_by is Settling.REQUEUE
-    start_ms = (step.moved if is_recent or is_pause else step.kept)(task.not_before_at_ms)
+    # The time of a requeue is not stored. A short delay must not grow by the size of the step.
+    is_backoff = failed_at_ms > step.to_ms or task.released_by is SettledBy.REQUEUE
+    is_timestamp = not task.token and task.sequence in table.fixed_starts
+    is_duration = (is_recent or is_backoff) and not is_timestamp
+    if task.durable is not None and task.durable.wait is not None:
+        is_duration = task.durable.wait_since_ms > step.to_ms
+        task.durable.wait_since_ms = step.moved(task.durable.wait_since_ms)
+    start_ms = (step.moved if is_duration else step.kept)(task.not_before_at_ms)
     if task.state is SCHEDULED and start_ms != task.not_before_at_ms:
         table.start_timers.remove(task.not_before_at_ms, task.sequence)
         table.start_timers.add(start_ms, task.sequence)
-    task.not_before_at_ms = start_ms
-    task.enqueued_at_ms = step.moved(task.enqueued_at_ms)
+    enqueued_at_ms = step.moved(task.enqueued_at_ms)
+    if is_timestamp and is_untouched(task):
+        # A packed row stores the start as a bounded offset from the enqueue.
+        enqueued_at_ms = max(enqueued_at_ms, start_ms - limits.DELAY_MS_MAX)
+    task.not_before_at_ms, task.enqueued_at_ms = start_ms, enqueued_at_ms
     if task.sequence not in table.tasks.objects:
         table.tasks.rows.write_times(task)
         return
@@ -87,9 +102,11 @@ def _set_task_back(table: Table, task: Task, step: _Step) -> None:
         table.set_wait_timer(task)
 
 
-def _set_extras_back(extras: Extras, step: _Step) -> None:
+def _set_extras_back(extras: TaskExtras, step: _Step) -> None:
     if extras.expires_at_ms != extras.options.expires_at_ms:
         extras.expires_at_ms = step.moved(extras.expires_at_ms)
+    if extras.debounce is not None:
+        extras.debounce.start_by_ms = step.moved(extras.debounce.start_by_ms)
     extras.confirm_by_ms = step.moved(extras.confirm_by_ms)
     extras.home_not_before_at_ms = step.moved(extras.home_not_before_at_ms)
 

@@ -1,46 +1,53 @@
-"""Bind, unbind, and publish: an enqueue into the queues that listen when it is applied."""
+"""Commands for topics. A publish enqueues on the queues that are bound when it is applied."""
 
 from google_crc32c import value as crc32c
 from msgspec import structs
 
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.state.table import Table
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Done, Rejected
 from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, Unbind, copy_for, matches
+from raftq.protocol.versions import ENTRY_VERSION_6
+from raftq.protocol.wire import codec
 
 
 def bind(table: Table, command: Bind) -> Done | Rejected:
-    """Let a queue listen, which is created if it is new."""
     binding = Binding(*structs.astuple(command))
     old = table.bindings.by_key.get(binding.key)
     if old == binding:
         return Done(False, table.index)
     if old is None and len(table.bindings.by_key) >= limits.BINDINGS_MAX:
-        return Rejected(InvalidRequest.code, f"there are {limits.BINDINGS_MAX} bindings already")
+        return Rejected(InvalidRequest.code, _binding_limit_error(table))
     if binding.queue not in table.queues and len(table.queues) >= limits.QUEUES_MAX:
-        return Rejected(InvalidRequest.code, f"there are {limits.QUEUES_MAX} queues already")
+        return Rejected(InvalidRequest.code, table.queue_limit_error())
     table.queue_of(binding.queue)
     table.bindings.put(binding)
     table.mix(crc32c(codec.encode(binding)))
     return Done(True, table.index)
 
 
+def _binding_limit_error(table: Table) -> str:
+    text = f"there are {limits.BINDINGS_MAX} bindings already"
+    if table.entry_version < ENTRY_VERSION_6:  # The replies to older entries must not change.
+        return text
+    return f"{text}, which is the limit: remove unused ones with `raftq topic unbind`"
+
+
 def unbind(table: Table, command: Unbind) -> Done:
-    """Remove a binding."""
     binding = Binding(command.queue, command.pattern, options=TaskOptions(name=command.name))
     if binding.key not in table.bindings.by_key:
         return Done(False, table.index)
     table.bindings.remove(binding)
-    table.mix_text(binding.key)
+    table.mix_string(binding.key)
     return Done(True, table.index)
 
 
 def publish(table: Table, command: Publish) -> Published | Rejected:
-    """Enqueue a copy for each listener, if nothing speaks against any of them."""
+    """Enqueue a copy of the task for every listener, or reject the whole request."""
     bindings = listeners(table, command.topic)
     if len(bindings) * len(command.task.payload) > limits.PUBLISHED_BYTES_MAX:
         text = f"the payload is too large for {len(bindings)} listeners; publish a reference to it"

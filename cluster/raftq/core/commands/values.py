@@ -1,26 +1,51 @@
-"""Values: set, added to, deleted, and removed when their time is up."""
+"""Commands for the key-value store, and the removal of expired values."""
 
 import re
 
 from google_crc32c import value as crc32c
 
+from raftq.core.state.history_events import ResultsRemoved, ResultWritten
 from raftq.core.state.table import Table
 from raftq.core.state.values import KeptValue
 from raftq.protocol import limits
 from raftq.protocol.errors import Conflict, QueueFull
 from raftq.protocol.replies import Done, Rejected
-from raftq.protocol.values import AddToValue, SetValue, Sum
+from raftq.protocol.values import AddToValue, ReleaseResults, SetResult, SetValue, Sum
 
 
 def set_value(table: Table, command: SetValue) -> Done | Rejected:
-    """Keep a value."""
     if command.if_absent and table.values.get(command.key, table.wall_now_ms):
         return Done(False, table.index)
     return _write(table, command.key, command.value, command.ttl_ms) or Done(True, table.index)
 
 
+def set_result(table: Table, command: SetResult) -> Done | Rejected:
+    values = table.values
+    if command.if_absent and values.get(command.key, table.wall_now_ms):
+        return Done(False, table.index)
+    if rejection := _store(table, command.key, command.value, command.ttl_ms):
+        return rejection
+    values.add_result(command.key)
+    values.first_result_index = values.first_result_index or table.index
+    table.mix(table.index)
+    table.history_events.append(ResultWritten(values.by_key[command.key]))
+    return Done(True, table.index)
+
+
+def release_results(table: Table, command: ReleaseResults) -> Done:
+    values, keys = table.values, list[str]()
+    for key in values.results:
+        index = values.by_key[key].index
+        if index > command.through or len(keys) >= limits.DUE_PER_ENTRY_MAX:
+            break
+        if index > command.after:
+            keys.append(key)
+            values.released_index = max(values.released_index, index)
+    _remove(table, keys)
+    return Done(bool(keys), table.index)
+
+
 def add_to_value(table: Table, command: AddToValue) -> Sum | Rejected:
-    """Add to a number."""
     kept = table.values.get(command.key, table.wall_now_ms)
     if kept and not re.fullmatch(rb"-?[0-9]{1,16}", kept.value):
         return Rejected(Conflict.code, f"the value of {command.key!r} is no whole number")
@@ -31,14 +56,13 @@ def add_to_value(table: Table, command: AddToValue) -> Sum | Rejected:
 
 
 def delete_values(table: Table, keys: list[str]) -> Done:
-    """Delete values."""
     present = [key for key in keys if table.values.get(key, table.wall_now_ms)]
     _remove(table, present)
+    _supersede_results(table, keys)
     return Done(bool(present), table.index)
 
 
-def remove_ended(table: Table) -> None:
-    """Remove values whose time is up, as many as one entry may."""
+def remove_expired(table: Table) -> None:
     left = limits.DUE_PER_ENTRY_MAX
     while keys := table.values.due(table.wall_now_ms, left):
         _remove(table, keys)
@@ -48,12 +72,25 @@ def remove_ended(table: Table) -> None:
 def _remove(table: Table, keys: list[str]) -> None:
     for key in keys:
         table.values.remove(key)
-        table.mix_text(key)
+        table.mix_string(key)
         table.work += 3
         table.may_pause()
 
 
+def _supersede_results(table: Table, keys: list[str]) -> None:
+    """Notify the history, which may hold older results under these keys."""
+    if table.values.first_result_index:
+        table.history_events.append(ResultsRemoved(keys))
+
+
 def _write(table: Table, key: str, value: bytes, ttl_ms: int) -> Rejected | None:
+    rejection = _store(table, key, value, ttl_ms)
+    if rejection is None:
+        _supersede_results(table, [key])
+    return rejection
+
+
+def _store(table: Table, key: str, value: bytes, ttl_ms: int) -> Rejected | None:
     values = table.values
     old, new = values.by_key.get(key), KeptValue(key, value, ttl_ms, table.index, table.wall_now_ms)
     count = len(values.by_key) + (old is None)

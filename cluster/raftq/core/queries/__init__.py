@@ -1,1 +1,1 @@
-"""Reads: the statuses of tasks and queues, a search by filter, and why a task does not run."""
+"""Read-only queries: statuses, searches by filter, and why a task is not running."""

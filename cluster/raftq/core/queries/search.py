@@ -1,35 +1,31 @@
-"""A search for the tasks that match a filter, in the order of their enqueue."""
+"""Searches for the tasks that match a filter."""
 
 from collections.abc import Iterator
 from typing import Final
 
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import READY, SCHEDULED, Task
+from raftq.core.tasks.task import READY, SCHEDULED, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.options import TaskFilter
+from raftq.protocol.versions import ENTRY_VERSION_6
 
-_OF_ROWS: Final = frozenset({READY, SCHEDULED})
-"""What a task can be that is no object."""
+_ROW_STATES: Final = frozenset({READY, SCHEDULED})
 _GAPS_PER_WORK: Final = 4
 _BLOCK_WORK: Final = 250
-"""Sequences without a task that are passed in a microsecond, and what that takes at most."""
-_FIRST_LOOKS: Final = 32
-_LOOKS: Final = 2_000
-"""Tasks that are picked out at a time: few at first, because a page may need no more."""
+"""The unused sequence numbers skipped per microsecond, and the maximum cost of one gap."""
+_FIRST_BATCH_SIZE: Final = 32
+_BATCH_SIZE_MAX: Final = 2_000
+"""Tasks are fetched in batches that start small, because a page may need only a few."""
 
 
 class Search:
-    """The tasks behind a sequence that match; iterate once.
+    """A single-use iterator over matching tasks in ascending sequence order.
 
-    What is yielded is to be read, and owned before it is changed. It may be changed meanwhile.
+    The caller may change tasks while iterating, but must call `TaskStore.own` on a task first.
 
-    Args:
-        table: Whose tasks.
-        wanted: What they must match.
-        after: The sequence behind which to begin.
-        until: The last sequence to look at.
-        skips: Whether rows that cannot match need not be looked at. Not in a log entry: every
-            replica, of whatever version, must look at the same tasks.
+    It covers the sequence numbers above `after` and up to `until`. `skips` allows skipping rows
+    that cannot match. It must be False in a log entry, because replicas of all versions must
+    examine the same tasks.
     """
 
     def __init__(
@@ -39,18 +35,19 @@ class Search:
         self._wanted = wanted
         self._states = frozenset(wanted.states)
         self._until = until
-        self._with_rows = not skips or not self._states or bool(self._states & _OF_ROWS)
+        self._with_rows = not skips or not self._states or bool(self._states & _ROW_STATES)
+        # Entries before version 6 count the tasks of all queues towards the size of a page.
+        may_use_index = skips or table.entry_version >= ENTRY_VERSION_6
+        self._queue = _indexed_queue(table, wanted, self._with_rows) if may_use_index else None
         self.next_after: int | None = after
-        """Where the next search begins when this one is through; None if there is no more."""
+        """The `after` for the next search once this one is exhausted, or None at the end."""
 
-    def __iter__(self) -> Iterator[Task]:
+    def __iter__(self) -> Iterator[TaskRecord]:
         table, states = self._table, self._states
-        left, size = limits.TASKS_LOOKED_AT_MAX, _FIRST_LOOKS
+        left, size = limits.TASKS_LOOKED_AT_MAX, _FIRST_BATCH_SIZE
         while left and self.next_after is not None:
             count = min(size, left)
-            found = table.tasks.sequences_after(
-                self.next_after, self._until, count, with_rows=self._with_rows
-            )
+            found = self._sequences_after(self.next_after, count)
             for sequence in found:
                 table.work += 1
                 table.may_pause()
@@ -61,11 +58,17 @@ class Search:
                     yield task
             self.next_after = None if len(found) < count else found[-1]
             left -= count
-            size = min(4 * size, _LOOKS)
+            size = min(4 * size, _BATCH_SIZE_MAX)
+
+    def _sequences_after(self, after: int, count: int) -> list[int]:
+        tasks = self._table.tasks
+        if self._queue is not None:
+            return tasks.by_queue.after(self._queue, after, self._until, count)
+        return tasks.sequences_after(after, self._until, count, with_rows=self._with_rows)
 
 
 class NewestSearch:
-    """The same from a sequence backwards, which is not included; for reads only."""
+    """Like `Search`, but descending from the exclusive bound `before`. Only queries may use it."""
 
     def __init__(self, table: Table, wanted: TaskFilter, before: int) -> None:
         self._table = table
@@ -73,11 +76,15 @@ class NewestSearch:
         self._before = before
         self.next_after: int | None = None
 
-    def __iter__(self) -> Iterator[Task]:
+    def __iter__(self) -> Iterator[TaskRecord]:
         table, states = self._table, frozenset(self._wanted.states)
-        with_rows = not states or bool(states & _OF_ROWS)
+        with_rows = not states or bool(states & _ROW_STATES)
         last = self._before
-        for count, sequence in enumerate(table.tasks.sequences_before(last, with_rows=with_rows)):
+        if (queue := _indexed_queue(table, self._wanted, with_rows)) is not None:
+            sequences = table.tasks.by_queue.before(queue, last)
+        else:
+            sequences = table.tasks.sequences_before(last, with_rows=with_rows)
+        for count, sequence in enumerate(sequences):
             if count == limits.TASKS_LOOKED_AT_MAX:
                 self.next_after = last
                 return
@@ -89,7 +96,15 @@ class NewestSearch:
                 yield task
 
 
-def _matches(task: Task, wanted: TaskFilter) -> bool:
+def _indexed_queue(table: Table, wanted: TaskFilter, with_rows: bool) -> str | None:
+    """Return the queue whose index a search should use, or None if a scan visits fewer tasks."""
+    if wanted.queue is None or with_rows:
+        return wanted.queue
+    is_smaller = table.tasks.by_queue.count(wanted.queue) <= len(table.tasks.objects)
+    return wanted.queue if is_smaller else None
+
+
+def _matches(task: TaskRecord, wanted: TaskFilter) -> bool:
     return (
         (wanted.queue is None or task.queue == wanted.queue)
         and (wanted.name is None or task.label.name == wanted.name)
@@ -104,7 +119,7 @@ def _matches(task: Task, wanted: TaskFilter) -> bool:
     )
 
 
-def _has_keys(task: Task, wanted: TaskFilter) -> bool:
+def _has_keys(task: TaskRecord, wanted: TaskFilter) -> bool:
     asked = (wanted.unique_key, wanted.order_key, wanted.limit_key, wanted.fair_key)
     if not any(asked):
         return True

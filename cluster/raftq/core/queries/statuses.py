@@ -4,13 +4,16 @@ from raftq.core.queries.search import NewestSearch, Search
 from raftq.core.queries.why import cause_of
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import CANCELLED, DONE, Task
+from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import HeldTask, QueueStatus, TaskPage, TaskStatus
+from raftq.protocol.steps import StepList
+
+_REPLACEMENTS_FOLLOWED_MAX = 1_000
 
 
-def task_status(table: Table, task: Task, *, with_cause: bool = False) -> TaskStatus:
-    """Return the status of a task; what had it cancelled only if asked, for that is far to see."""
+def task_status(table: Table, task: TaskRecord, *, with_cause: bool = False) -> TaskStatus:
+    """Return the status of a task. The cause of a cancellation is optional because it is costly."""
     assert task.state is not None
     extras = task.extras
     history = list(task.history or ())
@@ -41,12 +44,42 @@ def task_status(table: Table, task: Task, *, with_cause: bool = False) -> TaskSt
         name=task.label.name,
         leased_at_ms=None if task.lease is None else task.lease.granted_at_ms,
         is_call=task.label.is_call,
+        is_resumable=extras is not None and extras.is_resumable,
+        replaced_by=None if extras is None else _replacement(table, task, follows=with_cause),
+    )
+
+
+def _replacement(table: Table, task: TaskRecord, *, follows: bool) -> bytes | None:
+    """Return the call that replaced a task, or with `follows` the newest one in that chain."""
+    found: bytes | None = None
+    current: TaskRecord | None = task
+    for _ in range(_REPLACEMENTS_FOLLOWED_MAX if follows else 1):
+        debounce = current and current.extras and current.extras.debounce
+        if not debounce or debounce.replaced_by is None:
+            break
+        found = debounce.replaced_by
+        current = table.tasks.get_by_id(found) if follows else None
+    return found
+
+
+def step_list(task: TaskRecord) -> StepList:
+    durable = task.durable
+    if durable is None:
+        return StepList(task.id)
+    wait = durable.wait
+    return StepList(
+        task.id,
+        list(durable.steps),
+        wait,
+        task.not_before_at_ms if wait is not None and wait.has_timeout else None,
+        list(durable.signals),
+        [each for each in (durable.children or {}).values() if each is not None],
+        durable.restarts,
     )
 
 
 def queue_status(table: Table, queue: ReadyQueue) -> QueueStatus:
-    """Return counts and settings of a queue."""
-    oldest = table.tasks.get(queue.first()) if queue.ready else None
+    oldest = table.tasks.get(queue.peek()) if queue.ready else None
     return QueueStatus(
         queue.name,
         queue.enqueued,
@@ -55,11 +88,12 @@ def queue_status(table: Table, queue: ReadyQueue) -> QueueStatus:
         queue.payload_bytes,
         None if oldest is None else max(oldest.enqueued_at_ms, oldest.not_before_at_ms),
         table.expiring_queues.get(queue.name),
+        table.retrying.by_queue.get(queue.name, 0),
+        table.history_ms.get(queue.name),
     )
 
 
 def unused_queue(name: str) -> QueueStatus:
-    """Return what is told of a queue that was never used."""
     return QueueStatus(name, 0, {each.value: 0 for each in TaskState})
 
 
@@ -77,7 +111,6 @@ def task_page(table: Table, search: Search | NewestSearch, count_max: int) -> Ta
 
 
 def held_tasks(table: Table) -> dict[str, list[HeldTask]]:
-    """Return the leased tasks of each worker that has some."""
     held: dict[str, list[HeldTask]] = {}
     for task in list(table.by_token.values()):
         if (lease := task.lease) is not None:

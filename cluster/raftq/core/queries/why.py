@@ -1,9 +1,11 @@
-"""Why a task does not run: what holds it back, or which other task had it cancelled."""
+"""Explains why a task is not running, or which other task caused its cancellation."""
 
+from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.table import Table
+from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import (
     BLOCKED,
     CANCELLED,
@@ -12,71 +14,101 @@ from raftq.core.tasks.task import (
     READY,
     SCHEDULED,
     Blocked,
-    Extras,
-    Task,
+    TaskExtras,
+    TaskRecord,
+    is_resumable,
 )
 from raftq.protocol import limits
-from raftq.protocol.fields import OVER
+from raftq.protocol.fields import FINISHED_STATES
 from raftq.protocol.replies import Cause, Reason
 from raftq.protocol.requeue_reason import from_progress
+from raftq.protocol.steps import Wait
 
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_LATEST_MS = 253_402_300_799_000
+"""The end of the year 9999, which is the last that a datetime can hold."""
 _SHOWN_MAX = 10
-"""Parents that are named."""
 _AHEAD_MAX = 10_000
-"""Tasks that are counted in a line; a longer one is said to be at least so long."""
+"""The maximum number of tasks to count in a line. A longer line is reported as "at least"."""
 
 
-def reasons(table: Table, task: Task) -> list[Reason]:
-    """Return the rules that hold a task back; the first one must go first."""
+def reasons(table: Table, task: TaskRecord) -> list[Reason]:
+    """Return the reasons why a task is not running, in the order in which they must be resolved."""
+    if task.durable is not None and task.durable.wait is not None:
+        return [_suspended(task, task.durable, task.durable.wait)]
     if task.state is SCHEDULED:
-        return [_not_before(task), *_given_back(task)]
+        return [_not_before(task), *_unreadable(task)]
     if task.state is LEASED:
         assert task.lease is not None
         worker = task.lease.worker
-        text = f"worker {worker} runs it, attempt {task.failures + task.crashes + 1}"
+        text = f"worker {worker} is running it (attempt {task.failures + task.crashes + 1})"
         left_ms = task.lease.deadline_ms - table.lease_now_ms
         return [Reason("leased", text, {"worker": worker, "lease_left_ms": max(left_ms, 0)})]
     if task.state is BLOCKED and task.extras is not None:
         return _blocked(table, task, task.extras)
     if task.state is READY:
-        return [*_ready(table, task), *_given_back(task)]
-    return [_over(table, task)]
+        return [*_ready(table, task), *_unreadable(task)]
+    return [_finished(table, task)]
 
 
-def _over(table: Table, task: Task) -> Reason:
-    text, facts = f"it is {task.state}", {"finished_at_ms": task.finished_at_ms}
+def _finished(table: Table, task: TaskRecord) -> Reason:
+    text, details = f"it is {task.state}", {"finished_at_ms": task.finished_at_ms}
+    if task.extras and task.extras.debounce and (newer := task.extras.debounce.replaced_by):
+        text += f", because the newer call {UUID(bytes=newer)} replaced it"
+        return Reason("over", text, {**details, "replaced_by": str(UUID(bytes=newer))})
+    if is_resumable(task):
+        text += " until its dead ancestor is retried"
     cause = cause_of(table, task)
     if cause is None:
-        return Reason("over", text, {**facts})
-    began = str(UUID(bytes=cause.id))
-    text += f", because task {began} of queue {cause.queue} is {cause.state}"
+        return Reason("over", text, {**details})
+    cause_id = str(UUID(bytes=cause.id))
+    text += f", because task {cause_id} of queue {cause.queue} is {cause.state}"
     if cause.error:
         text += f": {cause.error.partition(chr(10))[0]}"
-    return Reason("over", text, {**facts, "cause": began})
+    return Reason("over", text, {**details, "cause": cause_id})
 
 
-def _not_before(task: Task) -> Reason:
-    text = "its time has not come"
+def _suspended(task: TaskRecord, durable: Durable, wait: Wait) -> Reason:
+    details: dict[str, int | str | list[str]] = {"step": wait.name}
+    if wait.signals:
+        rule, text = "signal", f"it waits for the signal {' or '.join(map(repr, wait.signals))}"
+        details["signals"] = list(wait.signals)
+    elif wait.tasks:
+        unfinished = [each for each in wait.tasks if (durable.children or {})[each] is None]
+        names = [str(UUID(bytes=each)) for each in unfinished[:_SHOWN_MAX]]
+        rule, text = "tasks", f"it waits for {len(unfinished)} of {len(wait.tasks)} tasks"
+        details["tasks"] = names
+    else:
+        rule, text = "sleep", f"it sleeps in the step {wait.name!r}"
+    if not wait.has_timeout:
+        return Reason(rule, f"{text}, without a timeout", details)
+    until = _EPOCH + timedelta(milliseconds=min(task.not_before_at_ms, _LATEST_MS))
+    text += f" until {until:%Y-%m-%d %H:%M:%S} UTC"
+    return Reason(rule, text, {**details, "until_ms": task.not_before_at_ms})
+
+
+def _not_before(task: TaskRecord) -> Reason:
+    text = "it is scheduled for a later time"
     if task.history:
         last = task.history[-1]
         text += f"; attempt {last.number} ended with {last.error.partition(chr(10))[0]}"
     return Reason("not_before", text, {"not_before_at_ms": task.not_before_at_ms})
 
 
-def _given_back(task: Task) -> list[Reason]:
+def _unreadable(task: TaskRecord) -> list[Reason]:
     reason = from_progress(task.progress)
     if not reason:
         return []
-    return [Reason("given_back", f"a worker that cannot read it gave it back: {reason}", {})]
+    return [Reason("given_back", f"a worker requeued it because it cannot read it: {reason}", {})]
 
 
-def _blocked(table: Table, task: Task, extras: Extras) -> list[Reason]:
+def _blocked(table: Table, task: TaskRecord, extras: TaskExtras) -> list[Reason]:
     match extras.blocked_by:
         case Blocked.UNCONFIRMED:
             return [
                 Reason(
                     "unconfirmed",
-                    "it is prepared, and must be confirmed in time",
+                    "it is prepared and must be confirmed before its deadline",
                     {"confirm_by_ms": extras.confirm_by_ms},
                 )
             ]
@@ -84,12 +116,12 @@ def _blocked(table: Table, task: Task, extras: Extras) -> list[Reason]:
             return [_parents(table, extras)]
         case Blocked.ORDER_KEY:
             key = extras.options.order_key or ""
-            holder = _shown(table, table.order_keys.holder(key))
+            holder = _task_uuid(table, table.order_keys.holder(key))
             ahead = table.order_keys.before(key, task.sequence)
             return [
                 Reason(
                     "order_key",
-                    f"order key {key!r} is held by task {holder}, and {ahead} tasks are before it",
+                    f"order key {key!r} is held by task {holder}; {ahead} tasks are ahead of it",
                     {"key": key, "held_by": holder, "before": ahead},
                 )
             ]
@@ -97,32 +129,31 @@ def _blocked(table: Table, task: Task, extras: Extras) -> list[Reason]:
             return [_limit(table, extras.options.limit_key or "")]
 
 
-def _parents(table: Table, extras: Extras) -> Reason:
+def _parents(table: Table, extras: TaskExtras) -> Reason:
     waits_for = sorted(extras.waits_for)
-    names = [_shown(table, each) for each in waits_for[:_SHOWN_MAX]]
+    names = [_task_uuid(table, each) for each in waits_for[:_SHOWN_MAX]]
     more = "" if len(waits_for) == len(names) else f" and {len(waits_for) - len(names)} more"
-    text = f"it waits for {', '.join(names)}{more}"
+    text = f"it is waiting for its parents: {', '.join(names)}{more}"
     return Reason("parents", text, {"parents": names, "waits_for": len(waits_for)})
 
 
-def _shown(table: Table, sequence: int) -> str:
-    """Return the id of a task as people see it everywhere."""
+def _task_uuid(table: Table, sequence: int) -> str:
     return str(UUID(bytes=table.tasks.get(sequence).id))
 
 
 def _limit(table: Table, key: str) -> Reason:
     status = table.limit_keys.status(key)
     limit = status.limit
-    cap = "any number" if limit.concurrency is None else str(limit.concurrency)
-    text = f"limit key {key!r} has no room: {status.leased} of {cap} are leased"
+    cap = "unlimited" if limit.concurrency is None else str(limit.concurrency)
+    text = f"limit key {key!r} is at its limit: {status.leased} of {cap} slots are in use"
     if limit.rate is not None:
-        text += f", at most {limit.rate.count} start in {limit.rate.per_ms} ms"
+        text += f", and at most {limit.rate.count} tasks may start per {limit.rate.per_ms} ms"
     return Reason("limit_key", text, {"key": key, "leased": status.leased})
 
 
-def _ready(table: Table, task: Task) -> list[Reason]:
+def _ready(table: Table, task: TaskRecord) -> list[Reason]:
     queue = table.queues[task.queue]
-    found = _queue_holds(table, queue)
+    found = _queue_reasons(table, queue)
     ahead = 0
     for sequence in queue:
         if sequence == task.sequence or ahead >= _AHEAD_MAX:
@@ -130,37 +161,40 @@ def _ready(table: Table, task: Task) -> list[Reason]:
         ahead += 1
     if ahead:
         least = "at least " if ahead >= _AHEAD_MAX else ""
-        text = f"{least}{ahead} ready tasks of the queue are before it"
+        text = f"{least}{ahead} ready tasks are ahead of it in the queue"
         found.append(Reason("behind", text, {"before": ahead, "priority": task.priority}))
     if found:
         return found
-    text = "it is next: no worker has asked for it yet"
+    text = "it is next, but no worker has requested a task yet"
     if queue.leased:
-        text += f"; {queue.leased} tasks of its queue run, which may fill the workers"
+        text += f"; {queue.leased} tasks of its queue are running, so all workers may be busy"
     return [Reason("nothing", text, {"leased": queue.leased} if queue.leased else {})]
 
 
-def _queue_holds(table: Table, queue: ReadyQueue) -> list[Reason]:
+def _queue_reasons(table: Table, queue: ReadyQueue) -> list[Reason]:
     settings, found = queue.settings, list[Reason]()
     if settings.paused:
         found.append(Reason("paused", f"queue {queue.name} is paused", {"queue": queue.name}))
     if settings.concurrency is not None and queue.leased >= settings.concurrency:
-        text = f"{queue.leased} tasks of the queue are leased; it allows {settings.concurrency}"
+        text = f"the queue has {queue.leased} leases and its concurrency is {settings.concurrency}"
         found.append(Reason("queue_concurrency", text, {"leased": queue.leased}))
     rate, bucket = settings.rate, queue.bucket
     if rate is not None and bucket is not None and not bucket.tokens(rate, table.wall_now_ms):
         at_ms = bucket.next_ms(rate, table.wall_now_ms)
-        text = f"the queue starts at most {rate.count} tasks in {rate.per_ms} ms"
+        text = f"the queue is at its rate limit of {rate.count} tasks per {rate.per_ms} ms"
         found.append(Reason("queue_rate", text, {"next_at_ms": at_ms}))
     return found
 
 
-def cause_of(table: Table, task: Task) -> Cause | None:
-    """Return the end that began the end of a cancelled task; None if it was cancelled itself.
+def cause_of(
+    table: Table, task: TaskRecord, known: dict[int, TaskRecord] | None = None
+) -> Cause | None:
+    """Return the ancestor whose failure cancelled a task, or None if it was cancelled directly.
 
-    Of parents that are forgotten nothing is known. After a bounded number of tasks, the oldest end
-    that was found is returned.
+    Evicted parents are ignored. The search is bounded, and returns the earliest failure that it
+    found. `known` collects the answers by sequence number, so that a long chain is walked once.
     """
+    known = {} if known is None else known
     first, left = task, limits.TASKS_LOOKED_AT_MAX
     while first.state is CANCELLED and first.extras is not None and left > 0:
         parents = first.extras.options.depends_on[:left]
@@ -168,7 +202,8 @@ def cause_of(table: Table, task: Task) -> Cause | None:
         before = _first_to_fail(table, first, parents)
         if before is None:
             break
-        first = before
+        first = known.get(before.sequence, before)
+    known[task.sequence] = first
     if first is task:
         return None
     assert first.state is not None
@@ -176,15 +211,15 @@ def cause_of(table: Table, task: Task) -> Cause | None:
     return Cause(first.id, first.queue, first.state, error)
 
 
-def _first_to_fail(table: Table, child: Task, parents: list[bytes]) -> Task | None:
-    found: Task | None = None
+def _first_to_fail(table: Table, child: TaskRecord, parents: list[bytes]) -> TaskRecord | None:
+    found: TaskRecord | None = None
     for task_id in parents:
         sequence = table.tasks.find(task_id)
         parent = table.tasks.get(sequence) if sequence else None
-        if parent is None or parent.state not in OVER or parent.state is DONE:
+        if parent is None or parent.state not in FINISHED_STATES or parent.state is DONE:
             continue
         if parent.finished_at_ms > child.finished_at_ms:
-            continue  # It ended later, and cannot be why.
+            continue  # It finished later, so it cannot be the cause.
         if found is None or parent.finished_at_ms < found.finished_at_ms:
             found = parent
     return found

@@ -1,1 +1,1 @@
-"""Which task of a queue is next, and when something falls due."""
+"""The order in which ready tasks are leased, and the timers and rate limits that affect it."""

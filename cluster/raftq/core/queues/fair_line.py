@@ -1,62 +1,63 @@
-"""A line shared fairly by the tasks' fair keys: stride scheduling.
+"""A line that is shared between fair keys by stride scheduling.
 
-Each key has a virtual time. The task that is given out is of the key whose virtual time is least
-(the first by its text, if several are equal), and moves that time on by a step that is smaller the
-greater the weight of the key. So each key that has tasks in line gets its share of what is given
-out, however many tasks it has.
+Each key has its own FIFO line and a virtual time. The next task comes from the key with the lowest
+virtual time, with ties broken alphabetically. Taking a task advances that key's virtual time by a
+step that is inversely proportional to its weight. Every key with ready tasks therefore gets its
+share of the leases, regardless of the size of its backlog.
 
-The *present* of a line is the virtual time at which a task was taken last. A key joins there, so
-that it neither makes up for the time in which it had no tasks nor waits for others to catch up; but
-if its own virtual time is ahead of the present, that counts: leaving for a moment pays nothing. It
-is remembered until the present has caught up with it, or the line is empty (then nobody is there to
-be treated unfairly, and all begin anew).
+The *present* is the virtual time at which the last task was taken. A key joins at the present, so
+it neither gains credit for idle time nor waits for others to catch up. If its own virtual time is
+ahead of the present, it keeps that time, so that leaving briefly gains nothing. The time of an
+absent key is remembered until the present reaches it or the line becomes empty, which resets all
+times.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final
 
-from raftq.core.queues.line import Line
-from raftq.core.queues.number_heap import SPARE_MARKS
+from raftq.core.queues.line import ReadyLine
+from raftq.core.queues.number_heap import OBSOLETE_SLACK
 
 _STEP: Final = 1_000_000
-"""Of a key with the weight 1; a multiple of most weights in use."""
+"""The step of a key with weight 1. It is a multiple of most common weights."""
 
 
 class _Share:
-    """The part of a line that is one key's; never empty."""
+    """One key's tasks and virtual time. A share is never empty."""
 
     __slots__ = ("line", "virtual")
 
-    def __init__(self, virtual: int, line: Line) -> None:
+    def __init__(self, virtual: int, line: ReadyLine) -> None:
         self.virtual = virtual
         self.line = line
 
 
 class FairLine:
-    """The ready tasks of one priority, some of which have fair keys; "" is the key of the others.
+    """The ready tasks of one priority when some have fair keys. The others have the key "".
 
-    Within a key: first those that came back, then the others. A task that comes back is counted
-    again when it is given out again.
+    Within a key, returned tasks come first. A returned task is charged to its key again when it is
+    leased again.
 
     Args:
-        weights: Returns the weight of each key that has one other than 1, as it is now.
-        line: The tasks that are there already, with the key "".
+        weights: Returns the current weights that differ from 1.
+        line: Existing tasks, which get the key "".
     """
 
     __slots__ = ("_absent", "_absent_heap", "_heap", "_shares", "_weights", "present")
 
-    def __init__(self, weights: Callable[[], Mapping[str, int]], line: Line | None = None) -> None:
+    def __init__(
+        self, weights: Callable[[], Mapping[str, int]], line: ReadyLine | None = None
+    ) -> None:
         self._weights = weights
         self._shares: dict[str, _Share] = {}
         self._heap: list[tuple[int, str]] = []
-        """Has (virtual time, key) of every share; what matches none is dead, and not in front."""
+        """(virtual time, key) of every share. Obsolete entries are never at the front."""
         self._absent: dict[str, int] = {}
-        """Virtual times of keys that have no tasks and are ahead of the present."""
+        """The virtual times of the keys that have no tasks and are ahead of the present."""
         self._absent_heap: list[tuple[int, str]] = []
-        """The same, earliest first; may hold dead entries."""
+        """`_absent` as a heap, which may hold obsolete entries."""
         self.present = 0
-        """The virtual time at which a task was taken last."""
         if line is not None and len(line):
             self._join("", line)
 
@@ -64,37 +65,32 @@ class FairLine:
         return sum(len(share.line) for share in self._shares.values())
 
     def is_blank(self) -> bool:
-        """Tell whether it is like a new one: no tasks, and no virtual times that matter."""
+        """Return whether the line equals a new one, with no tasks and no remembered times."""
         return not self._shares and not self._absent
 
-    def _line(self, key: str) -> Line:
-        """Return the line of a key, to which a task is added."""
+    def _line(self, key: str) -> ReadyLine:
         share = self._shares.get(key)
-        return self._join(key, Line()) if share is None else share.line
+        return self._join(key, ReadyLine()) if share is None else share.line
 
-    def _join(self, key: str, line: Line) -> Line:
+    def _join(self, key: str, line: ReadyLine) -> ReadyLine:
         virtual = max(self.present, self._absent.pop(key, 0))
         self._shares[key] = _Share(virtual, line)
         heappush(self._heap, (virtual, key))
-        if len(self._heap) > 2 * len(self._shares) + SPARE_MARKS:
+        if len(self._heap) > 2 * len(self._shares) + OBSOLETE_SLACK:
             self._heap = [(share.virtual, each) for each, share in self._shares.items()]
             heapify(self._heap)
         return line
 
     def append(self, first: int, count: int, key: str = "") -> None:
-        """Add consecutive sequences at the end of their key's part."""
         self._line(key).append(first, count)
 
     def put_back(self, sequence: int, key: str = "") -> None:
-        """Add a task that came back, before those of its key that did not."""
         self._line(key).put_back(sequence)
 
     def first(self) -> int:
-        """Return the sequence at the front, or 0."""
         return self._shares[self._heap[0][1]].line.first() if self._heap else 0
 
     def pop(self) -> int:
-        """Remove and return the sequence at the front, or 0."""
         if not self._heap:
             return 0
         self.present, key = self._heap[0]
@@ -108,7 +104,7 @@ class FairLine:
         return sequence
 
     def remove(self, sequence: int, key: str = "") -> None:
-        """Take out a task that is in the line, wherever it stands; its key's time stays."""
+        """Remove a task from any position without charging its key."""
         share = self._shares[key]
         share.line.remove(sequence)
         if not share.line.first():
@@ -116,14 +112,13 @@ class FairLine:
             self._clean()
 
     def _leave(self, key: str, share: _Share) -> None:
-        """A key has no tasks any more."""
         del self._shares[key]
         if share.virtual > self.present:
             self._absent[key] = share.virtual
             heappush(self._absent_heap, (share.virtual, key))
 
     def _clean(self) -> None:
-        """Restore what holds of the heaps, and forget the absent keys that do not matter."""
+        """Drop obsolete heap entries and the absent keys that no longer matter."""
         heap, shares = self._heap, self._shares
         if not shares:
             self._heap, self._absent, self._absent_heap, self.present = [], {}, [], 0
@@ -131,31 +126,28 @@ class FairLine:
         while (share := shares.get(heap[0][1])) is None or share.virtual != heap[0][0]:
             heappop(heap)
         absent, times = self._absent, self._absent_heap
-        # Those who are ahead the least are forgotten first, if there are too many.
-        while times and (times[0][0] <= self.present or len(absent) > len(shares) + SPARE_MARKS):
+        # If there are too many absent keys, drop those that are least ahead.
+        while times and (times[0][0] <= self.present or len(absent) > len(shares) + OBSOLETE_SLACK):
             virtual, key = heappop(times)
             if absent.get(key) == virtual:
                 del absent[key]
-        if len(times) > 2 * len(absent) + SPARE_MARKS:
+        if len(times) > 2 * len(absent) + OBSOLETE_SLACK:
             self._absent_heap = sorted((virtual, key) for key, virtual in absent.items())
 
     def returned(self) -> Iterator[int]:
-        """Yield the tasks that came back, key by key."""
         for key in sorted(self._shares):
             yield from self._shares[key].line.returned()
 
     def waiting(self) -> Iterator[int]:
-        """Yield the others, key by key."""
         for key in sorted(self._shares):
             yield from self._shares[key].line.waiting()
 
-    def part(self, key: str) -> Line | None:
-        """Return a key's part of the line, if it has tasks."""
+    def part(self, key: str) -> ReadyLine | None:
         share = self._shares.get(key)
         return None if share is None else share.line
 
     def __iter__(self) -> Iterator[int]:
-        """Yield all in the order in which they would be given out."""
+        """Yield all tasks in the order in which they would be leased."""
         weights = self._weights()
         heap = sorted((share.virtual, key) for key, share in self._shares.items())
         parts = {key: iter(share.line) for key, share in self._shares.items()}
@@ -168,13 +160,12 @@ class FairLine:
                 heappop(heap)
 
     def virtual_times(self) -> list[tuple[str, int]]:
-        """Return the virtual time of every key that counts, by the keys' texts."""
         times = [(key, share.virtual) for key, share in self._shares.items()]
         times += self._absent.items()
         return sorted(times)
 
     def restore_time(self, present: int, key: str, virtual: int) -> None:
-        """Enter the present of the line and the virtual time of a key, before its tasks."""
+        """Restore the present and one key's virtual time. Call this before restoring its tasks."""
         self.present = present
         if key not in self._shares:
             self._absent[key] = virtual

@@ -1,15 +1,15 @@
-"""The ready tasks of one queue, by sequence, in the order in which they are given out.
+"""The ready tasks of one queue, in the order in which they are leased.
 
-Each priority (0 before 9) has a line. The next task is the front of the line of least rank, where
-the rank of a line is the instant at which its front became ready, plus `ageing_ms` for each step of
-priority; the lower priority number, if ranks are equal. So of two fronts of priorities p < q that
-of p goes first unless it became ready more than (q - p) * ageing_ms after the other. With an
-`ageing_ms` of 0 only the priority counts.
+Each priority has a line, and 0 is the most urgent. The next task is the front of the line with the
+lowest rank. A line's rank is the time at which its front became ready, plus `ageing_ms` times its
+priority; ties go to the lower priority number. So for priorities p < q, the front of p goes first
+unless it became ready more than (q - p) * ageing_ms after the front of q. If `ageing_ms` is 0, only
+the priority counts.
 
-Within a line, the tasks that came back (given back, or their worker died) in the order in which
-they were enqueued, then all others in the order in which they became ready. Coming back one by one,
-or many in any order, therefore changes no order. If tasks of a line have fair keys, this holds
-within each key; see `raftq.core.queues.fair_line`.
+Within a line, returned tasks (requeued, or their worker died) come first, in enqueue order. The
+others follow in the order in which they became ready. The order in which tasks are returned
+therefore has no effect. With fair keys, this applies within each key; see
+`raftq.core.queues.fair_line`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -20,7 +20,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from raftq.core.queues.fair_line import FairLine
-from raftq.core.queues.line import Line
+from raftq.core.queues.line import ReadyLine
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.tasks.id_table import SEQUENCE_MAX
 from raftq.protocol import limits
@@ -32,25 +32,22 @@ _NUMBERS_PER_PART: Final = 20_000
 
 
 class LinePart(Struct, array_like=True, frozen=True):
-    """Some ready tasks of one line and fair key, for a dump."""
+    """Some ready tasks of one line and fair key, as stored in a dump."""
 
     priority: Priority
-    came_back: bool
+    is_returned: bool
     sequences: list[Annotated[int, Meta(ge=1, le=SEQUENCE_MAX)]]
-    """In order; none if only the key's virtual time counts."""
+    """In lease order. Empty if the part only records the key's virtual time."""
     fair_key: str = ""
     times: tuple[int, int] | None = None
     """The present of the line and the key's virtual time; None if the line has no fair keys."""
 
 
 class ReadyQueue:
-    """Ready tasks, counts and settings of one queue.
+    """The ready tasks, counts and settings of one queue.
 
-    Args:
-        name: Of the queue.
-        number: By which rows and tombstones name it.
-        ready_at_ms: Tells when a ready task became ready, in wall time; asked only if tasks of
-            several priorities are ready.
+    Packed rows and tombstones refer to it by `number`. `ready_at_ms` returns the wall time at which
+    a task became ready, and is called only when tasks of several priorities are ready.
     """
 
     __slots__ = (
@@ -76,53 +73,48 @@ class ReadyQueue:
         self.name = name
         self.number = number
         self.is_deleted = False
-        """Then no list shows it. It keeps its number, by which finished tasks know it."""
+        """A deleted queue is not listed, but keeps its number while finished tasks refer to it."""
         self.enqueued = 0
         self.ready = 0
         self.counts: dict[TaskState, int] = dict.fromkeys(TaskState, 0)
         self.leased = 0
-        """Leases that have not ended, those of cancelled tasks included; kept by the owner."""
+        """The number of active leases, including those of cancelled tasks. Commands update it."""
         self.payload_bytes = 0
-        """Of its tasks that are not over; kept by the owner."""
+        """The payload size of its unfinished and dead tasks. Commands update it."""
         self.bucket: Bucket | None = None
-        """Of `settings.rate`."""
         self.enqueue_bucket: Bucket | None = None
-        """Of `settings.enqueue_rate`."""
         self.settings = DEFAULT_SETTINGS
-        """How it is run; see `set`."""
+        """Change this only through `set`."""
         self._ready_at_ms = ready_at_ms
-        self._lines: list[Line | FairLine | None] = [None] * (limits.PRIORITY_MAX + 1)
-        self._front: Line | FairLine | None = None
-        """The line of the task that is given out next, if that is known."""
+        self._lines: list[ReadyLine | FairLine | None] = [None] * (limits.PRIORITY_MAX + 1)
+        self._front: ReadyLine | FairLine | None = None
+        """The cached line of the next task to lease, or None."""
         self._front_priority = 0
-        """Its priority, if there is a rival."""
         self._rival: tuple[int, int] | None = None
-        """Rank and priority of the line that comes next to the front one; None if that does not
-        matter until the front line is used up."""
-
-    # ------------------------------------------------------------ settings
+        """The rank and priority of the second-best line, or None if no line can overtake the front
+        line before it is empty."""
 
     def set(self, settings: QueueSettings) -> None:
-        """Run the queue in another way."""
         self.settings = settings
-        self._front = None  # The ageing may be another.
+        self.invalidate_front()
+
+    def invalidate_front(self) -> None:
+        """Drop the cached front, because the ageing or the timestamps of ready tasks changed."""
+        self._front = None
 
     def _weights(self) -> Mapping[str, int]:
         return self.settings.fair_weights
 
-    # ------------------------------------------------------------ changes
-
-    def _line(self, priority: int) -> Line | FairLine:
-        """Return the line of a priority, which is to be changed."""
+    def _line(self, priority: int) -> ReadyLine | FairLine:
+        """Return the line of a priority for modification, which invalidates the cached front."""
         self._front = None
         line = self._lines[priority]
-        # A line whose fair keys have all gone is like a new one, also after a dump.
+        # An empty fair line is replaced with a plain one, as a dump and load would do.
         if line is None or (isinstance(line, FairLine) and line.is_blank()):
-            line = self._lines[priority] = Line()
+            line = self._lines[priority] = ReadyLine()
         return line
 
     def _fair_line(self, priority: int) -> FairLine:
-        """Return the same, with fair keys from now on."""
         line = self._line(priority)
         if isinstance(line, FairLine):
             return line
@@ -132,7 +124,6 @@ class ReadyQueue:
     def push_back(
         self, first_sequence: int, priority: int, count: int = 1, fair_key: str = ""
     ) -> None:
-        """Put tasks of consecutive sequences behind all others of their priority and key."""
         if fair_key:
             self._fair_line(priority).append(first_sequence, count, fair_key)
         else:
@@ -140,8 +131,7 @@ class ReadyQueue:
         self.ready += count
 
     def push_front(self, sequence: int, priority: int, fair_key: str = "") -> None:
-        """Put a task that came back before all of its priority and key that did not, and before
-        those that were enqueued after it."""
+        """Add a returned task, which goes before the tasks that were not returned."""
         if fair_key:
             self._fair_line(priority).put_back(sequence, fair_key)
         else:
@@ -149,7 +139,7 @@ class ReadyQueue:
         self.ready += 1
 
     def remove(self, sequence: int, priority: int, fair_key: str = "") -> None:
-        """Take out a task that is in line, wherever it stands; its fair key is not charged."""
+        """Remove a task from any position without charging its fair key."""
         line = self._line(priority)
         if isinstance(line, FairLine):
             line.remove(sequence, fair_key)
@@ -158,14 +148,13 @@ class ReadyQueue:
         self.ready -= 1
 
     def first(self) -> int:
-        """Return the task that is to be given out next, without removing it, or 0."""
+        """Return the next task to lease, or 0, and cache its line. Queries must use `peek`."""
         if self._front is not None and (sequence := self._front.first()):
             return sequence
         front = self._front = self._find_front()
         return 0 if front is None else front.first()
 
     def pop(self) -> int:
-        """Remove and return the task that is to be given out next."""
         self.ready -= 1
         if self._front is None or not (sequence := self._front.pop()):
             front = self._front = self._find_front()
@@ -176,72 +165,77 @@ class ReadyQueue:
         return sequence
 
     def run(self) -> tuple[int, int]:
-        """Return the task that is to be given out next, and how many from it on, of consecutive
-        sequences, are sure to be given out one after the other; 0 if that is not simple."""
+        """Return the next task to lease, and how many consecutive tasks can be leased from it on.
+
+        The count is 0 if fair keys, ageing, or returned or removed tasks may affect the order.
+        """
         first, front = self.first(), self._front
-        if not isinstance(front, Line) or self._rival is not None:
+        if not isinstance(front, ReadyLine) or self._rival is not None:
             return first, 0
         return first, front.run()
 
     def pop_run(self, count: int) -> None:
-        """Remove the first tasks of the run."""
-        assert isinstance(self._front, Line)
+        assert isinstance(self._front, ReadyLine)
         self._front.pop_run(count)
         self.ready -= count
 
-    # ------------------------------------------------------------ order
+    def _find_front(self) -> ReadyLine | FairLine | None:
+        front, self._front_priority, self._rival = self._rank_lines()
+        return front
 
-    def _find_front(self) -> Line | FairLine | None:
-        """Return the line that comes first, and note the one that comes next to it."""
-        self._rival = None
+    def _rank_lines(self) -> tuple[ReadyLine | FairLine | None, int, tuple[int, int] | None]:
+        """Return the first line, its priority, and the rank of its rival; change nothing."""
         is_strict = not self.settings.ageing_ms
-        fronts: list[tuple[int, Line | FairLine]] = []
+        fronts: list[tuple[ReadyLine | FairLine, int]] = []
         for priority, line in enumerate(self._lines):
             if line is not None and line.first():
                 if is_strict:
-                    return line
-                fronts.append((priority, line))
+                    return line, priority, None
+                fronts.append((line, priority))
         if len(fronts) <= 1:
-            return fronts[0][1] if fronts else None
-        ranks = sorted(self._rank(line.first(), priority) for priority, line in fronts)
-        self._rival = ranks[1]
-        self._front_priority = ranks[0][1]
-        return self._lines[self._front_priority]
+            return (*fronts[0], None) if fronts else (None, 0, None)
+        ranks = sorted(self._rank(line.first(), priority) for line, priority in fronts)
+        priority = ranks[0][1]
+        return self._lines[priority], priority, ranks[1]
 
     def _rank(self, first: int, priority: int) -> tuple[int, int]:
-        """Return the rank of a line, and its priority, by which lines of equal rank are ordered."""
         return self._ready_at_ms(first) + priority * self.settings.ageing_ms, priority
 
     def _compare_with_rival(self, rival: tuple[int, int]) -> None:
-        """Find out whether the front line, which has another front now, is still the first."""
+        """Invalidate the cached front if its line is no longer the best after a pop."""
         assert self._front is not None
         first = self._front.first()
         if not first or self._rank(first, self._front_priority) > rival:
             self._front = None
 
-    # ------------------------------------------------------------ readers
+    def peek(self) -> int:
+        """Return the next task to lease, or 0, without touching the cache."""
+        front, _, _ = self._rank_lines()
+        return 0 if front is None else front.first()
+
+    def fronts(self) -> list[int]:
+        """Return the next task of each priority that has a ready task."""
+        return [first for line in self._lines if line is not None and (first := line.first())]
 
     def returned(self) -> Iterator[int]:
-        """Yield the ready tasks that came back, line by line."""
         for line in self._lines:
             if line is not None:
                 yield from line.returned()
 
     def waiting(self) -> Iterator[int]:
-        """Yield the ready tasks that did not come back, line by line."""
         for line in self._lines:
             if line is not None:
                 yield from line.waiting()
 
     def __iter__(self) -> Iterator[int]:
-        """Yield all ready tasks in the order in which they would be given out."""
+        """Yield all ready tasks in the order in which they would be leased."""
         lines = [(priority, line) for priority, line in enumerate(self._lines) if line is not None]
         if not self.settings.ageing_ms or len(lines) == 1:
             for _, line in lines:
                 yield from line
             return
         ranked = [self._with_ranks(line, priority) for priority, line in lines]
-        for _, sequence in merge(*ranked):  # Always goes on with the least front.
+        for _, sequence in merge(*ranked):  # Always continues with the lowest-ranked front.
             yield sequence
 
     def _with_ranks(
@@ -249,10 +243,8 @@ class ReadyQueue:
     ) -> Iterator[tuple[tuple[int, int], int]]:
         return ((self._rank(sequence, priority), sequence) for sequence in line)
 
-    # ------------------------------------------------------------ dumps
-
     def parts(self) -> Iterator[LinePart]:
-        """Yield all that decides the order; equal queues give equal parts."""
+        """Yield everything that determines the order. Equal queues yield equal parts."""
         for priority, line in enumerate(self._lines):
             if isinstance(line, FairLine):
                 for key, virtual in line.virtual_times():
@@ -265,21 +257,20 @@ class ReadyQueue:
                 yield from _parts(priority, line)
 
     def restore_part(self, part: LinePart) -> None:
-        """Enter a part, in the order of the dump."""
+        """Restore a part. Parts must arrive in the order of the dump."""
         if part.times is not None:
             present, virtual = part.times
             self._fair_line(part.priority).restore_time(present, part.fair_key, virtual)
         for sequence in part.sequences:
-            if part.came_back:
+            if part.is_returned:
                 self.push_front(sequence, part.priority, part.fair_key)
             else:
                 self.push_back(sequence, part.priority, 1, part.fair_key)
 
 
 def _parts(
-    priority: int, line: Line, fair_key: str = "", times: tuple[int, int] | None = None
+    priority: int, line: ReadyLine, fair_key: str = "", times: tuple[int, int] | None = None
 ) -> Iterator[LinePart]:
-    """Cut a line into parts."""
-    for came_back, sequences in ((True, iter(line.returned())), (False, line.waiting())):
+    for is_returned, sequences in ((True, iter(line.returned())), (False, line.waiting())):
         while chunk := list(islice(sequences, _NUMBERS_PER_PART)):
-            yield LinePart(priority, came_back, chunk, fair_key, times)
+            yield LinePart(priority, is_returned, chunk, fair_key, times)

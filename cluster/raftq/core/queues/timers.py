@@ -1,71 +1,83 @@
-"""When something falls due: leases, the starts of delayed tasks, ends of waits, tokens of rates.
+"""Timers for lease deadlines, start times, expiries, confirmations and rate limits.
 
-All are heaps from which nothing is removed in the middle: what does not count any more is dropped
-when it comes to the front, or when there is too much of it.
+All timers are heaps with lazy deletion. Cancelling or moving a timer leaves its old entry in the
+heap, where it is recognized as obsolete because it no longer matches the current state. Obsolete
+entries are dropped when they reach the front, or by a rebuild when there are too many. Only a log
+entry drops anything: `next_ms` and `due` are queries, which skip obsolete entries and leave the
+heap unchanged.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import Final, Generic, TypeVar
+from itertools import takewhile
+from typing import Generic, TypeVar
 
-from raftq.core.queues.number_heap import NumberHeap
+from raftq.core.queues.heaps import in_order
+from raftq.core.queues.number_heap import OBSOLETE_SLACK, NumberHeap
 from raftq.core.tasks.id_table import SEQUENCE_BITS, SEQUENCE_MAX
-from raftq.core.tasks.task import Task
+from raftq.core.tasks.task import TaskRecord
 
 Item = TypeVar("Item")
 
-_GARBAGE_MAX: Final = 1_000
-"""So many obsolete entries are never worth a clean-up."""
-
 
 class Timers(Generic[Item]):
-    """Items by instant and number; an item whose instant changed leaves its old entry behind.
+    """Items ordered by due time, then by a number that identifies the item.
 
     Args:
-        due_of: Returns (instant in ms, number) of an item as it is now, or None if nothing of it
-            falls due any more. The number is the item's own. Entries that differ are skipped.
+        due_of: Returns the current (due time in ms, number) of an item, or None if it has no timer.
+            Entries that differ from this are obsolete.
     """
 
     def __init__(self, due_of: Callable[[Item], tuple[int, int] | None]) -> None:
         self._due_of = due_of
         self._heap: list[tuple[int, int, int, Item]] = []
-        self._entries = 0  # Numbers equal entries, so that items are never compared.
+        self._entries = 0  # A tie-breaker, so that items are never compared.
         self.live = 0
-        """How many items have a valid entry; kept by the owner through `add` and `forget`."""
+        """The number of items with a valid entry, which `add` and `note_cancelled` maintain."""
 
     def add(self, at_ms: int, number: int, item: Item) -> None:
-        """Enter an item that had no entry, with what `due_of` returns of it."""
+        """Add an item that has no timer. The arguments must match what `due_of` returns."""
         self.live += 1
         self.move(at_ms, number, item)
 
     def move(self, at_ms: int, number: int, item: Item) -> None:
-        """Enter the new instant of an item; its old entry becomes obsolete."""
+        """Set a new due time for an item, which makes its old entry obsolete."""
         self._entries += 1
         heappush(self._heap, (at_ms, number, self._entries, item))
-        if len(self._heap) > 2 * self.live + _GARBAGE_MAX:
+        if len(self._heap) > 2 * self.live + OBSOLETE_SLACK:
             self._rebuild()
 
     def _rebuild(self) -> None:
-        """Keep one entry of each item: one that was moved away and back has several."""
+        """Keep one valid entry per item. An item that was moved away and back has several."""
         valid = {entry[:2]: entry for entry in self._heap if self._is_valid(entry)}
         self._heap = list(valid.values())
         heapify(self._heap)
 
-    def forget(self) -> None:
-        """Count one item less: nothing of it falls due any more."""
+    def note_cancelled(self) -> None:
         self.live -= 1
 
     def next_ms(self) -> int | None:
-        """Return the earliest instant at which something falls due."""
+        if not self._heap:
+            return None
+        return next((entry[0] for entry in in_order(self._heap) if self._is_valid(entry)), None)
+
+    def due(self, now_ms: int) -> Iterator[Item]:
+        """Yield each item that is due by `now_ms` once, earliest first."""
+        previous = None
+        for entry in takewhile(lambda entry: entry[0] <= now_ms, in_order(self._heap)):
+            if entry[:2] != previous and self._is_valid(entry):
+                previous = entry[:2]
+                yield entry[3]
+
+    def discard_obsolete(self) -> None:
+        """Drop the obsolete entries at the front, so that queries need not skip them."""
         heap = self._heap
         while heap and not self._is_valid(heap[0]):
             heappop(heap)
-        return heap[0][0] if heap else None
 
     def pop_due(self, now_ms: int) -> Item | None:
-        """Remove and return the earliest item due by `now_ms`, or None."""
-        next_ms = self.next_ms()
-        if next_ms is None or next_ms > now_ms:
+        self.discard_obsolete()
+        if not self._heap or self._heap[0][0] > now_ms:
             return None
         self.live -= 1
         return heappop(self._heap)[3]
@@ -75,120 +87,136 @@ class Timers(Generic[Item]):
 
 
 class QueueTimers:
-    """Queues that must be looked at again at an instant, because their rate has a token by then.
-
-    At most one instant for each name; the earliest counts.
-    """
+    """The times at which rate-limited queues get their next token; at most one for each queue."""
 
     def __init__(self) -> None:
         self.heap: list[tuple[int, str]] = []
+        """May hold obsolete entries, but never at the front."""
         self._at_ms: dict[str, int] = {}
 
     def arm(self, name: str, at_ms: int) -> None:
-        """Wake a name at an instant, if it is not woken before."""
+        """Set the timer of a queue, unless it already has an earlier one."""
         known = self._at_ms.get(name)
         if known is None or at_ms < known:
             self._at_ms[name] = at_ms
             heappush(self.heap, (at_ms, name))
 
+    def disarm(self, name: str) -> None:
+        self._at_ms.pop(name, None)
+        if len(self.heap) > 2 * len(self._at_ms):  # Most entries are obsolete.
+            self.heap = sorted((at_ms, each) for each, at_ms in self._at_ms.items())
+        self._drop_obsolete_front()
+
     def next_ms(self) -> int | None:
-        """Return the earliest instant."""
-        while self.heap and self._at_ms.get(self.heap[0][1]) != self.heap[0][0]:
-            heappop(self.heap)
         return self.heap[0][0] if self.heap else None
 
     def pop_due(self, now_ms: int) -> str | None:
-        """Remove and return a name whose instant has come, or None."""
         at_ms = self.next_ms()
         if at_ms is None or at_ms > now_ms:
             return None
         _, name = heappop(self.heap)
         del self._at_ms[name]
+        self._drop_obsolete_front()
         return name
 
+    def _drop_obsolete_front(self) -> None:
+        while self.heap and self._at_ms.get(self.heap[0][1]) != self.heap[0][0]:
+            heappop(self.heap)
+
     def rows(self) -> list[tuple[str, int]]:
-        """Return (name, instant), by name."""
         return sorted(self._at_ms.items())
 
 
 class LeaseTimers:
-    """Leases by deadline and token.
+    """Leases ordered by deadline, then by fencing token.
 
     Tasks that are leased together have consecutive tokens and one deadline, so the heap holds runs
-    of tokens and no single ones. To enter and drop 100 leases takes 9 µs; with an entry for each it
-    took 75.
+    of tokens. Adding and dropping 100 leases takes 9 µs, against 75 µs with one entry per lease.
 
     Args:
-        by_token: The task of each token whose lease may count; kept by the owner.
+        by_token: The task of each token that may have an active lease. The caller updates it.
     """
 
-    def __init__(self, by_token: Mapping[int, Task]) -> None:
+    def __init__(self, by_token: Mapping[int, TaskRecord]) -> None:
         self._by_token = by_token
         self._heap: list[list[int]] = []
-        """[deadline, first token, the token behind the last]: a heap."""
+        """A heap of [deadline, first token, last token + 1]."""
         self._newest: list[int] = [0, 0, 0]
-        """The run that was entered last."""
         self.live = 0
-        """How many leases there are; kept by the owner through `add` and `forget`."""
 
     def add(self, deadline_ms: int, first_token: int, count: int = 1) -> None:
-        """Enter leases of consecutive tokens and one deadline."""
         self.live += count
         self.move(deadline_ms, first_token, count)
 
     def move(self, deadline_ms: int, first_token: int, count: int = 1) -> None:
-        """Enter the new deadline of leases that are here."""
         newest = self._newest
         if newest[0] == deadline_ms and newest[2] == first_token:
             newest[2] += count
             return
         self._newest = run = [deadline_ms, first_token, first_token + count]
         heappush(self._heap, run)
-        if len(self._heap) > 3 * self.live + _GARBAGE_MAX:
+        if len(self._heap) > 3 * self.live + OBSOLETE_SLACK:
             self._rebuild()
 
-    def forget(self, count: int = 1) -> None:
-        """Count leases less: they have ended."""
+    def note_cancelled(self, count: int = 1) -> None:
+        """Record that leases ended before their deadline."""
         self.live -= count
 
     def next_ms(self) -> int | None:
-        """Return the earliest deadline."""
+        heap = self._heap
+        if not heap:
+            return None
+        if self._first_valid_token(heap[0]):
+            return heap[0][0]
+        return next((run[0] for run in in_order(heap) if self._first_valid_token(run)), None)
+
+    def discard_obsolete(self) -> None:
         heap = self._heap
         while heap:
             run = heap[0]
             first = run[1]
-            if self._trim(run):
-                if run[1] != first:
-                    heapreplace(heap, run)  # Another run of its deadline may come first now.
-                    continue
-                return run[0]
-            heappop(heap)
-        return None
+            if not self._trim(run):
+                heappop(heap)
+            elif run[1] == first:
+                return
+            else:
+                heapreplace(heap, run)  # Another run with this deadline may now be first.
 
-    def pop_due(self, now_ms: int) -> Task | None:
-        """Return the task whose lease ran out first, by `now_ms`, or None; its lease must end."""
-        next_ms = self.next_ms()
-        if next_ms is None or next_ms > now_ms:
+    def pop_due(self, now_ms: int) -> TaskRecord | None:
+        """Return the task with the earliest expired lease, or None. The caller must end it."""
+        heap = self._heap
+        if not heap or heap[0][0] > now_ms:
+            return None
+        self.discard_obsolete()
+        if not heap or heap[0][0] > now_ms:
             return None
         self.live -= 1
-        return self._by_token[self._heap[0][1]]
+        return self._by_token[heap[0][1]]
 
-    def _trim(self, run: list[int]) -> bool:
-        """Drop the tokens at the front of a run that do not count; tell whether one is left."""
+    def _first_valid_token(self, run: list[int]) -> int:
+        """Return the first token of a run whose lease still has the run's deadline, or 0."""
         by_token = self._by_token
         deadline_ms, token, end = run
         while token < end:
             task = by_token.get(token)
             if task is not None and (lease := task.lease) and lease.deadline_ms == deadline_ms:
-                run[1] = token
-                return True
+                return token
             token += 1
-        run[1] = run[2] = 0  # No token continues a run that is used up.
+        return 0
+
+    def _trim(self, run: list[int]) -> bool:
+        """Drop the obsolete tokens at the start of a run, and return whether any token is left."""
+        if token := self._first_valid_token(run):
+            run[1] = token
+            return True
+        run[1] = run[2] = 0  # Prevents `move` from extending the exhausted run.
         return False
 
     def _rebuild(self) -> None:
-        """Drop what does not count; of runs that begin alike, as leases leave that were moved away
-        and back, keep the longest."""
+        """Drop obsolete runs, and keep the longest of any runs with the same deadline and start.
+
+        Such duplicates result from moving a deadline away and back.
+        """
         runs = sorted([run for run in self._heap if self._trim(run)])
         self._heap = list({(run[0], run[1]): run for run in runs}.values())
         heapify(self._heap)
@@ -196,8 +224,6 @@ class LeaseTimers:
 
 
 class StartTimers:
-    """The sequences of scheduled tasks, by the instant at which they become ready."""
-
     __slots__ = ("_heap",)
 
     def __init__(self) -> None:
@@ -207,25 +233,20 @@ class StartTimers:
         return len(self._heap)
 
     def add(self, at_ms: int, sequence: int) -> None:
-        """Enter a task that is not there with this instant."""
         self._heap.push(at_ms << SEQUENCE_BITS | sequence)
 
     def remove(self, at_ms: int, sequence: int) -> None:
-        """Take out a task that is there with this instant."""
         self._heap.remove(at_ms << SEQUENCE_BITS | sequence)
 
     def next_ms(self) -> int | None:
-        """Return the earliest instant."""
         first = self._heap.first()
         return first >> SEQUENCE_BITS if first else None
 
     def pop_due(self, now_ms: int) -> int:
-        """Remove and return the first task of the earliest instant if that has come, or 0."""
         first = self._heap.first()
         if not first or first >> SEQUENCE_BITS > now_ms:
             return 0
         return self._heap.pop() & SEQUENCE_MAX
 
     def __iter__(self) -> Iterator[int]:
-        """Yield all sequences, in no order."""
         return (entry & SEQUENCE_MAX for entry in self._heap)

@@ -1,24 +1,24 @@
-"""A token bucket in whole numbers: it is exact, however often and however finely time passes.
+"""A token bucket in integer arithmetic, which is exact however often it is updated.
 
-The level is counted in parts of a token, `per_ms` parts each: `count` parts come in a millisecond.
-So no division ever rounds anything away.
+The level is measured in units of 1/`per_ms` of a token, and `count` units are added every
+millisecond, so refilling needs no division and loses nothing to rounding.
 """
 
 from raftq.protocol.options import Rate
 
 
 class Bucket:
-    """How much of a rate may be used now.
+    """The tokens of a rate that are currently available.
 
-    A bucket holds `burst` tokens, and what comes in less than a millisecond: else a token that is
-    taken at the first whole millisecond after it came would cost the part that came since, and the
-    rate would not be reached. So in any T milliseconds at most `burst + count * T / per_ms` single
-    tokens (rounded down) can be taken. Taking many at once may leave a debt, which is paid before
-    there is a token again.
+    The capacity is `burst` tokens plus just under one millisecond of refill. Without that margin, a
+    token taken at the next whole millisecond would lose the fraction that accrued since it became
+    available, and the rate would not be reached. In any T milliseconds, at most `burst + count * T
+    / per_ms` single tokens (rounded down) can be taken. Taking many at once may leave a debt, which
+    is repaid before the next token is available.
 
     Args:
-        level: In parts of a token; below 0 a debt.
-        at_ms: When it was that much. Time goes back only with `set_back`.
+        level: The level in fractions of a token. A negative level is a debt.
+        at_ms: The time of that level. Only `set_back` decreases it.
     """
 
     __slots__ = ("at_ms", "level")
@@ -29,7 +29,6 @@ class Bucket:
 
     @classmethod
     def full(cls, rate: Rate, now_ms: int) -> "Bucket":
-        """Return a bucket that nothing was taken from."""
         return cls(rate.burst * rate.per_ms, now_ms)
 
     def _level_at(self, rate: Rate, now_ms: int) -> int:
@@ -37,35 +36,34 @@ class Bucket:
         return min(level, _capacity(rate))
 
     def tokens(self, rate: Rate, now_ms: int) -> int:
-        """Return how many tokens are there."""
         return max(0, self._level_at(rate, now_ms) // rate.per_ms)
 
     def admits(self, rate: Rate, now_ms: int, n: int = 1) -> bool:
-        """Tell whether n tokens may be taken at once: they are there, or the bucket is full.
+        """Return whether n tokens may be taken at once: they are available, or the bucket is full.
 
-        Otherwise more than `burst` could never be had at once, a large enqueue for example.
+        Without the second case, a request for more than `burst`, such as a large enqueue, could
+        never succeed.
         """
         return self._level_at(rate, now_ms) >= min(n, rate.burst) * rate.per_ms
 
     def take(self, rate: Rate, now_ms: int, n: int = 1) -> None:
-        """Take n tokens, which the bucket admits."""
         assert self.admits(rate, now_ms, n), "more tokens are taken than there are"
         self.level = self._level_at(rate, now_ms) - n * rate.per_ms
         self.at_ms = max(self.at_ms, now_ms)
 
     def next_ms(self, rate: Rate, now_ms: int, n: int = 1) -> int:
-        """Return the first instant from now on at which n tokens are admitted."""
+        """Return the earliest time, not before `now_ms`, at which n tokens are admitted."""
         missing = min(n, rate.burst) * rate.per_ms - self.level
         return max(now_ms, self.at_ms - (-missing // rate.count))
 
     def set_back(self, by_ms: int) -> None:
-        """Follow wall time back, with what is there."""
+        """Adjust to wall time being set back, keeping the current level."""
         self.at_ms = max(self.at_ms - by_ms, 0)
 
     def change(self, old: Rate, new: Rate, now_ms: int) -> None:
-        """Go over to another rate, with what is there: at most the new burst.
+        """Switch to another rate, keeping the current level up to the new capacity.
 
-        The part of a token that the new rate cannot express is lost, less than one part.
+        The conversion rounds down by less than one unit of the new rate.
         """
         level = self._level_at(old, now_ms) * new.per_ms // old.per_ms
         self.level = min(level, _capacity(new))
@@ -79,14 +77,7 @@ def _capacity(rate: Rate) -> int:
 def bucket_of(
     bucket: Bucket | None, old: Rate | None, new: Rate | None, now_ms: int
 ) -> Bucket | None:
-    """Return the bucket that goes on when a rate is set, changed or removed.
-
-    Args:
-        bucket: That of the old rate.
-        old: None means that there was none.
-        new: None means that there is none from now on.
-        now_ms: Wall time.
-    """
+    """Return the bucket to use after a rate changes from `old` to `new`. None means no rate."""
     if new is None:
         return None
     if bucket is None or old is None:

@@ -1,1 +1,1 @@
-"""The whole state as bytes, and back."""
+"""Serialization of the whole state for snapshots and backups."""

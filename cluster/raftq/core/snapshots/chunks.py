@@ -1,8 +1,8 @@
 """The chunks of a dump.
 
-A chunk is a MessagePack array `[kind, …]`. Kinds are only ever added, and written only if entries
-of the version that brought them were applied: nodes that know no such entries read the others.
-Kind 3 was of dumps before the first release.
+A chunk is a MessagePack array `[kind, …]`. Kinds are only ever added. A kind is written only after
+an entry of the version that introduced it has been applied, so older nodes can read a dump until
+then. Kind 3 was used only before the first release.
 """
 
 from collections.abc import Iterable, Iterator
@@ -13,13 +13,17 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftq.core.queues.ready_queue import LinePart
-from raftq.core.snapshots.task_rows import DumpInstant, TaskRow, TaskSequence
+from raftq.core.snapshots.task_rows import DumpTimestamp, TaskRow, TaskSequence
+from raftq.core.state.groups import Groups
 from raftq.core.state.limit_keys import LimitRow
-from raftq.core.state.remembered_answers import NEVER_MS, AnswerRow
 from raftq.core.state.schedules import ScheduleRow
+from raftq.core.state.stored_responses import NEVER_MS, ResponseRow
+from raftq.core.state.used_keys import UsedKeysRow
 from raftq.core.state.values import KeptValue
+from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.id_table import SEQUENCE_MAX
 from raftq.core.tasks.names import NameCounts
+from raftq.core.tasks.task import Debounce
 from raftq.protocol import limits
 from raftq.protocol.fields import TaskId, TaskState
 from raftq.protocol.options import QueueSettings, Quota
@@ -28,8 +32,6 @@ from raftq.protocol.versions import ENTRY_VERSION
 
 
 class HeadChunk(Struct, array_like=True, frozen=True, tag=0):
-    """The clocks, and what there is once."""
-
     lease_now_ms: int
     wall_now_ms: int
     cluster_id: str | None
@@ -41,7 +43,7 @@ class HeadChunk(Struct, array_like=True, frozen=True, tag=0):
 
 
 class VersionedHeadChunk(HeadChunk, array_like=True, frozen=True, tag=17):
-    """The same since there are formats by the version of entries."""
+    """The head from entry version 3 on, when formats became tied to the entry version."""
 
     entry_version: Annotated[int, Meta(ge=3, le=ENTRY_VERSION)] = ENTRY_VERSION
     answers_lost_until_ms: int = NEVER_MS
@@ -50,7 +52,7 @@ class VersionedHeadChunk(HeadChunk, array_like=True, frozen=True, tag=17):
 
 
 class QueueChunk(Struct, array_like=True, frozen=True, tag=1):
-    """A queue, with its counts since the cluster began."""
+    """A queue, with its counts since the cluster was founded."""
 
     name: str
     enqueued: int
@@ -61,19 +63,19 @@ class QueueChunk(Struct, array_like=True, frozen=True, tag=1):
 
 
 class TasksChunk(Struct, array_like=True, frozen=True, tag=2):
-    """Tasks to which something has happened."""
+    """The tasks that a packed row cannot represent."""
 
     rows: list[TaskRow]
 
 
 class OutcomesChunk(Struct, array_like=True, frozen=True, tag=4):
-    """Tasks whose outcomes are kept for the usual time, oldest first."""
+    """The outcomes with the default retention, oldest first."""
 
     sequences: list[int]
 
 
 class RequestsChunk(Struct, array_like=True, frozen=True, tag=5):
-    """The lease calls of a worker that are known: request id and tokens."""
+    """The recent lease requests of one worker, each with its request id and tokens."""
 
     worker: str
     used_at_ms: int
@@ -81,154 +83,177 @@ class RequestsChunk(Struct, array_like=True, frozen=True, tag=5):
 
 
 class PackedChunk(Struct, array_like=True, frozen=True, tag=7):
-    """Tasks to which nothing has happened: ascending sequences, and a packed row of each."""
+    """Untouched tasks: their ascending sequence numbers and their packed rows."""
 
     sequences: list[TaskSequence]
     rows: bytes
 
 
 class LineChunk(Struct, array_like=True, frozen=True, tag=8):
-    """A part of a queue's ready tasks, in the order in which they go out."""
-
     queue: str
     part: LinePart
 
 
 class TimedOutcomesChunk(Struct, array_like=True, frozen=True, tag=9):
-    """Tasks whose outcomes are kept until an instant."""
+    """The outcomes with a custom TTL, each with its eviction time."""
 
-    rows: list[tuple[DumpInstant, TaskSequence]]
+    rows: list[tuple[DumpTimestamp, TaskSequence]]
 
 
 class OrderKeyChunk(Struct, array_like=True, frozen=True, tag=10):
-    """The line of an order key; the first has it."""
+    """The tasks that are queued for an order key. The first one holds the key."""
 
     key: str
     sequences: list[TaskSequence]
 
 
 class UniqueKeysChunk(Struct, array_like=True, frozen=True, tag=11):
-    """Who has unique keys: key, task, until when, and how the task ended."""
+    """The holders of unique keys: key, sequence number, task id, expiry and final state."""
 
-    rows: list[tuple[str, TaskSequence, TaskId, DumpInstant, TaskState | None]]
+    rows: list[tuple[str, TaskSequence, TaskId, DumpTimestamp, TaskState | None]]
 
 
 class LimitKeysChunk(Struct, array_like=True, frozen=True, tag=12):
-    """The limits of keys, and what is left of their rates."""
-
     rows: list[LimitRow]
 
 
 class SchedulesChunk(Struct, array_like=True, frozen=True, tag=13):
-    """The schedules, and how far they are."""
-
     rows: list[ScheduleRow]
 
 
-class ForgottenChunk(Struct, array_like=True, frozen=True, tag=14):
-    """Which tasks were forgotten lately."""
-
+class EvictedIdsChunk(Struct, array_like=True, frozen=True, tag=14):
     young: list[int]
     old: list[int]
 
 
-class OverChunk(Struct, array_like=True, frozen=True, tag=16):
-    """Tasks that are over, and whose children or parents do not know it yet, in their order."""
+class PendingNotificationsChunk(Struct, array_like=True, frozen=True, tag=16):
+    """The finished tasks whose children or parents have not all been notified, in order."""
 
     sequences: list[TaskSequence]
-    told_until: Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)] = 0
-    """The last child of the first of them that knows."""
+    notified_until: Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)] = 0
+    """The last notified child of the first task."""
 
 
 class DatedOutcomesChunk(Struct, array_like=True, frozen=True, tag=20):
-    """What `OutcomesChunk` has, and since when, in lease time, each is an outcome."""
+    """An `OutcomesChunk` with the lease time at which each retention started."""
 
-    rows: list[tuple[TaskSequence, DumpInstant | None]]
+    rows: list[tuple[TaskSequence, DumpTimestamp | None]]
 
 
 class DatedTimedOutcomesChunk(Struct, array_like=True, frozen=True, tag=21):
-    """What `TimedOutcomesChunk` has, and since when, in lease time, each is an outcome."""
+    """A `TimedOutcomesChunk` with the lease time at which each retention started."""
 
-    rows: list[tuple[DumpInstant, TaskSequence, DumpInstant | None]]
+    rows: list[tuple[DumpTimestamp, TaskSequence, DumpTimestamp | None]]
 
 
 class TombstonesChunk(Struct, array_like=True, frozen=True, tag=22):
-    """What is left of forgotten tasks, oldest first; packed rows."""
+    """Tombstones as packed rows, oldest first."""
 
     rows: bytes
 
 
-class AnswersChunk(Struct, array_like=True, frozen=True, tag=18):
-    """What calls were answered, oldest first."""
+class ResponsesChunk(Struct, array_like=True, frozen=True, tag=18):
+    """The stored responses for retries, oldest first."""
 
-    rows: list[AnswerRow]
+    rows: list[ResponseRow]
 
 
-class WakesChunk(Struct, array_like=True, frozen=True, tag=15):
-    """When queues are looked at again."""
-
-    rows: list[tuple[str, DumpInstant]]
+class QueueTimersChunk(Struct, array_like=True, frozen=True, tag=15):
+    rows: list[tuple[str, DumpTimestamp]]
 
 
 class NamesChunk(Struct, array_like=True, frozen=True, tag=23):
-    """The names of tasks, with their numbers and counts; before all tasks."""
+    """Task names with their numbers and counts. It precedes all tasks."""
 
     rows: list[NameCounts]
 
 
 class LabelledTasksChunk(TasksChunk, array_like=True, frozen=True, tag=24):
-    """What `TasksChunk` has, and the label of each."""
-
     labels: list[tuple[str | None, bool]]
 
 
 class DeletedQueueChunk(QueueChunk, array_like=True, frozen=True, tag=25):
-    """A queue that no list shows."""
+    pass
 
 
 class QueueNumbersChunk(Struct, array_like=True, frozen=True, tag=26):
-    """The queues by their numbers, which are else their places; before all tasks."""
+    """Queue names by number. It precedes all tasks. Without it, queues are numbered in order."""
 
     names: list[str]
     deletions: int
 
 
 class ExpiringQueuesChunk(Struct, array_like=True, frozen=True, tag=27):
-    """Queues that end when they are not used for so many milliseconds."""
-
     rows: list[tuple[str, int]]
 
 
 class BindingsChunk(Struct, array_like=True, frozen=True, tag=28):
-    """Who listens to which topics."""
-
     rows: list[Binding]
 
 
 class ValuesChunk(Struct, array_like=True, frozen=True, tag=29):
-    """Values, in the order in which they go."""
+    """Items of the key-value store, in expiry order."""
 
     rows: list[KeptValue]
 
 
-class PayloadRows(Struct, array_like=True, frozen=True, tag=6):
-    """Payloads, in the order of their tasks; sequences are told by their distances.
+class UsedKeysChunk(Struct, array_like=True, frozen=True, tag=37):
+    """The idempotency keys that callers chose, oldest first."""
 
-    They come last in a dump, so that a snapshot's reader can leave them where they are and find
-    each by the first sequence of its chunk.
+    rows: list[UsedKeysRow]
+
+
+class ExpectedStepChunk(Struct, array_like=True, frozen=True, tag=30):
+    step_ms: int
+
+
+class FixedStartsChunk(Struct, array_like=True, frozen=True, tag=31):
+    rows: list[tuple[int, bytes]]
+
+
+class QueueHistoryChunk(Struct, array_like=True, frozen=True, tag=38):
+    """The queues that have a retention of history of their own."""
+
+    rows: list[tuple[str, int]]
+
+
+class ResultKeysChunk(Struct, array_like=True, frozen=True, tag=39):
+    """The values that may be released to the history, oldest first. It follows the values."""
+
+    first_index: int
+    released_index: int
+    keys: list[str]
+
+
+class DurableChunk(Struct, array_like=True, frozen=True, tag=40):
+    rows: list[tuple[TaskSequence, Durable]]
+
+
+class DebouncedChunk(Struct, array_like=True, frozen=True, tag=41):
+    rows: list[tuple[TaskSequence, Debounce]]
+
+
+class ResumableChunk(Struct, array_like=True, frozen=True, tag=42):
+    sequences: list[TaskSequence]
+
+
+class GroupsChunk(Struct, array_like=True, frozen=True, tag=43):
+    groups: Groups
+
+
+class PayloadRows(Struct, array_like=True, frozen=True, tag=6):
+    """Payloads in sequence order, with delta-encoded sequence numbers.
+
+    They come last in a dump, so that a reader can leave them in the snapshot file and find each one
+    by the first sequence number of its chunk.
     """
 
     distances: list[int]
-    """The first sequence, then how much greater each is than the one before."""
+    """The first sequence number, followed by the difference of each from the previous one."""
     payloads: list[bytes]
-    """From format 6 on, an empty one is the one before it: copies of a published task have one."""
+    """From format 6 on, an empty payload repeats the previous one (copies of a published task)."""
 
     def rows(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (sequence, payload).
-
-        Raises:
-            ValueError: There are more of one than of the other.
-        """
         payload = b""
         for sequence, own in zip(accumulate(self.distances), self.payloads, strict=True):
             payload = own or payload
@@ -249,13 +274,13 @@ Chunk: TypeAlias = (
     | UniqueKeysChunk
     | LimitKeysChunk
     | SchedulesChunk
-    | ForgottenChunk
-    | WakesChunk
-    | OverChunk
+    | EvictedIdsChunk
+    | QueueTimersChunk
+    | PendingNotificationsChunk
     | DatedOutcomesChunk
     | DatedTimedOutcomesChunk
     | TombstonesChunk
-    | AnswersChunk
+    | ResponsesChunk
     | NamesChunk
     | LabelledTasksChunk
     | DeletedQueueChunk
@@ -263,6 +288,15 @@ Chunk: TypeAlias = (
     | ExpiringQueuesChunk
     | BindingsChunk
     | ValuesChunk
+    | UsedKeysChunk
+    | ExpectedStepChunk
+    | FixedStartsChunk
+    | QueueHistoryChunk
+    | ResultKeysChunk
+    | DurableChunk
+    | DebouncedChunk
+    | ResumableChunk
+    | GroupsChunk
     | PayloadRows
 )
 encode: Final = msgspec.msgpack.Encoder().encode
@@ -292,10 +326,5 @@ def _chunk(sequences: list[int], payloads: list[bytes]) -> bytes:
 
 
 def payload_rows(chunk: bytes) -> dict[int, bytes]:
-    """Return the payloads of a chunk by sequence.
-
-    Raises:
-        msgspec.MsgspecError: It is no such chunk.
-        ValueError: It is malformed.
-    """
+    """Return a chunk's payloads by sequence. Bad input raises `MsgspecError` or `ValueError`."""
     return dict(_decode_payloads(chunk).rows())

@@ -1,8 +1,8 @@
-"""Writes the whole state as bytes.
+"""Serializes the whole state. Equal states produce equal bytes.
 
-What can be derived (timers, tokens, live counts) is rebuilt when it is loaded; what decides future
-behaviour (the order within each line, the requests remembered) is written. Equal states give equal
-bytes.
+Everything that determines future behaviour is written, such as the order within each line and the
+remembered requests. Derived data, such as timers, the token index and live counts, is rebuilt on
+load.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -12,14 +12,18 @@ from typing import Final, TypeVar
 
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots.chunks import (
-    AnswersChunk,
     BindingsChunk,
     Chunk,
     DatedOutcomesChunk,
     DatedTimedOutcomesChunk,
+    DebouncedChunk,
     DeletedQueueChunk,
+    DurableChunk,
+    EvictedIdsChunk,
+    ExpectedStepChunk,
     ExpiringQueuesChunk,
-    ForgottenChunk,
+    FixedStartsChunk,
+    GroupsChunk,
     HeadChunk,
     LabelledTasksChunk,
     LimitKeysChunk,
@@ -27,32 +31,38 @@ from raftq.core.snapshots.chunks import (
     NamesChunk,
     OrderKeyChunk,
     OutcomesChunk,
-    OverChunk,
     PackedChunk,
+    PendingNotificationsChunk,
     QueueChunk,
+    QueueHistoryChunk,
     QueueNumbersChunk,
+    QueueTimersChunk,
     RequestsChunk,
+    ResponsesChunk,
+    ResultKeysChunk,
+    ResumableChunk,
     SchedulesChunk,
     TasksChunk,
     TimedOutcomesChunk,
     TombstonesChunk,
     UniqueKeysChunk,
+    UsedKeysChunk,
     ValuesChunk,
     VersionedHeadChunk,
-    WakesChunk,
     payload_chunks,
 )
 from raftq.core.snapshots.task_rows import row_of, size_of
+from raftq.core.state.groups import Groups
 from raftq.core.state.table import Table
 from raftq.core.tasks.packed_rows import ROW_BYTES, pack
-from raftq.core.tasks.task import Task, has_relatives_to_notify, is_untouched
-from raftq.protocol.codec import encode_stable
+from raftq.core.tasks.task import TaskRecord, has_relatives_to_notify, is_untouched
 from raftq.protocol.topics import are_siblings
 from raftq.protocol.versions import (
-    ENTRY_VERSION_THAT_REMEMBERS,
+    ENTRY_VERSION_WITH_IDEMPOTENCY,
     ENTRY_VERSION_WITH_TOPICS,
     ENTRY_VERSIONS_READABLE,
 )
+from raftq.protocol.wire.codec import encode_stable
 
 Item = TypeVar("Item")
 
@@ -62,14 +72,13 @@ _PACKED_PER_CHUNK: Final = _CHUNK_BYTES // (ROW_BYTES + 5)
 
 
 def dump(table: Table) -> Iterator[tuple[int, bytes]]:
-    """Yield (key, chunk): the state with the key 0, then the payloads, by their first sequence."""
     for chunk in _dump_state(table):
         yield 0, encode_stable(chunk)
     yield from payload_chunks(_payloads(table))
 
 
 def _payloads(table: Table) -> Iterator[tuple[int, bytes]]:
-    """Yield (sequence, payload); an empty one for a further copy of a published task."""
+    """Yield (sequence, payload). Further copies of a published task get an empty payload."""
     has_copies = table.entry_version >= ENTRY_VERSION_WITH_TOPICS
     last_id = last = b""
     for task in table.tasks:
@@ -81,7 +90,6 @@ def _payloads(table: Table) -> Iterator[tuple[int, bytes]]:
 
 
 def content_hash(table: Table) -> str:
-    """Return a hash of everything that a snapshot would hold, as 32 hex digits."""
     digest = blake2b(digest_size=16)
     for _, chunk in dump(table):
         digest.update(chunk)
@@ -107,7 +115,7 @@ def _dump_state(table: Table) -> Iterator[Chunk]:
     for worker, used_at_ms, requests in table.lease_requests:
         known = [(request_id, list(tokens)) for request_id, tokens in requests.items()]
         yield RequestsChunk(worker, used_at_ms, known)
-    yield from _dump_keys(table)
+    yield from _dump_optional(table)
 
 
 def _head_of(table: Table) -> HeadChunk:
@@ -123,7 +131,7 @@ def _head_of(table: Table) -> HeadChunk:
     )
     if table.entry_version == min(ENTRY_VERSIONS_READABLE):
         return HeadChunk(*fields)
-    answers = table.first_answers
+    answers = table.stored_responses
     return VersionedHeadChunk(
         *fields, table.entry_version, answers.lost_until_ms, answers.lost_token, len(answers)
     )
@@ -140,7 +148,7 @@ def _dump_packed(table: Table) -> Iterator[PackedChunk]:
 
 
 def _dump_tasks(table: Table) -> Iterator[TasksChunk]:
-    tasks: list[Task] = []
+    tasks: list[TaskRecord] = []
     size = 0
     for task in table.tasks.all_objects():
         if not is_untouched(task):
@@ -152,15 +160,15 @@ def _dump_tasks(table: Table) -> Iterator[TasksChunk]:
     yield _tasks_chunk(tasks)
 
 
-def _tasks_chunk(tasks: list[Task]) -> TasksChunk:
+def _tasks_chunk(tasks: list[TaskRecord]) -> TasksChunk:
     rows = [row_of(task) for task in tasks]
     if not any(task.label.name for task in tasks):
         return TasksChunk(rows)
     return LabelledTasksChunk(rows, [(task.label.name, task.label.is_call) for task in tasks])
 
 
-def _dump_keys(table: Table) -> Iterator[Chunk]:
-    """Yield what there is only if somebody uses it."""
+def _dump_optional(table: Table) -> Iterator[Chunk]:
+    """Yield the chunks of optional features. An unused feature yields nothing."""
     for key, sequences in table.order_keys:
         for part in _parts(sequences):
             yield OrderKeyChunk(key, part)
@@ -172,43 +180,59 @@ def _dump_keys(table: Table) -> Iterator[Chunk]:
     yield from map(LimitKeysChunk, _parts(table.limit_keys.rows()))
     schedules = _sized(table.schedules.rows(), lambda row: 500 + len(row.schedule.payload))
     yield from map(SchedulesChunk, schedules)
-    young, old = table.forgotten.rows()
+    young, old = table.evicted_ids.rows()
     if young or old:
-        yield ForgottenChunk(young, old)
+        yield EvictedIdsChunk(young, old)
     if wakes := table.queue_timers.rows():
-        yield WakesChunk(wakes)
-    yield from _dump_over(table)
-    yield from map(AnswersChunk, _sized(table.first_answers.rows(), lambda row: len(row[2])))
+        yield QueueTimersChunk(wakes)
+    yield from _dump_pending_notifications(table)
+    yield from map(ResponsesChunk, _sized(table.stored_responses.rows(), lambda row: len(row[2])))
+    used_keys = table.stored_responses.used_keys.rows()
+    yield from map(UsedKeysChunk, _sized(used_keys, lambda row: len(row[1])))
     yield from map(ExpiringQueuesChunk, _parts(sorted(table.expiring_queues.items())))
     yield from map(BindingsChunk, _sized(table.bindings.rows(), lambda _: 500))
     yield from map(ValuesChunk, _sized(table.values.rows(), lambda row: 30 + row.size_bytes))
+    if (values := table.values).first_result_index:
+        for keys in list(_sized(values.results, len)) or [[]]:
+            yield ResultKeysChunk(values.first_result_index, values.released_index, keys)
+    yield from map(QueueHistoryChunk, _parts(sorted(table.history_ms.items())))
+    objects = table.tasks.all_objects()
+    durable = ((task.sequence, task.durable) for task in objects if task.durable is not None)
+    yield from map(DurableChunk, _sized(durable, lambda row: row[1].size_bytes))
+    debounced = ((x.sequence, x.extras.debounce) for x in objects if x.extras and x.extras.debounce)
+    yield from map(DebouncedChunk, _parts(debounced))
+    yield from map(ResumableChunk, _parts(sorted(table.resumable)))
+    if table.groups != Groups():
+        yield GroupsChunk(table.groups)
+    if table.expected_step_ms:
+        yield ExpectedStepChunk(table.expected_step_ms)
+    yield from map(FixedStartsChunk, _sized(table.fixed_starts.rows(), lambda row: len(row[1])))
 
 
 def _dump_outcomes(table: Table) -> Iterator[Chunk]:
     usual, timed = table.outcomes.usual(), table.outcomes.timed()
-    if table.entry_version < ENTRY_VERSION_THAT_REMEMBERS:
+    if table.entry_version < ENTRY_VERSION_WITH_IDEMPOTENCY:
         yield from map(OutcomesChunk, _parts(task.sequence for task in usual))
         yield from map(TimedOutcomesChunk, _parts((at_ms, task.sequence) for at_ms, task in timed))
         return
-    dated = ((task.sequence, task.over_since_ms) for task in usual)
+    dated = ((task.sequence, task.retained_since_ms) for task in usual)
     yield from map(DatedOutcomesChunk, _parts(dated))
-    dated_timed = ((at_ms, task.sequence, task.over_since_ms) for at_ms, task in timed)
+    dated_timed = ((at_ms, task.sequence, task.retained_since_ms) for at_ms, task in timed)
     yield from map(DatedTimedOutcomesChunk, _parts(dated_timed))
     yield from map(TombstonesChunk, table.tasks.tombstones.rows())
 
 
-def _dump_over(table: Table) -> Iterator[OverChunk]:
-    """Yield those that are over and have relatives to tell; others may be forgotten already."""
-    told_until = table.notified_until
+def _dump_pending_notifications(table: Table) -> Iterator[PendingNotificationsChunk]:
+    """Yield the finished tasks with relatives to notify. The others may already be evicted."""
+    notified_until = table.notified_until
     if table.to_notify and not has_relatives_to_notify(table.to_notify[0]):
-        told_until = 0
+        notified_until = 0
     for part in _parts(task.sequence for task in table.to_notify if has_relatives_to_notify(task)):
-        yield OverChunk(part, told_until)
-        told_until = 0
+        yield PendingNotificationsChunk(part, notified_until)
+        notified_until = 0
 
 
 def _sized(items: Iterable[Item], size_bytes: Callable[[Item], int]) -> Iterator[list[Item]]:
-    """Cut a long line of things of any size into chunks."""
     rows: list[Item] = []
     size = 0
     for row in items:
@@ -222,12 +246,10 @@ def _sized(items: Iterable[Item], size_bytes: Callable[[Item], int]) -> Iterator
 
 
 def _bucket_row(bucket: Bucket | None) -> tuple[int, int] | None:
-    """Return what a bucket holds."""
     return None if bucket is None else (bucket.level, bucket.at_ms)
 
 
 def _parts(items: Iterable[Item]) -> Iterator[list[Item]]:
-    """Cut a long line of small things into chunks."""
     remaining = iter(items)
     while part := list(islice(remaining, _NUMBERS_PER_CHUNK)):
         yield part

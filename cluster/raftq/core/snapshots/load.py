@@ -1,18 +1,22 @@
-"""Reads a state from the bytes of a dump; damage is an error, never another state."""
+"""Loads a state from a dump. A damaged dump raises an error instead of giving a different state."""
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
 
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots.chunks import (
-    AnswersChunk,
     BindingsChunk,
     Chunk,
     DatedOutcomesChunk,
     DatedTimedOutcomesChunk,
+    DebouncedChunk,
     DeletedQueueChunk,
+    DurableChunk,
+    EvictedIdsChunk,
+    ExpectedStepChunk,
     ExpiringQueuesChunk,
-    ForgottenChunk,
+    FixedStartsChunk,
+    GroupsChunk,
     HeadChunk,
     LabelledTasksChunk,
     LimitKeysChunk,
@@ -20,24 +24,30 @@ from raftq.core.snapshots.chunks import (
     NamesChunk,
     OrderKeyChunk,
     OutcomesChunk,
-    OverChunk,
     PackedChunk,
     PayloadRows,
+    PendingNotificationsChunk,
     QueueChunk,
+    QueueHistoryChunk,
     QueueNumbersChunk,
+    QueueTimersChunk,
     RequestsChunk,
+    ResponsesChunk,
+    ResultKeysChunk,
+    ResumableChunk,
     SchedulesChunk,
     TasksChunk,
     TimedOutcomesChunk,
     TombstonesChunk,
     UniqueKeysChunk,
+    UsedKeysChunk,
     ValuesChunk,
     VersionedHeadChunk,
-    WakesChunk,
     decode,
 )
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
+from raftq.core.tasks.durable import shared
 from raftq.core.tasks.packed_rows import ROW_BYTES, unpack
 from raftq.core.tasks.task import (
     BLOCKED,
@@ -47,21 +57,18 @@ from raftq.core.tasks.task import (
     READY,
     SCHEDULED,
     Blocked,
-    Extras,
-    Task,
+    TaskExtras,
+    TaskRecord,
     has_relatives_to_notify,
+    is_final,
 )
-from raftq.protocol.codec import MALFORMED
 from raftq.protocol.errors import CorruptRecord
-from raftq.protocol.fields import OVER_FOR_GOOD, TaskState
+from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, TaskState
+from raftq.protocol.wire.codec import MALFORMED
 
 
 def load(table: Table, chunks: Iterable[bytes]) -> None:
-    """Fill an empty state with what was dumped.
-
-    Raises:
-        CorruptRecord: The chunks are no dump.
-    """
+    """Fill an empty table from a dump, and raise `CorruptRecord` if the dump is invalid."""
     try:
         heads: list[HeadChunk] = []
         for chunk in map(decode, chunks):
@@ -69,11 +76,11 @@ def load(table: Table, chunks: Iterable[bytes]) -> None:
                 heads.append(chunk)
             _load_chunk(table, chunk)
         if len(heads) != 1:
-            raise ValueError(f"{len(heads)} heads")
-        kept = len(table.first_answers)
+            raise ValueError(f"expected one head chunk, found {len(heads)}")
+        kept = len(table.stored_responses)
         if isinstance(heads[0], VersionedHeadChunk) and heads[0].answers_kept != kept:
-            raise ValueError(f"{heads[0].answers_kept} answers became {kept}")
-        _tie_families(table)
+            raise ValueError(f"expected {heads[0].answers_kept} stored responses, found {kept}")
+        _link_parents(table)
         _check_complete(table)
     except (*MALFORMED, LookupError, ValueError, AssertionError) as error:
         raise CorruptRecord(
@@ -82,7 +89,7 @@ def load(table: Table, chunks: Iterable[bytes]) -> None:
 
 
 def _check_complete(table: Table) -> None:
-    """Compare what was loaded with the queues' counts: a missing or doubled chunk shows here."""
+    """Compare the loaded tasks with the queues' counts, to detect a missing or duplicate chunk."""
     queues = table.queues.values()
     objects = Counter(task.state for task in table.tasks.objects.values())
     found = {
@@ -98,25 +105,25 @@ def _check_complete(table: Table) -> None:
         table.work += 1
         table.may_pause()
         is_held = task.is_kept or task.children or task.lease is not None
-        if task.state in OVER_FOR_GOOD and not (is_held or task.sequence in to_notify):
-            raise ValueError(f"task {task.sequence} would never be forgotten")
+        if is_final(task) and not (is_held or task.sequence in to_notify):
+            raise ValueError(f"task {task.sequence} would never be evicted")
     if wrong:
-        raise ValueError(f"tasks are missing or doubled: {wrong}")
+        raise ValueError(f"tasks are missing or duplicated: {wrong}")
 
 
-def _tie_families(table: Table) -> None:
-    """Let children know their parents: a dump says it of the parents only."""
+def _link_parents(table: Table) -> None:
+    """Rebuild the links from children to parents. A dump stores only the opposite direction."""
     for parent in reversed(table.tasks.all_objects()):
         table.work += 1 + len(parent.children or ())
         table.may_pause()
         for sequence in parent.children or ():
             extras = table.tasks.objects[sequence].extras
             if extras is None:
-                raise ValueError(f"task {sequence} is a child and depends on nothing")
+                raise ValueError(f"task {sequence} is listed as a child but has no parents")
             extras.parents.append(parent.sequence)
     for task in table.to_notify:
         if not has_relatives_to_notify(task):
-            raise ValueError(f"task {task.sequence} has nobody to tell that it is over")
+            raise ValueError(f"task {task.sequence} has no relatives to notify")
 
 
 def _load_chunk(table: Table, chunk: Chunk) -> None:
@@ -150,8 +157,10 @@ def _load_chunk(table: Table, chunk: Chunk) -> None:
         case RequestsChunk():
             requests = OrderedDict((name, tuple(tokens)) for name, tokens in chunk.requests)
             table.lease_requests.restore(chunk.worker, chunk.used_at_ms, requests)
-        case AnswersChunk(rows=answers):
-            table.first_answers.restore(answers)
+        case ResponsesChunk(rows=answers):
+            table.stored_responses.restore(answers)
+        case UsedKeysChunk():
+            table.stored_responses.used_keys.restore(chunk.rows)
         case QueueNumbersChunk():
             table.restore_queue_numbers(chunk.names)
             table.queue_deletions = chunk.deletions
@@ -165,21 +174,36 @@ def _load_chunk(table: Table, chunk: Chunk) -> None:
                 table.values.put(kept)
                 table.work += 3
                 table.may_pause()
+        case ResultKeysChunk():
+            table.values.first_result_index = chunk.first_index
+            table.values.released_index = chunk.released_index
+            for key in chunk.keys:
+                table.values.add_result(key)
+        case GroupsChunk():
+            table.groups = chunk.groups
+        case QueueHistoryChunk():
+            table.history_ms.update(chunk.rows)
+        case DurableChunk() | DebouncedChunk() | ResumableChunk():
+            _load_task_parts(table, chunk)
+        case ExpectedStepChunk():
+            table.expected_step_ms = chunk.step_ms
+        case FixedStartsChunk():
+            table.fixed_starts.restore(chunk.rows)
         case PayloadRows():
             table.payloads.restore(list(chunk.rows()))
         case _:
-            _load_keys(table, chunk)
+            _load_optional(table, chunk)
 
 
-def _load_keys(
+def _load_optional(
     table: Table,
     chunk: OrderKeyChunk
     | UniqueKeysChunk
     | LimitKeysChunk
     | SchedulesChunk
-    | ForgottenChunk
-    | WakesChunk
-    | OverChunk
+    | EvictedIdsChunk
+    | QueueTimersChunk
+    | PendingNotificationsChunk
     | DatedOutcomesChunk
     | DatedTimedOutcomesChunk
     | TombstonesChunk,
@@ -188,8 +212,8 @@ def _load_keys(
         case OrderKeyChunk():
             table.order_keys.restore(chunk.key, chunk.sequences)
         case UniqueKeysChunk(rows=rows):
-            for key, sequence, task_id, until_ms, over in rows:
-                table.unique_keys.take(key, Holder(sequence, task_id, until_ms, over))
+            for key, sequence, task_id, until_ms, final_state in rows:
+                table.unique_keys.take(key, Holder(sequence, task_id, until_ms, final_state))
         case LimitKeysChunk(rows=rows):
             table.limit_keys.restore(rows)
         case SchedulesChunk(rows=rows):
@@ -200,19 +224,53 @@ def _load_keys(
         case DatedTimedOutcomesChunk(rows=rows):
             for at_ms, sequence, since_ms in rows:
                 task = _outcome(table, sequence)
-                task.over_since_ms = since_ms
+                task.retained_since_ms = since_ms
                 table.outcomes.restore_timed(at_ms, task)
         case TombstonesChunk(rows=rows):
             table.tasks.restore_tombstones(rows)
-        case ForgottenChunk():
-            table.forgotten.restore(chunk.young, chunk.old)
-        case WakesChunk(rows=rows):
+        case EvictedIdsChunk():
+            table.evicted_ids.restore(chunk.young, chunk.old)
+        case QueueTimersChunk(rows=rows):
             for name, at_ms in rows:
                 table.queue_timers.arm(name, at_ms)
-        case OverChunk(sequences=sequences):
+        case PendingNotificationsChunk(sequences=sequences):
             if not table.to_notify:
-                table.notified_until = chunk.told_until
+                table.notified_until = chunk.notified_until
             table.to_notify.extend(table.tasks.objects[each] for each in sequences)
+
+
+def _load_task_parts(table: Table, chunk: DurableChunk | DebouncedChunk | ResumableChunk) -> None:
+    """Add what a task's row has no fields for."""
+
+    def task_of(sequence: int) -> TaskRecord:
+        table.work += 3
+        table.may_pause()
+        task = table.tasks.get_if_kept(sequence)
+        if task is None or (task.extras is None and not isinstance(chunk, DurableChunk)):
+            raise ValueError(f"task {sequence} is missing, or lacks its options")
+        table.tasks.own(task)
+        return task
+
+    if isinstance(chunk, DurableChunk):
+        for sequence, durable in chunk.rows:
+            durable.wait = durable.wait and shared(durable.wait)
+            task_of(sequence).durable = durable
+            table.durable.add(sequence, durable)
+    elif isinstance(chunk, DebouncedChunk):
+        for sequence, debounce in chunk.rows:
+            task = task_of(sequence)
+            assert task.extras is not None
+            task.extras.debounce = debounce
+            if task.state not in FINISHED_STATES:
+                table.add_debounced(task)
+    else:
+        for task in map(task_of, chunk.sequences):
+            assert task.extras is not None and task.state is CANCELLED
+            task.extras.is_resumable = True
+            table.resumable[task.sequence] = task
+            table.live_tasks += 1
+            table.live_payload_bytes += task.payload_bytes
+            table.queues[task.queue].payload_bytes += task.payload_bytes
 
 
 def _load_head(table: Table, head: HeadChunk) -> None:
@@ -226,13 +284,13 @@ def _load_head(table: Table, head: HeadChunk) -> None:
     table.quota_bucket = _bucket(head.quota_bucket)
     if isinstance(head, VersionedHeadChunk):
         table.entry_version = head.entry_version
-        table.first_answers.lost_until_ms = head.answers_lost_until_ms
-        table.first_answers.lost_token = head.lost_token
+        table.stored_responses.lost_until_ms = head.answers_lost_until_ms
+        table.stored_responses.lost_token = head.lost_token
 
 
 def _load_queue(table: Table, chunk: QueueChunk) -> None:
     if chunk.name in table.queues:
-        raise ValueError(f"queue {chunk.name} is there twice")
+        raise ValueError(f"the snapshot contains queue {chunk.name} twice")
     queue = table.add_queue(chunk.name)
     queue.is_deleted = isinstance(chunk, DeletedQueueChunk)
     queue.enqueued = chunk.enqueued
@@ -246,19 +304,21 @@ def _bucket(row: tuple[int, int] | None) -> Bucket | None:
     return None if row is None else Bucket(*row)
 
 
-def _in_line(table: Table, queue: str, sequence: int) -> Task:
+def _in_line(table: Table, queue: str, sequence: int) -> TaskRecord:
     table.work += 2
     table.may_pause()
     task = table.tasks.get_if_kept(sequence)
     if task is None or task.state is not READY or task.queue != queue:
-        raise ValueError(f"task {sequence} is not ready in {queue}")
+        raise ValueError(
+            f"queue {queue} lists task {sequence}, which is not one of its ready tasks"
+        )
     return task
 
 
-def _outcome(table: Table, sequence: int) -> Task:
+def _outcome(table: Table, sequence: int) -> TaskRecord:
     task = table.tasks.objects[sequence]
-    if task.is_kept or task.state not in OVER_FOR_GOOD:
-        raise ValueError(f"task {sequence} is not over, or its outcome is there twice")
+    if task.is_kept or task.state not in TERMINAL_STATES:
+        raise ValueError(f"task {sequence} has not finished, or its outcome is duplicated")
     task.is_kept = True
     return task
 
@@ -273,12 +333,12 @@ def _load_packed(table: Table, chunk: PackedChunk) -> None:
         _index(table, unpack(row, sequence, names, table.tasks.names.labels))
 
 
-def _index(table: Table, task: Task) -> None:
-    """Enter a loaded task into the indexes that follow from its own fields."""
+def _index(table: Table, task: TaskRecord) -> None:
+    """Add a loaded task to every index that can be derived from its own fields."""
     table.work += 5
     table.may_pause()
     if task.sequence > table.last_sequence:
-        raise ValueError(f"task {task.sequence} is from the future")
+        raise ValueError(f"task {task.sequence} is above the last sequence number")
     if (task.lease is None) == (task.state is LEASED) and task.state is not CANCELLED:
         raise ValueError(f"the lease of task {task.sequence} does not fit its state")
     queue = table.queues[task.queue]
@@ -288,17 +348,19 @@ def _index(table: Table, task: Task) -> None:
     if task.lease is not None:
         table.lease_timers.add(task.lease.deadline_ms, task.token)
         queue.leased += 1
+    if task.history is not None:
+        table.retrying.update(task)
     if task.state is SCHEDULED:
         table.start_timers.add(task.not_before_at_ms, task.sequence)
     if task.extras is not None:
         _index_extras(table, task, task.extras)
-    if task.state not in OVER_FOR_GOOD:
+    if task.state not in TERMINAL_STATES:
         table.live_tasks += 1
         table.live_payload_bytes += task.payload_bytes
         queue.payload_bytes += task.payload_bytes
 
 
-def _index_extras(table: Table, task: Task, extras: Extras) -> None:
+def _index_extras(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
     table.set_wait_timer(task)
     key = extras.options.limit_key
     if key is None:

@@ -1,59 +1,55 @@
-"""A state that becomes the beginning of another cluster: what was granted in the old one is void.
+"""Turns a restored state into the initial state of a new cluster, voiding all old leases.
 
-The old cluster may have gone on after the backup, and its workers may still run. Here none of them
-can settle anything: every token of a task that is not over is forgotten, and the next one is far
-beyond those that the old cluster can have granted since. How far depends on the new cluster's id
-too, so that two clusters restored from one backup do not grant the same tokens either. A report
-that ended a task before the backup, and is repeated here, is answered as it was.
+The old cluster may have continued after the backup, and its workers may still be running. They must
+not be able to settle anything here. The tokens of all unfinished tasks are therefore dropped, and
+the next token is far above any that the old cluster can have granted since. The gap also depends on
+the new cluster's id, so that two clusters restored from one backup do not grant the same tokens. A
+retry of a request that finished a task before the backup still gets its original response.
 """
-
-from msgspec import structs
 
 from raftq.core.commands import settle
 from raftq.core.commands.lease import set_queue_timer
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import LEASED, Task
+from raftq.core.tasks.task import LEASED, TaskRecord
 from raftq.protocol import limits
-from raftq.protocol.fields import OVER
-from raftq.protocol.versions import ENTRY_VERSION_THAT_REMEMBERS
+from raftq.protocol.fields import FINISHED_STATES
+from raftq.protocol.versions import ENTRY_VERSION_WITH_IDEMPOTENCY
 
 
 def begin_new_cluster(table: Table, cluster_id: str) -> None:
-    """Turn a state into the first one of another cluster; see `Machine.begin_new_cluster`.
-
-    Held leases end as if they had been given back: no attempt is burnt, and the tasks stand before
-    those that came after them. Both clocks go on from where they stood.
-    """
+    """Void all leases as if they had been requeued. Both clocks continue from the backup."""
     table.cluster_id = cluster_id
     skipped = limits.TOKENS_SKIPPED_BY_RESTORE
+    if table.groups.number:
+        skipped = limits.TOKENS_SKIPPED_BY_GROUP_RESTORE
     table.last_token += skipped + int(cluster_id, 16) % (skipped // 2)
-    table.lease_requests.forget_all()
-    for kept in table.values.rows():  # The new log counts from its own beginning.
-        table.values.put(structs.replace(kept, index=1))
+    table.lease_requests.evict_all()
     table.by_token.clear()
-    ended = _ended(table)
+    settled = _settled_tasks(table)
     state_hash = table.hash
     for task in sorted(table.tasks.objects.values(), key=lambda each: each.sequence):
         if task.state is LEASED:
             settle.void_lease(table, task)
         elif task.lease is not None:
             settle.settle_cancelled(table, task)
-        if task.token not in ended:
+        if task.token not in settled:
             task.released_by = None
-    table.by_token.update(ended)
+    table.by_token.update(settled)
     table.hash = state_hash
     table.events.clear()
-    for name in table.became_ready:  # A queue that gained tasks may lack a token for them.
+    table.finished.clear()
+    table.history_events.clear()
+    for name in table.became_ready:  # The queue's rate may have no token for its new tasks.
         set_queue_timer(table, table.queues[name])
     table.became_ready.clear()
 
 
-def _ended(table: Table) -> dict[int, Task]:
-    """Return the tasks that a report ended, by token."""
-    if table.entry_version < ENTRY_VERSION_THAT_REMEMBERS:
+def _settled_tasks(table: Table) -> dict[int, TaskRecord]:
+    """Return the tasks that a worker finished by settling their lease, by token."""
+    if table.entry_version < ENTRY_VERSION_WITH_IDEMPOTENCY:
         return {}
     return {
         task.token: task
         for task in table.tasks.objects.values()
-        if task.state in OVER and task.lease is None and task.released_by is not None
+        if task.state in FINISHED_STATES and task.lease is None and task.released_by is not None
     }

@@ -1,45 +1,37 @@
-"""A task as a row of a dump, and back.
-
-A task to which nothing has happened is packed as `rows` packs it; any other is an array of fields.
-"""
+"""The dump format of the tasks that a packed row cannot represent: an array of fields."""
 
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct, structs
 
 from raftq.core.tasks.id_table import SEQUENCE_MAX
-from raftq.core.tasks.task import NO_LABEL, Blocked, Extras, Lease, Settling, Task
+from raftq.core.tasks.task import NO_LABEL, Blocked, LeaseRecord, SettledBy, TaskExtras, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.fields import AttemptsMaxOrDefault, Priority, TaskId, TaskState
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Attempt
 
 TaskSequence: TypeAlias = Annotated[int, Meta(ge=1, le=SEQUENCE_MAX)]
-DumpInstant: TypeAlias = Annotated[int, Meta(ge=0, le=2**60)]
+DumpTimestamp: TypeAlias = Annotated[int, Meta(ge=0, le=2**60)]
 
 
 class LeaseRow(Struct, array_like=True, frozen=True):
-    """`task.Lease`."""
-
     worker: str
     deadline_ms: int
     granted_at_ms: int
 
 
 class ExtrasRow(Struct, array_like=True, frozen=True):
-    """`task.Extras`."""
-
     options: TaskOptions
-    expires_at_ms: DumpInstant
+    expires_at_ms: DumpTimestamp
     blocked_by: Blocked | None
-    confirm_by_ms: DumpInstant
+    confirm_by_ms: DumpTimestamp
     home_queue: str | None
-    home_not_before_at_ms: DumpInstant
+    home_not_before_at_ms: DumpTimestamp
     waits_for: list[TaskSequence]
 
-    def extras(self) -> Extras:
-        """Return what was dumped."""
-        return Extras(
+    def extras(self) -> TaskExtras:
+        return TaskExtras(
             self.options,
             self.expires_at_ms,
             self.blocked_by,
@@ -51,24 +43,22 @@ class ExtrasRow(Struct, array_like=True, frozen=True):
 
 
 class TaskRow(Struct, array_like=True, frozen=True, gc=False):
-    """`task.Task`."""
-
     sequence: TaskSequence
     queue: str
     id: TaskId
     payload: Annotated[bytes, Meta(max_length=0)]
-    """Has a place of its own, see `payload_chunks`."""
+    """Always empty. Payloads are stored separately; see `payload_chunks`."""
     payload_crc: Annotated[int, Meta(ge=0, le=2**32 - 1)]
     priority: Priority
     attempts_max: AttemptsMaxOrDefault
-    not_before_at_ms: DumpInstant
-    enqueued_at_ms: DumpInstant
+    not_before_at_ms: DumpTimestamp
+    enqueued_at_ms: DumpTimestamp
     state: TaskState
     token: int
     failures: int
     crashes: int
     errors: None
-    """What `history` has was here once."""
+    """Unused since `history` replaced it."""
     released_by: int | None
     lease: LeaseRow | None
     result: bytes | None
@@ -80,13 +70,9 @@ class TaskRow(Struct, array_like=True, frozen=True, gc=False):
     extras: ExtrasRow | None
     moved_from: str | None
 
-    def task(self, queue_name: str) -> Task:
-        """Return what was dumped.
-
-        Args:
-            queue_name: The queue's name, one string for all its tasks.
-        """
-        return Task(
+    def task(self, queue_name: str) -> TaskRecord:
+        """Return the task. `queue_name` is the string object that all tasks of its queue share."""
+        return TaskRecord(
             self.sequence,
             queue_name,
             self.id,
@@ -102,8 +88,8 @@ class TaskRow(Struct, array_like=True, frozen=True, gc=False):
             self.failures,
             self.crashes,
             self.history,
-            None if self.released_by is None else Settling(self.released_by),
-            None if self.lease is None else Lease(*structs.astuple(self.lease)),
+            None if self.released_by is None else SettledBy(self.released_by),
+            None if self.lease is None else LeaseRecord(*structs.astuple(self.lease)),
             self.result,
             self.finished_at_ms,
             self.progress,
@@ -113,8 +99,7 @@ class TaskRow(Struct, array_like=True, frozen=True, gc=False):
         )
 
 
-def row_of(task: Task) -> TaskRow:
-    """Return a task's row."""
+def row_of(task: TaskRecord) -> TaskRow:
     assert task.state is not None
     lease = task.lease
     extras = task.extras
@@ -146,7 +131,7 @@ def row_of(task: Task) -> TaskRow:
     )
 
 
-def _extras_row(extras: Extras) -> ExtrasRow:
+def _extras_row(extras: TaskExtras) -> ExtrasRow:
     return ExtrasRow(
         extras.options,
         extras.expires_at_ms,
@@ -158,8 +143,7 @@ def _extras_row(extras: Extras) -> ExtrasRow:
     )
 
 
-def size_of(task: Task) -> int:
-    """Return about how many bytes a row has."""
+def size_of(task: TaskRecord) -> int:
     size = 100 + len(task.result or b"") + len(task.progress or b"")
     size += sum([100 + len(attempt.error) for attempt in task.history or ()])
     size += 0 if task.extras is None else 200 + 40 * len(task.extras.options.depends_on)

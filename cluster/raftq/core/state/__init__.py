@@ -1,1 +1,1 @@
-"""Everything that is replicated: one table, its indexes and what they must agree on."""
+"""The replicated state: one table, its indexes, and the invariants between them."""

@@ -1,7 +1,7 @@
-"""What applying an entry gives: the replies to its commands, events, and who may go on.
+"""The results of applying an entry: replies, events, and what waiting requests need to know.
 
-Of all replicas only the one that answers needs the payload of a granted lease, and what is told of
-each new task: `Machine.answer` adds them.
+Only the replica that responds to the client needs the payloads of granted leases and the state of
+each new task, so `Machine.answer` adds them later.
 """
 
 from collections.abc import Sequence
@@ -9,20 +9,23 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
+from raftq.core.state.history_events import Finished, HistoryEvent
 from raftq.core.tasks.task import READY, SCHEDULED, Label
+from raftq.protocol.commands import Command
 from raftq.protocol.fields import QueueName, TaskId, TaskState
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import (
     Enqueued,
     EnqueuedTask,
     Founded,
-    KeptReply,
     Rejected,
+    StoredReply,
 )
+from raftq.protocol.steps import Recorded
 
 
 class GrantedTask(Struct, frozen=True, gc=False):
-    """A granted lease, and what finds and proves the task's payload."""
+    """A granted lease, with the fields that locate and verify the task's payload."""
 
     task_id: TaskId
     queue: QueueName
@@ -48,44 +51,42 @@ class Created(Struct, frozen=True):
     index: int
 
     def enqueued(self) -> Enqueued:
-        """Return what the caller is told: what became of each task."""
         tasks = [
             EnqueuedTask(new.id, SCHEDULED if new.delay_ms else READY, True) for new in self.tasks
         ]
         return Enqueued(tasks, self.index)
 
 
-AppliedReply: TypeAlias = Created | Granted | Founded | KeptReply
+AppliedReply: TypeAlias = Created | Granted | Founded | Recorded | StoredReply
 
 
 class Event(NamedTuple):
-    """Tasks of a queue that came into a state together."""
+    """Tasks of one queue that entered a state together. `labels` is parallel to `ids`."""
 
     state: TaskState
     queue: QueueName
     ids: list[TaskId]
     labels: list[Label]
-    """Of each of them."""
 
 
 class Applied(Struct):
-    """What one entry did: `replies` to its commands, in order, and what others may wait for."""
+    """The result of one entry: the replies to its commands, in order, and its effects."""
 
     replies: list[AppliedReply] = []
     rejected: Rejected | None = None
-    """Why the whole entry was refused; then nothing changed and there are no replies."""
+    """Set if the whole entry was rejected. Then nothing changed and there are no replies."""
     ready: list[QueueName] = []
-    """Queues of which more can be leased than before."""
+    """The queues from which more tasks can be leased than before."""
     lapsed: list[str] = []
-    """Workers of which a lease ran out."""
+    """The workers that lost a lease because it expired."""
     finished: list[TaskId] = []
-    """Tasks that are over."""
     index: int = 0
-    """Of the entry in the log."""
     wall_at_ms: int = 0
     events: list[Event] = []
-    """What became of tasks, in order."""
     errors: int = 0
-    """Commands that met a bug; each was answered with `internal`."""
+    """The number of commands that hit a bug and were rejected with `internal`."""
     written: Sequence[str] = ()
-    """Keys of values."""
+    """The keys that were written in the key-value store."""
+    commands: Sequence[Command] = ()
+    outcomes: Sequence[Finished] = ()
+    history_events: Sequence[HistoryEvent] = ()

@@ -1,22 +1,26 @@
-"""Limit keys: how many tasks of a key may be leased at a time, and how fast, across all queues.
+"""Limit keys: concurrency and rate limits that tasks share across all queues.
 
-A ready task whose key has no free slot or token when it is about to be leased is *parked* here. No
-parked task is forgotten, because of this invariant: *while a key admits a task, each queue with
-parked tasks of the key has a ready one too*, which is tried at its next lease. It is restored
-whenever it could break, by the owner, who makes ready what is unparked:
+A limit is checked only when a task is about to be leased. If its key has no free slot or token, the
+task is *parked*: it leaves its line, so that it does not block the tasks behind it, and waits here
+in a heap per key and queue. Unparking makes it ready again, and the next lease checks it again.
 
-- The key begins to admit, because a lease ended (`release`, then `unpark`), a token came (`due`, at
-  an instant that is armed whenever tasks are parked and there is no token, then `unpark`) or its
-  limit changed (`set`, then `unpark_free`).
-- A ready task of the key goes: to a worker (`take`) or elsewhere; then `unpark_next`. It does not
-  break when one is parked, because then the key admits none.
+No parked task is stranded, because of this invariant: *while a key admits a task, every queue with
+parked tasks of that key also has a ready one*. Parking cannot break it, because the key admits
+nothing at that moment. The caller restores it in the two other cases, by making the unparked tasks
+ready:
+
+- The key starts to admit tasks because a lease ended (`release`, then `unpark`), a token became
+  available (`due`, then `unpark`), or the limit changed (`set`, then `unpark_free`). A timer is
+  armed whenever tasks are parked and there is no token.
+- A ready task of the key leaves its line, because it is leased (`take`) or for any other reason.
+  The caller then calls `unpark_next`.
 """
 
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
-from raftq.core.queues.number_heap import SPARE_MARKS, NumberHeap
+from raftq.core.queues.number_heap import OBSOLETE_SLACK, NumberHeap
 from raftq.core.queues.token_bucket import Bucket, bucket_of
 from raftq.core.tasks.id_table import SEQUENCE_BITS, SEQUENCE_MAX
 from raftq.protocol import limits
@@ -27,15 +31,14 @@ NO_LIMIT: Final = KeyLimit()
 
 
 class LimitRow(NamedTuple):
-    """A key that has a limit, for a dump; what its tasks tell is not in it."""
+    """A key's limit as stored in a dump. Its leased and parked tasks are derived on load."""
 
     key: str
     limit: KeyLimit
     level: int
-    """Of the bucket, if the limit has a rate; else 0."""
+    """The level of the token bucket, or 0 if the limit has no rate."""
     level_at_ms: int
     wake_ms: int
-    """When its parked tasks are to be looked at, or 0."""
 
 
 class _KeyState:
@@ -46,9 +49,9 @@ class _KeyState:
         self.leased = 0
         self.bucket: Bucket | None = None
         self.parked: dict[str, NumberHeap] = {}
-        """By queue: priority and sequence in one number. None is empty."""
+        """A non-empty heap per queue of (priority, sequence), packed into one integer."""
         self.wake_ms = 0
-        """The armed instant, or 0."""
+        """The time for which the timer is armed, or 0."""
 
     def admits(self, now_ms: int) -> bool:
         limit = self.limit
@@ -57,7 +60,6 @@ class _KeyState:
         return self.bucket is None or limit.rate is None or self.bucket.admits(limit.rate, now_ms)
 
     def free(self, now_ms: int, at_most: int) -> int:
-        """Return how many tasks could be leased now."""
         limit = self.limit
         if limit.concurrency is not None:
             at_most = min(at_most, limit.concurrency - self.leased)
@@ -66,7 +68,6 @@ class _KeyState:
         return max(0, at_most)
 
     def unpark_first(self, queue: str) -> int:
-        """Remove and return the first parked task of a queue, or 0."""
         parked = self.parked.get(queue)
         if parked is None:
             return 0
@@ -77,28 +78,20 @@ class _KeyState:
 
 
 class LimitKeys:
-    """All limit keys that are set or in use.
-
-    All instants are wall time. A task's key is given by the owner with each call.
-    """
+    """All limit keys that have a limit or are in use. All timestamps are wall time."""
 
     def __init__(self) -> None:
         self._keys: dict[str, _KeyState] = {}
         self.wakes: list[tuple[int, str]] = []
-        """A heap of (instant, key); what the key does not have as its instant is dead, and not in
-        front."""
-        self._set = 0
-        """Keys that have a limit."""
-
-    # ------------------------------------------------------------ leases
+        """A heap of (time, key). It may hold obsolete entries, but not at the front."""
+        self._limit_count = 0
 
     def admits(self, key: str, now_ms: int) -> bool:
-        """Tell whether a task of the key may be leased."""
         state = self._keys.get(key)
         return state is None or state.admits(now_ms)
 
     def take(self, key: str, now_ms: int) -> None:
-        """A ready task of the key is leased, as the key admits; `unpark_next` must follow."""
+        """Count a new lease, which the key must admit. Call `unpark_next` afterwards."""
         state = self._state(key)
         state.leased += 1
         if state.bucket is not None and state.limit.rate is not None:
@@ -106,14 +99,14 @@ class LimitKeys:
             self._arm(key, state, now_ms)
 
     def release(self, key: str) -> None:
-        """A lease of a task of the key ended; `unpark` must follow."""
+        """Count the end of a lease. Call `unpark` afterwards."""
         state = self._keys[key]
         assert state.leased, f"more leases of {key} end than began"
         state.leased -= 1
-        self._settle(key, state)
+        self._clean_up(key, state)
 
     def count_leased(self, key: str) -> None:
-        """Enter a leased task of a dump."""
+        """Count a leased task from a dump, without taking a token."""
         self._state(key).leased += 1
 
     def _state(self, key: str) -> _KeyState:
@@ -122,8 +115,7 @@ class LimitKeys:
             state = self._keys[key] = _KeyState()
         return state
 
-    def _settle(self, key: str, state: _KeyState) -> None:
-        """Forget what matters no more, after something was taken away."""
+    def _clean_up(self, key: str, state: _KeyState) -> None:
         if state.parked:
             return
         if state.wake_ms:
@@ -131,13 +123,7 @@ class LimitKeys:
         if not state.leased and state.limit == NO_LIMIT:
             del self._keys[key]
 
-    # ------------------------------------------------------------ parked tasks
-
     def park(self, key: str, queue: str, priority: int, sequence: int, now_ms: int) -> None:
-        """Keep a task until its key admits it.
-
-        It was ready and about to be leased, which the key did not admit; or it is of a dump.
-        """
         state = self._state(key)
         parked = state.parked.get(queue)
         if parked is None:
@@ -146,22 +132,22 @@ class LimitKeys:
         self._arm(key, state, now_ms)
 
     def remove_parked(self, key: str, queue: str, priority: int, sequence: int) -> None:
-        """Take out a parked task."""
         state = self._keys[key]
         parked = state.parked[queue]
         parked.remove(priority << SEQUENCE_BITS | sequence)
         if not parked:
             del state.parked[queue]
-            self._settle(key, state)
+            self._clean_up(key, state)
 
     def unpark(self, key: str, now_ms: int) -> list[int]:
-        """Remove and return the first parked task of each queue, in order of the queues' names, if
-        the key admits any."""
+        """Unpark the first task of each queue, in order of their names, if the key admits any."""
         return self._unpark(key, 1, now_ms)
 
     def unpark_free(self, key: str, now_ms: int) -> list[int]:
-        """Remove and return of each queue as many parked tasks as the key admits now, but at most
-        `PARKED_PER_COMMAND_MAX`: the others follow as these are leased."""
+        """Remove and return, from each queue, as many parked tasks as the key admits now.
+
+        The limit per queue is `PARKED_PER_COMMAND_MAX`. The rest are unparked as these are leased.
+        """
         return self._unpark(key, limits.PARKED_PER_COMMAND_MAX, now_ms)
 
     def _unpark(self, key: str, at_most: int, now_ms: int) -> list[int]:
@@ -174,23 +160,23 @@ class LimitKeys:
             for queue in sorted(state.parked)
             for _ in range(min(count, len(state.parked[queue])))
         ]
-        self._settle(key, state)
+        self._clean_up(key, state)
         return unparked
 
     def unpark_next(self, key: str, queue: str, now_ms: int) -> list[int]:
-        """Remove and return the first parked task of a queue, if the key admits it: to be ready
-        instead of one that was leased, cancelled, expired, delayed or moved."""
+        """Remove and return the first parked task of a queue, if the key admits it.
+
+        It replaces a ready task that was leased, cancelled, expired, rescheduled or moved.
+        """
         state = self._keys.get(key)
         if state is None or queue not in state.parked or not state.admits(now_ms):
             return []
         unparked = [state.unpark_first(queue)]
-        self._settle(key, state)
+        self._clean_up(key, state)
         return unparked
 
-    # ------------------------------------------------------------ time
-
     def _arm(self, key: str, state: _KeyState, now_ms: int) -> None:
-        """Arm the instant of the next token if tasks wait for it; disarm what is armed if not."""
+        """Arm the timer for the next token if parked tasks wait for one, or else disarm it."""
         wake_ms = 0
         if state.parked and state.bucket is not None and state.limit.rate is not None:
             next_ms = state.bucket.next_ms(state.limit.rate, now_ms)
@@ -205,7 +191,7 @@ class LimitKeys:
         wakes = self.wakes
         while wakes and not self._is_armed(*wakes[0]):
             heappop(wakes)
-        if len(wakes) > 2 * len(self._keys) + SPARE_MARKS:
+        if len(wakes) > 2 * len(self._keys) + OBSOLETE_SLACK:
             self.wakes = sorted(dict.fromkeys(each for each in wakes if self._is_armed(*each)))
 
     def _is_armed(self, wake_ms: int, key: str) -> bool:
@@ -213,7 +199,7 @@ class LimitKeys:
         return state is not None and state.wake_ms == wake_ms
 
     def set_back(self, by_ms: int) -> None:
-        """Follow wall time back: each token comes after as long as before."""
+        """Adjust to wall time being set back, keeping the time until each next token."""
         for key, state in self._keys.items():
             if state.bucket is not None:
                 state.bucket.set_back(by_ms)
@@ -221,64 +207,53 @@ class LimitKeys:
                 self._wake_at(key, state, state.wake_ms - by_ms)
 
     def next_ms(self) -> int | None:
-        """Return the next instant at which a token comes that parked tasks wait for."""
         return self.wakes[0][0] if self.wakes else None
 
     def due(self, now_ms: int) -> str | None:
-        """Return a key for whose parked tasks a token came, or None; `unpark` must follow."""
+        """Return a key whose timer is due, or None. Call `unpark` afterwards."""
         if not self.wakes or self.wakes[0][0] > now_ms:
             return None
         key = self.wakes[0][1]
         self._wake_at(key, self._keys[key], 0)
         return key
 
-    # ------------------------------------------------------------ limits
-
     def set(self, key: str, limit: KeyLimit, now_ms: int) -> bool:
-        """Set or remove (`NO_LIMIT`) a limit; `unpark_free` must follow.
+        """Set a limit, or remove it with `NO_LIMIT`, and return whether it changed.
 
-        Returns:
-            Whether it is another one than before.
+        Call `unpark_free` afterwards.
         """
         state = self._state(key)
         old, state.limit = state.limit, limit
-        self._set += (limit != NO_LIMIT) - (old != NO_LIMIT)
+        self._limit_count += (limit != NO_LIMIT) - (old != NO_LIMIT)
         state.bucket = bucket_of(state.bucket, old.rate, limit.rate, now_ms)
         self._arm(key, state, now_ms)
-        self._settle(key, state)
+        self._clean_up(key, state)
         return limit != old
 
     def is_set(self, key: str) -> bool:
-        """Tell whether a key has a limit."""
         state = self._keys.get(key)
         return state is not None and state.limit != NO_LIMIT
 
     @property
     def is_full(self) -> bool:
-        """Whether no further key can have a limit."""
-        return self._set >= limits.LIMITS_MAX
-
-    # ------------------------------------------------------------ readers and dumps
+        return self._limit_count >= limits.LIMITS_MAX
 
     def status(self, key: str) -> LimitStatus:
-        """Return a key's limit and use."""
         state = self._keys.get(key) or _KeyState()
         parked = sum(len(heap) for heap in state.parked.values())
         return LimitStatus(key, state.limit, state.leased, parked)
 
     def statuses(self) -> list[LimitStatus]:
-        """Return those of all keys that are set or in use, by their texts."""
         return [self.status(key) for key in sorted(self._keys)]
 
     def next_token_ms(self, key: str, now_ms: int) -> int:
-        """Return from when on there is a token; now if the key has no rate."""
+        """Return when the next token is available, which is `now_ms` if the key has no rate."""
         state = self._keys.get(key)
         if state is None or state.bucket is None or state.limit.rate is None:
             return now_ms
         return state.bucket.next_ms(state.limit.rate, now_ms)
 
     def rows(self) -> Iterator[LimitRow]:
-        """Yield all keys that have a limit, by their texts."""
         for key in sorted(self._keys):
             state = self._keys[key]
             if state.limit != NO_LIMIT:
@@ -286,11 +261,11 @@ class LimitKeys:
                 yield LimitRow(key, state.limit, bucket.level, bucket.at_ms, state.wake_ms)
 
     def restore(self, rows: Iterable[LimitRow]) -> None:
-        """Enter rows of a dump, after the leased and parked tasks."""
+        """Restore the rows of a dump, after the leased and parked tasks."""
         for row in rows:
             state = self._state(row.key)
             state.limit = row.limit
             if row.limit.rate is not None:
                 state.bucket = Bucket(row.level, row.level_at_ms)
             self._wake_at(row.key, state, row.wake_ms)
-            self._set += 1
+            self._limit_count += 1

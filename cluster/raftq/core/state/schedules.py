@@ -1,30 +1,30 @@
-"""Schedules, and for which tick each of them waits.
+"""Schedules and their next ticks.
 
-Ticks are computed by the leader (`raftq.server.schedules`): nothing here knows cron. A tick is
-fired by a command that names the schedule's revision and the tick; when that does not match any
-more, the command changes nothing. So each tick is judged once, whoever proposes it how often.
+The leader computes the ticks (`raftq.server.schedules`), so the state machine does not evaluate
+cron expressions. The command that fires a tick specifies the schedule's revision and the tick, and
+has no effect unless both still match. Each tick is therefore processed once, however often it is
+proposed.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from raftq.core.queues.timers import Timers
 from raftq.protocol.commands import FireSchedule
-from raftq.protocol.fields import Count, Index, Instant, ScheduleName, TaskId
+from raftq.protocol.fields import Count, Index, ScheduleName, TaskId, Timestamp
 from raftq.protocol.options import Schedule
 from raftq.protocol.replies import ScheduleStatus
 
 
 class ScheduleRow(Struct, array_like=True, frozen=True):
-    """A schedule as a dump holds it."""
-
     name: ScheduleName
     schedule: Schedule
     revision: Index
-    next_at_ms: Instant
-    last_tick_at_ms: Instant
+    next_at_ms: Timestamp
+    last_tick_at_ms: Timestamp
     last_task: TaskId | None
     runs: Count
     skipped: Count
@@ -32,22 +32,22 @@ class ScheduleRow(Struct, array_like=True, frozen=True):
 
 @dataclass(slots=True, eq=False)
 class ScheduleEntry:
-    """A schedule and where it stands; changed by `Schedules` only."""
+    """A schedule and its progress. Only `Schedules` changes it."""
 
     name: str
     schedule: Schedule
     revision: int
     """The log index at which it was set."""
     next_at_ms: int
-    """The tick that it waits for; 0 if it is paused or there is none."""
+    """The next tick, or 0 if the schedule is paused or has no more ticks."""
     last_tick_at_ms: int = 0
-    """The newest tick that was judged, whether it ran or was left out."""
+    """The most recent tick that was processed, whether it ran or was skipped."""
     last_task: TaskId | None = None
-    """Of the newest tick that ran."""
+    """The task of the most recent tick that ran."""
     runs: int = 0
     skipped: int = 0
     number: int = 0
-    """Its own among all entries ever; 0 once it is replaced or deleted."""
+    """A unique number for its timer; 0 once the entry is replaced or deleted."""
 
 
 def _due_of(entry: ScheduleEntry) -> tuple[int, int] | None:
@@ -55,33 +55,30 @@ def _due_of(entry: ScheduleEntry) -> tuple[int, int] | None:
 
 
 class Schedules:
-    """All schedules, by name and by next tick."""
-
     def __init__(self) -> None:
         self._entries: dict[str, ScheduleEntry] = {}
         self._timers: Timers[ScheduleEntry] = Timers(_due_of)
         self._numbers = 0
+        self.payload_bytes = 0
+        self._names_by_queue: dict[str, set[str]] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def get(self, name: str) -> ScheduleEntry | None:
-        """Return the schedule of a name."""
         return self._entries.get(name)
 
-    # ------------------------------------------------------------ changes
+    def of_queue(self, queue: str) -> Collection[str]:
+        """Return the names of the schedules that enqueue into a queue, in no defined order."""
+        return self._names_by_queue.get(queue, ())
 
     def set(self, name: str, schedule: Schedule, next_at_ms: int, index: int) -> bool:
-        """Create or replace a schedule; tell whether that changed anything.
+        """Create or replace a schedule, and return whether anything changed.
 
-        What it replaces bequeaths its counts and its last task; and the tick that it waits for,
-        if both tick alike: a program that is deployed every hour must not put off a daily tick.
+        `next_at_ms` is the first tick after now, or 0. The log `index` becomes the revision.
 
-        Args:
-            name: Of the schedule.
-            schedule: Its definition.
-            next_at_ms: The first tick after now; 0 if there is none.
-            index: Of the log entry.
+        A replacement inherits the counts and the last task. It also inherits the next tick if the
+        timing is unchanged, so that deploying every hour does not postpone a daily tick.
         """
         old = self._entries.get(name)
         entry = ScheduleEntry(name, schedule, index, 0 if schedule.paused else next_at_ms)
@@ -90,14 +87,13 @@ class Schedules:
                 return False
             entry.last_tick_at_ms, entry.last_task = old.last_tick_at_ms, old.last_task
             entry.runs, entry.skipped = old.runs, old.skipped
-            if old.next_at_ms and not schedule.paused and _tick_alike(old.schedule, schedule):
+            if old.next_at_ms and not schedule.paused and _have_same_ticks(old.schedule, schedule):
                 entry.next_at_ms = old.next_at_ms
             self._remove(old)
         self._add(entry)
         return True
 
     def delete(self, name: str) -> bool:
-        """Delete a schedule; tell whether there was one."""
         entry = self._entries.get(name)
         if entry is None:
             return False
@@ -105,24 +101,18 @@ class Schedules:
         return True
 
     def fire_check(self, command: FireSchedule) -> ScheduleEntry | None:
-        """Return the schedule if it is set as it was when the tick was proposed, and waits for it.
+        """Return the schedule if its revision and next tick still match the command.
 
-        A tick that would not lead on to a later one is refused, or it would be fired for ever.
+        The following tick must be later than this one, or the same tick would fire forever.
         """
         entry = self._entries.get(command.name)
         if entry is None or entry.revision != command.revision or not entry.next_at_ms:
             return None
-        leads_on = not command.next_at_ms or command.next_at_ms > command.tick_at_ms
-        return entry if entry.next_at_ms == command.tick_at_ms and leads_on else None
+        advances = not command.next_at_ms or command.next_at_ms > command.tick_at_ms
+        return entry if entry.next_at_ms == command.tick_at_ms and advances else None
 
     def fired(self, entry: ScheduleEntry, command: FireSchedule, task: TaskId | None) -> None:
-        """Record what came of a tick, and wait for the next.
-
-        Args:
-            entry: What `fire_check` returned for the command.
-            command: The tick.
-            task: What it enqueued; None if it was left out.
-        """
+        """Record a tick that passed `fire_check`. `task` is None if the tick was skipped."""
         entry.last_tick_at_ms = command.tick_at_ms
         entry.skipped += command.skipped
         if task is None:
@@ -134,10 +124,11 @@ class Schedules:
         if entry.next_at_ms:
             self._timers.move(entry.next_at_ms, entry.number, entry)
         else:
-            self._timers.forget()
+            self._timers.note_cancelled()
+        self._timers.discard_obsolete()
 
     def set_back(self, name: str, next_at_ms: int, index: int) -> None:
-        """Let a schedule wait for an earlier tick, as a new revision: its tasks get new ids."""
+        """Move the next tick earlier. This starts a new revision, so its tasks get new ids."""
         entry = self._entries.get(name)
         if entry is not None and 0 < next_at_ms < entry.next_at_ms:
             self._remove(entry)
@@ -148,48 +139,35 @@ class Schedules:
         self._numbers += 1
         entry.number = self._numbers
         self._entries[entry.name] = entry
+        self.payload_bytes += len(entry.schedule.payload)
+        self._names_by_queue.setdefault(entry.schedule.queue, set()).add(entry.name)
         if entry.next_at_ms:
             self._timers.add(entry.next_at_ms, entry.number, entry)
 
     def _remove(self, entry: ScheduleEntry) -> None:
         del self._entries[entry.name]
+        self.payload_bytes -= len(entry.schedule.payload)
+        names = self._names_by_queue[entry.schedule.queue]
+        names.remove(entry.name)
+        if not names:
+            del self._names_by_queue[entry.schedule.queue]
         entry.number = 0
         if entry.next_at_ms:
-            self._timers.forget()
-
-    # ------------------------------------------------------------ reading
+            self._timers.note_cancelled()
+            self._timers.discard_obsolete()
 
     def next_at_ms(self) -> int | None:
-        """Return the earliest tick that a schedule waits for."""
         return self._timers.next_ms()
 
     def due(self, now_ms: int, count_max: int | None = None) -> list[ScheduleEntry]:
-        """Return the schedules whose tick has come, in the order of their ticks.
-
-        Args:
-            now_ms: Wall time.
-            count_max: How many at most; None for all.
-        """
-        found: list[ScheduleEntry] = []
-        while count_max is None or len(found) < count_max:
-            entry = self._timers.pop_due(now_ms)
-            if entry is None:
-                break
-            found.append(entry)
-        for entry in found:
-            self._timers.add(entry.next_at_ms, entry.number, entry)
-        return found
+        return list(islice(self._timers.due(now_ms), count_max))
 
     def statuses(self, name: str | None = None) -> list[ScheduleStatus]:
-        """Return all schedules by name, or the one of a name if there is one."""
         if name is not None:
             return [_status(self._entries[name])] if name in self._entries else []
         return [_status(self._entries[each]) for each in sorted(self._entries)]
 
-    # ------------------------------------------------------------ dumps
-
     def rows(self) -> Iterator[ScheduleRow]:
-        """Yield all that is to be written, by name: equal states give equal rows."""
         for name in sorted(self._entries):
             entry = self._entries[name]
             yield ScheduleRow(
@@ -204,25 +182,13 @@ class Schedules:
             )
 
     def restore(self, rows: Iterable[ScheduleRow]) -> None:
-        """Add what was dumped; names that are there already are replaced."""
+        """Add the rows of a dump, replacing schedules with the same name."""
         for row in rows:
             self.delete(row.name)
-            self._add(
-                ScheduleEntry(
-                    row.name,
-                    row.schedule,
-                    row.revision,
-                    row.next_at_ms,
-                    row.last_tick_at_ms,
-                    row.last_task,
-                    row.runs,
-                    row.skipped,
-                )
-            )
+            self._add(ScheduleEntry(*structs.astuple(row)))
 
 
-def _tick_alike(one: Schedule, other: Schedule) -> bool:
-    """Tell whether two definitions have the same ticks."""
+def _have_same_ticks(one: Schedule, other: Schedule) -> bool:
     if one.cron is None:
         return one.every_ms == other.every_ms
     return (one.cron, one.timezone) == (other.cron, other.timezone)

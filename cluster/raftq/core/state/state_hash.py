@@ -1,24 +1,24 @@
-"""The state hash: FNV-1a on integers; the same on every platform.
+"""The state hash: FNV-1a over integers, which is the same on every platform.
 
-A number is folded in by `(hash ^ number) * PRIME & MASK`. Bits above the mask change none below, so
-what folds in many numbers at once leaves it out now and then.
+A number is folded in as `(hash ^ number) * PRIME & MASK`. Bits above the mask never affect those
+below it, so functions that fold in several numbers skip some of the masking.
 """
 
-from collections.abc import Iterable, Sequence
-from struct import unpack
+from collections.abc import Callable, Iterable, Sequence
+from struct import Struct, unpack
 from typing import Final
 
 from google_crc32c import value as crc32c
 
-from raftq.core.tasks.task import DONE, LEASED, READY, SCHEDULED, STATE_NUMBERS, Task
-from raftq.protocol.options import NewTask
+from raftq.core.tasks.task import DONE, LEASED, READY, SCHEDULED, STATE_NUMBERS, TaskRecord
+from raftq.protocol.options import NewTask, TaskOptions
 
 FIRST: Final = 0xCBF29CE484222325
-"""Of a state in which nothing has happened."""
 PRIME: Final = 0x100000001B3
 MASK: Final = 2**64 - 1
 _NO_TOKEN: Final = PRIME * PRIME
-"""Multiplying by this folds in what was just combined, and then a token of 0."""
+"""Multiplying by this completes the current fold and also folds in a token of 0."""
+_id_halves: Final[Callable[[bytes], tuple[int, int]]] = Struct(">QQ").unpack
 _READY: Final = STATE_NUMBERS[READY]
 _SCHEDULED: Final = STATE_NUMBERS[SCHEDULED]
 _LEASED: Final = STATE_NUMBERS[LEASED]
@@ -26,13 +26,11 @@ _DONE: Final = STATE_NUMBERS[DONE]
 
 
 def fold_lease(value: int, sequence: int, token: int, deadline_ms: int) -> int:
-    """Return a hash with a granted lease folded in: sequence, state, token, deadline."""
     value = ((value ^ sequence) * PRIME & MASK ^ _LEASED) * PRIME
     return ((value ^ token) * PRIME & MASK ^ deadline_ms) * PRIME & MASK
 
 
-def fold_leases(value: int, tasks: Iterable[Task], deadline_ms: int) -> int:
-    """Return a hash with leases of one deadline folded in as `fold_lease` does."""
+def fold_leases(value: int, tasks: Iterable[TaskRecord], deadline_ms: int) -> int:
     for task in tasks:
         value = ((value ^ task.sequence) * PRIME & MASK ^ _LEASED) * PRIME
         value = ((value ^ task.token) * PRIME & MASK ^ deadline_ms) * PRIME & MASK
@@ -40,21 +38,38 @@ def fold_leases(value: int, tasks: Iterable[Task], deadline_ms: int) -> int:
 
 
 def fold_move(value: int, sequence: int, state: int, token: int) -> int:
-    """Return a hash with a task's new state folded in."""
     value = ((value ^ sequence) * PRIME & MASK ^ state) * PRIME
     return (value ^ token) * PRIME & MASK
 
 
 def result_number(result: bytes | None) -> int:
-    """Return what a result is folded in as."""
     return 0 if result is None else 1 + crc32c(result)
 
 
-def fold_done(value: int, tasks: Iterable[Task]) -> int:
-    """Return a hash with finished tasks folded in; of each: result, sequence, state, token."""
+def fold_done(value: int, tasks: Iterable[TaskRecord]) -> int:
     for task in tasks:
         value = ((value ^ result_number(task.result)) * PRIME ^ task.sequence) * PRIME & MASK
         value = ((value ^ _DONE) * PRIME ^ task.token) * PRIME & MASK
+    return value
+
+
+def fold_new_object(value: int, task: TaskRecord, options: TaskOptions) -> int:
+    """Fold in a new task with options, before it gets its first state."""
+    high, low = _id_halves(task.id)
+    value = ((value ^ task.payload_crc) * PRIME ^ high) * PRIME & MASK
+    value = ((value ^ low) * PRIME ^ task.priority) * PRIME
+    value = ((value ^ task.attempts_max) * PRIME ^ task.sequence) * PRIME & MASK
+    for key in (options.unique_key, options.order_key, options.limit_key, options.fair_key):
+        value = (value ^ crc32c(key.encode()) if key else value) * PRIME
+    return value & MASK
+
+
+def fold_ready_objects(value: int, tasks: Iterable[TaskRecord]) -> int:
+    """Fold in new tasks with options, each followed by its transition to ready."""
+    for task in tasks:
+        assert task.extras is not None
+        value = fold_new_object(value, task, task.extras.options)
+        value = ((value ^ task.sequence) * PRIME ^ _READY) * _NO_TOKEN & MASK
     return value
 
 
@@ -66,10 +81,10 @@ def fold_tasks(
     crcs: Sequence[int],
     wall_now_ms: int,
 ) -> int:
-    """Return a hash with new tasks folded in.
+    """Fold in new tasks.
 
-    Of each: CRC, both halves of the id, priority, attempts_max, sequence, state, token (0), and of
-    a scheduled one its instant.
+    The fields are the CRC, both halves of the id, priority, attempts_max, sequence number, state,
+    token (0) and, for a scheduled task, the start time.
     """
     halves = unpack(f">{2 * len(ids)}Q", b"".join(ids))
     sequences = range(first_sequence, first_sequence + len(ids))

@@ -1,9 +1,15 @@
-"""The table of everything that is replicated, and the moves that change one task's place.
+"""The table that holds all replicated state, and the operations that move a task within it.
 
-Invariants: a waiting task is in exactly one place (a ready line, the starts of scheduled tasks, the
-line of an order key, parked at a limit key, or named by what it waits for); `by_token` holds the
-newest token of each task unless that lease ran out, no other; counts, events and the state hash
-change only here.
+Invariants:
+
+- A waiting task is in exactly one *place*: a ready line, the start timers, the queue of an order
+  key, parked at a limit key, or blocked on its parents or a confirmation. `take_out` removes it
+  from its place, and the `put_*` methods give it a new one.
+- `by_token` holds the newest token of each task, unless that lease expired, and no other token.
+- Every state transition is counted through `count`, added to `events` and folded into `hash`.
+  `change` does all three for one task. The fast paths in `commands.enqueue`, `commands.lease` and
+  `commands.settle` do the same themselves and assign `hash` directly, and commands fold in their
+  other changes with `mix`.
 """
 
 from collections import deque
@@ -17,14 +23,19 @@ from raftq.core.queues.timers import LeaseTimers, QueueTimers, StartTimers, Time
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.state.bindings import Bindings
 from raftq.core.state.effects import Event
+from raftq.core.state.fixed_starts import FixedStarts
+from raftq.core.state.groups import Groups
+from raftq.core.state.history_events import Finished, HistoryEvent
 from raftq.core.state.limit_keys import LimitKeys
 from raftq.core.state.order_keys import OrderKeys
-from raftq.core.state.remembered_answers import FirstAnswers, LeaseRequests
+from raftq.core.state.retrying import Retrying
 from raftq.core.state.schedules import Schedules
 from raftq.core.state.state_hash import FIRST, MASK, PRIME, fold_move
+from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
 from raftq.core.state.unique_keys import UniqueKeys
 from raftq.core.state.values import Values
-from raftq.core.tasks.outcomes import Forgotten, Outcomes
+from raftq.core.tasks.durable import DurableTasks
+from raftq.core.tasks.outcomes import EvictedIds, KeptOutcomes
 from raftq.core.tasks.payloads import Payloads
 from raftq.core.tasks.task import (
     BLOCKED,
@@ -34,39 +45,37 @@ from raftq.core.tasks.task import (
     STATE_NUMBERS,
     TRANSITIONS,
     Blocked,
-    Extras,
     Label,
-    Task,
+    TaskExtras,
+    TaskRecord,
 )
 from raftq.core.tasks.task_store import TaskStore
 from raftq.protocol import limits
 from raftq.protocol.commands import WAITING
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import Quota
-from raftq.protocol.versions import ENTRY_VERSION_THAT_REMEMBERS, ENTRY_VERSIONS_READABLE
+from raftq.protocol.steps import RecordedStep
+from raftq.protocol.versions import (
+    ENTRY_VERSION_6,
+    ENTRY_VERSION_WITH_IDEMPOTENCY,
+    ENTRY_VERSIONS_READABLE,
+)
 
 
-def _wait_due(task: Task) -> tuple[int, int] | None:
-    """Return when a task that waits expires or must have been confirmed."""
+def _wait_due(task: TaskRecord) -> tuple[int, int] | None:
     at_ms = 0 if task.extras is None or task.state not in WAITING else due_at_ms(task.extras)
     return (at_ms, task.sequence) if at_ms else None
 
 
-def due_at_ms(extras: Extras) -> int:
-    """Return the earlier of a task's expiry and the end of its time to be confirmed, or 0."""
-    instants = [each for each in (extras.expires_at_ms, extras.confirm_by_ms) if each]
-    return min(instants, default=0)
+def due_at_ms(extras: TaskExtras) -> int:
+    deadlines = [each for each in (extras.expires_at_ms, extras.confirm_by_ms) if each]
+    return min(deadlines, default=0)
 
 
 class Table:
-    """The tasks of a cluster at one log index.
+    """The state of a cluster at one log index. See `Machine` for the arguments."""
 
-    Args:
-        payloads: Where their payloads are.
-        pause: Called in the middle of long work, when others may have their turn.
-    """
-
-    __slots__ = (  # One by one, tasks are enqueued, leased and finished 3 % faster with it.
+    __slots__ = (  # Slots make enqueuing, leasing and finishing single tasks 3% faster.
         "_free_numbers",
         "_pause",
         "_to_drop",
@@ -75,12 +84,19 @@ class Table:
         "by_token",
         "children_left",
         "cluster_id",
+        "debounced",
+        "durable",
         "entry_version",
         "events",
+        "evicted_ids",
+        "expected_step_ms",
         "expiring_queues",
-        "first_answers",
-        "forgotten",
+        "finished",
+        "fixed_starts",
+        "groups",
         "hash",
+        "history_events",
+        "history_ms",
         "index",
         "lapsed",
         "last_sequence",
@@ -101,12 +117,15 @@ class Table:
         "queues",
         "quota",
         "quota_bucket",
+        "resumable",
+        "retrying",
         "schedules",
         "start_timers",
+        "stored_responses",
         "tasks",
-        "ties_left",
         "to_notify",
         "unique_keys",
+        "unlinks_left",
         "values",
         "wait_timers",
         "wall_now_ms",
@@ -118,15 +137,16 @@ class Table:
         self.payloads = payloads
         self._pause = pause
         self.work: int = 0
-        """About how many microseconds of work were done since then, on a quiet machine."""
+        """The estimated microseconds of work since the last pause, on an idle host."""
         self._to_drop: list[int] = []
         self.index = 0
-        """Of the entry that is being applied."""
         self.entry_version = min(ENTRY_VERSIONS_READABLE)
-        """The greatest of all entries so far, the one that is being applied included: every member
-        knows it, so what it brought holds from then on."""
+        """The highest entry version so far, including the current entry. Every member supports it,
+        so its rules apply from then on."""
         self.lease_now_ms: int = 0
         self.wall_now_ms = 0
+        self.expected_step_ms = 0
+        self.fixed_starts = FixedStarts()
         self.cluster_id: str | None = None
         self.hash = FIRST
         self.last_sequence = 0
@@ -134,26 +154,36 @@ class Table:
         self.live_tasks = 0
         self.live_payload_bytes = 0
         self.queue_names: list[str] = []
-        """By their numbers; empty where a queue was forgotten."""
+        """Queue names by number. The name of an evicted queue is ""."""
         self._free_numbers: list[int] = []
         self.queue_deletions = 0
         self.expiring_queues: dict[str, int] = {}
-        """After how many milliseconds without use the leader ends them."""
+        self.groups = Groups()
+        self.history_ms: dict[str, int] = {}
+        """The queues that have a retention of history of their own."""
+        self.finished: list[Finished] = []
+        self.history_events: list[HistoryEvent] = []
+        """Both lists collect what the current entry adds to the history."""
+        self.retrying = Retrying()
+        self.durable = DurableTasks()
+        self.debounced: dict[str, set[int]] = {}
+        """By order key, the unfinished tasks that are debounced."""
+        self.resumable: dict[int, TaskRecord] = {}
         self.bindings = Bindings()
         self.values = Values()
         self.written: list[str] = []
-        """Keys of the values that were written since this was last emptied."""
+        """The keys of the key-value store that the current entry wrote."""
         self.tasks = TaskStore(self.queue_names)
-        self.by_token: dict[int, Task] = {}
+        self.by_token: dict[int, TaskRecord] = {}
         self.queues: dict[str, ReadyQueue] = {}
         self.lease_timers = LeaseTimers(self.by_token)
         self.start_timers = StartTimers()
-        self.wait_timers: Timers[Task] = Timers(_wait_due)
-        """When waiting tasks expire, or must have been confirmed."""
-        self.outcomes = Outcomes()
-        self.forgotten = Forgotten()
+        self.wait_timers: Timers[TaskRecord] = Timers(_wait_due)
+        """The expiries and confirmation deadlines of waiting tasks."""
+        self.outcomes = KeptOutcomes()
+        self.evicted_ids = EvictedIds()
         self.lease_requests = LeaseRequests()
-        self.first_answers = FirstAnswers()
+        self.stored_responses = StoredResponses()
         self.unique_keys = UniqueKeys()
         self.order_keys = OrderKeys()
         self.limit_keys = LimitKeys()
@@ -161,51 +191,44 @@ class Table:
         self.quota = Quota()
         self.quota_bucket: Bucket | None = None
         self.queue_timers = QueueTimers()
-        """Queues that have ready tasks and wait for a token of their rate."""
         self.became_ready: dict[str, None] = {}
-        """Queues of which more can be leased since this was last emptied, in order."""
+        """An ordered set of the queues from which the current entry made more tasks leasable."""
         self.lapsed: dict[str, None] = {}
-        """Workers of which a lease ran out since this was last emptied, in order."""
+        """An ordered set of the workers whose leases expired in the current entry."""
         self.events: list[Event] = []
-        """What became of tasks since this was last emptied, in order."""
-        self.to_notify: deque[Task] = deque()
-        """Tasks that are over, whose children or parents do not know it yet."""
+        """The state transitions of the current entry, in order."""
+        self.to_notify: deque[TaskRecord] = deque()
+        """The finished tasks whose children or parents have not all been notified."""
         self.notified_until = 0
-        """The sequence of the last child of the first of them that knows; 0 if none does."""
+        """The sequence number of the last notified child of `to_notify[0]`, or 0."""
         self.children_left = 0
-        """How many more children are notified in this entry."""
-        self.ties_left = 0
-        """From how many more parents children are taken in this entry."""
+        """How many more children the current entry may notify."""
+        self.unlinks_left = 0
+        """How many more links to parents the current entry may remove."""
 
     def may_pause(self) -> None:
-        """Let others have their turn if enough was done in this one.
+        """Call the pause callback if enough work has accumulated.
 
-        They read this state: each task must be in one place, and be counted there. To be called
-        behind each piece of work that a command can ask for many times.
+        The callback may read the state, so every task must be in one place and counted correctly.
+        Call this after each unit of work that a command can repeat many times.
         """
         if self.work >= limits.WORK_PER_TURN:
             self._pause()
             self.work = 0
 
-    # ------------------------------------------------------------ the state hash
-
     def mix(self, *numbers: int) -> None:
-        """Fold numbers into the state hash."""
         value = self.hash
         for number in numbers:
             value = (value ^ number) * PRIME & MASK
         self.hash = value
 
-    def mix_text(self, text: str) -> None:
-        """Fold a text into the state hash."""
+    def mix_string(self, text: str) -> None:
         self.mix(crc32c(text.encode()))
-
-    # ------------------------------------------------------------ counting
 
     def count(
         self, queue: ReadyQueue, old: TaskState | None, new: TaskState, tasks: int = 1
     ) -> None:
-        """Count tasks that change their state; everything that counts states hangs on this."""
+        """Count a state transition of some tasks. Every transition must pass through here."""
         assert new in TRANSITIONS[old], f"illegal move of a task from {old} to {new}"
         counts = queue.counts
         if old is not None:
@@ -213,7 +236,7 @@ class Table:
         counts[new] += tasks
 
     def note(self, state: TaskState, queue: str, ids: list[bytes], labels: list[Label]) -> None:
-        """Tell that tasks came into a state; takes the lists."""
+        """Record an event for tasks that entered a state. This takes ownership of the lists."""
         events = self.events
         if events and (last := events[-1]).state is state and last.queue == queue:
             last.ids.extend(ids)
@@ -221,24 +244,32 @@ class Table:
         else:
             events.append(Event(state, queue, ids, labels))
 
-    # ------------------------------------------------------------ new tasks
-
     def add_queue(self, name: str) -> ReadyQueue:
-        """Create a queue."""
         number = heappop(self._free_numbers) if self._free_numbers else len(self.queue_names)
         queue = self.queues[name] = ReadyQueue(name, number, self._ready_at_ms)
         self.queue_names[number : number + 1] = [name]
+        self.tasks.eviction_candidates.add(name)  # A snapshot may contain it as a deleted queue.
         return queue
 
-    def forget_queue(self, queue: ReadyQueue) -> None:
-        """Free the number of a queue that nothing names."""
+    def queue_limit_error(self) -> str:
+        if self.entry_version < ENTRY_VERSION_6:  # The replies to older entries must not change.
+            return f"there are {limits.QUEUES_MAX} queues already"
+        return (
+            f"there are {len(self.queues)} queues already and the limit is {limits.QUEUES_MAX}: "
+            "use an existing queue or delete unused ones; a deleted queue counts until the "
+            "results of its tasks have expired"
+        )
+
+    def evict_queue(self, queue: ReadyQueue) -> None:
+        """Remove a queue that nothing refers to, and free its number."""
         del self.queues[queue.name]
+        self.tasks.eviction_candidates.discard(queue.name)
         self.queue_names[queue.number] = ""
         heappush(self._free_numbers, queue.number)
         self.mix(queue.number)
 
     def restore_queue_numbers(self, names: list[str]) -> None:
-        """Number the queues of a dump, before its tasks come."""
+        """Restore the queue numbers of a dump, before its tasks are loaded."""
         assert sorted(filter(None, names)) == sorted(self.queues), "other queues are numbered"
         self.queue_names[:] = names
         for number, name in enumerate(names):
@@ -252,44 +283,59 @@ class Table:
         return max(task.enqueued_at_ms, task.not_before_at_ms)
 
     def queue_of(self, name: str) -> ReadyQueue:
-        """Return a queue, created if it is new."""
+        """Return a queue, creating or undeleting it if necessary."""
         queue = self.queues.get(name)
         if queue is None:
             queue = self.add_queue(name)
-            self.mix_text(name)
+            self.mix_string(name)
         elif queue.is_deleted:
             queue.is_deleted = False
-            self.mix_text(name)
+            self.mix_string(name)
         return queue
 
-    # ------------------------------------------------------------ places
-
-    def change(self, task: Task, state: TaskState) -> ReadyQueue:
-        """Change the state of a task that is an object."""
+    def change(self, task: TaskRecord, state: TaskState) -> ReadyQueue:
+        """Change the state of a task, count and hash the transition, and record its event."""
         self.work += 5
         queue = self.queues[task.queue]
         self.count(queue, task.state, state)
         if state is DEAD or task.state is DEAD:
             self.tasks.names.count_dead(task, 1 if state is DEAD else -1)
         task.state = state
+        if task.history is not None:
+            self.retrying.update(task)
         self.hash = fold_move(self.hash, task.sequence, STATE_NUMBERS[state], task.token)
         self.note(state, task.queue, [task.id], [task.label])
         return queue
 
-    def put_scheduled(self, task: Task) -> None:
-        """Let a task that has no place wait for its time."""
+    def add_step(self, task: TaskRecord, step: RecordedStep) -> None:
+        """Record a step. The caller counts the change in `durable.size_bytes`."""
+        assert task.durable is not None
+        task.durable.add_step(step)
+        self.mix(task.sequence, crc32c(f"{step.kind} {step.name}".encode()), crc32c(step.value))
+
+    def add_debounced(self, task: TaskRecord) -> None:
+        assert task.extras is not None
+        self.debounced.setdefault(task.extras.options.order_key or "", set()).add(task.sequence)
+
+    def remove_debounced(self, task: TaskRecord) -> None:
+        assert task.extras is not None
+        key = task.extras.options.order_key or ""
+        unfinished = self.debounced.get(key, set())
+        unfinished.discard(task.sequence)
+        if not unfinished:
+            self.debounced.pop(key, None)
+
+    def put_scheduled(self, task: TaskRecord) -> None:
         self.change(task, SCHEDULED)
         self.mix(task.not_before_at_ms)
         self.start_timers.add(task.not_before_at_ms, task.sequence)
 
-    def put_blocked(self, task: Task, by: Blocked) -> None:
-        """Let a task that has no place wait for something else than its time."""
+    def put_blocked(self, task: TaskRecord, by: Blocked) -> None:
         assert task.extras is not None
         self.change(task, BLOCKED)
         task.extras.blocked_by = by
 
-    def put_ready(self, task: Task, *, at_front: bool) -> None:
-        """Put a task that has no place in line."""
+    def put_ready(self, task: TaskRecord, *, at_front: bool) -> None:
         queue = self.change(task, READY)
         push = queue.push_front if at_front else queue.push_back
         if task.extras is not None and (fair_key := task.extras.options.fair_key):
@@ -298,10 +344,10 @@ class Table:
             push(task.sequence, task.priority)
         self.became_ready[queue.name] = None
 
-    def take_out(self, task: Task) -> None:
-        """Take a waiting task from its place; it keeps its state, and must get another.
+    def take_out(self, task: TaskRecord) -> None:
+        """Remove a waiting task from its place. The caller must then change its state.
 
-        Its place in the line of an order key it keeps.
+        The task keeps its position in the queue of its order key.
         """
         self.tasks.own(task)
         extras = task.extras
@@ -318,36 +364,42 @@ class Table:
             extras.blocked_by = None
 
     def unpark(self, sequences: Iterable[int]) -> None:
-        """Let tasks on that were parked because of their limit key."""
         for sequence in sequences:
             task = self.tasks.objects[sequence]
             assert task.extras is not None
             task.extras.blocked_by = None
             self.put_ready(task, at_front=True)
 
-    def unpark_next(self, task: Task) -> None:
-        """Let a parked task on instead of one that was ready in the same queue, and is not any
-        more: else none of them would be tried again."""
+    def unpark_next(self, task: TaskRecord) -> None:
+        """Replace a task that left its line with a parked one, so that none is stranded."""
         if task.extras is not None and (key := task.extras.options.limit_key) is not None:
             self.unpark(self.limit_keys.unpark_next(key, task.queue, self.wall_now_ms))
 
-    def move(self, task: Task, to_queue: str) -> None:
-        """Make a task that has no place, or a dead one, another queue's."""
+    def move(self, task: TaskRecord, to_queue: str) -> None:
+        """Move a task that is dead or has no place to another queue."""
         assert task.state is not None
         old, new = self.queues[task.queue], self.queue_of(to_queue)
         for queue, sign in ((old, -1), (new, 1)):
             queue.enqueued += sign
             queue.counts[task.state] += sign
             queue.payload_bytes += sign * task.payload_bytes
+        self.tasks.remove_references(task)
         task.moved_from = task.moved_from or task.queue
         if task.moved_from == to_queue:
             task.moved_from = None
         task.queue = to_queue
+        self.retrying.update(task)
+        self.tasks.add_references(task)
         self.mix(task.sequence, new.number)
 
-    def set_wait_timer(self, task: Task) -> None:
-        """Enter, move or remove the instant at which a waiting task expires or must have been
-        confirmed; to be called when that, or whether it waits, may have changed."""
+    def set_home_queue(self, task: TaskRecord, home_queue: str | None) -> None:
+        assert task.extras is not None
+        self.tasks.remove_references(task)
+        task.extras.home_queue = home_queue
+        self.tasks.add_references(task)
+
+    def set_wait_timer(self, task: TaskRecord) -> None:
+        """Update a task's timer for expiry or confirmation, after its state or deadlines change."""
         extras = task.extras
         if extras is None:
             return
@@ -356,15 +408,14 @@ class Table:
         if at_ms == extras.wait_timer_ms:
             return
         if due is None:
-            self.wait_timers.forget()
+            self.wait_timers.note_cancelled()
         else:
             enter = self.wait_timers.move if extras.wait_timer_ms else self.wait_timers.add
             enter(*due, task)
         extras.wait_timer_ms = at_ms
 
-    def drop_payloads(self, tasks: Sequence[Task], queue: ReadyQueue) -> None:
-        """Forget the payloads of a queue's tasks that are over for good, before the next entry is
-        applied."""
+    def drop_payloads(self, tasks: Sequence[TaskRecord], queue: ReadyQueue) -> None:
+        """Stop counting finished tasks of a queue as live. The next entry drops their payloads."""
         payload_bytes = 0
         for task in tasks:
             payload_bytes += task.payload_bytes
@@ -376,20 +427,18 @@ class Table:
         queue.payload_bytes -= payload_bytes
 
     def begin_entry(self, index: int, version: int) -> None:
-        """Begin with the entry of an index: drop the payloads of the tasks that the one before
-        finished."""
+        """Start an entry, and drop the payloads of the tasks that the previous one finished."""
         self.index = index
         if version > self.entry_version:
             before, self.entry_version = self.entry_version, version
-            if before < ENTRY_VERSION_THAT_REMEMBERS and self._was_used():
-                # Of entries before this one no answer was kept, and calls may be repeated now.
-                self.first_answers.forget_all(self.lease_now_ms)
+            if before < ENTRY_VERSION_WITH_IDEMPOTENCY and self._was_used():
+                # Earlier entries stored no responses, but their requests may still be retried.
+                self.stored_responses.evict_all(self.lease_now_ms)
         if self._to_drop:
             self.work += len(self._to_drop)
             self.payloads.drop(self._to_drop)
             self._to_drop = []
 
     def _was_used(self) -> bool:
-        """Tell whether any client has changed anything yet."""
         is_set = any(self.limit_keys.rows()) or self.quota != Quota()
         return bool(self.queues) or len(self.schedules) > 0 or is_set

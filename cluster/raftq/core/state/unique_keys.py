@@ -1,4 +1,4 @@
-"""Who has a unique key: a task until it is over, or for a time that was fixed at its enqueue."""
+"""Unique keys. A task holds its key until it finishes, or for a time that its enqueue specified."""
 
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
@@ -9,11 +9,11 @@ from raftq.protocol.fields import TaskState
 
 
 class Holder(Struct, gc=False, eq=False):
-    """The task that has a key.
+    """The task that holds a key.
 
     Attributes:
-        until_ms: Wall time until which it has the key; 0 if until it is over.
-        state: How it ended, once it is over; the task itself may be forgotten by then.
+        until_ms: The wall time until which it holds the key, or 0 for until it finishes.
+        state: Its final state once it has finished, because the task itself may be evicted.
     """
 
     sequence: int
@@ -23,35 +23,33 @@ class Holder(Struct, gc=False, eq=False):
 
 
 class UniqueKeys:
-    """Holders by key."""
-
     def __init__(self) -> None:
         self._holders: dict[str, Holder] = {}
         self.ends: list[tuple[int, str]] = []
-        """A heap; an entry whose key has another holder by then counts for nothing."""
+        """A heap of (expiry, key). It may hold obsolete entries, but not at the front."""
 
     def __len__(self) -> int:
         return len(self._holders)
 
     def get(self, key: str) -> Holder | None:
-        """Return who has a key."""
         return self._holders.get(key)
 
     def take(self, key: str, holder: Holder) -> None:
-        """Give a key to a task, whoever had it."""
+        """Assign a key to a task, replacing any previous holder."""
         self._holders[key] = holder
         if holder.until_ms:
             heappush(self.ends, (holder.until_ms, key))
             if len(self.ends) > 2 * len(self._holders) + 1_000:
                 self._rebuild()
+        self._discard_obsolete()
 
     def _rebuild(self) -> None:
         holders = self._holders.items()
         self.ends = [(holder.until_ms, key) for key, holder in holders if holder.until_ms]
         heapify(self.ends)
 
-    def over(self, key: str, sequence: int, state: TaskState) -> None:
-        """Note that a task is over: it gives its key up, unless it has it for a time."""
+    def note_finished(self, key: str, sequence: int, state: TaskState) -> None:
+        """Release the key of a finished task, unless the task holds it for a fixed time."""
         holder = self._holders.get(key)
         if holder is None or holder.sequence != sequence:
             return
@@ -60,8 +58,8 @@ class UniqueKeys:
         else:
             del self._holders[key]
 
-    def take_again(self, key: str, sequence: int, task_id: bytes) -> bool:
-        """Give a key to a task that begins anew, unless another one has it; tell whether."""
+    def reacquire(self, key: str, sequence: int, task_id: bytes) -> bool:
+        """Reacquire the key for a retried dead task. Return False if another task holds it."""
         holder = self._holders.get(key)
         if holder is None:
             self.take(key, Holder(sequence, task_id))
@@ -72,24 +70,25 @@ class UniqueKeys:
         return False
 
     def set_back(self, by_ms: int, after_sequence: int) -> None:
-        """Follow wall time back: tasks behind a sequence have their keys for as long as before."""
+        """Adjust to wall time being set back: tasks after `after_sequence` keep their time left."""
         for holder in self._holders.values():
             if holder.until_ms and holder.sequence > after_sequence:
                 holder.until_ms -= by_ms
         self._rebuild()
 
     def next_ms(self) -> int | None:
-        """Return when the next time ends."""
+        return self.ends[0][0] if self.ends else None
+
+    def _discard_obsolete(self) -> None:
+        """Drop obsolete entries at the front, for which a leader would propose a log entry."""
         while self.ends:
             until_ms, key = self.ends[0]
             holder = self._holders.get(key)
             if holder is not None and holder.until_ms == until_ms:
-                return until_ms
-            heappop(self.ends)  # A leader would propose an entry for nothing.
-        return None
+                return
+            heappop(self.ends)
 
-    def pass_time(self, wall_now_ms: int) -> list[str]:
-        """Take the keys whose time is up from their holders; return them."""
+    def release_expired(self, wall_now_ms: int) -> list[str]:
         freed: list[str] = []
         while self.ends and self.ends[0][0] <= wall_now_ms:
             at_ms, key = heappop(self.ends)
@@ -97,9 +96,9 @@ class UniqueKeys:
             if holder is not None and holder.until_ms == at_ms:
                 del self._holders[key]
                 freed.append(key)
+        self._discard_obsolete()
         return freed
 
     def __iter__(self) -> Iterator[tuple[str, Holder]]:
-        """Yield all holders, by key."""
         for key in sorted(self._holders):
             yield key, self._holders[key]

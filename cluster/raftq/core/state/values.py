@@ -1,19 +1,22 @@
-"""All values, by key and by the second in which they end."""
+"""The key-value store, indexed by key and by the second in which each value expires."""
 
+from collections import OrderedDict
 from collections.abc import Iterator
 from heapq import heappop, heappush
 from itertools import islice
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from raftq.protocol import limits
 
 NEVER_MS: Final = 2**62
+RESULT_OVERHEAD_BYTES: Final = 400
+"""The memory that a result takes in addition to its key and value."""
 
 
 class KeptValue(Struct, array_like=True, frozen=True, gc=False):
-    """A value, and when it was written: in which log entry, and at which wall time."""
+    """A value, with the log index and wall time of its write."""
 
     key: str
     value: bytes
@@ -23,32 +26,35 @@ class KeptValue(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def ends_at_ms(self) -> int:
-        """From when it counts as absent."""
         return self.written_at_ms + self.ttl_ms if self.ttl_ms else NEVER_MS
 
     @property
     def size_bytes(self) -> int:
-        """What it counts towards the bound."""
         return len(self.key) + len(self.value)
 
 
 class Values:
-    """One that has ended stays until the next full second, so that few entries remove many."""
+    """All values. Expired ones are removed at the next full second, in few log entries."""
 
     def __init__(self) -> None:
         self.by_key: dict[str, KeptValue] = {}
         self.size_bytes = 0
         self._by_second: dict[int, dict[str, None]] = {}
-        """Keys in the order of their writes; an emptied second stays until it is the first."""
+        """Keys in write order. An empty second stays until it reaches the front of the heap."""
         self._seconds: list[int] = []
+        self.results: OrderedDict[str, None] = OrderedDict()
+        """The keys that `SetResult` wrote, oldest first."""
+        self.result_bytes = 0
+        self.first_result_index = 0
+        """The log index of the first `SetResult`, or 0."""
+        self.released_index = 0
+        """Results that were written up to this log index may be only in the history."""
 
     def get(self, key: str, now_ms: int) -> KeptValue | None:
-        """Return a value that has not ended."""
         kept = self.by_key.get(key)
         return kept if kept is not None and kept.ends_at_ms > now_ms else None
 
     def put(self, kept: KeptValue) -> None:
-        """Add or replace a value."""
         self.remove(kept.key)
         self.by_key[kept.key] = kept
         self.size_bytes += kept.size_bytes
@@ -58,34 +64,61 @@ class Values:
             heappush(self._seconds, at_ms)
         self._by_second[at_ms][kept.key] = None
 
+    def shift(self, kept: KeptValue, written_at_ms: int) -> None:
+        """Change the time of a value's write. A result keeps its place among the results."""
+        results, self.results = self.results, OrderedDict()
+        self.put(structs.replace(kept, written_at_ms=written_at_ms))
+        self.results = results
+
+    def add_result(self, key: str) -> None:
+        """Allow the value of a key, which must be the newest result, to be released."""
+        self.results[key] = None
+        self.result_bytes += self.by_key[key].size_bytes + RESULT_OVERHEAD_BYTES
+
+    def excess_results(self, now_ms: int, after: int = 0) -> list[KeptValue]:
+        """Return the oldest results after a log index that no longer need to be in memory."""
+        excess: list[KeptValue] = []
+        excess_bytes = self.result_bytes - limits.RESULT_VALUE_BYTES_IN_MEMORY
+        for key in self.results:
+            kept = self.by_key[key]
+            is_young = now_ms - kept.written_at_ms < limits.RESULT_VALUE_MS_IN_MEMORY
+            if excess_bytes <= 0 or is_young or len(excess) >= limits.DUE_PER_ENTRY_MAX:
+                break
+            if kept.index > after:
+                excess.append(kept)
+                excess_bytes -= kept.size_bytes + RESULT_OVERHEAD_BYTES
+        return excess
+
     def remove(self, key: str) -> None:
-        """Remove a value, if it is here."""
         if (kept := self.by_key.pop(key, None)) is not None:
+            if key in self.results:
+                del self.results[key]
+                self.result_bytes -= kept.size_bytes + RESULT_OVERHEAD_BYTES
             self.size_bytes -= kept.size_bytes
             del self._by_second[_second_ms(kept)][key]
+            seconds = self._seconds
+            while seconds and not self._by_second[seconds[0]]:
+                del self._by_second[heappop(seconds)]
 
     def next_ms(self) -> int | None:
-        """Return when the next ones are to be removed."""
         seconds = self._seconds
-        while seconds and not self._by_second[seconds[0]]:
-            del self._by_second[heappop(seconds)]
         return seconds[0] if seconds and seconds[0] < NEVER_MS else None
 
     def due(self, now_ms: int, count_max: int) -> list[str]:
-        """Return the first keys that are to be removed."""
+        """Return up to `count_max` keys of the earliest second that is due."""
         at_ms = self.next_ms()
         if at_ms is None or at_ms > now_ms:
             return []
         return list(islice(self._by_second[at_ms], count_max))
 
     def rows(self) -> Iterator[KeptValue]:
-        """Yield all, in the order in which they go."""
+        """Yield all values in the order of their expiry; the caller may replace them meanwhile."""
         for at_ms in sorted(self._by_second):
-            yield from (self.by_key[key] for key in list(self._by_second[at_ms]))
+            yield from (self.by_key[key] for key in list(self._by_second.get(at_ms, ())))
 
     @property
     def fullness(self) -> float:
-        """How much of the nearer bound is used, from 0 to 1."""
+        """The used fraction of the count limit or the size limit, whichever is higher."""
         return max(
             len(self.by_key) / limits.VALUES_KEPT_MAX, self.size_bytes / limits.VALUE_BYTES_KEPT_MAX
         )

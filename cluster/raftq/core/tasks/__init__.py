@@ -1,1 +1,1 @@
-"""Each task, from its enqueue until it is forgotten, in few bytes."""
+"""Compact storage for tasks, from their enqueue until their eviction."""

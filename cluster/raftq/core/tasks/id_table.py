@@ -1,10 +1,13 @@
-"""From task ids to sequences, without a Python object for each task.
+"""A hash table from task ids to sequence numbers that needs no Python object per task.
 
-A hash table of buckets. A bucket has one byte of the hash of each of its tasks, its tags, in a
-string that C searches; and, at the same places, one number each: the sequence and 16 more bits of
-the hash. The table grows and shrinks by one bucket at a time (linear hashing), so that no call
-does work for all tasks. The hash is Python's own, keyed anew in each process: nobody can choose
-ids that meet in one bucket, and nothing that a replica answers depends on it.
+The table stores 24 bits of each id's hash instead of the id. A bucket consists of two parallel
+arrays: a `bytearray` of one-byte tags, which C code searches quickly, and 64-bit records that hold
+the sequence number and the other 16 bits of the hash. A match is confirmed by comparing the id with
+that of the stored task. The table grows and shrinks by one bucket at a time (linear hashing), so no
+call rehashes all tasks.
+
+The hash function is Python's own, which has a random key in each process. Clients therefore cannot
+choose colliding ids, and no reply depends on the layout of the table.
 """
 
 from array import array
@@ -12,26 +15,26 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 _HASH_MASK: Final = 2**24 - 1
-"""What is used of the hash: the tag, then the bits that are kept with the sequence."""
+"""The hash bits in use: the tag, followed by the bits that are stored in the record."""
 _REST_BITS: Final = 16
 _REST_MASK: Final = 2**_REST_BITS - 1
 SEQUENCE_MAX: Final = 2 ** (63 - _REST_BITS) - 1
-"""The last sequence of a task; at 100,000 tasks a second it comes after 44 years. As many numbers
-above it fit, too."""
+"""The highest sequence number, which takes 44 years to reach at 100,000 tasks per second. A record
+can hold as many numbers again above it, and those identify tombstones."""
 SEQUENCE_BITS: Final = SEQUENCE_MAX.bit_length()
 RECORDS_PER_BUCKET: Final = 64
-"""On average, before one more bucket is made: more cost time, fewer cost memory."""
+"""The average load at which a bucket is added. A higher load costs time, a lower one memory."""
 _SHRINK: Final = 4
-"""A bucket is merged away when so many times fewer tasks are left than would make it."""
+"""A bucket is removed when the load falls below the maximum divided by this factor."""
 
 
 class IdTable:
-    """Sequences by task id.
+    """Sequence numbers by task id.
 
     Args:
-        is_id_of: Tells whether a sequence is that of a task with an id, because two ids may have
-            one hash; not so for a task that is about to be added.
-        records_per_bucket: On average at most.
+        is_id_of: Returns whether the task with a sequence number has an id, which resolves hash
+            collisions. It returns False for a task that is still being added.
+        records_per_bucket: The maximum average load.
     """
 
     def __init__(self, is_id_of: Callable[[int, bytes], bool], records_per_bucket: int) -> None:
@@ -40,32 +43,30 @@ class IdTable:
         self._tags = [bytearray()]
         self._records = [array("Q")]
         self._mask = 0
-        """Chooses a bucket as if their number were the next power of two."""
+        """Selects a bucket as if the number of buckets were rounded up to a power of two."""
         self._count = 0
         self._expired = 0
-        """Records that count no more and are still there."""
+        """The number of expired records that have not been purged yet."""
         self._first_kept = SEQUENCE_MAX + 1
-        """Numbers above the sequences and below this one are expired."""
-        self._swept = 0
-        self._unswept = 0
-        """Grows with expired records; a bucket is swept for as many as one has."""
+        """Tombstone numbers below this one have expired."""
+        self._purge_cursor = 0
+        self._purge_debt = 0
+        """Grows as records expire. One bucket is purged for every `records_per_bucket` of it."""
 
     def __len__(self) -> int:
         return self._count - self._expired
 
     @property
     def buckets(self) -> int:
-        """How many buckets there are."""
         return len(self._tags)
 
     def find(self, task_id: bytes) -> int:
-        """Return the sequence of a task, or 0 if there is none."""
         number = hash(task_id) & _HASH_MASK
         bucket = number & self._mask
-        if bucket >= len(self._tags):  # It is not split off yet.
+        if bucket >= len(self._tags):  # This bucket has not been split off yet.
             bucket &= self._mask >> 1
         tags, tag = self._tags[bucket], number >> _REST_BITS
-        if tag not in tags:  # Twice as fast as `find`, and mostly true.
+        if tag not in tags:  # Usually true, and twice as fast as `find`.
             return 0
         at = tags.find(tag)
         while at >= 0:
@@ -78,11 +79,7 @@ class IdTable:
         return 0
 
     def add(self, first_sequence: int, task_ids: Sequence[bytes]) -> bool:
-        """Enter tasks of consecutive sequences, whose ids differ, if none of them is known.
-
-        Returns:
-            Whether they were; else nothing is entered.
-        """
+        """Add distinct ids with consecutive numbers. If any is known, add none and return False."""
         all_tags, all_records = self._tags, self._records
         buckets, mask, half = len(all_tags), self._mask, self._mask >> 1
         sequence = first_sequence
@@ -104,13 +101,11 @@ class IdTable:
         return True
 
     def _undo(self, task_ids: Sequence[bytes], first_sequence: int, end: int) -> None:
-        """Remove the first ones of what is being entered."""
         self._count += end - first_sequence
         sequences = range(first_sequence, end)
         self.remove(list(zip(task_ids, sequences, strict=False)))
 
     def remove(self, tasks: Sequence[tuple[bytes, int]]) -> None:
-        """Remove tasks that are in the table, given as (id, sequence)."""
         all_tags, all_records = self._tags, self._records
         buckets, mask, half = len(all_tags), self._mask, self._mask >> 1
         for task_id, sequence in tasks:
@@ -130,7 +125,7 @@ class IdTable:
             self._merge()
 
     def renumber(self, tasks: Sequence[tuple[bytes, int]], first_number: int) -> None:
-        """Give tasks that are in the table, given as (id, sequence), consecutive other numbers."""
+        """Give consecutive new numbers to tasks in the table, which are given as (id, sequence)."""
         all_tags, all_records = self._tags, self._records
         buckets, mask, half = len(all_tags), self._mask, self._mask >> 1
         for new, (task_id, sequence) in enumerate(tasks, first_number):
@@ -148,39 +143,33 @@ class IdTable:
             records[at] = new << _REST_BITS | rest
 
     def expire(self, first_kept: int, count: int) -> None:
-        """Remove the next numbers above the sequences.
+        """Expire the `count` oldest tombstone numbers, which are those below `first_kept`.
 
-        Their records go when their bucket's turn comes, in a fraction of the time that it takes to
-        look for each; meanwhile `is_id_of` says that they are nobody's.
-
-        Args:
-            first_kept: The first number that stays.
-            count: How many go.
+        Their records are purged lazily, one bucket after another, which takes a fraction of the
+        time of looking up each one. Until then `is_id_of` returns False for them.
         """
         self._first_kept = first_kept
         self._expired += count
-        self._unswept += count * _SHRINK  # Else a table that was large would never shrink again.
-        while self._unswept >= self._records_per_bucket:
-            self._unswept -= self._records_per_bucket
-            self._swept = (self._swept + 1) % len(self._tags)
-            self._sweep(self._swept)
+        self._purge_debt += count * _SHRINK  # Purge fast enough for a large table to shrink again.
+        while self._purge_debt >= self._records_per_bucket:
+            self._purge_debt -= self._records_per_bucket
+            self._purge_cursor = (self._purge_cursor + 1) % len(self._tags)
+            self._purge_expired(self._purge_cursor)
         while self._count * _SHRINK < (len(self._tags) - 1) * self._records_per_bucket:
             self._merge()
 
-    def _sweep(self, bucket: int) -> None:
-        """Remove the expired records of a bucket."""
+    def _purge_expired(self, bucket: int) -> None:
         tags, records = self._tags[bucket], self._records[bucket]
         begin, end = SEQUENCE_MAX + 1 << _REST_BITS, self._first_kept << _REST_BITS
         kept = [at for at, record in enumerate(records) if not begin <= record < end]
-        gone = len(records) - len(kept)
-        if gone:
+        purged = len(records) - len(kept)
+        if purged:
             self._tags[bucket] = bytearray([tags[at] for at in kept])
             self._records[bucket] = array("Q", [records[at] for at in kept])
-            self._count -= gone
-            self._expired -= gone
+            self._count -= purged
+            self._expired -= purged
 
     def _split(self) -> None:
-        """Make one more bucket, and move there what belongs there from now on."""
         new = len(self._tags)
         self._mask = (1 << new.bit_length()) - 1
         bit = self._mask + 1 >> 1

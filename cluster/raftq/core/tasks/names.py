@@ -1,7 +1,12 @@
-"""The names of tasks: where a task gets its name, a number for each, and counts by name.
+"""Task names: how they are extracted, numbered and counted.
 
-A packed row has the number of its label: twice its name's, and one more for an App's call. A name
-keeps its number while it has unfinished tasks, so for as long as any row has it.
+A packed row stores a label number instead of a name: twice the name's number, plus one if the
+payload is an App's call. A name keeps its number while it has unfinished tasks, and therefore for
+as long as any row refers to it.
+
+A row has bits for a limited number of names. While all numbers are in use, a further name has the
+number 0, and its tasks are stored as objects. Workers and Django find tasks by name, so a task must
+never lose its name. Before entry version 6 it did.
 """
 
 import re
@@ -11,7 +16,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from raftq.core.tasks.task import NO_LABEL, Label, Task
+from raftq.core.tasks.task import NO_LABEL, Label, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.fields import TASK_NAME_PATTERN
 from raftq.protocol.options import NewTask
@@ -24,7 +29,7 @@ _STR8: Final = 0xD9
 _ARRAYS: Final = frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])
 _OTHER_SERIALIZER: Final = b"\xaaserializer"
 _TAIL_BYTES: Final = 512
-"""The end of a payload, where it says so if its values are not MessagePack."""
+"""The size of the payload suffix that names a serializer other than MessagePack."""
 
 
 class NameCounts(Struct, array_like=True, gc=False):
@@ -42,28 +47,34 @@ class NameCounts(Struct, array_like=True, gc=False):
 
 
 class Names:
-    """The names that are counted, `TASK_NAMES_MAX` at most."""
+    """The names of unfinished tasks, and some recent ones; `TASK_NAMES_MAX` have a number."""
 
     def __init__(self) -> None:
         self.labels: dict[int, Label] = {0: NO_LABEL}
         self._counts: dict[str, NameCounts] = {}
         self._idle: set[str] = set()
-        """Names without unfinished tasks."""
         self._free_from = 1
-        """All numbers below are taken."""
+        """All numbers below this one are in use."""
 
-    def count_new(self, tasks: Sequence[NewTask]) -> list[int]:
-        """Count new tasks; return the numbers of their labels."""
+    def count_new(self, tasks: Sequence[NewTask], unnumbered: dict[int, Label] | None) -> list[int]:
+        """Count new tasks and return their label numbers.
+
+        `unnumbered` receives the labels without a number, keyed by position in `tasks`. If it is
+        None, such tasks get no name.
+        """
         numbers: list[int] = []
         head, number, counts = b"", 0, None
         for new in tasks:
             payload = new.payload
-            if counts and not new.options and payload.startswith(head):  # Like the one before.
+            if counts and not new.options and payload.startswith(head):  # Same name again.
                 counts.enqueued += 1
                 counts.unfinished += 1
                 numbers.append(number + (payload.find(_OTHER_SERIALIZER, -_TAIL_BYTES) < 0))
             elif new.options or payload.startswith(_CALL_HEADS):
-                numbers.append(self._count_new(new))
+                label = self._count_new(new, may_be_unnumbered=unnumbered is not None)
+                if unnumbered is not None and not label.has_number:
+                    unnumbered[len(numbers)] = label
+                numbers.append(self.number_of(label) if label.has_number else 0)
                 if not new.options and (name := self.labels[numbers[-1]].name):
                     head = payload[: len(name.encode()) + (5 if payload[2] == _STR8 else 4)]
                     counts = self._counts[name]
@@ -72,21 +83,24 @@ class Names:
                 numbers.append(0)
         return numbers
 
-    def _count_new(self, new: NewTask) -> int:
-        function = _function_of(new.payload)
+    def _count_new(self, new: NewTask, *, may_be_unnumbered: bool) -> Label:
+        function = function_of(new.payload)
         name = new.options.name or function if new.options else function
-        if name is None or (counts := self._counts.get(name) or self._add(name)) is None:
-            return 0
-        if not counts.unfinished:
-            self._idle.remove(name)
+        if name is None:
+            return NO_LABEL
+        counts = self._counts.get(name) or self._add(name)
+        if counts is None:
+            if not may_be_unnumbered:
+                return NO_LABEL
+            counts = self._counts[name] = NameCounts(0, name)
+        self._idle.discard(name)
         counts.enqueued += 1
         counts.unfinished += 1
         is_call = function is not None and new.payload.find(_OTHER_SERIALIZER, -_TAIL_BYTES) < 0
-        return 2 * counts.number + is_call
+        return self.label_of(name, is_call)
 
     def _add(self, name: str) -> NameCounts | None:
-        """Give a name the lowest number that is free, if one is."""
-        if len(self._counts) >= limits.TASK_NAMES_MAX:
+        if len(self.labels) // 2 >= limits.TASK_NAMES_MAX:
             if not self._idle:
                 return None
             for idle in sorted(self._idle):
@@ -99,75 +113,75 @@ class Names:
         self.restore([NameCounts(self._free_from, name)])
         return self._counts[name]
 
-    def count_run(self, task: Task, now_ms: int, *, has_failed: bool) -> None:
-        """Count the run of a task that is leased until now."""
+    def count_attempt(self, task: TaskRecord, now_ms: int, *, has_failed: bool) -> None:
+        """Count an attempt that ends now. The task must still have its lease."""
         if task.label.name is None:
             return
         assert task.lease is not None
-        began_at_ms = task.lease.granted_at_ms
+        started_at_ms = task.lease.granted_at_ms
         since_ms = task.history[-1].ended_at_ms if task.history else task.enqueued_at_ms
         counts = self._counts[task.label.name]
         counts.runs += 1
         counts.failures += has_failed
-        if task.not_before_at_ms > since_ms:  # Without `max`, which takes half of the time here.
+        if task.not_before_at_ms > since_ms:  # `max` would take half of this method's time.
             since_ms = task.not_before_at_ms
-        if began_at_ms > since_ms:
-            counts.wait_ms += began_at_ms - since_ms
-        if now_ms > began_at_ms:
-            counts.run_ms += now_ms - began_at_ms
+        if started_at_ms > since_ms:
+            counts.wait_ms += started_at_ms - since_ms
+        if now_ms > started_at_ms:
+            counts.run_ms += now_ms - started_at_ms
 
-    def count_dead(self, task: Task, change: int) -> None:
-        """Count a task that is dead now (1), or not any more (-1)."""
+    def count_dead(self, task: TaskRecord, change: int) -> None:
         if task.label.name is not None:
             self._counts[task.label.name].dead += change
 
-    def count_finished(self, tasks: Iterable[Task]) -> None:
-        """Count tasks that are over for good."""
+    def count_finished(self, tasks: Iterable[TaskRecord]) -> None:
+        """Count tasks that are done, cancelled or expired."""
         for task in tasks:
             if (name := task.label.name) is not None:
                 counts = self._counts[name]
                 counts.unfinished -= 1
                 if not counts.unfinished:
-                    self._idle.add(name)
+                    if counts.number:
+                        self._idle.add(name)
+                    else:
+                        del self._counts[name]
 
     def number_of(self, label: Label) -> int:
-        """Return the number of an unfinished task's label."""
         return 0 if label.name is None else 2 * self._counts[label.name].number + label.is_call
 
     def label_of(self, name: str | None, is_call: bool) -> Label:
-        """Return a label, the shared one if there is one."""
-        label = Label(name, is_call)
-        return self.labels[self.number_of(label)] if name is None or name in self._counts else label
+        if name is None:
+            return NO_LABEL
+        counts = self._counts.get(name)
+        if counts is not None and counts.number:
+            return self.labels[2 * counts.number + is_call]
+        return Label(name, is_call, has_number=counts is None)
 
     def rows(self) -> list[NameCounts]:
-        """Return the counts in the order of their names."""
         return [self._counts[name] for name in sorted(self._counts)]
 
     def statuses(self) -> list[NameStatus]:
-        """Return the same as readers are told it."""
-        return [NameStatus(*structs.astuple(each)[1:]) for each in self.rows()]
+        names = sorted([each.name for each in self.labels.values() if each.name and each.is_call])
+        return [NameStatus(*structs.astuple(self._counts[name])[1:]) for name in names]
 
     def restore(self, rows: Iterable[NameCounts]) -> None:
-        """Enter names.
-
-        Raises:
-            ValueError: A name or a number is taken.
-        """
         for row in rows:
-            if row.name in self._counts or 2 * row.number in self.labels:
-                raise ValueError(f"the name {row.name!r}, or its number, is there twice")
+            if row.name in self._counts or (row.number and 2 * row.number in self.labels):
+                raise ValueError(f"the snapshot contains task name {row.name!r} or its id twice")
             self._counts[row.name] = row
+            if not row.number:
+                continue
             for is_call in (False, True):
                 self.labels[2 * row.number + is_call] = Label(row.name, is_call)
             if not row.unfinished:
                 self._idle.add(row.name)
 
 
-def _function_of(payload: bytes) -> str | None:
-    """Return the name in an App's payload; None of other bytes.
+def function_of(payload: bytes) -> str | None:
+    """Return the task name in an App's payload, or None for any other payload.
 
-    No decoder reads it: all replicas must agree, whatever libraries they have, and however deep the
-    arguments are nested.
+    The bytes are parsed by hand, because all replicas must agree regardless of their library
+    versions and of how deeply the arguments are nested.
     """
     if len(payload) < 4 or not payload.startswith(_CALL_HEADS):
         return None

@@ -1,6 +1,6 @@
-"""How long finished tasks can be read, with their results and errors; and who was forgotten lately.
+"""Retention of finished tasks with their results and errors, and the ids of evicted tasks.
 
-What callers who repeat a call must be told is left in tombstones when a task goes from here.
+An evicted task leaves a tombstone, so that retried requests still get the right response.
 """
 
 from collections import deque
@@ -8,52 +8,46 @@ from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from raftq.core.tasks.task import Task
+from raftq.core.tasks.task import TaskRecord
 from raftq.protocol import limits
 
 
-class Outcomes:
-    """Tasks that are over for good, bounded by age, number and bytes of results and errors.
+class KeptOutcomes:
+    """Done, cancelled and expired tasks, bounded by age, count and the size of results and errors.
 
-    Most are kept for the usual time, in the order in which they came; those with a time of their
-    own are in a heap beside. The number alone forgets nothing young: at full speed it would be
-    reached in seconds, and a repeated enqueue would run its task again. Bytes and number take the
-    usual ones first, oldest first.
+    Tasks with the default retention are in a FIFO queue, and those with a custom TTL are in a heap.
+    The count limit never evicts a recent outcome: at full speed it is reached within seconds, and a
+    retried enqueue would then run its task again. The count and size limits evict from the FIFO
+    queue first.
     """
 
     def __init__(self) -> None:
-        self._kept: deque[Task] = deque()
-        self._timed: list[tuple[int, int, Task]] = []
-        """(instant, sequence, task): a heap."""
+        self._kept: deque[TaskRecord] = deque()
+        self._timed: list[tuple[int, int, TaskRecord]] = []
+        """A heap of (eviction time, sequence, task)."""
         self.result_bytes = 0
 
     def __len__(self) -> int:
         return len(self._kept) + len(self._timed)
 
-    def usual(self) -> Iterator[Task]:
-        """Yield those that are kept for the usual time, oldest first."""
+    def usual(self) -> Iterator[TaskRecord]:
+        """Yield the tasks with the default retention, oldest first."""
         return iter(self._kept)
 
-    def timed(self) -> Iterator[tuple[int, Task]]:
-        """Yield (when it is forgotten, task) of the others, in that order."""
+    def timed(self) -> Iterator[tuple[int, TaskRecord]]:
+        """Yield (eviction time, task) for the tasks with a custom TTL, earliest first."""
         return ((at_ms, task) for at_ms, _, task in sorted(self._timed, key=lambda row: row[:2]))
 
     def add(
         self,
-        tasks: Sequence[Task],
+        tasks: Sequence[TaskRecord],
         keep_ms: int = limits.RESULT_RETENTION_MS,
         since_ms: int | None = None,
     ) -> None:
-        """Remember tasks that are over.
-
-        Args:
-            tasks: Nobody runs or needs them any more.
-            keep_ms: For so long after their ends.
-            since_ms: Lease time, if it is to be known.
-        """
+        """Retain unneeded tasks for `keep_ms` after they finished. `since_ms` is the lease time."""
         for task in tasks:
             task.is_kept = True
-            task.over_since_ms = since_ms
+            task.retained_since_ms = since_ms
             if task.result is not None or task.progress is not None or task.history is not None:
                 self.result_bytes += _bytes_of(task)
         if keep_ms == limits.RESULT_RETENTION_MS:
@@ -62,17 +56,25 @@ class Outcomes:
             for task in tasks:
                 self.add_timed(task.finished_at_ms + keep_ms, task)
 
-    def add_timed(self, at_ms: int, task: Task) -> None:
-        """Remember a task, which is counted already, until an instant."""
+    def add_timed(self, at_ms: int, task: TaskRecord) -> None:
+        """Retain a task until `at_ms`. Its size must already be counted."""
         heappush(self._timed, (at_ms, task.sequence, task))
 
-    def restore_timed(self, at_ms: int, task: Task) -> None:
-        """Enter a task as `timed` yielded it."""
+    def restore_timed(self, at_ms: int, task: TaskRecord) -> None:
         self.result_bytes += _bytes_of(task)
         self.add_timed(at_ms, task)
 
+    def remove(self, task: TaskRecord) -> None:
+        """Stop retaining one task. This scans all outcomes."""
+        self.result_bytes -= _bytes_of(task)
+        if task in self._kept:
+            self._kept.remove(task)
+        else:
+            self._timed = [row for row in self._timed if row[2] is not task]
+            heapify(self._timed)
+
     def set_back(self, to_ms: int, by_ms: int) -> None:
-        """Follow wall time back, before the tasks do: those that ended later are kept as long."""
+        """Shift the eviction of tasks that finished after `to_ms`, before shifting the tasks."""
         self._timed = [
             (max(at_ms - by_ms, 0) if task.finished_at_ms > to_ms else at_ms, sequence, task)
             for at_ms, sequence, task in self._timed
@@ -80,18 +82,17 @@ class Outcomes:
         heapify(self._timed)
 
     def next_ms(self) -> int | None:
-        """Return when the next outcome is forgotten."""
-        instants: list[int] = []
+        due_times: list[int] = []
         if self._kept:
-            instants.append(self._kept[0].finished_at_ms + limits.RESULT_RETENTION_MS)
+            due_times.append(self._kept[0].finished_at_ms + limits.RESULT_RETENTION_MS)
         if self._timed:
-            instants.append(self._timed[0][0])
-        return min(instants, default=None)
+            due_times.append(self._timed[0][0])
+        return min(due_times, default=None)
 
-    def pop_old(self, wall_now_ms: int, count_max: int) -> list[Task]:
-        """Remove and return outcomes that are over one of the bounds, so many at most."""
+    def pop_old(self, wall_now_ms: int, count_max: int) -> list[TaskRecord]:
+        """Remove and return up to `count_max` outcomes that exceed one of the bounds."""
         kept, timed = self._kept, self._timed
-        popped: list[Task] = []
+        popped: list[TaskRecord] = []
         while len(popped) < count_max and (kept or timed):
             if timed and timed[0][0] <= wall_now_ms:
                 task = heappop(timed)[2]
@@ -111,8 +112,8 @@ class Outcomes:
         return popped
 
 
-def _bytes_of(task: Task) -> int:
-    """Return what a task that is over holds: ten long errors weigh as much as a result."""
+def _bytes_of(task: TaskRecord) -> int:
+    """Return the retained size of a task. Ten long errors can be as large as a result."""
     size = 0 if task.result is None else len(task.result)
     if task.progress is not None:
         size += len(task.progress)
@@ -124,11 +125,11 @@ def _bytes_of(task: Task) -> int:
 GENERATION: Final = limits.FORGOTTEN_KEPT_MAX // 2
 
 
-class Forgotten:
-    """The ids of tasks that are not kept any more, to tell them from tasks that never were.
+class EvictedIds:
+    """The ids of recently evicted tasks, which distinguish them from tasks that never existed.
 
-    Two generations of numbers, the random halves of the ids (UUIDv7): when the younger one is full,
-    the older one goes. So at least the newest `GENERATION` are known.
+    Only the random half of each UUIDv7 is stored, in one of two generations. When the young
+    generation is full, the old one is dropped, so at least the newest `GENERATION` ids are known.
     """
 
     def __init__(self) -> None:
@@ -136,24 +137,21 @@ class Forgotten:
         self._old: set[int] = set()
 
     def add(self, task_ids: Sequence[bytes]) -> None:
-        """Note that tasks are forgotten."""
         numbers = [int.from_bytes(task_id[8:]) for task_id in task_ids]
         while numbers:
             if len(self._young) >= GENERATION:
                 self._young, self._old = set(), self._young
-            room = GENERATION - len(self._young)
-            self._young.update(numbers[:room])
-            del numbers[:room]
+            free = GENERATION - len(self._young)
+            self._young.update(numbers[:free])
+            del numbers[:free]
 
     def __contains__(self, task_id: bytes) -> bool:
         number = int.from_bytes(task_id[8:])
         return number in self._young or number in self._old
 
     def rows(self) -> tuple[list[int], list[int]]:
-        """Return (young, old) in a fixed order."""
         return sorted(self._young), sorted(self._old)
 
     def restore(self, young: list[int], old: list[int]) -> None:
-        """Take rows."""
         self._young.update(young)
         self._old.update(old)

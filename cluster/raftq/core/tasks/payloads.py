@@ -1,6 +1,7 @@
-"""Where the payloads of tasks are: the machine keeps their lengths and checksums only.
+"""The interface of the payload store. The state machine keeps only lengths and checksums.
 
-Applying an entry reads no payload. Who answers a caller does, through `Machine.answer`.
+Applying an entry never reads a payload. Only the node that responds to the client does, through
+`Machine.answer`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -10,41 +11,44 @@ from raftq.protocol.options import NewTask
 
 
 class Payloads(Protocol):
-    """The payloads of all tasks that are not done; a dead task keeps its own.
+    """The payloads of all unfinished and dead tasks.
 
-    A task is found by its sequence. Its id is told, too: it finds the payload in the log entry
-    that enqueued it. While an entry is applied nothing here may raise: it would count as a bug
-    of the command, and this replica would differ from the others.
+    Payloads are keyed by sequence number. The task id locates a payload within the log entry that
+    enqueued it. No method may raise while an entry is being applied: the exception would be treated
+    as a bug in the command, and this replica would diverge from the others.
     """
 
     def keep(self, index: int, first_sequence: int, tasks: Sequence[NewTask]) -> None:
-        """Keep the payloads of tasks that the log entry of an index creates, of consecutive
-        sequences.
+        """Store the payloads of the consecutive tasks that the log entry at `index` creates.
 
-        Sequences grow from call to call, with no gap between two calls.
+        Each call continues the sequence numbers of the previous call without a gap.
         """
         ...
 
-    def drop(self, sequences: Iterable[int]) -> None:
-        """Forget payloads: nobody will ask for them again.
+    def replace(self, sequence: int, payload: bytes) -> None:
+        """Replace the payload of a live task."""
+        ...
 
-        Called before the next entry is applied, so that whoever answers still finds them.
+    def drop(self, sequences: Iterable[int]) -> None:
+        """Delete payloads that are no longer needed.
+
+        The call is deferred until the next entry, so that responses can still read the payloads.
         """
         ...
 
     def payload(self, sequence: int, task_id: bytes, payload_crc: int) -> bytes:
-        """Return a payload that was kept or restored and not dropped.
+        """Return a stored payload. This is never called for an empty payload.
 
-        The CRC32C tells it from that of another command of the same entry with the same id, which
-        was refused. A task without payload is not asked for.
+        The CRC32C distinguishes it from the payload of a rejected command with the same task id in
+        the same entry.
 
         Raises:
-            CorruptRecord: It cannot be read as it was written; this node must stop.
+            CorruptRecord: The payload is corrupt, so this node must stop.
         """
         ...
 
     def restore(self, rows: Sequence[tuple[int, bytes]]) -> None:
-        """Take (sequence, payload) rows of a dump, in ascending order, before anything else."""
+        """Load the (sequence, payload) rows of a dump, ascending, before any other call."""
         ...
 
     def descriptors(self) -> list[int]:
@@ -53,7 +57,7 @@ class Payloads(Protocol):
 
 
 class PayloadsInMemory:
-    """Payloads in a dict: for tests, and for a broker within a process."""
+    """Payloads in a dict, for tests and for the in-process broker."""
 
     def __init__(self) -> None:
         self._kept: dict[int, bytes] = {}
@@ -62,23 +66,21 @@ class PayloadsInMemory:
         return len(self._kept)
 
     def keep(self, index: int, first_sequence: int, tasks: Sequence[NewTask]) -> None:
-        """Keep the payloads of new tasks."""
         for sequence, task in enumerate(tasks, first_sequence):
             self._kept[sequence] = task.payload
 
+    def replace(self, sequence: int, payload: bytes) -> None:
+        self._kept[sequence] = payload
+
     def drop(self, sequences: Iterable[int]) -> None:
-        """Forget payloads."""
         for sequence in sequences:
             self._kept.pop(sequence, None)
 
     def payload(self, sequence: int, task_id: bytes, payload_crc: int) -> bytes:
-        """Return a payload."""
         return self._kept[sequence]
 
     def restore(self, rows: Sequence[tuple[int, bytes]]) -> None:
-        """Take the rows of a dump."""
         self._kept.update(rows)
 
     def descriptors(self) -> list[int]:
-        """Return none."""
         return []

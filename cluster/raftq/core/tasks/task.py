@@ -1,12 +1,13 @@
-"""A task, and the legal moves between its states."""
+"""The record of a task, and the legal transitions between its states."""
 
 from enum import IntEnum, StrEnum
 from typing import Final
 
 from msgspec import Struct
 
+from raftq.core.tasks.durable import Durable
 from raftq.protocol import limits
-from raftq.protocol.fields import OVER_FOR_GOOD, TaskState
+from raftq.protocol.fields import TERMINAL_STATES, OnParentFailure, TaskState
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Attempt
 
@@ -25,24 +26,24 @@ TRANSITIONS: Final[dict[TaskState | None, dict[TaskState, str]]] = {
         BLOCKED: "enqueue unconfirmed, with parents, or with a key that is held",
         READY: "enqueue",
         CANCELLED: "enqueue with a parent that failed",
-        EXPIRED: "enqueue after its end",
+        EXPIRED: "enqueue after its expiry",
     },
     SCHEDULED: {
         SCHEDULED: "edit",
-        BLOCKED: "its time has come, but its key is held",
-        READY: "its time has come",
+        BLOCKED: "start time reached, but its key is held",
+        READY: "start time reached, or its wait ended",
         CANCELLED: "cancel",
         EXPIRED: "not started in time",
     },
     BLOCKED: {
-        SCHEDULED: "what it waited for came, but its time has not",
-        BLOCKED: "what it waited for came, and the next thing holds it back",
-        READY: "what it waited for came",
+        SCHEDULED: "unblocked before its start time",
+        BLOCKED: "unblocked, then blocked for another reason",
+        READY: "unblocked",
         CANCELLED: "cancel, or a parent failed",
         EXPIRED: "not started or not confirmed in time",
     },
     READY: {
-        SCHEDULED: "edit with a delay",
+        SCHEDULED: "edit with a delay, or it has steps and the worker cannot run those",
         BLOCKED: "its limit key has no free slot",
         READY: "edit, or move",
         LEASED: "lease",
@@ -50,43 +51,49 @@ TRANSITIONS: Final[dict[TaskState | None, dict[TaskState, str]]] = {
         EXPIRED: "not started in time",
     },
     LEASED: {
-        READY: "fail, requeue, or the lease ran out",
-        SCHEDULED: "fail with a backoff, or requeue with a delay",
-        BLOCKED: "confirmed while it was checked, and the next thing holds it back",
+        READY: "fail, requeue, or the lease expired",
+        SCHEDULED: "fail with a backoff, requeue with a delay, or suspend",
+        BLOCKED: "confirmed during its check, then blocked for another reason",
         DONE: "ack",
         DEAD: "fail or crash once too often",
-        CANCELLED: "cancel",
+        CANCELLED: "cancel, or a newer debounced call replaces its retry",
     },
     DONE: {},
     DEAD: {
-        BLOCKED: "redrive, and something holds it back",
-        READY: "redrive",
+        BLOCKED: "manual retry, then blocked",
+        READY: "manual retry",
         CANCELLED: "discard, or cancel",
     },
-    CANCELLED: {},
+    CANCELLED: {
+        BLOCKED: "the dead ancestor that caused it was retried",
+        SCHEDULED: "the same, if its parents have finished by then",
+        READY: "the same, if its start time has passed too",
+    },
     EXPIRED: {},
 }
-"""Every legal move, with what causes it; None is "does not exist yet"."""
+"""Every legal transition and its cause. None means that the task does not exist yet."""
 
 STATE_NUMBERS: Final[dict[TaskState, int]] = {
     state: number for number, state in enumerate(TaskState)
 }
-"""Small integers for the state hash and snapshots; append-only with the enum."""
+"""State numbers for the state hash and snapshots. New states must be appended to the enum."""
 
 
-class Settling(IntEnum):
-    """How the newest lease of a task ended, if not by running out."""
+class SettledBy(IntEnum):
+    """How the newest lease of a task ended, unless it expired."""
 
     ACK = 1
     FAIL = 2
     REQUEUE = 3
     CANCELLED = 4
-    """By any report, after the task was cancelled."""
+    """The worker settled the lease in any way after the task had been cancelled."""
 
 
-class Lease(Struct, frozen=True, gc=False, eq=False):
-    """A worker's right to run a task until `deadline_ms` of lease time; tasks that were leased
-    together share it."""
+class LeaseRecord(Struct, frozen=True, gc=False, eq=False):
+    """A worker's right to run a task until `deadline_ms` in lease time.
+
+    Tasks that were leased together share one object.
+    """
 
     worker: str
     deadline_ms: int
@@ -95,8 +102,6 @@ class Lease(Struct, frozen=True, gc=False, eq=False):
 
 
 class Blocked(StrEnum):
-    """What a blocked task waits for."""
-
     UNCONFIRMED = "unconfirmed"
     PARENTS = "parents"
     ORDER_KEY = "order_key"
@@ -104,43 +109,55 @@ class Blocked(StrEnum):
 
 
 class Label(Struct, frozen=True, gc=False):
-    """What kind of task it is; all tasks of a kind share the object."""
+    """The name and kind of a task. All tasks with an equal label share one object."""
 
     name: str | None = None
     is_call: bool = False
     """Whether it is an App's call whose result is MessagePack."""
+    has_number: bool = True
+    """Whether a packed row can refer to this label; see `Names`."""
 
 
 NO_LABEL: Final = Label()
 
 
-class Extras(Struct, gc=False, eq=False):
-    """What only a task with options has."""
+class Debounce(Struct, array_like=True, gc=False, eq=False):
+    start_by_ms: int
+    """The latest start that the task and the calls that it replaced allow, or 0."""
+    replaced_by: bytes | None = None
+
+
+class TaskExtras(Struct, gc=False, eq=False):
+    """The state that only a task with options needs."""
 
     options: TaskOptions
     expires_at_ms: int = 0
-    """0 if it does not expire, or not any more: it was leased once."""
+    """0 if the task has no expiry or has already been leased."""
     blocked_by: Blocked | None = None
     confirm_by_ms: int = 0
-    """Above 0 while it is unconfirmed and not being checked."""
+    """The confirmation deadline; 0 once the task is confirmed or in its check queue."""
     home_queue: str | None = None
-    """Where it goes when it is confirmed, while it is in its check queue."""
+    """While the task is in its check queue, the queue to which a confirmation returns it."""
     home_not_before_at_ms: int = 0
-    """Its own earliest start, while it is in its check queue."""
+    """While the task is in its check queue, its original start time."""
     waits_for: set[int] = set()
-    """Sequences of the parents that it waits for."""
+    """The sequence numbers of the parents that it still waits for."""
     wait_timer_ms: int = 0
-    """The instant under which it is entered among those that expire or must be confirmed, or 0."""
+    """The time for which it is registered in `Table.wait_timers`, or 0."""
     parents: list[int] = []
-    """Sequences of the tasks of which it is a child, the newest first: all that it depends on,
-    until it is over. Then they are taken from the end, as each of them learns it."""
+    """The sequence numbers of all its parents, newest first. After the task has finished, they are
+    popped from the end as it is unlinked from each parent."""
+    is_resumable: bool = False
+    """Whether it was cancelled by the death of an ancestor that can still be retried. Until that is
+    decided, it keeps its payload and its links like a dead task."""
+    debounce: Debounce | None = None
 
 
-class Task(Struct, gc=False, eq=False):
-    """One task.
+class TaskRecord(Struct, gc=False, eq=False):
+    """The state of one task.
 
-    Unknown to the garbage collector, because nothing that it holds refers back: with 200,000 tasks
-    a full collection stopped a busy node for 640 ms when it walked through them, and 40 ms since.
+    The garbage collector does not track it, which is safe because it is never part of a cycle. With
+    200,000 tasks, that shortened a full collection on a busy node from 640 ms to 40 ms.
     """
 
     sequence: int
@@ -158,42 +175,72 @@ class Task(Struct, gc=False, eq=False):
     failures: int = 0
     crashes: int = 0
     history: list[Attempt] | None = None
-    """The newest attempts that did not succeed, oldest first."""
-    released_by: Settling | None = None
-    lease: Lease | None = None
+    """The most recent unsuccessful attempts, oldest first."""
+    released_by: SettledBy | None = None
+    lease: LeaseRecord | None = None
     result: bytes | None = None
     finished_at_ms: int = 0
     progress: bytes | None = None
     children: set[int] | None = None
-    """Sequences of tasks that depend on it and are not over."""
-    extras: Extras | None = None
+    """The sequence numbers of the unfinished tasks that depend on it."""
+    extras: TaskExtras | None = None
     moved_from: str | None = None
-    """The queue in which it was enqueued, if it is in another one now."""
+    """The queue on which it was enqueued, if it has been moved since."""
     is_kept: bool = False
-    """Whether it is among the outcomes."""
-    over_since_ms: int | None = None
-    """Lease time at which it came among them; None if entries of version 2 brought it there."""
+    """Whether it is retained in `KeptOutcomes`."""
+    retained_since_ms: int | None = None
+    """The lease time at which its retention started; None for entries of version 2."""
+    durable: Durable | None = None
 
 
-def state_of(task: Task) -> TaskState:
-    """Return the state of a task that exists."""
+def state_of(task: TaskRecord) -> TaskState:
     assert task.state is not None
     return task.state
 
 
-def has_relatives_to_notify(task: Task) -> bool:
-    """Tell whether a task that is over has children, or parents who must know it."""
+def is_resumable(task: TaskRecord) -> bool:
+    return task.extras is not None and task.extras.is_resumable
+
+
+def is_final(task: TaskRecord) -> bool:
+    """Return whether a task is done, cancelled or expired, and can never change again."""
+    return task.state in TERMINAL_STATES and (task.extras is None or not task.extras.is_resumable)
+
+
+def blocks_resuming(parent: TaskRecord, child: TaskRecord) -> bool:
+    """Return whether the state of a parent for which a child waits keeps that child cancelled."""
+    assert child.extras is not None
+    policy = child.extras.options.on_parent_failure
+    if parent.state is DEAD:
+        return policy is OnParentFailure.CANCEL
+    return parent.state in (CANCELLED, EXPIRED) and policy is not OnParentFailure.RUN
+
+
+def has_progressed(task: TaskRecord) -> bool:
+    """Return whether a task has recorded a step or is suspended."""
+    return task.durable is not None and bool(task.durable.steps or task.durable.wait)
+
+
+def due_since_ms(task: TaskRecord) -> int:
+    """Return the time from which a task waited for its latest attempt."""
+    since_ms = task.history[-1].ended_at_ms if task.history else task.enqueued_at_ms
+    return max(since_ms, task.not_before_at_ms)
+
+
+def has_relatives_to_notify(task: TaskRecord) -> bool:
+    """Return whether a finished task has children to notify or parents to be unlinked from."""
     if task.children:
         return True
-    is_left = task.state in OVER_FOR_GOOD and task.lease is None
-    return is_left and task.extras is not None and bool(task.extras.parents)
+    return (
+        is_final(task)
+        and task.lease is None
+        and task.extras is not None
+        and bool(task.extras.parents)
+    )
 
 
-def is_untouched(task: Task) -> bool:
-    """Tell whether nothing has happened to a task but that its time has come.
-
-    A row can say all of such a task.
-    """
+def is_untouched(task: TaskRecord) -> bool:
+    """Return whether a packed row can represent the task without losing information."""
     return (
         task.state in (READY, SCHEDULED)
         and not (task.token or task.failures or task.crashes or task.finished_at_ms)
@@ -205,5 +252,7 @@ def is_untouched(task: Task) -> bool:
         and not task.children
         and task.extras is None
         and task.moved_from is None
+        and task.durable is None
+        and task.label.has_number
         and 0 <= task.not_before_at_ms - task.enqueued_at_ms <= limits.DELAY_MS_MAX
     )

@@ -1,8 +1,8 @@
-"""Every task that the machine knows, by sequence and by id.
+"""All stored tasks, indexed by sequence number and by id.
 
-A task that was never leased is a packed row; what is more than a row can say (a lease, failures, a
-result) needs an object. A task becomes an object when it is leased and never a row again. Which of
-the two it is shows nowhere: not in answers, not in dumps, not in the state hash.
+A simple waiting task is a packed row. A task that needs more than a row can hold (options, a lease,
+failures, a result) is an object. A row becomes an object when it is leased, and never becomes a row
+again. The representation is invisible in replies, dumps and the state hash.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,50 +13,59 @@ from typing import Final
 
 from raftq.core.tasks import id_table, packed_rows
 from raftq.core.tasks.names import Names
-from raftq.core.tasks.task import READY, Task, is_untouched
+from raftq.core.tasks.queue_index import QueueIndex
+from raftq.core.tasks.task import READY, TaskRecord, is_untouched
 from raftq.core.tasks.tombstones import Tombstones
 from raftq.protocol.options import NewTask
 
 _sequence: Final = attrgetter("sequence")
 _BLOCK_SIZE: Final = packed_rows.ROWS_PER_CHUNK
-"""A run of rows that become objects is in one block."""
+"""Equal to the chunk size, so that a run of rows that become objects is within one block."""
 _BLOCK_SHIFT: Final = _BLOCK_SIZE.bit_length() - 1
 
 
-class TaskStore:
-    """The tasks of a state.
+def _other_queues(task: TaskRecord) -> list[str]:
+    """Return the queues that a task came from or may move to."""
+    names = [task.moved_from]
+    if task.extras is not None:
+        names += (task.extras.home_queue, task.extras.options.check_queue)
+    return [name for name in names if name is not None]
 
-    Args:
-        queue_names: Name by queue number; grows with the queues.
-    """
+
+class TaskStore:
+    """The tasks of a state. `queue_names` lists the queues by number; the caller updates it."""
 
     def __init__(self, queue_names: Sequence[str]) -> None:
         self.names = Names()
         self.rows = packed_rows.Rows(
-            queue_names, self.names.labels, packed_rows.ROWS_PER_CHUNK, packed_rows.THIN_ROWS
+            queue_names, self.names.labels, packed_rows.ROWS_PER_CHUNK, packed_rows.SPARSE_ROWS
         )
-        self.objects: dict[int, Task] = {}
+        self.objects: dict[int, TaskRecord] = {}
         self._blocks: dict[int, int] = {}
-        """How many objects there are among so many consecutive sequences, to find the next one."""
+        """The number of objects in each block of sequence numbers, so that scans can skip gaps."""
         self.ids = id_table.IdTable(self._is_id_of, id_table.RECORDS_PER_BUCKET)
-        self.tombstones = Tombstones(queue_names)
-        """Of tasks that are forgotten, while a call may still be repeated that names them."""
+        self.by_queue = QueueIndex()
+        self._queue_names = queue_names
+        self._other_references: dict[str, int] = {}
+        """How often tasks refer to a queue other than by being in it; see `_other_queues`."""
+        self.eviction_candidates: set[str] = set()
+        """The queues that may have lost their last reference. The owner clears the set."""
+        self.tombstones = Tombstones(queue_names, self.eviction_candidates.add)
         self._last_restored = 0
 
     def __len__(self) -> int:
         return len(self.ids) - len(self.tombstones)
 
     def find(self, task_id: bytes) -> int:
-        """Return the sequence of a task id, or 0 if it is unknown or forgotten."""
+        """Return the sequence number of a task, or 0 if it is unknown or evicted."""
         number = self.ids.find(task_id)
         return 0 if number > id_table.SEQUENCE_MAX else number
 
     def has_any(self, task_ids: Iterable[bytes]) -> bool:
-        """Tell whether `add_ids` would refuse these."""
         return any(self.ids.find(each) for each in task_ids)
 
-    def find_over(self, task_id: bytes) -> Task | None:
-        """Return what the tombstone of a forgotten task says, if there still is one."""
+    def find_tombstoned(self, task_id: bytes) -> TaskRecord | None:
+        """Return the task that a tombstone describes, or None if the id has no tombstone."""
         number = self.ids.find(task_id)
         return self.tombstones.task(number) if number > id_table.SEQUENCE_MAX else None
 
@@ -69,10 +78,9 @@ class TaskStore:
         return task.id == task_id
 
     def add_ids(self, first_sequence: int, ids: Sequence[bytes]) -> bool:
-        """Enter the ids of new tasks of consecutive sequences if none of them is known.
+        """Register the ids of new consecutive tasks. If any is known, add none and return False.
 
-        Returns:
-            Whether they were entered; `add`, or one more of the `objects`, must follow.
+        After a successful call, the tasks must be stored with `add` or `enter_run`.
         """
         return self.ids.add(first_sequence, ids)
 
@@ -85,37 +93,41 @@ class TaskStore:
         queue_number: int,
         at_ms: int,
     ) -> None:
-        """Enter the tasks whose ids were just entered; sequences grow from call to call."""
+        """Store tasks as rows after `add_ids`. Sequence numbers must ascend from call to call."""
         self.rows.add(first_sequence, tasks, crcs, labels, queue_number, at_ms)
-        if self.rows.thin:
-            self._unpack_thin()
+        self.by_queue.add(self._queue_names[queue_number], first_sequence, len(tasks))
+        if self.rows.sparse_chunks:
+            self._unpack_sparse()
 
-    def restore(self, task: Task, queue_number: int) -> None:
-        """Enter a task of a dump.
-
-        Raises:
-            ValueError: Its sequence or its id cannot be.
-        """
-        if is_untouched(task):
-            if task.sequence <= self._last_restored:
-                raise ValueError(f"task {task.sequence} does not come after {self._last_restored}")
+    def restore(self, task: TaskRecord, queue_number: int) -> None:
+        # A task that has only received signals looks untouched until those are loaded. It follows
+        # the packed rows in a snapshot, and rows can only be appended.
+        if is_untouched(task) and task.sequence > self._last_restored:
             self._last_restored = task.sequence
             self.rows.restore(task, queue_number, self.names.number_of(task.label))
-        elif task.sequence in self.objects:
-            raise ValueError(f"task {task.sequence} is there twice")
+            self.by_queue.add(task.queue, task.sequence)
+        elif task.sequence in self.objects or task.sequence in self.rows:
+            raise ValueError(f"the snapshot contains task {task.sequence} twice")
         else:
-            self.enter(task)
+            self._store_object(task)
+            self.add_references(task)
         if not self.ids.add(task.sequence, [task.id]):
-            raise ValueError(f"task {task.id.hex()} is there twice")
-        if self.rows.thin:
-            self._unpack_thin()
+            raise ValueError(f"the snapshot contains task {task.id.hex()} twice")
+        if self.rows.sparse_chunks:
+            self._unpack_sparse()
 
-    def get(self, sequence: int) -> Task:
-        """Return a task to read; one that may be a row must be `owned` before it is changed."""
+    def get(self, sequence: int) -> TaskRecord:
+        """Return a task. It may be a copy of a row, so call `own` before changing it."""
         return self.objects.get(sequence) or self.rows.read(sequence)
 
-    def get_if_kept(self, sequence: int) -> Task | None:
-        """Return a task to read, or None if there is none of this sequence (any more)."""
+    def get_by_id(self, task_id: bytes) -> TaskRecord | None:
+        """Return a task for reading, or the stub from its tombstone if it was evicted."""
+        number = self.ids.find(task_id)
+        if not number:
+            return None
+        return self.tombstones.task(number) if number > id_table.SEQUENCE_MAX else self.get(number)
+
+    def get_if_kept(self, sequence: int) -> TaskRecord | None:
         task = self.objects.get(sequence)
         if task is None and sequence in self.rows:
             return self.rows.read(sequence)
@@ -124,13 +136,13 @@ class TaskStore:
     def sequences_after(
         self, after: int, until: int, count_max: int, *, with_rows: bool = True
     ) -> list[int]:
-        """Return the first sequences of tasks behind one, ascending; perhaps of objects only."""
+        """Return the first sequence numbers above `after` and up to `until`, ascending."""
         objects = self._objects_after(after, until)
         rows = self.rows.sequences_after(after, until) if with_rows else iter(())
         return list(islice(merge(objects, rows), count_max))
 
     def sequences_before(self, before: int, *, with_rows: bool) -> Iterator[int]:
-        """Yield the sequences of tasks before one, descending; tasks may change meanwhile."""
+        """Yield the sequence numbers below `before`, descending. Tasks may change meanwhile."""
         blocks = set(self._blocks)
         if with_rows:
             blocks.update([each >> _BLOCK_SHIFT for each in self.rows.chunk_starts()])
@@ -149,13 +161,24 @@ class TaskStore:
             end = min(begin + _BLOCK_SIZE, until + 1)
             yield from [each for each in range(max(begin, after + 1), end) if each in objects]
 
-    def enter(self, task: Task) -> None:
-        """Keep an object for a task, whose id is entered, and which has no row."""
+    def enter_run(self, tasks: Sequence[TaskRecord]) -> None:
+        """Store new consecutive tasks of one queue as objects, after `add_ids`."""
+        first, end = tasks[0].sequence, tasks[-1].sequence + 1
+        self.by_queue.add(tasks[0].queue, first, len(tasks))
+        for task in tasks:
+            self.objects[task.sequence] = task
+            if task.extras is not None and task.extras.options.check_queue is not None:
+                self._add_other_references(task)
+        while first < end:
+            count = min(end - first, _BLOCK_SIZE - first % _BLOCK_SIZE)
+            self._count(first, count)
+            first += count
+
+    def _store_object(self, task: TaskRecord) -> None:
         self.objects[task.sequence] = task
         self._count(task.sequence, 1)
 
     def _count(self, sequence: int, change: int) -> None:
-        """Count objects that came or went, all in the block of a sequence."""
         number = sequence >> _BLOCK_SHIFT
         left = self._blocks.get(number, 0) + change
         if left:
@@ -163,74 +186,106 @@ class TaskStore:
         else:
             del self._blocks[number]
 
-    def own(self, task: Task) -> None:
-        """Make a task that was just read what is kept of it: from now on it is an object."""
+    def own(self, task: TaskRecord) -> None:
+        """Replace a task's row with the object that was just read from it, so it can be changed."""
         sequence = task.sequence
         if sequence not in self.objects:
-            self.enter(task)
+            self._store_object(task)
             self.rows.remove(sequence)
-            if self.rows.thin:
-                self._unpack_thin()
+            if self.rows.sparse_chunks:
+                self._unpack_sparse()
 
-    def own_run(self, tasks: Sequence[Task]) -> None:
-        """Own tasks that were just read as a run of rows."""
+    def own_run(self, tasks: Sequence[TaskRecord]) -> None:
         self.objects.update([(task.sequence, task) for task in tasks])
         self._count(tasks[0].sequence, len(tasks))
         self.rows.remove_run(tasks[0].sequence, len(tasks))
-        if self.rows.thin:
-            self._unpack_thin()
+        if self.rows.sparse_chunks:
+            self._unpack_sparse()
 
     def started(self, sequence: int) -> None:
-        """Note that a scheduled task is ready."""
         task = self.objects.get(sequence)
         if task is None:
             self.rows.make_ready(sequence)
         else:
             task.state = READY
 
-    def _unpack_thin(self) -> None:
-        for task in self.rows.give_up():
-            self.enter(task)
+    def _unpack_sparse(self) -> None:
+        for task in self.rows.drain_sparse():
+            self._store_object(task)
 
-    def forget(self, tasks: Sequence[Task]) -> None:
-        """Remove tasks, which are objects."""
+    def add_references(self, task: TaskRecord) -> None:
+        self.by_queue.add(task.queue, task.sequence)
+        self._add_other_references(task)
+
+    def _add_other_references(self, task: TaskRecord) -> None:
+        for name in _other_queues(task):
+            self._other_references[name] = self._other_references.get(name, 0) + 1
+
+    def remove_references(self, task: TaskRecord) -> None:
+        """Undo `add_references`, which is necessary before any of the task's queues changes."""
+        self._remove_run(task.queue, task.sequence, 1)
+        self._remove_other_references(task)
+
+    def refers_to(self, queue: str, queue_number: int) -> bool:
+        is_in_tasks = queue in self.by_queue or queue in self._other_references
+        return is_in_tasks or self.tombstones.refers_to(queue_number)
+
+    def _remove_run(self, queue: str, first_sequence: int, count: int) -> None:
+        self.by_queue.remove(queue, first_sequence, count)
+        self.eviction_candidates.add(queue)
+
+    def _remove_other_references(self, task: TaskRecord) -> None:
+        for name in _other_queues(task):
+            self._other_references[name] -= 1
+            if not self._other_references[name]:
+                del self._other_references[name]
+                self.eviction_candidates.add(name)
+
+    def _remove_objects(self, tasks: Sequence[TaskRecord]) -> None:
+        """Remove tasks; consecutive ones of one queue and block are accounted for together."""
+        objects = self.objects
+        queue, first, end = "", 0, 0
         for task in tasks:
-            del self.objects[task.sequence]
-            self._count(task.sequence, -1)
+            sequence = task.sequence
+            del objects[sequence]
+            if task.extras is not None or task.moved_from is not None:
+                self._remove_other_references(task)
+            if sequence != end or task.queue != queue or not sequence % _BLOCK_SIZE:
+                if first:
+                    self._count(first, first - end)
+                    self._remove_run(queue, first, end - first)
+                queue, first = task.queue, sequence
+            end = sequence + 1
+        if first:
+            self._count(first, first - end)
+            self._remove_run(queue, first, end - first)
+
+    def evict(self, tasks: Sequence[TaskRecord]) -> None:
+        """Remove tasks that are stored as objects, without leaving tombstones."""
+        self._remove_objects(tasks)
         self.ids.remove([(task.id, task.sequence) for task in tasks])
 
-    def reduce(
-        self, tasks: Sequence[Task], number_of: Callable[[str], int], lease_now_ms: int
+    def evict_to_tombstones(
+        self, tasks: Sequence[TaskRecord], number_of: Callable[[str], int], lease_now_ms: int
     ) -> None:
-        """Remove tasks, which are objects, but for their tombstones; see `Tombstones.add`."""
-        for task in tasks:
-            del self.objects[task.sequence]
-            self._count(task.sequence, -1)
+        self._remove_objects(tasks)
         numbers = [(task.id, task.sequence) for task in tasks]
         self.ids.renumber(numbers, self.tombstones.next_number)
         self.tombstones.add(tasks, number_of, lease_now_ms)
 
     def drop_tombstones(self, lease_now_ms: int, count_max: int) -> list[bytes]:
-        """Drop tombstones that were held for long enough; return the ids of their tasks."""
         old = self.tombstones.pop_old(lease_now_ms, count_max)
         if old:
             self.ids.expire(self.tombstones.first_number, len(old))
         return old
 
     def restore_tombstones(self, rows: bytes) -> None:
-        """Enter tombstones of a dump.
-
-        Raises:
-            ValueError: They cannot be.
-        """
         first = self.tombstones.next_number
         if not self.ids.add(first, self.tombstones.restore(rows)):
             raise ValueError("a task and a tombstone, or two tombstones, have one id")
 
-    def all_objects(self) -> list[Task]:
-        """Return the tasks that are no rows, in order of their sequences."""
+    def all_objects(self) -> list[TaskRecord]:
         return sorted(self.objects.values(), key=_sequence)
 
-    def __iter__(self) -> Iterator[Task]:
-        """Yield all tasks to read, in order of their sequences."""
+    def __iter__(self) -> Iterator[TaskRecord]:
         return merge(self.rows, self.all_objects(), key=_sequence)

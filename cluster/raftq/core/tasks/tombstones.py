@@ -1,22 +1,23 @@
-"""What is left of forgotten tasks while their callers may still repeat their calls.
+"""Tombstones: what remains of evicted tasks while clients may still retry their requests.
 
-A tombstone says that a task is over, and how. With it a repeated enqueue does not run the task
-again, and a repeated report is answered as it was the first time. Results, errors and everything
-else that readers want are gone.
+A tombstone records that a task has finished, and how. With it, a retried enqueue does not run the
+task again, and a retried ack, fail or requeue gets its original response. Results and errors are
+not kept. Tombstones expire by lease time, which does not jump as wall time can, just like the
+monotonic clocks by which clients measure their deadlines.
 
-They are held for lease time: callers measure their deadlines by clocks that do not jump, and so
-does lease time; wall time jumps. One weighs 60 bytes: a packed row of 45, its place in the id
-table, and a byte for its token.
+Tombstones are packed rows in a FIFO queue of chunks. Each has a number above all sequence numbers,
+which replaces the task's sequence number in the id table. Lookups by fencing token use `TokenEnds`.
+A tombstone costs 60 bytes: a row of 45, its record in the id table, and one byte for its token.
 """
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
 from raftq.core.tasks.id_table import SEQUENCE_MAX
-from raftq.core.tasks.task import DONE, STATE_NUMBERS, Extras, Settling, Task
+from raftq.core.tasks.task import DONE, STATE_NUMBERS, SettledBy, TaskExtras, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.options import TaskOptions
 
@@ -33,42 +34,44 @@ _STATE_BITS: Final = 0b111
 _SETTLING_SHIFT: Final = 3
 _SETTLING_BITS: Final = 0b111
 _IS_CONFIRMED: Final = 1 << 6
-_ACK: Final = Settling.ACK
+_ACK: Final = SettledBy.ACK
 _ACKED: Final = STATE_NUMBERS[DONE] | _ACK << _SETTLING_SHIFT
-_CONFIRMED: Final = Extras(TaskOptions(confirm_within_ms=1))
+_CONFIRMED: Final = TaskExtras(TaskOptions(confirm_within_ms=1))
 
 
 class Tombstone(NamedTuple):
-    """One row, unpacked."""
-
     task_id: bytes
     payload_crc: int
     queue: int
-    """The number of the queue in which the task ended."""
+    """The number of the queue in which the task finished."""
     first_queue: int
-    """The number of the queue in which it was enqueued."""
+    """The number of the queue on which it was enqueued."""
     end: int
-    """Its state; how its newest lease was settled; whether it was prepared, and then confirmed."""
+    """Bit fields: the final state, how the last lease was settled, and whether it was confirmed."""
     token: int
-    """Of its newest lease; 0 if that was never settled."""
+    """The token of its last lease, or 0 if that lease was never settled."""
     since_ms: int
-    """Since when, in lease time, nobody runs or needs it."""
+    """The lease time at which the retention of its outcome started."""
 
 
 class Tombstones:
-    """Tombstones in the order in which their tasks were forgotten, found by number or token.
+    """Tombstones in eviction order, with lookup by number or by fencing token.
 
-    Args:
-        queue_names: Name by queue number; grows with the queues.
+    `on_unreferenced` is called with the name of a queue whose last tombstone was dropped.
     """
 
-    def __init__(self, queue_names: Sequence[str]) -> None:
+    def __init__(
+        self, queue_names: Sequence[str], on_unreferenced: Callable[[str], None] = lambda _: None
+    ) -> None:
         self._queue_names = queue_names
+        self._on_unreferenced = on_unreferenced
+        self._newest_of_queue: OrderedDict[int, int] = OrderedDict()
+        """By queue number, the number of the newest tombstone that refers to it; ascending."""
         self._chunks: deque[bytearray] = deque()
-        self._gone = 0
-        """Rows of the first chunk whose tombstones were dropped."""
+        self._dropped = 0
+        """The number of dropped rows at the start of the first chunk."""
         self._count = 0
-        self._begin = SEQUENCE_MAX + 1
+        self._base_number = SEQUENCE_MAX + 1
         """The number of the first row of the first chunk."""
         self._ends = TokenEnds()
 
@@ -77,127 +80,110 @@ class Tombstones:
 
     @property
     def next_number(self) -> int:
-        """The number of the next tombstone. Numbers are above all sequences and grow by one; each
-        replica has its own."""
+        """The number of the next tombstone. Numbers are consecutive and local to this replica."""
         return self.first_number + self._count
 
     @property
     def first_number(self) -> int:
-        """The number of the oldest tombstone, if there is one."""
-        return self._begin + self._gone
+        return self._base_number + self._dropped
 
-    # ------------------------------------------------------------ entering
-
-    def add(self, tasks: Sequence[Task], number_of: Callable[[str], int], now_ms: int) -> None:
-        """Enter tasks that are over for good.
-
-        Args:
-            tasks: In order.
-            number_of: Returns the number of a queue.
-            now_ms: Lease time, which counts for those of which it is not known since when they are
-                over.
-        """
+    def add(
+        self, tasks: Sequence[TaskRecord], number_of: Callable[[str], int], now_ms: int
+    ) -> None:
+        """Append tombstones. The lease time `now_ms` replaces a missing `retained_since_ms`."""
         pack, rows, ends = _ROW.pack, bytearray(), list[tuple[int, int]]()
         name, queue = "", 0
-        for task in tasks:
-            if task.queue is not name:  # It is one string for all tasks of a queue.
+        newest: dict[int, int] = {}
+        for number, task in enumerate(tasks, self.next_number):
+            if task.queue is not name:  # All tasks of a queue share one string object.
                 name = task.queue
                 queue = number_of(name)
             first_queue = queue if task.moved_from is None else number_of(task.moved_from)
-            since_ms = now_ms if task.over_since_ms is None else task.over_since_ms
-            token, end = 0, _end_of(task)
+            newest[queue] = newest[first_queue] = number
+            since_ms = now_ms if task.retained_since_ms is None else task.retained_since_ms
+            token, end = 0, _encode_end(task)
             if task.released_by is not None:
                 token = task.token
                 ends.append((token, end))
             rows += pack(task.id, task.payload_crc, queue, first_queue, end, token, since_ms)
         self._ends.add(ends)
+        self._add_references(newest)
         self._extend(rows)
 
     def restore(self, rows: bytes) -> list[bytes]:
-        """Enter rows as `rows` yielded them, and return the ids of their tasks.
-
-        Raises:
-            ValueError: They are none.
-        """
+        """Append the rows of a dump and return their task ids. Invalid rows raise `ValueError`."""
         if len(rows) % TOMBSTONE_BYTES:
-            raise ValueError(f"{len(rows)} bytes are no tombstones")
+            raise ValueError(f"{len(rows)} bytes are not a whole number of tombstones")
         tombstones = [Tombstone(*fields) for fields in _ROW.iter_unpack(rows)]
-        for tombstone in tombstones:
+        newest: dict[int, int] = {}
+        for number, tombstone in enumerate(tombstones, self.next_number):
+            newest[tombstone.queue] = newest[tombstone.first_queue] = number
             if max(tombstone.queue, tombstone.first_queue) >= len(self._queue_names):
-                raise ValueError("a tombstone names a queue that is not there")
+                raise ValueError("a tombstone refers to an unknown queue")
         self._ends.add([(each.token, each.end) for each in tombstones if each.token])
+        self._add_references(newest)
         self._extend(rows)
         return [each.task_id for each in tombstones]
 
+    def _add_references(self, newest: dict[int, int]) -> None:
+        for queue in sorted(newest, key=newest.__getitem__):
+            self._newest_of_queue[queue] = newest[queue]
+            self._newest_of_queue.move_to_end(queue)
+
     def _extend(self, rows: bytes | bytearray) -> None:
-        """Append rows, a part of them to the last chunk if there is room."""
         self._count += len(rows) // TOMBSTONE_BYTES
         at = 0
         while at < len(rows):
             if not self._chunks or len(self._chunks[-1]) == PER_CHUNK * TOMBSTONE_BYTES:
                 self._chunks.append(bytearray())
-            room = PER_CHUNK * TOMBSTONE_BYTES - len(self._chunks[-1])
-            self._chunks[-1] += rows[at : at + room]
-            at += room
-
-    # ------------------------------------------------------------ looking
+            free = PER_CHUNK * TOMBSTONE_BYTES - len(self._chunks[-1])
+            self._chunks[-1] += rows[at : at + free]
+            at += free
 
     def _read(self, number: int) -> Tombstone:
-        chunk, row = divmod(number - self._begin, PER_CHUNK)
+        chunk, row = divmod(number - self._base_number, PER_CHUNK)
         return Tombstone(*_ROW.unpack_from(self._chunks[chunk], row * TOMBSTONE_BYTES))
 
     def is_id_of(self, number: int, task_id: bytes) -> bool:
-        """Tell whether a tombstone is that of the task with an id."""
         return number >= self.first_number and self._read(number).task_id == task_id
 
-    def task(self, number: int) -> Task:
-        """Return what a tombstone says as a task to read: without sequence, payload and result."""
+    def task(self, number: int) -> TaskRecord:
+        """Return a tombstone as a read-only task without sequence number, payload or result."""
         tombstone = self._read(number)
         queue, first_queue = (
             self._queue_names[each] for each in (tombstone.queue, tombstone.first_queue)
         )
-        task = _ended(tombstone.end, tombstone.token)
+        task = _decode_end(tombstone.end, tombstone.token)
         task.id, task.payload_crc = tombstone.task_id, tombstone.payload_crc
         task.queue = queue
         task.moved_from = None if first_queue == queue else first_queue
         return task
 
-    def task_of(self, token: int) -> Task | None:
-        """Return what is known of the task whose newest lease had a token, and was settled: its
-        state, and how."""
+    def task_of(self, token: int) -> TaskRecord | None:
+        """Return a stub of the task whose last lease had this token and was settled."""
         end = self._ends.get(token)
-        return _ended(end, token) if end else None
+        return _decode_end(end, token) if end else None
 
     def rows(self) -> Iterator[bytes]:
-        """Yield all rows, oldest first, as many at a time whatever chunks they are in."""
+        """Yield all rows, oldest first, in parts that do not depend on the chunk boundaries."""
         part = bytearray()
-        gone = self._gone
+        dropped = self._dropped
         for chunk in self._chunks:
-            part += memoryview(chunk)[gone * TOMBSTONE_BYTES :]
-            gone = 0
+            part += memoryview(chunk)[dropped * TOMBSTONE_BYTES :]
+            dropped = 0
             if len(part) >= _PART_BYTES:
                 yield bytes(part[:_PART_BYTES])
                 del part[:_PART_BYTES]
         if part:
             yield bytes(part)
 
-    # ------------------------------------------------------------ dropping
-
-    def queues(self) -> Iterator[set[str]]:
-        """Yield the queues that tombstones name, for some thousand of them at a time."""
-        for part in self.rows():
-            pairs: set[tuple[int, ...]] = {row[2:4] for row in _ROW.iter_unpack(part)}
-            yield {self._queue_names[number] for pair in pairs for number in pair}
+    def refers_to(self, queue_number: int) -> bool:
+        return queue_number in self._newest_of_queue
 
     def pop_old(self, now_ms: int, count_max: int) -> list[bytes]:
-        """Remove tombstones that were held for long enough, oldest first, and so many at most.
+        """Remove up to `count_max` expired tombstones, oldest first, and return their task ids.
 
-        Args:
-            now_ms: Lease time.
-            count_max: More are left for the next call.
-
-        Returns:
-            The ids of their tasks.
+        `now_ms` is lease time. If there are too many tombstones, the shorter minimum age applies.
         """
         old: list[bytes] = []
         tokens: list[int] = []
@@ -215,23 +201,24 @@ class Tombstones:
         return old
 
     def _unpacked(self) -> Iterator[_Fields]:
-        """Yield the fields of all tombstones, oldest first."""
-        gone = self._gone
+        dropped = self._dropped
         for chunk in self._chunks:
-            yield from _ROW.iter_unpack(memoryview(chunk)[gone * TOMBSTONE_BYTES :])
-            gone = 0
+            yield from _ROW.iter_unpack(memoryview(chunk)[dropped * TOMBSTONE_BYTES :])
+            dropped = 0
 
     def _drop(self, count: int) -> None:
         self._count -= count
-        self._gone += count
-        while self._gone >= PER_CHUNK:
+        self._dropped += count
+        while self._dropped >= PER_CHUNK:
             self._chunks.popleft()
-            self._gone -= PER_CHUNK
-            self._begin += PER_CHUNK
+            self._dropped -= PER_CHUNK
+            self._base_number += PER_CHUNK
+        newest = self._newest_of_queue
+        while newest and next(iter(newest.values())) < self.first_number:
+            self._on_unreferenced(self._queue_names[newest.popitem(last=False)[0]])
 
 
-def _end_of(task: Task) -> int:
-    """Return what a tombstone says of how a task ended."""
+def _encode_end(task: TaskRecord) -> int:
     if task.extras is None and task.released_by is _ACK:
         return _ACKED
     assert task.state is not None
@@ -242,17 +229,16 @@ def _end_of(task: Task) -> int:
     return end
 
 
-def _ended(end: int, token: int) -> Task:
-    """Return a task that ended like that."""
+def _decode_end(end: int, token: int) -> TaskRecord:
     settling = end >> _SETTLING_SHIFT & _SETTLING_BITS
-    return Task(
+    return TaskRecord(
         0,
         "",
         b"",
         0,
         state=_STATES[end & _STATE_BITS],
         token=token,
-        released_by=Settling(settling) if settling else None,
+        released_by=SettledBy(settling) if settling else None,
         extras=_CONFIRMED if end & _IS_CONFIRMED else None,
     )
 
@@ -262,11 +248,10 @@ _IN_PART: Final = 2**_PART_BITS - 1
 
 
 class TokenEnds:
-    """How leases ended, a number from 1 to 255, by token.
+    """A map from fencing tokens to the encoded ends of their tasks, which are 1 to 255.
 
-    Tokens are given out one after the other, so those of tasks that ended lately lie close
-    together. A part has a byte for each of 256 tokens in a row, and is there as long as one of them
-    counts.
+    Tokens are issued consecutively, so those of recently finished tasks are dense. Each part has
+    one byte for each of 256 consecutive tokens, and is freed when all of them are zero.
     """
 
     def __init__(self) -> None:
@@ -276,7 +261,6 @@ class TokenEnds:
         return sum(len(part) - part.count(0) for part in self._parts.values())
 
     def add(self, ends: Sequence[tuple[int, int]]) -> None:
-        """Note (token, how it ended)."""
         parts = self._parts
         for token, end in ends:
             part = parts.get(token >> _PART_BITS)
@@ -285,12 +269,11 @@ class TokenEnds:
             part[token & _IN_PART] = end
 
     def get(self, token: int) -> int:
-        """Return how a lease ended, or 0 if that is not known."""
+        """Return the encoded end for a token, or 0 if it is unknown."""
         part = self._parts.get(token >> _PART_BITS)
         return 0 if part is None else part[token & _IN_PART]
 
     def remove(self, tokens: Sequence[int]) -> None:
-        """Forget tokens; those that are not known, too."""
         touched: dict[int, bytearray] = {}
         for token in tokens:
             number = token >> _PART_BITS

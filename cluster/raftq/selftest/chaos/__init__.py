@@ -1,5 +1,5 @@
-"""Chaos: real node processes, real faults, and the same checks as in the simulator.
+"""Chaos tests: real node processes, real faults, and the same checks as in the simulator.
 
-Owns the surroundings of the nodes (namespaces, disks, clocks), the faults and the report. The
-clients' programs are those of `simulation.clients`, and `checks` has the rules.
+This package provides the nodes' environment (namespaces, disks, clocks), the faults and the report.
+The client programs are in `selftest.workload`, and the rules are in `selftest.checks`.
 """

@@ -1,4 +1,4 @@
-"""Broken promises on purpose: what the checks must see, or their silence means nothing."""
+"""Deliberate violations, which prove that the checks can detect them."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,9 +12,10 @@ from raftq.protocol.replies import Settled, SettledTask
 from raftq.selftest.chaos.faults import Fault, Need
 from raftq.selftest.chaos.faults.disks import power_cut_all
 from raftq.selftest.chaos.faults.workers import freeze_workers
-from raftq.selftest.chaos.harness.arena import Arena, Plan
+from raftq.selftest.chaos.harness.arena import Arena, RoundPlan
+from raftq.selftest.chaos.harness.node_history import open_history
 from raftq.selftest.chaos.harness.shim import Sync
-from raftq.selftest.history import History, Operation, Outcome
+from raftq.selftest.history import History, Outcome, RecordedCall
 
 
 def _no_change(_history: History) -> None:
@@ -23,8 +24,6 @@ def _no_change(_history: History) -> None:
 
 @dataclass(frozen=True, slots=True)
 class PlantedViolation:
-    """A way to break a promise."""
-
     fault: Fault
     rules: frozenset[str]
     """At least one of these must be reported."""
@@ -32,7 +31,7 @@ class PlantedViolation:
 
 
 def _lie_and_cut(arena: Arena, round_number: int) -> None:
-    """Let every sync do nothing, then cut the power of everybody."""
+    """Turn fsync into a no-op, then cut the power of all nodes."""
     arena.note("syncs lie from now on")
     for node in arena.nodes:
         assert node.shim is not None
@@ -41,23 +40,33 @@ def _lie_and_cut(arena: Arena, round_number: int) -> None:
     power_cut_all(arena, round_number)
 
 
+def _delete_records(arena: Arena, _round: int) -> None:
+    """Delete the finished tasks from the history of a stopped node, which reports no gap."""
+    node = arena.followers()[0]
+    arena.hold(2.0)
+    arena.note(f"{node.id} silently loses its records")
+    node.stop()
+    with open_history(node) as db:
+        db.execute("DELETE FROM tasks")
+    node.start()
+
+
 def _accept_stale_ack(history: History) -> None:
-    """Make the newest refused ack of a lease that somebody was granted an accepted one, as if a
-    node had not looked at its token."""
+    """Rewrite the latest rejected ack as accepted, as if a node had ignored its fencing token."""
     for operation in reversed(list(history)):
         if isinstance(operation.call, Ack) and isinstance(operation.reply, Settled):
             items = operation.reply.items
             if items and all(item.state is None for item in items):
                 _accept(history, operation)
                 return
-    raise AssertionError("no ack was refused in this round; play another one")
+    raise AssertionError("no ack was rejected in this round; run another one")
 
 
-def _accept(history: History, refused: Operation) -> None:
-    assert isinstance(refused.reply, Settled)
-    items = [SettledTask(TaskState.DONE) for _ in refused.reply.items]
-    history.operations[refused.number] = msgspec.structs.replace(
-        refused, reply=Settled(items), outcome=Outcome.OK, error_code=""
+def _accept(history: History, rejected: RecordedCall) -> None:
+    assert isinstance(rejected.reply, Settled)
+    items = [SettledTask(TaskState.DONE) for _ in rejected.reply.items]
+    history.operations[rejected.number] = msgspec.structs.replace(
+        rejected, reply=Settled(items), outcome=Outcome.OK, error_code=""
     )
 
 
@@ -71,15 +80,19 @@ PLANTED_VIOLATIONS: Final = {
         ),
         frozenset({"lost"}),
     ),
+    "history-lies": PlantedViolation(
+        Fault("history-lies", "records are deleted from one node's disk", _delete_records),
+        frozenset({"history-missing"}),
+    ),
     "stale-ack": PlantedViolation(
         Fault(
             "stale-ack",
-            "the history says that a stale ack counted",
+            "the history is edited to accept a stale ack",
             freeze_workers,
-            plan=Plan(workers_apart=True),
+            plan=RoundPlan(workers_apart=True),
         ),
         frozenset({"stale-accepted", "double-ack", "released-accepted"}),
         _accept_stale_ack,
     ),
 }
-"""By name; `raftq chaos --fault NAME` runs them, and must end with 1."""
+"""`raftq chaos --fault NAME` runs one of these, and must exit with status 1."""

@@ -1,4 +1,4 @@
-"""What `raftq chaos` prints: progress, the table, and where the evidence is."""
+"""The output of `raftq chaos`: progress, the summary table and the location of the evidence."""
 
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
@@ -22,17 +22,16 @@ _COLUMNS = {
     "redelivered": "redelivered",
     "lost": "lost",
     "recorded_twice": "twice",
+    "history_gaps": "history gaps",
     "violations": "violations",
 }
-"""Keys in JSON, and the columns of the table."""
-_TABLE_WIDTH = 130
+"""Maps JSON keys to column titles."""
+_TABLE_WIDTH = 145
 _SHOWN = 3
 
 
 @contextmanager
 def progress(total: int) -> Generator[Callable[[RoundReport], None]]:
-    """Tell of each round on stderr, over a bar if that is a terminal, and give the function that
-    takes a round."""
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
     console = Console(stderr=True)
     quiet = not console.is_terminal
@@ -48,7 +47,6 @@ def progress(total: int) -> Generator[Callable[[RoundReport], None]]:
 
 
 def print_names() -> None:
-    """Print every fault."""
     table = Table("fault", "what happens", "needs")
     for fault in FAULTS.values():
         table.add_row(fault.name, fault.summary, ", ".join(sorted(fault.needs)))
@@ -60,7 +58,6 @@ def print_names() -> None:
 
 
 def _wide_console() -> Console:
-    """Return a console on which no column is cut off, also when it is a file."""
     console = Console()
     return console if console.width >= _TABLE_WIDTH else Console(width=_TABLE_WIDTH)
 
@@ -77,6 +74,7 @@ def _row(name: str, reports: Sequence[RoundReport]) -> list[object]:
         sum(each.figures.redeliveries for each in reports),
         sum(each.figures.lost for each in reports),
         sum(each.figures.recorded_twice for each in reports),
+        sum(each.history_gaps for each in reports),
         sum(len(each.violations) for each in reports),
     ]
 
@@ -89,7 +87,6 @@ def _rows(reports: Sequence[RoundReport]) -> list[list[object]]:
 def print_summary(
     reports: Sequence[RoundReport], left_out: Mapping[str, str], seed: str, seconds: float
 ) -> None:
-    """Print the table, what was left out, and the first violations."""
     table = Table()
     for key, column in _COLUMNS.items():
         table.add_column(column, justify="left" if key == "fault" else "right")
@@ -112,19 +109,18 @@ def print_summary(
     )
 
 
-def facts(
+def as_json(
     reports: Sequence[RoundReport], left_out: Mapping[str, str], seed: str
 ) -> dict[str, object]:
-    """Return the reports as JSON has them."""
     return {
         "seed": seed,
         "faults": [dict(zip(_COLUMNS, row, strict=True)) for row in _rows(reports)],
         "left_out": dict(left_out),
-        "rounds": [_facts_of(report) for report in reports],
+        "rounds": [_round_json(report) for report in reports],
     }
 
 
-def _facts_of(report: RoundReport) -> dict[str, object]:
+def _round_json(report: RoundReport) -> dict[str, object]:
     figures = report.figures
     return {
         "fault": report.fault,
@@ -137,6 +133,9 @@ def _facts_of(report: RoundReport) -> dict[str, object]:
         "redelivered": figures.redeliveries,
         "lost": figures.lost,
         "recorded_twice": figures.recorded_twice,
+        "history_records": report.history_records,
+        "history_gaps": report.history_gaps,
+        "history_copies": report.history_copies,
         "violations": [str(violation) for violation in report.violations],
         "rules": sorted({violation.rule for violation in report.violations}),
         "notes": report.notes,

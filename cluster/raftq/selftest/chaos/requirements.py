@@ -1,4 +1,4 @@
-"""What this machine can do, and why it cannot do the rest."""
+"""Detects which faults this host supports."""
 
 from pathlib import Path
 
@@ -8,7 +8,6 @@ from raftq.selftest.chaos.harness.shim import compile_shim, compiler
 
 
 def missing_equipment(why_not_isolated: str | None) -> dict[Need, str]:
-    """Return what cannot be had here, each with the reason."""
     missing: dict[Need, str] = {}
     if why_not_isolated is not None:
         missing[Need.NETWORK] = missing[Need.DISKS] = why_not_isolated
@@ -18,14 +17,13 @@ def missing_equipment(why_not_isolated: str | None) -> dict[Need, str]:
 
 
 def why_left_out(fault: Fault, missing: dict[Need, str]) -> str | None:
-    """Return why a fault cannot be made here, or None if it can."""
     reasons = [
         f"needs {need}: {missing[need]}" for need in Need if need in fault.needs & missing.keys()
     ]
     return "; ".join(reasons) or None
 
 
-def equip(missing: dict[Need, str], folder: Path) -> Equipment:
-    """Return what there is; compiles what has to be compiled into a folder."""
-    library = None if Need.SHIM in missing else compile_shim(folder)
+def equip(missing: dict[Need, str], directory: Path) -> Equipment:
+    """Return the available equipment, compiling the shim into `directory` if possible."""
+    library = None if Need.SHIM in missing else compile_shim(directory)
     return Equipment(Need.NETWORK not in missing, Need.DISKS not in missing, library)

@@ -1,4 +1,4 @@
-"""One round: start, load, fault, heal, drain, check; and the evidence if a promise was broken."""
+"""One round: start, apply load, inject, heal, drain, check, and keep evidence of violations."""
 
 import shutil
 import time
@@ -12,14 +12,12 @@ from raftq.selftest.chaos.harness.arena import Arena, Equipment
 from raftq.selftest.chaos.harness.written_history import now_ms
 from raftq.selftest.chaos.statistics import Figures, figures_of
 from raftq.selftest.checks import Bounds, Violation, check_all
-from raftq.selftest.facts import dump_facts
 from raftq.selftest.history import History, dump_history
+from raftq.selftest.observations import dump_observations
 
 
 @dataclass(frozen=True, slots=True)
 class RoundReport:
-    """What came of a round."""
-
     fault: str
     number: int
     seconds: float
@@ -27,39 +25,40 @@ class RoundReport:
     violations: list[Violation]
     notes: list[str]
     evidence: Path | None
-    """Where history, logs and data folders are, if a promise was broken."""
+    """Where the history, logs and data directories were kept, if there was a violation."""
+    history_records: int = 0
+    history_gaps: int = 0
+    history_copies: int = 0
+    """These are totals of all nodes: outcomes on disk, remaining gaps, and gaps filled by peers."""
 
 
 def play(
     fault: Fault,
     number: int,
     equipment: Equipment,
-    folder: Path,
+    directory: Path,
     evidence: Path,
     seed: str,
     tamper: Callable[[History], None] | None = None,
 ) -> RoundReport:
-    """Play a round of a fault and check it.
+    """Run and check one round of a fault.
 
     Args:
-        fault: What goes wrong.
-        number: Of the round; chooses among the fault's variants.
-        equipment: What this machine can do.
-        folder: Where the round works; made, and removed.
-        evidence: Under this folder it is kept what shows a violation.
-        seed: Of the run.
-        tamper: Changes the history before it is checked, to prove that the checks see it.
+        number: The round number, which selects a variant of the fault.
+        directory: A scratch directory that is created and removed.
+        evidence: Where to keep the evidence of a violation.
+        tamper: Edits the history before it is checked, to test the checks.
     """
-    begun = time.monotonic()
-    folder.mkdir(parents=True)
-    arena = Arena(folder, fault.plan, equipment, f"{seed}/{fault.name}/{number}")
+    started_at = time.monotonic()
+    directory.mkdir(parents=True)
+    arena = Arena(directory, fault.plan, equipment, f"{seed}/{fault.name}/{number}")
     history = History()
     with ExitStack() as stack:
-        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        stack.callback(shutil.rmtree, directory, ignore_errors=True)
         stack.enter_context(arena)
         try:
             history = _run(fault, number, arena)
-        except (RuntimeError, OSError) as error:  # The harness itself, or a node that is not there.
+        except (RuntimeError, OSError) as error:  # The harness failed, or a node is missing.
             arena.violations.append(Violation("broken-off", f"{type(error).__name__}: {error}"))
             history = arena.history()
         if tamper is not None:
@@ -69,14 +68,26 @@ def play(
             healed_at_ms=arena.healed_at_ms,
             recovery_ms=fault.recovery_ms,
         )
-        violations = [*arena.violations, *check_all(history, arena.facts, bounds)]
+        violations = [*arena.violations, *check_all(history, arena.observations, bounds)]
         kept = None
         if violations:
             kept = evidence / f"{fault.name}-{number}"
-            _keep(kept, arena, history, violations)
-    seconds = time.monotonic() - begun
+            _save_evidence(kept, arena, history, violations)
+    seconds = time.monotonic() - started_at
     figures = figures_of(history, violations)
-    return RoundReport(fault.name, number, seconds, figures, violations, arena.notes, kept)
+    histories = arena.observations.histories.values()
+    return RoundReport(
+        fault.name,
+        number,
+        seconds,
+        figures,
+        violations,
+        arena.notes,
+        kept,
+        history_records=sum(len(each.outcomes) for each in histories),
+        history_gaps=sum(len(each.gaps) for each in histories),
+        history_copies=sum(each.copies for each in histories),
+    )
 
 
 def _run(fault: Fault, number: int, arena: Arena) -> History:
@@ -90,23 +101,24 @@ def _run(fault: Fault, number: int, arena: Arena) -> History:
     return arena.history()
 
 
-def _keep(folder: Path, arena: Arena, history: History, violations: list[Violation]) -> None:
-    """Keep what a person needs to understand a violation."""
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "violations.txt").write_text("\n\n".join(map(str, violations)) + "\n")
-    (folder / "notes.txt").write_text("\n".join(arena.notes) + "\n")
-    with (folder / "history.jsonl").open("wb") as file:
+def _save_evidence(
+    directory: Path, arena: Arena, history: History, violations: list[Violation]
+) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "violations.txt").write_text("\n\n".join(map(str, violations)) + "\n")
+    (directory / "notes.txt").write_text("\n".join(arena.notes) + "\n")
+    with (directory / "history.jsonl").open("wb") as file:
         file.writelines(dump_history(history))
-    with (folder / "facts.jsonl").open("wb") as file:
-        file.writelines(dump_facts(arena.facts))
-    for path in _evidence(arena.folder):
-        target = folder / path.relative_to(arena.folder)
+    with (directory / "facts.jsonl").open("wb") as file:
+        file.writelines(dump_observations(arena.observations))
+    for path in _evidence(arena.directory):
+        target = directory / path.relative_to(arena.directory)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(path, target)
 
 
-def _evidence(folder: Path) -> Iterator[Path]:
-    """Yield logs, histories and data files; not the images of disks and what fills them."""
-    for path in folder.rglob("*"):
+def _evidence(directory: Path) -> Iterator[Path]:
+    """Yield the logs, histories and data files, but not disk images or ballast."""
+    for path in directory.rglob("*"):
         if path.is_file() and path.suffix not in (".disk", ".shim") and path.name != "ballast":
             yield path

@@ -1,4 +1,4 @@
-"""The figures of a round, from its history."""
+"""The statistics of a round, computed from its history."""
 
 from dataclasses import dataclass
 from itertools import pairwise
@@ -15,23 +15,17 @@ _DOUBLES = frozenset({"double-ack", "resurrected", "duplicate-task", "phantom-do
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """What happened in a round, in numbers."""
-
     operations: int
     unknown: int
-    """Calls whose outcome their client does not know."""
     enqueued: int
-    """Tasks that were acknowledged."""
     unavailable_ms: float
     """The longest time between two successful enqueue calls of any client."""
     redeliveries: int
-    """Leases of tasks that had been leased before."""
     lost: int
     recorded_twice: int
 
 
 def figures_of(history: History, violations: list[Violation]) -> Figures:
-    """Count."""
     enqueued: set[bytes] = set()
     succeeded_ms: list[float] = []
     grants: dict[bytes, set[int]] = {}

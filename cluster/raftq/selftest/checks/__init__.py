@@ -1,8 +1,8 @@
-"""The checks: from what clients and nodes saw to the promises that were broken.
+"""Checks the observations of clients and nodes against raftq's guarantees.
 
-Pure functions that know nothing of how the records were made. Two rules for writing one:
-it must be sound (no execution of a correct cluster breaks it, whatever is lost, late, repeated or
-unknown), and nearly linear in the number of calls.
+The checks are pure functions that do not know how the records were made. Each must be sound: no
+execution of a correct cluster may violate it, whatever is lost, delayed, duplicated or unknown.
+Each must also take nearly linear time in the number of calls.
 """
 
 from collections.abc import Iterable
@@ -16,6 +16,7 @@ from raftq.selftest.checks import (
     idempotency,
     leases,
     liveness,
+    node_histories,
     nodes,
     order,
     reads,
@@ -23,55 +24,56 @@ from raftq.selftest.checks import (
 )
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Bounds, Violation
-from raftq.selftest.facts import ClusterFacts
-from raftq.selftest.history import Operation
+from raftq.selftest.history import RecordedCall
+from raftq.selftest.observations import ClusterObservations
 
 __all__ = ["Bounds", "Violation", "check_all", "check_clients", "check_nodes"]
 
 
 def check_all(
-    history: Iterable[Operation], facts: ClusterFacts | None = None, bounds: Bounds | None = None
+    history: Iterable[RecordedCall],
+    observations: ClusterObservations | None = None,
+    bounds: Bounds | None = None,
 ) -> list[Violation]:
-    """Return every promise that a run broke; empty if none.
+    """Return all violations in a run.
 
     Args:
-        history: All calls of all clients, in the order in which they were invoked.
-        facts: What was seen inside the nodes; None if nothing was.
-        bounds: What was done to clocks and what is demanded.
+        history: All calls of all clients, in order of invocation.
+        observations: What was observed inside the nodes, if anything.
+        bounds: The injected clock errors and the recovery deadline.
     """
-    facts = ClusterFacts() if facts is None else facts
+    observations = ClusterObservations() if observations is None else observations
     bounds = Bounds() if bounds is None else bounds
-    return [*check_nodes(facts), *check_clients(history, facts, bounds)]
+    return [*check_nodes(observations), *check_clients(history, observations, bounds)]
 
 
-def check_nodes(facts: ClusterFacts) -> list[Violation]:
-    """Judge replication: what nodes applied, led and kept."""
+def check_nodes(observations: ClusterObservations) -> list[Violation]:
     return [
-        *nodes.check_leaders(facts),
-        *nodes.check_logs(facts),
-        *nodes.check_completeness(facts),
-        *nodes.check_applied(facts),
-        *nodes.check_progress(facts),
+        *nodes.check_leaders(observations),
+        *nodes.check_logs(observations),
+        *nodes.check_completeness(observations),
+        *nodes.check_applied(observations),
+        *nodes.check_progress(observations),
     ]
 
 
 def check_clients(
-    history: Iterable[Operation], facts: ClusterFacts, bounds: Bounds
+    history: Iterable[RecordedCall], observations: ClusterObservations, bounds: Bounds
 ) -> list[Violation]:
-    """Judge what clients saw, and compare it with the final states."""
+    """Check the clients' history, and compare it with the final states."""
     timeline = Timeline(history, bounds)
-    machines = {node: Machine.load(chunks) for node, chunks in facts.machines.items()}
-    indexes = facts.machine_indexes
+    machines = {node: Machine.load(chunks) for node, chunks in observations.machines.items()}
+    indexes = observations.machine_indexes
     newest = max(machines, key=lambda node: indexes.get(node, 0), default=None)
     return [
-        *durability.check_lost(timeline, machines, newest, is_drained=facts.is_drained),
+        *durability.check_lost(timeline, machines, newest, is_drained=observations.is_drained),
         *durability.check_done(timeline),
         *durability.check_outcomes(timeline, machines, newest),
         *durability.check_terminal(timeline),
         *leases.check_exclusion(timeline),
         *leases.check_lengths(timeline),
         *leases.check_rejections(timeline),
-        *leases.check_expirations(timeline, facts),
+        *leases.check_expirations(timeline, observations),
         *leases.check_tokens(timeline),
         *leases.check_stale(timeline),
         *deliveries.check_delays(timeline),
@@ -88,5 +90,6 @@ def check_clients(
         *conservation.check_machines(machines),
         *conservation.check_totals(timeline, machines, newest),
         *schedules.check_ticks(machines, newest),
+        *node_histories.check_histories(timeline, machines, observations.histories),
         *liveness.check_recovery(timeline),
     ]

@@ -1,4 +1,4 @@
-"""No task appears or vanishes: the counts of the final machines."""
+"""Checks the counts in the final state machines: no task appears or vanishes."""
 
 from collections.abc import Iterator, Mapping
 
@@ -38,14 +38,14 @@ def check_totals(
             low, high = ranges.get(queue, (0, 0))
             fired = runs_in(machine, queue)
             low, high = (low + fired, high + fired) if ranges is enqueued else (low, high + fired)
-            # A forgotten task may have been enqueued and done again under its id.
-            if count < low or (count > high and not timeline.may_forget):
+            # An evicted task may have been enqueued and completed again under the same id.
+            if count < low or (count > high and not timeline.may_have_evicted):
                 text = f"{newest} counts {count} {what} in {queue}, expected {low} to {high}"
                 yield Violation("totals", text)
 
 
 def _ranges(timeline: Timeline) -> tuple[dict[str, tuple[int, int]], dict[str, tuple[int, int]]]:
-    """Return the least and greatest number of tasks enqueued and done in each queue."""
+    """Return the lower and upper bounds for the enqueued and done counts of each queue."""
     enqueued: dict[str, tuple[int, int]] = {}
     done: dict[str, tuple[int, int]] = {}
     is_any_acked = bool(timeline.blind_of(Kind.ACK))

@@ -1,4 +1,4 @@
-"""Deliveries of a task: never early, counted, and no more than allowed."""
+"""Checks that deliveries are never early, are numbered correctly, and respect the limit."""
 
 from collections.abc import Iterator
 from itertools import pairwise
@@ -7,17 +7,17 @@ from math import inf
 from raftq.protocol import limits
 from raftq.protocol.commands import RequeueItem
 from raftq.protocol.fields import TaskState
-from raftq.selftest.checks.task_history import Grant, Kind, TaskView, status_of
+from raftq.selftest.checks.task_history import Kind, ObservedLease, TaskView, status_of
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
-from raftq.selftest.history import Operation
+from raftq.selftest.history import RecordedCall
 
 
 def check_delays(timeline: Timeline) -> Iterator[Violation]:
-    """No lease of a task is granted before the delay of its enqueue or requeue is over.
+    """No lease is granted before the delay of the task's enqueue or requeue has passed.
 
-    A delay counts in wall time from the log entry, which is younger than the call; the wall clocks
-    of two leaders may differ by what the bounds say.
+    A delay starts at the wall time of the log entry, which is later than the call's invocation. The
+    wall clocks of two leaders may differ by `Bounds.wall_error_ms`.
     """
     for task in timeline.tasks.values():
         due = _enqueue_due(task)
@@ -34,8 +34,8 @@ def check_delays(timeline: Timeline) -> Iterator[Violation]:
             due = _later(due, _requeue_due(grant))
 
 
-def _enqueue_due(task: TaskView) -> tuple[float, Operation] | None:
-    """Return when a task is due at the earliest, whichever of its enqueues created it."""
+def _enqueue_due(task: TaskView) -> tuple[float, RecordedCall] | None:
+    """Return the earliest due time of a task, over all enqueues that may have created it."""
     creations = task.possible_creations()
     if any(each.new.delay_ms == 0 for each in creations):
         return None
@@ -45,8 +45,8 @@ def _enqueue_due(task: TaskView) -> tuple[float, Operation] | None:
     return min(dues, key=lambda each: each[0], default=None)
 
 
-def _requeue_due(grant: Grant) -> tuple[float, Operation] | None:
-    """Return when a task that was given back is due again, if it certainly was given back."""
+def _requeue_due(grant: ObservedLease) -> tuple[float, RecordedCall] | None:
+    """Return the earliest due time after a requeue, if one certainly took effect."""
     if not any(grant.accepted(Kind.REQUEUE)):
         return None
     dues = [
@@ -58,15 +58,15 @@ def _requeue_due(grant: Grant) -> tuple[float, Operation] | None:
 
 
 def _later(
-    one: tuple[float, Operation] | None, other: tuple[float, Operation] | None
-) -> tuple[float, Operation] | None:
+    one: tuple[float, RecordedCall] | None, other: tuple[float, RecordedCall] | None
+) -> tuple[float, RecordedCall] | None:
     return max((one, other), key=lambda each: -inf if each is None else each[0])
 
 
 def check_attempts(timeline: Timeline) -> Iterator[Violation]:
-    """A task is delivered as often as it may be, with rising attempts; dead only when used up."""
-    if timeline.may_forget:
-        return  # A task that is enqueued again after it was forgotten begins anew.
+    """Attempt numbers increase, and a task is dead exactly when its attempts are used up."""
+    if timeline.may_have_evicted:
+        return  # A task that is enqueued again after eviction starts from attempt 1.
     for task in timeline.tasks.values():
         creations = task.possible_creations()
         if not creations:
@@ -80,8 +80,8 @@ def _attempt_order(timeline: Timeline, task: TaskView) -> Iterator[Violation]:
     for earlier, later in pairwise(task.grants):
         step = later.attempt - earlier.attempt
         is_next = not timeline.tokens.may_hide_one(earlier.token, later.token)
-        is_given_back = any(earlier.possible(Kind.REQUEUE))
-        is_wrong = step < 0 or (is_next and (step > 1 or (step == 0 and not is_given_back)))
+        is_requeued = any(earlier.possible(Kind.REQUEUE))
+        is_wrong = step < 0 or (is_next and (step > 1 or (step == 0 and not is_requeued)))
         if is_wrong:
             yield Violation(
                 "attempt-order",
@@ -92,7 +92,7 @@ def _attempt_order(timeline: Timeline, task: TaskView) -> Iterator[Violation]:
 
 
 def _over_delivery(task: TaskView, attempts_max: int) -> Iterator[Violation]:
-    failed: list[Grant] = []
+    failed: list[ObservedLease] = []
     for grant in task.grants:
         last = attempts_max + limits.CRASHES_MAX - 1
         if len(failed) >= attempts_max or grant.attempt > last:

@@ -1,21 +1,21 @@
-"""What was acknowledged stays: tasks until they are done, outcomes for ever."""
+"""Checks that acknowledged tasks and their outcomes are never lost."""
 
 from collections.abc import Iterator, Mapping
 from math import inf
 
 from raftq.core.machine import Machine
 from raftq.protocol.commands import AckItem
-from raftq.protocol.fields import OVER, TaskState
+from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.selftest.checks.task_history import (
     Kind,
     TaskView,
     linearizable_reads,
-    states_told,
+    reported_states,
     status_of,
 )
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
-from raftq.selftest.history import Operation
+from raftq.selftest.history import RecordedCall
 
 _WAITING = (TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY, TaskState.LEASED)
 
@@ -23,13 +23,9 @@ _WAITING = (TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY, TaskState.L
 def check_lost(
     timeline: Timeline, machines: Mapping[str, Machine], newest: str | None, *, is_drained: bool
 ) -> Iterator[Violation]:
-    """An acknowledged task is in the final state until it is done.
+    """An acknowledged task is in the final state unless it was done and then evicted.
 
-    Args:
-        timeline: What clients saw.
-        machines: The final machines.
-        newest: The node whose machine has applied everything; None if there is none.
-        is_drained: Whether no task may be waiting at the end.
+    `newest` is the node that has applied the most. If `is_drained`, no task may still be waiting.
     """
     if newest is None:
         return
@@ -38,9 +34,9 @@ def check_lost(
         created = task.acknowledged
         status = machine.task(task.id)
         if status is None:
-            is_known = timeline.may_forget or machine.was_forgotten(task.id)
-            is_forgotten = is_known and any(task.possible_acks())
-            if created is not None and not is_forgotten:
+            is_known = timeline.may_have_evicted or machine.was_forgotten(task.id)
+            is_evicted = is_known and any(task.possible_acks())
+            if created is not None and not is_evicted:
                 text = f"{task.name} was acknowledged and is not on {newest}"
                 yield Violation("lost", text, [created.operation])
         elif is_drained and status.state in _WAITING:
@@ -50,9 +46,9 @@ def check_lost(
 
 
 def check_done(timeline: Timeline) -> Iterator[Violation]:
-    """A task whose ack was accepted is never given out again and is acked by one token."""
-    if timeline.may_forget:
-        return  # It may be forgotten, enqueued again and leased again.
+    """After an accepted ack, a task is never leased again or acked with another token."""
+    if timeline.may_have_evicted:
+        return  # The task may have been evicted, enqueued again and leased again.
     for task in timeline.tasks.values():
         ack = task.accepted_ack()
         if ack is None:
@@ -62,7 +58,7 @@ def check_done(timeline: Timeline) -> Iterator[Violation]:
             if grant.granted_from_ms > ended_at_ms:
                 text = f"{task.name} was leased after its ack was accepted"
                 yield Violation("resurrected", text, [ack.operation, grant.operation])
-            others = (each for each in grant.settlings if each.kind is ack.kind)
+            others = (each for each in grant.settlements if each.kind is ack.kind)
             for each in others:
                 if each.is_accepted and each.token != ack.token:
                     text = f"{task.name} was acked with the tokens {ack.token} and {each.token}"
@@ -72,7 +68,7 @@ def check_done(timeline: Timeline) -> Iterator[Violation]:
 def check_outcomes(
     timeline: Timeline, machines: Mapping[str, Machine], newest: str | None
 ) -> Iterator[Violation]:
-    """A done task was acked by somebody, with the result that is shown."""
+    """A done task has a matching ack, and shows that ack's result."""
     for task in timeline.tasks.values():
         for read in task.reads:
             status = status_of(read)
@@ -88,7 +84,7 @@ def _outcome(
     task: TaskView,
     token: int | None,
     result: bytes | None,
-    read: Operation | None,
+    read: RecordedCall | None,
 ) -> Iterator[Violation]:
     acks = [each for each in task.possible_acks() if each.token == token]
     acks += [each for each in timeline.blind.get(token or 0, []) if each.kind is Kind.ACK]
@@ -96,31 +92,31 @@ def _outcome(
     before_ms = inf if read is None or read.ended_at_ms is None else read.ended_at_ms
     acks = [each for each in acks if each.operation.invoked_at_ms <= before_ms]
     if not acks:
-        text = f"{task.name} is done by the token {token}, with which nobody had acked it"
+        text = f"{task.name} is done by the token {token}, but no client acked it with that token"
         yield Violation("phantom-done", text, where)
         return
     results = [each.item.result for each in acks if isinstance(each.item, AckItem)]
     if result not in results:
-        text = f"{task.name} shows the result {result!r:.60}, acked was {results[0]!r:.60}"
+        text = f"{task.name} shows the result {result!r:.60}, but the ack had {results[0]!r:.60}"
         yield Violation("wrong-result", text, [*where, *(each.operation for each in acks)])
 
 
 def check_terminal(timeline: Timeline) -> Iterator[Violation]:
     """A task that was seen done or dead is never seen in another state later."""
-    if timeline.may_forget:
+    if timeline.may_have_evicted:
         return
     for task in timeline.tasks.values():
-        told = [(read, status.state) for read, status in linearizable_reads(task)]
-        told += states_told(task)
+        observed = [(read, status.state) for read, status in linearizable_reads(task)]
+        observed += reported_states(task)
         final = [
             (operation.ended_at_ms, operation, state)
-            for operation, state in told
-            if state in OVER and operation.ended_at_ms is not None
+            for operation, state in observed
+            if state in FINISHED_STATES and operation.ended_at_ms is not None
         ]
         if not final:
             continue
         ended_at_ms, first, final_state = min(final, key=lambda each: each[0])
-        for operation, state in told:
+        for operation, state in observed:
             if operation.invoked_at_ms > ended_at_ms and state is not final_state:
                 text = f"{task.name} was {final_state}, and then {state}"
                 yield Violation("terminal-changed", text, [first, operation])

@@ -1,4 +1,4 @@
-"""What subscribers to events were told: all that happened, in order, once, and nothing else."""
+"""Checks that subscribers receive every event exactly once, in order, and nothing else."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -10,21 +10,20 @@ from raftq.selftest.checks.violations import Violation
 
 
 @dataclass(slots=True)
-class Followed:
-    """What one program was told without a break: up to its end, or until it heard of lost ones."""
+class ReceivedEvents:
+    """The events that one subscriber received until it stopped or was notified of a gap."""
 
-    who: str
-    told: list[TaskEvent] = field(default_factory=list[TaskEvent])
+    subscriber: str
+    received: list[TaskEvent] = field(default_factory=list[TaskEvent])
 
 
 def check_events(
-    runs: Sequence[Followed], moves: Mapping[int, Sequence[tuple[TaskState, str, list[bytes]]]]
+    runs: Sequence[ReceivedEvents],
+    moves: Mapping[int, Sequence[tuple[TaskState, str, list[bytes]]]],
 ) -> Iterator[Violation]:
-    """Judge what subscribers were told of all queues.
+    """Check the events of subscribers to all queues.
 
-    Args:
-        runs: What they were told.
-        moves: What became of tasks, as machines told it: log index → state, queue and ids.
+    `moves` maps each log index to the (state, queue, task ids) that the state machines reported.
     """
     if not runs:
         return
@@ -41,21 +40,25 @@ def check_events(
 
 
 def _check_run(
-    run: Followed,
+    run: ReceivedEvents,
     happened: Sequence[tuple[int, int, TaskState, str, bytes]],
     place: Mapping[tuple[int, int], int],
 ) -> Iterator[Violation]:
     places: list[int] = []
-    for event in run.told:
-        told = (event.index, event.number, event.state, event.queue, event.task_id)
-        at = place.get(told[:2])
-        if at is None or happened[at] != told:
-            yield Violation("event-false", f"{run.who} was told {told}, which did not happen")
+    for event in run.received:
+        seen = (event.index, event.number, event.state, event.queue, event.task_id)
+        at = place.get(seen[:2])
+        if at is None or happened[at] != seen:
+            yield Violation(
+                "event-false", f"{run.subscriber} received {seen}, which did not happen"
+            )
             return
         places.append(at)
     for before, after in pairwise(places):
         if after <= before:
             text = f"{happened[after]} after {happened[before]}"
-            yield Violation("event-order", f"{run.who} was told {text}")
+            yield Violation("event-order", f"{run.subscriber} received {text}")
         elif after > before + 1:
-            yield Violation("event-missing", f"{run.who} was not told {happened[before + 1]}")
+            yield Violation(
+                "event-missing", f"{run.subscriber} did not receive {happened[before + 1]}"
+            )

@@ -1,4 +1,4 @@
-"""Only what was enqueued exists, and it is what was enqueued."""
+"""Checks that every task was enqueued, and is unchanged."""
 
 from collections.abc import Iterator, Mapping
 from math import inf
@@ -7,14 +7,14 @@ from raftq.core.machine import Machine
 from raftq.protocol.calls import LeaseCall
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.replies import TaskStatus
-from raftq.selftest.checks.task_history import Creation, Grant, TaskView, status_of
+from raftq.selftest.checks.task_history import Creation, ObservedLease, TaskView, status_of
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
-from raftq.selftest.history import Operation
+from raftq.selftest.history import RecordedCall
 
 
 def check_existence(timeline: Timeline) -> Iterator[Violation]:
-    """A task that is delivered or read was enqueued before, like that, into that queue."""
+    """A delivered or read task was enqueued earlier, with the same queue, payload and options."""
     for task in timeline.tasks.values():
         for grant in task.grants:
             creations = task.possible_creations(grant.known_by_ms)
@@ -34,7 +34,7 @@ def check_existence(timeline: Timeline) -> Iterator[Violation]:
                 yield Violation("wrong-settings", text, [creations[0].operation, read])
 
 
-def _phantom(task: TaskView, how: str, operation: Operation) -> Violation:
+def _phantom(task: TaskView, how: str, operation: RecordedCall) -> Violation:
     if not task.creations:
         return Violation("phantom", f"{task.name} was {how} and never enqueued", [operation])
     first = task.creations[0].operation
@@ -43,7 +43,9 @@ def _phantom(task: TaskView, how: str, operation: Operation) -> Violation:
     return Violation(rule, f"{task.name} was {how} {why}", [first, operation])
 
 
-def _content(task: TaskView, grant: Grant, creations: list[Creation]) -> Iterator[Violation]:
+def _content(
+    task: TaskView, grant: ObservedLease, creations: list[Creation]
+) -> Iterator[Violation]:
     for operation, leased in grant.replies:
         assert isinstance(operation.call, LeaseCall)
         if all(each.new.payload != leased.payload for each in creations):
@@ -67,8 +69,8 @@ def _is_like(status: TaskStatus, creation: Creation) -> bool:
 def check_batches(
     timeline: Timeline, machines: Mapping[str, Machine], newest: str | None
 ) -> Iterator[Violation]:
-    """All tasks of one enqueue exist at the end, or none."""
-    if newest is None or timeline.may_forget:
+    """An enqueue is atomic: either all of its tasks exist at the end, or none do."""
+    if newest is None or timeline.may_have_evicted:
         return
     for operation in timeline.operations:
         call = operation.call

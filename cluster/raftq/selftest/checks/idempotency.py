@@ -1,4 +1,4 @@
-"""The same ids again change nothing and get the same answer."""
+"""Checks that a retry with the same ids changes nothing and gets the same response."""
 
 from collections.abc import Iterator
 from math import inf
@@ -10,18 +10,18 @@ from raftq.protocol.commands import Enqueue
 from raftq.protocol.errors import Conflict
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import Leased
-from raftq.selftest.checks.task_history import Creation, Kind, Settling, TaskView
+from raftq.selftest.checks.task_history import Creation, Kind, SettlementItem, TaskView
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
-from raftq.selftest.history import Operation
+from raftq.selftest.history import RecordedCall
 
 _Request: TypeAlias = tuple[str, str]
 
 
 def check_enqueues(timeline: Timeline) -> Iterator[Violation]:
-    """One id, one task: created once, and a conflict exactly if something else has the id."""
+    """An id is created once, and conflicts exactly when a different task has that id."""
     for task in timeline.tasks.values():
-        if not timeline.may_forget:
+        if not timeline.may_have_evicted:
             yield from _created_once(task)
         for each in task.creations:
             if each.reply is not None and each.reply.created:
@@ -29,7 +29,7 @@ def check_enqueues(timeline: Timeline) -> Iterator[Violation]:
                 if each.reply.state is not expected:
                     text = f"{task.name} was created {each.reply.state} instead of {expected}"
                     yield Violation("wrong-state", text, [each.operation])
-    yield from _unjust_conflicts(timeline)
+    yield from _spurious_conflicts(timeline)
 
 
 def _created_once(task: TaskView) -> Iterator[Violation]:
@@ -47,7 +47,7 @@ def _content(creation: Creation) -> tuple[str, bytes]:
     return creation.queue, creation.new.payload
 
 
-def _unjust_conflicts(timeline: Timeline) -> Iterator[Violation]:
+def _spurious_conflicts(timeline: Timeline) -> Iterator[Violation]:
     for operation in timeline.operations:
         call = operation.call
         if isinstance(call, Enqueue) and operation.error_code == Conflict.code:
@@ -64,8 +64,8 @@ def _unjust_conflicts(timeline: Timeline) -> Iterator[Violation]:
 
 
 def check_requests(timeline: Timeline) -> Iterator[Violation]:
-    """A repeated lease request gets the leases that it got first, and no others."""
-    requests: dict[_Request, list[Operation]] = {}
+    """A retried lease request gets the leases of the original request, and no others."""
+    requests: dict[_Request, list[RecordedCall]] = {}
     asked: dict[str, set[str]] = {}
     for operation in timeline.lease_calls:
         assert isinstance(operation.call, LeaseCall)
@@ -76,37 +76,37 @@ def check_requests(timeline: Timeline) -> Iterator[Violation]:
         return
     for (worker, request_id), operations in requests.items():
         if len(operations) > 1 and len(asked[worker]) <= limits.LEASE_REQUESTS_KEPT_PER_WORKER:
-            yield from _same_answer(f"{worker} {request_id}", operations)
+            yield from _same_response(f"{worker} {request_id}", operations)
 
 
 def check_acks(timeline: Timeline) -> Iterator[Violation]:
-    """An ack that was accepted is accepted again."""
-    if timeline.may_forget:
+    """A retry of an accepted ack is accepted too."""
+    if timeline.may_have_evicted:
         return
     for grant in timeline.grants.values():
         accepted = min(grant.accepted(Kind.ACK), key=_ended_at_ms, default=None)
         if accepted is None:
             continue
-        for each in grant.settlings:
+        for each in grant.settlements:
             is_repeated = accepted.operation.ended_before(each.operation)
-            if each.kind is Kind.ACK and each.is_refused and is_repeated:
-                text = f"an ack with the token {grant.token} was accepted, and then refused"
+            if each.kind is Kind.ACK and each.is_rejected and is_repeated:
+                text = f"an ack with the token {grant.token} was accepted, and then rejected"
                 yield Violation("ack-forgotten", text, [accepted.operation, each.operation])
 
 
-def _ended_at_ms(settling: Settling) -> float:
-    return settling.operation.ended_at_ms or inf
+def _ended_at_ms(settlement: SettlementItem) -> float:
+    return settlement.operation.ended_at_ms or inf
 
 
 def _all_are_remembered(timeline: Timeline, requests: int) -> bool:
-    """Return whether the memory of requests is certainly large enough for all of them."""
+    """Return whether the cluster has certainly not evicted any of the lease requests."""
     tokens = max(timeline.grants, default=0)
     return requests < limits.LEASE_REQUESTS_KEPT_MAX and tokens < limits.LEASE_TOKENS_KEPT_MAX
 
 
-def _same_answer(name: str, operations: list[Operation]) -> Iterator[Violation]:
-    begun_ms = operations[0].invoked_at_ms
-    if operations[-1].invoked_at_ms - begun_ms >= limits.WORKER_FORGOTTEN_AFTER_MS / 2:
+def _same_response(name: str, operations: list[RecordedCall]) -> Iterator[Violation]:
+    started_ms = operations[0].invoked_at_ms
+    if operations[-1].invoked_at_ms - started_ms >= limits.WORKER_FORGOTTEN_AFTER_MS / 2:
         return
     answers = [
         (operation, operation.reply)
@@ -121,5 +121,5 @@ def _same_answer(name: str, operations: list[Operation]) -> Iterator[Violation]:
         granted = {lease.token for lease in reply.leases}
         for operation, other in answers:
             if other.is_repeat and not {lease.token for lease in other.leases} <= granted:
-                text = f"the request {name} was repeated and got other leases"
+                text = f"the request {name} was retried and got other leases"
                 yield Violation("retry-mismatch", text, [first, operation])

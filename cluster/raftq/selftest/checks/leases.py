@@ -1,4 +1,4 @@
-"""One valid lease per task; fencing tokens grow, and those of the past change nothing."""
+"""Checks that a task has one valid lease, tokens increase, and stale tokens have no effect."""
 
 from collections.abc import Iterator
 from math import inf
@@ -6,16 +6,16 @@ from math import inf
 from raftq.protocol.calls import LeaseCall
 from raftq.protocol.errors import LeaseLost
 from raftq.protocol.replies import Leased
-from raftq.selftest.checks.task_history import Grant, Kind, Settling, TaskView
+from raftq.selftest.checks.task_history import Kind, ObservedLease, SettlementItem, TaskView
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
-from raftq.selftest.facts import ClusterFacts, LeaseExpired
+from raftq.selftest.observations import ClusterObservations, LeaseExpired
 
 
 def check_exclusion(timeline: Timeline) -> Iterator[Violation]:
-    """At most one valid lease per task: none is granted while another certainly runs."""
+    """No lease is granted while another lease of the task is certainly valid."""
     for task in timeline.tasks.values():
-        longest: tuple[float, Grant] | None = None
+        longest: tuple[float, ObservedLease] | None = None
         for grant in task.grants:
             if longest is not None:
                 until_ms, earlier = longest
@@ -33,7 +33,7 @@ def check_exclusion(timeline: Timeline) -> Iterator[Violation]:
 
 
 def check_lengths(timeline: Timeline) -> Iterator[Violation]:
-    """A lease runs as long as was asked for; one that is told again, for what is left of it."""
+    """A new lease has the requested duration. A retry reports the remaining time instead."""
     for grant in timeline.grants.values():
         for operation, leased in grant.replies:
             assert isinstance(operation.call, LeaseCall) and isinstance(operation.reply, Leased)
@@ -44,38 +44,42 @@ def check_lengths(timeline: Timeline) -> Iterator[Violation]:
 
 
 def check_rejections(timeline: Timeline) -> Iterator[Violation]:
-    """A worker that certainly holds its lease is never told that it is lost."""
+    """A worker that certainly holds its lease never gets `LeaseLost`."""
     for task in timeline.tasks.values():
         for grant in task.grants:
-            if not any(each.is_refused for each in grant.settlings):
+            if not any(each.is_rejected for each in grant.settlements):
                 continue
             until_ms = grant.valid_until_ms(timeline.bounds)
-            for each in grant.settlings:
-                if _is_unjust(timeline, task, grant, each, until_ms):
+            for each in grant.settlements:
+                if _is_wrongly_rejected(timeline, task, grant, each, until_ms):
                     yield Violation(
                         "unjust-reject",
                         f"the lease {grant.token} of {task.name} ran until {until_ms:g} ms at "
-                        f"least, and its {each.kind} was refused before",
+                        f"least, and its {each.kind} was rejected before that",
                         [grant.operation, each.operation],
                     )
 
 
-def _is_unjust(
-    timeline: Timeline, task: TaskView, grant: Grant, refused: Settling, until_ms: float
+def _is_wrongly_rejected(
+    timeline: Timeline,
+    task: TaskView,
+    grant: ObservedLease,
+    rejected: SettlementItem,
+    until_ms: float,
 ) -> bool:
-    outcome, ended_at_ms = refused.outcome, refused.operation.ended_at_ms
+    outcome, ended_at_ms = rejected.outcome, rejected.operation.ended_at_ms
     if outcome is None or ended_at_ms is None or outcome.error_code != LeaseLost.code:
         return False
-    if ended_at_ms >= until_ms or grant.may_be_released(ended_at_ms, besides=refused):
+    if ended_at_ms >= until_ms or grant.may_be_released(ended_at_ms, besides=rejected):
         return False
-    match refused.kind:
+    match rejected.kind:
         case Kind.EXTEND:
             return True
         case Kind.ACK:
-            return not timeline.may_forget
+            return not timeline.may_have_evicted
         case Kind.FAIL | Kind.REQUEUE:
-            # An earlier try of the same call may have released the lease and another worker may
-            # have got the task since; only then is the repetition refused.
+            # An earlier attempt of the same call may have released the lease. The retry is rejected
+            # only if the task has been leased again since then.
             later = (each for each in task.grants if each.token > grant.token)
             if any(each.granted_from_ms <= ended_at_ms for each in later):
                 return False
@@ -83,9 +87,9 @@ def _is_unjust(
             return not timeline.tokens.may_hide_one(grant.token, ceiling)
 
 
-def check_expirations(timeline: Timeline, facts: ClusterFacts) -> Iterator[Violation]:
-    """No lease runs out early, whatever leaders and clocks do; and none that ran out counts."""
-    for event in facts.events:
+def check_expirations(timeline: Timeline, observations: ClusterObservations) -> Iterator[Violation]:
+    """No lease expires early, whatever leaders and clocks do, and no expired lease is settled."""
+    for event in observations.events:
         if not isinstance(event, LeaseExpired):
             continue
         grant = timeline.grants.get(event.token)
@@ -95,21 +99,21 @@ def check_expirations(timeline: Timeline, facts: ClusterFacts) -> Iterator[Viola
         if event.at_ms < until_ms:
             yield Violation(
                 "robbed",
-                f"{event.node} let the lease {event.token} run out at {event.at_ms:g} ms; it was "
+                f"{event.node} let the lease {event.token} expire at {event.at_ms:g} ms; it was "
                 f"valid until {until_ms:g} ms at least",
                 [grant.operation],
             )
-        for each in grant.settlings:
+        for each in grant.settlements:
             if each.is_accepted and each.operation.invoked_at_ms > event.at_ms:
                 yield Violation(
                     "stale-accepted",
-                    f"the lease {event.token} had run out at {event.at_ms:g} ms on {event.node}",
+                    f"the lease {event.token} had expired at {event.at_ms:g} ms on {event.node}",
                     [grant.operation, each.operation],
                 )
 
 
 def check_tokens(timeline: Timeline) -> Iterator[Violation]:
-    """Of two leases, the one granted later has the greater token; no token serves twice."""
+    """Tokens are unique, and a later lease has a greater token."""
     for grant, operation, leased in timeline.clashes:
         yield Violation(
             "token-reuse",
@@ -133,10 +137,10 @@ def check_tokens(timeline: Timeline) -> Iterator[Violation]:
 
 
 def check_stale(timeline: Timeline) -> Iterator[Violation]:
-    """A settlement counts only while its lease is the newest and was not given up."""
+    """A settlement is accepted only while its lease is the newest and has not been released."""
     for task in timeline.tasks.values():
         newer_known_by_ms = inf
-        newer: Grant | None = None
+        newer: ObservedLease | None = None
         for grant in reversed(task.grants):
             yield from _superseded(timeline, task, grant, newer, newer_known_by_ms)
             yield from _released(grant)
@@ -148,18 +152,18 @@ def check_stale(timeline: Timeline) -> Iterator[Violation]:
 def _superseded(
     timeline: Timeline,
     task: TaskView,
-    grant: Grant,
-    newer: Grant | None,
+    grant: ObservedLease,
+    newer: ObservedLease | None,
     newer_known_by_ms: float,
 ) -> Iterator[Violation]:
     if newer is None:
         return
-    for each in grant.settlings:
-        # An accepted ack ends the task: there can be no newer lease at any time, unless the task
-        # was forgotten and enqueued again.
-        is_final = each.kind is Kind.ACK and not timeline.may_forget
+    for each in grant.settlements:
+        # An accepted ack finishes the task, so there can never be a newer lease, unless the task
+        # was evicted and enqueued again.
+        is_final = each.kind is Kind.ACK and not timeline.may_have_evicted
         is_late = each.operation.invoked_at_ms > newer_known_by_ms
-        is_stale = is_final or (is_late and not _is_repetition(grant, each, newer_known_by_ms))
+        is_stale = is_final or (is_late and not _is_retry(grant, each, newer_known_by_ms))
         if each.is_accepted and is_stale:
             yield Violation(
                 "stale-accepted",
@@ -169,12 +173,14 @@ def _superseded(
             )
 
 
-def _is_repetition(grant: Grant, settling: Settling, before_ms: float) -> bool:
-    """Tell whether the same report may have ended the lease before: repeated, it hears the same."""
-    return any(each is not settling for each in grant.possible(settling.kind, before_ms=before_ms))
+def _is_retry(grant: ObservedLease, settlement: SettlementItem, before_ms: float) -> bool:
+    """Return whether this may be a retry of an earlier settlement, which gets the same result."""
+    return any(
+        each is not settlement for each in grant.possible(settlement.kind, before_ms=before_ms)
+    )
 
 
-def _released(grant: Grant) -> Iterator[Violation]:
+def _released(grant: ObservedLease) -> Iterator[Violation]:
     ends = list(grant.accepted(Kind.ACK, Kind.FAIL, Kind.REQUEUE))
     if len({each.kind for each in ends}) > 1:
         text = f"the lease {grant.token} was ended in several ways"
@@ -188,7 +194,7 @@ def _released(grant: Grant) -> Iterator[Violation]:
 
 def _before_grant(timeline: Timeline) -> Iterator[Violation]:
     for grant in timeline.grants.values():
-        for each in grant.settlings:
+        for each in grant.settlements:
             ended_at_ms = each.operation.ended_at_ms
             if each.is_accepted and ended_at_ms is not None and ended_at_ms < grant.granted_from_ms:
                 text = f"{each.kind} with the token {grant.token} was accepted before its grant"

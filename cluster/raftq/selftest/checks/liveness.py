@@ -1,4 +1,4 @@
-"""Once healed, the cluster works again within a stated time."""
+"""Checks that the cluster recovers within a deadline after the last fault."""
 
 from collections.abc import Iterator
 from math import inf
@@ -7,11 +7,11 @@ from raftq.protocol.calls import ClusterCall, LeaseCall, MembersCall, QueueCall,
 from raftq.protocol.replies import Leased
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
-from raftq.selftest.history import Operation, Outcome
+from raftq.selftest.history import Outcome, RecordedCall
 
 
 def check_recovery(timeline: Timeline) -> Iterator[Violation]:
-    """After the last fault a command is committed within the bound, if any was tried."""
+    """If any command was sent after the last fault, one is committed within the bound."""
     healed_at_ms, recovery_ms = timeline.bounds.healed_at_ms, timeline.bounds.recovery_ms
     if healed_at_ms is None or recovery_ms == inf:
         return
@@ -34,8 +34,8 @@ def check_recovery(timeline: Timeline) -> Iterator[Violation]:
         yield Violation("slow-recovery", text, tried[:1])
 
 
-def _is_committed(operation: Operation) -> bool:
-    """Return whether a call was answered from a committed entry."""
+def _is_committed(operation: RecordedCall) -> bool:
+    """Return whether a call's response came from a committed entry."""
     if operation.outcome is not Outcome.OK:
         return False
     match operation.call:

@@ -1,12 +1,12 @@
-"""Replication: what nodes applied, led and kept, compared with each other."""
+"""Checks Raft's safety properties by comparing the nodes' logs, terms and states."""
 
 from collections.abc import Iterator
 
 from raftq.core.machine import Machine
 from raftq.selftest.checks.violations import Violation
-from raftq.selftest.facts import (
+from raftq.selftest.observations import (
     AppliedEntry,
-    ClusterFacts,
+    ClusterObservations,
     LeaderSeen,
     LogSeen,
     NodeSeen,
@@ -15,10 +15,10 @@ from raftq.selftest.facts import (
 )
 
 
-def check_leaders(facts: ClusterFacts) -> Iterator[Violation]:
-    """One leader per term."""
+def check_leaders(observations: ClusterObservations) -> Iterator[Violation]:
+    """Election safety: each term has at most one leader."""
     leaders: dict[int, str] = {}
-    for event in facts.events:
+    for event in observations.events:
         match event:
             case LeaderSeen(node=node, term=term) | LogSeen(node=node, leads_term=int(term)):
                 first = leaders.setdefault(term, node)
@@ -29,10 +29,10 @@ def check_leaders(facts: ClusterFacts) -> Iterator[Violation]:
                 pass
 
 
-def check_logs(facts: ClusterFacts) -> Iterator[Violation]:
-    """Log matching: an index and a term name one entry, and one entry before it."""
+def check_logs(observations: ClusterObservations) -> Iterator[Violation]:
+    """Log matching: an index and a term identify an entry and its predecessor."""
     known: dict[tuple[int, int], tuple[str, int, int | None]] = {}
-    for event in facts.events:
+    for event in observations.events:
         if not isinstance(event, LogSeen):
             continue
         before: int | None = None
@@ -52,15 +52,15 @@ def check_logs(facts: ClusterFacts) -> Iterator[Violation]:
             before = term
 
 
-def check_completeness(facts: ClusterFacts) -> Iterator[Violation]:
-    """Leader completeness: what was committed in a term is in the log of every later leader."""
+def check_completeness(observations: ClusterObservations) -> Iterator[Violation]:
+    """Leader completeness: a committed entry is in the log of every later leader."""
     committed: dict[int, AppliedEntry] = {}
-    for event in facts.events:
+    for event in observations.events:
         if isinstance(event, AppliedEntry) and event.node_term is not None and event.term:
             known = committed.get(event.index)
             if known is None or (known.node_term or 0) > event.node_term:
                 committed[event.index] = event
-    for event in facts.events:
+    for event in observations.events:
         if isinstance(event, LogSeen) and event.leads_term is not None:
             yield from _missing(event, event.leads_term, committed)
 
@@ -84,10 +84,10 @@ def _missing(
             return
 
 
-def check_applied(facts: ClusterFacts) -> Iterator[Violation]:
-    """Equal entries and equal state hashes at equal indexes, on all nodes, across restarts."""
+def check_applied(observations: ClusterObservations) -> Iterator[Violation]:
+    """State machine safety: entries and state hashes are equal at equal indexes."""
     known: dict[int, AppliedEntry] = {}
-    for event in facts.events:
+    for event in observations.events:
         if isinstance(event, AppliedEntry):
             first = known.setdefault(event.index, event)
             is_other_term = first.term != event.term and first.term and event.term
@@ -97,13 +97,13 @@ def check_applied(facts: ClusterFacts) -> Iterator[Violation]:
             elif first.state_hash != event.state_hash:
                 text = _differ(first, event.node, event.at_ms, "were in different states after it")
                 yield Violation("state-divergence", text)
-    for event in facts.events:
+    for event in observations.events:
         if isinstance(event, SnapshotInstalled) and event.index in known:
             first = known[event.index]
             if first.state_hash != event.state_hash:
                 text = _differ(first, event.node, event.at_ms, "differ: the latter's snapshot")
                 yield Violation("state-divergence", text)
-    yield from _machines_differ(facts)
+    yield from _machines_differ(observations)
 
 
 def _differ(first: AppliedEntry, node: str, at_ms: float, how: str) -> str:
@@ -113,11 +113,11 @@ def _differ(first: AppliedEntry, node: str, at_ms: float, how: str) -> str:
     )
 
 
-def _machines_differ(facts: ClusterFacts) -> Iterator[Violation]:
+def _machines_differ(observations: ClusterObservations) -> Iterator[Violation]:
     known: dict[int, tuple[str, str]] = {}
-    for node, chunks in facts.machines.items():
+    for node, chunks in observations.machines.items():
         content = Machine.load(chunks).content_hash()
-        index = facts.machine_indexes.get(node)
+        index = observations.machine_indexes.get(node)
         if index is None:
             continue
         first, other = known.setdefault(index, (node, content))
@@ -126,12 +126,12 @@ def _machines_differ(facts: ClusterFacts) -> Iterator[Violation]:
             yield Violation("state-divergence", text)
 
 
-def check_progress(facts: ClusterFacts) -> Iterator[Violation]:
-    """Nothing is applied twice; term, commit and applied index never go back on a node."""
+def check_progress(observations: ClusterObservations) -> Iterator[Violation]:
+    """No entry is applied twice, and a node's term and indexes never decrease."""
     applied: dict[str, int] = {}
     seen: dict[str, NodeSeen] = {}
     terms: dict[str, int] = {}
-    for event in facts.events:
+    for event in observations.events:
         node = event.node
         match event:
             case NodeStarted(is_wiped=is_wiped):

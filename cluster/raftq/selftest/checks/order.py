@@ -1,8 +1,8 @@
-"""The order within a queue, for tasks on their first delivery and without a delay.
+"""Checks the order within a queue, for first deliveries of tasks without a delay.
 
-A task that was certainly enqueued and that nobody can have leased stands in line. "Nobody" covers
-leases that no client saw: they would have a token that is missing from those seen, between the
-tokens known before the task was enqueued and the one in question.
+A task is certainly waiting if it was certainly enqueued and cannot have been leased. That includes
+leases that no client saw: such a lease would leave a gap in the observed tokens, between those
+known before the enqueue and the token under test.
 """
 
 from bisect import bisect_left
@@ -13,31 +13,31 @@ from typing import Final
 
 from raftq.protocol.calls import LeaseCall
 from raftq.protocol.replies import Leased
-from raftq.selftest.checks.task_history import Grant, TaskView
+from raftq.selftest.checks.task_history import ObservedLease, TaskView
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.tokens import TokenLine
 from raftq.selftest.checks.violations import Violation
-from raftq.selftest.history import Operation, Outcome
+from raftq.selftest.history import Outcome, RecordedCall
 
-_LOOKED_AT: Final = 4
-"""How many waiting tasks are compared with each delivered one, the youngest first."""
+_COMPARED_MAX: Final = 4
+"""How many waiting tasks are compared with each delivered task, newest first."""
 
 
 @dataclass(slots=True, eq=False)
 class _Waiting:
-    """A task from the moment at which it certainly stood in line."""
+    """A task whose enqueue was invoked at `asked_at_ms` and confirmed at `there_by_ms`."""
 
     task: TaskView
     queue: str
     priority: int
-    operation: Operation
+    operation: RecordedCall
     asked_at_ms: float
     there_by_ms: float
-    first: Grant | None
+    first: ObservedLease | None
 
 
 def _waiting_tasks(timeline: Timeline) -> list[_Waiting]:
-    """Return the acknowledged tasks without a delay, whose priority is beyond doubt."""
+    """Return the acknowledged tasks that have no delay and an unambiguous priority."""
     found: list[_Waiting] = []
     for task in timeline.tasks.values():
         created = task.acknowledged
@@ -66,38 +66,41 @@ def _waiting_tasks(timeline: Timeline) -> list[_Waiting]:
 
 
 class _Line:
-    """The tasks of one queue and priority by the instant at which they stood in line, and which of
-    them were not delivered yet; looking back from any place costs next to nothing."""
+    """The tasks of one queue and priority, sorted by the time of their confirmation.
+
+    Delivered tasks are skipped with a union-find structure. Each position points to itself while
+    its task waits and to an earlier position afterwards. With path halving, finding the newest
+    waiting task before any time takes nearly constant time.
+    """
 
     def __init__(self, tasks: list[_Waiting]) -> None:
         self.tasks = sorted(tasks, key=lambda each: each.there_by_ms)
         self._there_by = [each.there_by_ms for each in self.tasks]
-        self._places = {each.task.id: place for place, each in enumerate(self.tasks, 1)}
-        self._previous = list(range(len(self.tasks) + 1))  # Of each place, itself if it waits.
+        self._positions = {each.task.id: position for position, each in enumerate(self.tasks, 1)}
+        self._previous = list(range(len(self.tasks) + 1))
 
     def deliver(self, task_id: bytes) -> None:
-        """Take a task out."""
-        place = self._places.get(task_id)
-        if place is not None:
-            self._previous[place] = place - 1
+        position = self._positions.get(task_id)
+        if position is not None:
+            self._previous[position] = position - 1
 
     def youngest(self, before_ms: float) -> Iterator[_Waiting]:
-        """Yield the tasks that stood in line before an instant and were not delivered."""
-        place = self._find(bisect_left(self._there_by, before_ms))
-        while place:
-            yield self.tasks[place - 1]
-            place = self._find(place - 1)
+        """Yield the undelivered tasks that were confirmed before `before_ms`, newest first."""
+        position = self._find(bisect_left(self._there_by, before_ms))
+        while position:
+            yield self.tasks[position - 1]
+            position = self._find(position - 1)
 
-    def _find(self, place: int) -> int:
+    def _find(self, position: int) -> int:
         previous = self._previous
-        while previous[place] != place:
-            previous[place] = previous[previous[place]]
-            place = previous[place]
-        return place
+        while previous[position] != position:
+            previous[position] = previous[previous[position]]
+            position = previous[position]
+        return position
 
 
 def check_order(timeline: Timeline) -> Iterator[Violation]:
-    """Higher priority first; within a priority, first in, first out."""
+    """Higher priorities are delivered first, and each priority is FIFO."""
     tasks = _waiting_tasks(timeline)
     lines: dict[str, dict[int, list[_Waiting]]] = {}
     for each in tasks:
@@ -111,19 +114,20 @@ def check_order(timeline: Timeline) -> Iterator[Violation]:
         by_priority = sorted_lines[each.queue]
         by_priority[each.priority].deliver(each.task.id)
         if grant.attempt != 1:
-            continue  # An unseen lease of it failed or ran out before: no longer in order.
+            # An unobserved earlier lease failed or expired, so the order no longer applies.
+            continue
         for priority, line in by_priority.items():
             if priority <= each.priority:
                 yield from _overtaken(timeline.tokens, line, grant, each)
 
 
 def _overtaken(
-    tokens: TokenLine, line: _Line, grant: Grant, delivered: _Waiting
+    tokens: TokenLine, line: _Line, grant: ObservedLease, delivered: _Waiting
 ) -> Iterator[Violation]:
-    """Find a task that must have been ahead of the delivered one and was not delivered before."""
+    """Find a task that was certainly ahead of the delivered one and is still waiting."""
     first_in = delivered.asked_at_ms
-    for looked_at, waiting in enumerate(line.youngest(first_in)):
-        if looked_at == _LOOKED_AT:
+    for compared, waiting in enumerate(line.youngest(first_in)):
+        if compared == _COMPARED_MAX:
             return
         if not tokens.may_hide_one(tokens.floor(waiting.asked_at_ms), grant.token):
             rule = "fifo" if waiting.priority == delivered.priority else "priority"
@@ -133,10 +137,10 @@ def _overtaken(
 
 
 def check_empty_answers(timeline: Timeline) -> Iterator[Violation]:
-    """A lease call that does not wait is not answered "nothing" while something waits.
+    """A non-blocking lease call never returns empty while a task is waiting.
 
-    Only calls during which no other lease call can have had the task promised are judged, and
-    only those that do not wait: what a waiting call answers at its end is not confirmed.
+    Only calls that overlap no other lease call are checked, because the other call may have
+    reserved the task. Blocking calls are skipped, because their empty response is not confirmed.
     """
     by_queue: dict[str, _Line] = {}
     tasks: dict[str, list[_Waiting]] = {}
@@ -145,15 +149,15 @@ def check_empty_answers(timeline: Timeline) -> Iterator[Violation]:
     for queue, some in tasks.items():
         by_queue[queue] = _Line(some)
     grants = sorted(timeline.grants.values(), key=lambda grant: grant.granted_from_ms)
-    place = 0
+    position = 0
     for operation in _alone(timeline):
         assert isinstance(operation.call, LeaseCall)
         ended_at_ms = operation.ended_at_ms or inf
-        while place < len(grants) and grants[place].granted_from_ms <= ended_at_ms:
-            line = by_queue.get(grants[place].queue)
+        while position < len(grants) and grants[position].granted_from_ms <= ended_at_ms:
+            line = by_queue.get(grants[position].queue)
             if line is not None:
-                line.deliver(grants[place].task_id)
-            place += 1
+                line.deliver(grants[position].task_id)
+            position += 1
         ceiling = timeline.tokens.ceiling(ended_at_ms)
         for queue in operation.call.queues:
             if queue in by_queue:
@@ -161,22 +165,22 @@ def check_empty_answers(timeline: Timeline) -> Iterator[Violation]:
 
 
 def _overlooked(
-    tokens: TokenLine, line: _Line, operation: Operation, ceiling: float
+    tokens: TokenLine, line: _Line, operation: RecordedCall, ceiling: float
 ) -> Iterator[Violation]:
-    for looked_at, waiting in enumerate(line.youngest(operation.invoked_at_ms)):
-        if looked_at == _LOOKED_AT:
+    for compared, waiting in enumerate(line.youngest(operation.invoked_at_ms)):
+        if compared == _COMPARED_MAX:
             return
         if not tokens.may_hide_one(tokens.floor(waiting.asked_at_ms), ceiling):
-            text = f"nothing was given out, but {waiting.task.name} was waiting in {waiting.queue}"
+            text = f"no task was leased, but {waiting.task.name} was waiting in {waiting.queue}"
             yield Violation("false-empty", text, [waiting.operation, operation])
             return
 
 
-def _alone(timeline: Timeline) -> Iterator[Operation]:
-    """Yield the empty answers during which no other lease call can have been alive.
+def _alone(timeline: Timeline) -> Iterator[RecordedCall]:
+    """Yield the empty responses during which no other lease call can have been in flight.
 
-    A call that was slow or whose end is unknown may have been tried twice, and its first try may
-    have had tasks promised that its client will never see.
+    A call that was slow or has an unknown outcome may have been sent twice, and its first attempt
+    may have reserved tasks that its client never sees.
     """
     bounds = timeline.bounds
     busy_until_ms = -inf
@@ -184,16 +188,16 @@ def _alone(timeline: Timeline) -> Iterator[Operation]:
     for number, operation in enumerate(calls):
         assert isinstance(operation.call, LeaseCall)
         following_ms = calls[number + 1].invoked_at_ms if number + 1 < len(calls) else inf
-        ended_at_ms, begun_at_ms = operation.ended_at_ms, operation.invoked_at_ms
+        ended_at_ms, started_at_ms = operation.ended_at_ms, operation.invoked_at_ms
         is_quick = (
             operation.outcome is Outcome.OK
             and ended_at_ms is not None
-            and ended_at_ms - begun_at_ms < bounds.quick_ms
+            and ended_at_ms - started_at_ms < bounds.quick_ms
         )
-        is_alone = busy_until_ms < begun_at_ms and ended_at_ms and ended_at_ms < following_ms
+        is_alone = busy_until_ms < started_at_ms and ended_at_ms and ended_at_ms < following_ms
         reply = operation.reply
         is_empty = isinstance(reply, Leased) and not reply.leases and not reply.is_repeat
         if is_quick and is_alone and is_empty and operation.call.wait_ms == 0:
             yield operation
-        ends_ms = ended_at_ms if is_quick and ended_at_ms else begun_at_ms + bounds.call_life_ms
+        ends_ms = ended_at_ms if is_quick and ended_at_ms else started_at_ms + bounds.call_life_ms
         busy_until_ms = max(busy_until_ms, ends_ms)

@@ -1,8 +1,8 @@
-"""Linearizable reads of a task reflect what was acknowledged before they began.
+"""Checks that linearizable reads reflect everything acknowledged before they started.
 
-Tasks are independent, and almost everything about one only grows: its token, its failures, its
-crashes. So instead of searching for an order of all calls it is enough to hold each read between
-what had certainly happened before it began and what may have happened before it ended.
+Tasks are independent, and a task's token, failures and crashes only increase. So there is no need
+to search for a linearization. It is enough to check that each read lies between what had certainly
+happened before it started and what may have happened before it returned.
 """
 
 from bisect import bisect_left, bisect_right
@@ -14,24 +14,24 @@ from raftq.protocol.errors import ForgottenTask, UnknownTask
 from raftq.protocol.fields import Consistency, TaskState
 from raftq.protocol.replies import QueueStatus, TaskStatus
 from raftq.selftest.checks.task_history import (
-    Grant,
     Kind,
-    Settling,
+    ObservedLease,
+    SettlementItem,
     TaskView,
     end_ms,
     linearizable_reads,
 )
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
-from raftq.selftest.history import Operation
+from raftq.selftest.history import RecordedCall
 
 
 def check_reads(timeline: Timeline) -> Iterator[Violation]:
-    """No linearizable read of a task is stale, or ahead of what may have happened."""
+    """No linearizable read of a task is stale or shows something that has not happened yet."""
     for task in timeline.tasks.values():
         yield from _missed(timeline, task)
-        if timeline.may_forget:
-            continue  # After it was forgotten the task may begin anew.
+        if timeline.may_have_evicted:
+            continue  # An evicted task may have been enqueued again.
         reads = list(linearizable_reads(task))
         for read, status in reads:
             for text, cause in _contradictions(timeline, task, read, status):
@@ -45,25 +45,25 @@ def _missed(timeline: Timeline, task: TaskView) -> Iterator[Violation]:
         return
     for read in task.reads:
         assert isinstance(read.call, TaskCall)
-        is_given_up = read.error_code == ForgottenTask.code and timeline.may_be_unreadable
+        is_outcome_evicted = read.error_code == ForgottenTask.code and timeline.may_be_unreadable
         is_missed = (
             read.error_code in (UnknownTask.code, ForgottenTask.code)
             and read.call.consistency is Consistency.LINEARIZABLE
             and created.operation.ended_before(read)
         )
-        is_forgotten = (timeline.may_forget or is_given_up) and any(task.possible_acks())
-        if is_missed and not is_forgotten:
+        is_evicted = (timeline.may_have_evicted or is_outcome_evicted) and any(task.possible_acks())
+        if is_missed and not is_evicted:
             text = f"{task.name} was acknowledged, and then {read.error_code}"
             yield Violation("stale-read", text, [created.operation, read])
 
 
 def _contradictions(
-    timeline: Timeline, task: TaskView, read: Operation, status: TaskStatus
-) -> Iterator[tuple[str, list[Operation]]]:
-    begun_ms, ended_ms = read.invoked_at_ms, read.ended_at_ms or inf
+    timeline: Timeline, task: TaskView, read: RecordedCall, status: TaskStatus
+) -> Iterator[tuple[str, list[RecordedCall]]]:
+    started_ms, ended_ms = read.invoked_at_ms, read.ended_at_ms or inf
     token = status.token or 0
     for grant in task.grants:
-        if grant.known_by_ms < begun_ms and grant.token > token:
+        if grant.known_by_ms < started_ms and grant.token > token:
             yield f"had been leased with {grant.token}, and shows {status.token}", [grant.operation]
         if grant.granted_from_ms > ended_ms and grant.token <= token:
             yield f"shows {token} before that was granted", [grant.operation]
@@ -78,14 +78,14 @@ def _contradictions(
         yield f"shows {status.failures} failures of {possible} that were reported", []
 
 
-def _fails(grant: Grant) -> Iterator[Settling]:
+def _fails(grant: ObservedLease) -> Iterator[SettlementItem]:
     return grant.accepted(Kind.FAIL)
 
 
 def _of_lease(
-    timeline: Timeline, grant: Grant, read: Operation, status: TaskStatus
-) -> Iterator[tuple[str, list[Operation]]]:
-    """Compare a read that shows a lease as the newest with what became of that lease."""
+    timeline: Timeline, grant: ObservedLease, read: RecordedCall, status: TaskStatus
+) -> Iterator[tuple[str, list[RecordedCall]]]:
+    """Compare a read with the history of the lease that it shows as the newest."""
     ended_ms = read.ended_at_ms or inf
     for each in grant.accepted(Kind.ACK, Kind.FAIL, Kind.REQUEUE):
         if not each.operation.ended_before(read):
@@ -101,20 +101,20 @@ def _of_lease(
     if status.state is TaskState.SCHEDULED and not any(
         grant.possible(Kind.REQUEUE, before_ms=ended_ms)
     ):
-        yield "is scheduled, and was not given back", [grant.operation]
+        yield "is scheduled, and was not requeued", [grant.operation]
 
 
-def _went_back(task: TaskView, reads: list[tuple[Operation, TaskStatus]]) -> Iterator[Violation]:
-    """Of two reads that do not overlap, the later shows at least as much."""
+def _went_back(task: TaskView, reads: list[tuple[RecordedCall, TaskStatus]]) -> Iterator[Violation]:
+    """Reads are monotonic: a later read never shows less than an earlier one."""
     ended = sorted(reads, key=lambda each: each[0].ended_at_ms or inf)
-    place = 0
-    greatest: dict[str, tuple[int, Operation]] = {}
-    for read, status in reads:  # In the order in which they were invoked.
-        while place < len(ended) and ended[place][0].ended_before(read):
-            for what, number in _growing(ended[place][1]):
+    position = 0
+    greatest: dict[str, tuple[int, RecordedCall]] = {}
+    for read, status in reads:  # These are in order of invocation.
+        while position < len(ended) and ended[position][0].ended_before(read):
+            for what, number in _growing(ended[position][1]):
                 if number > greatest.get(what, (-1, read))[0]:
-                    greatest[what] = number, ended[place][0]
-            place += 1
+                    greatest[what] = number, ended[position][0]
+            position += 1
         for what, number in _growing(status):
             known, earlier = greatest.get(what, (-1, read))
             if number < known:
@@ -127,12 +127,12 @@ def _growing(status: TaskStatus) -> list[tuple[str, int]]:
         ("token", status.token or 0),
         ("failures", status.failures),
         ("crashes", status.crashes),
-        ("instant of the end", status.finished_at_ms or 0),
+        ("finish time", status.finished_at_ms or 0),
     ]
 
 
 class _Range:
-    """How often something certainly, and how often it possibly, happened before an instant."""
+    """Lower and upper bounds for how often something has happened at the time of a read."""
 
     def __init__(self) -> None:
         self._certain: list[float] = []
@@ -146,14 +146,14 @@ class _Range:
         self._certain.sort()
         self._possible.sort()
 
-    def of(self, read: Operation) -> tuple[int, int]:
+    def of(self, read: RecordedCall) -> tuple[int, int]:
         ended_ms = end_ms(read)
         low = bisect_left(self._certain, read.invoked_at_ms)
         return low, bisect_right(self._possible, ended_ms)
 
 
 def check_queue_reads(timeline: Timeline) -> Iterator[Violation]:
-    """The counts of a queue are neither behind nor ahead of the calls."""
+    """The counts of a queue are consistent with the calls before and during the read."""
     enqueued, done = _ranges(timeline)
     nothing = _Range()
     for read in timeline.queue_reads:
@@ -171,7 +171,7 @@ def check_queue_reads(timeline: Timeline) -> Iterator[Violation]:
             ("done", status.counts.get(TaskState.DONE, 0), done),
         ):
             low, high = ranges.get(status.queue, nothing).of(read)
-            if count < low or (count > high and not timeline.may_forget):
+            if count < low or (count > high and not timeline.may_have_evicted):
                 text = f"{status.queue} shows {count} {what}, expected {low} to {high}"
                 yield Violation("stale-count", text, [read])
 

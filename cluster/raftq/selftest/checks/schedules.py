@@ -1,4 +1,4 @@
-"""Every tick of a schedule fired once, by the tasks that it left in a queue of its own."""
+"""Checks that every tick of a schedule fired exactly once."""
 
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
@@ -12,24 +12,24 @@ from raftq.protocol.replies import ScheduleStatus
 from raftq.selftest.checks.violations import Violation
 
 OVERDUE_MS: Final = 1_000
-"""A tick that came longer before the newest entry was not fired by a cluster that was whole."""
+"""A healthy cluster has fired every tick that was due this long before its newest entry."""
 
 
 def check_ticks(machines: Mapping[str, Machine], newest: str | None) -> Iterator[Violation]:
-    """No tick fired twice, none is missing, and none is overdue at the end.
+    """No tick fired twice, is missing, or is overdue at the end.
 
-    Judges schedules that make up for missed ticks, tick at equal distances, and whose tasks have a
-    queue for themselves in which they stay. The id of a task tells its tick.
+    This covers interval schedules that catch up on missed ticks and have a queue to themselves, in
+    which their tasks remain. A task's id encodes its tick.
     """
     if newest is None:
         return
     machine = machines[newest]
     for status in machine.schedule_list().schedules:
         schedule = status.schedule
-        is_judged = schedule.missed is MissedRuns.ALL and schedule.overlap is Overlap.ALLOW
-        if is_judged and schedule.every_ms is not None:
+        is_checked = schedule.missed is MissedRuns.ALL and schedule.overlap is Overlap.ALLOW
+        if is_checked and schedule.every_ms is not None:
             ticks = _ticks(machine, schedule.queue)
-            yield from _judge(status, schedule.every_ms, ticks, machine.wall_now_ms)
+            yield from _check_schedule(status, schedule.every_ms, ticks, machine.wall_now_ms)
 
 
 def runs_in(machine: Machine, queue: str) -> int:
@@ -39,7 +39,7 @@ def runs_in(machine: Machine, queue: str) -> int:
 
 
 def _ticks(machine: Machine, queue: str) -> list[int]:
-    """Return the ticks that the ids of a queue's tasks tell, in order."""
+    """Return the sorted ticks that are encoded in the ids of a queue's tasks."""
     ticks: list[int] = []
     after: int | None = 0
     while after is not None:
@@ -49,7 +49,7 @@ def _ticks(machine: Machine, queue: str) -> list[int]:
     return sorted(ticks)
 
 
-def _judge(
+def _check_schedule(
     status: ScheduleStatus, every_ms: int, ticks: list[int], now_ms: int
 ) -> Iterator[Violation]:
     name, next_at_ms = status.name, status.next_at_ms

@@ -1,23 +1,23 @@
-"""What becomes of tasks with options, entry by entry: keys, joins, cancelled and prepared tasks.
+"""Checks keys, joins, cancellation and prepared tasks, entry by entry.
 
-Judged from the moves that machines tell while they apply entries, not from what clients saw: a rule
-that is broken for one entry shows, whoever was told of it.
+The input is the state transitions that the state machines report, not the clients' history. A rule
+that is violated for a single entry is therefore detected even if no client saw it.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from raftq.protocol.fields import OVER, OVER_FOR_GOOD, OnParentFailure, TaskState
+from raftq.protocol.commands import WAITING
+from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, OnParentFailure, TaskState
 from raftq.protocol.options import TaskOptions
 from raftq.selftest.checks.violations import Violation
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A task came into a state."""
+    """A task entered a state at a log index."""
 
     index: int
-    """Of the log entry."""
     state: TaskState
     queue: str
     task_id: bytes
@@ -25,30 +25,43 @@ class Move:
 
 @dataclass(slots=True)
 class ModelTasks:
-    """What the clients asked for, in every try."""
+    """Everything that the clients requested, whether or not it succeeded."""
 
     options: dict[bytes, TaskOptions] = field(default_factory=dict[bytes, TaskOptions])
     confirmed: set[bytes] = field(default_factory=set[bytes])
-    """Tasks that somebody tried to confirm."""
     limits: dict[str, int] = field(default_factory=dict[str, int])
-    """Limit keys, and how many of their tasks may be leased at a time; set before they are used."""
+    """The concurrency limit of each limit key, which is set before the key is used."""
+    cancelled: dict[bytes, int] = field(default_factory=dict[bytes, int])
+    """For each task that a client cancelled, a log index by which that had happened."""
 
 
 def check_moves(moves: Iterable[Move], tasks: ModelTasks) -> Iterator[Violation]:
-    """Judge the moves of tasks that clients asked for, in the order in which they happened."""
+    """Check the transitions of the clients' tasks, in log order.
+
+    A cancelled task may wait again only if a parent has come back, and no client cancelled it.
+    """
     states: dict[bytes, TaskState] = {}
     held: dict[bytes, None] = {}
-    for move in moves:
+    revived_at: dict[bytes, int] = {}
+    entered_at: dict[bytes, int] = {}
+    for position, move in enumerate(moves):
         options = tasks.options.get(move.task_id)
         if options is None:
             continue
         before = states.get(move.task_id)
-        if before in OVER_FOR_GOOD:
-            yield _violation("ended-moves", move, f"was {before}")
-        states[move.task_id] = move.state
+        if before in TERMINAL_STATES:
+            since = entered_at[move.task_id]
+            has_cause = any(revived_at.get(each, 0) > since for each in options.depends_on)
+            is_permanent = tasks.cancelled.get(move.task_id, move.index) < move.index
+            is_resumed = before is TaskState.CANCELLED and move.state in WAITING and has_cause
+            if is_permanent or not is_resumed:
+                yield _violation("ended-moves", move, f"was {before}")
+        if before in FINISHED_STATES and move.state in WAITING:
+            revived_at[move.task_id] = position
+        states[move.task_id], entered_at[move.task_id] = move.state, position
         held.pop(move.task_id, None)
         if move.state is TaskState.LEASED:
-            if move.queue != options.check_queue:  # A check is no run of the task.
+            if move.queue != options.check_queue:  # A lease from the check queue is not an attempt.
                 held[move.task_id] = None
                 yield from _keys(move, options, held, tasks)
             yield from _unconfirmed(move, options, tasks)
@@ -59,7 +72,7 @@ def check_moves(moves: Iterable[Move], tasks: ModelTasks) -> Iterator[Violation]
 def _keys(
     move: Move, options: TaskOptions, held: Iterable[bytes], tasks: ModelTasks
 ) -> Iterator[Violation]:
-    """At most one task of an order key is leased, and of a limit key as many as its limit says."""
+    """At most one task per order key is leased, and no limit key exceeds its limit."""
     leased = [tasks.options[each] for each in held]
     together = sum(each.order_key == options.order_key for each in leased)
     if options.order_key is not None and together > 1:
@@ -74,8 +87,12 @@ def _keys(
 def _parents(
     move: Move, options: TaskOptions, states: Mapping[bytes, TaskState]
 ) -> Iterator[Violation]:
-    """A task waits for all parents, and for their success if it says so."""
-    needed = (TaskState.DONE,) if options.on_parent_failure is not OnParentFailure.RUN else OVER
+    """A task waits for all its parents, and by default for their success."""
+    needed = (
+        (TaskState.DONE,)
+        if options.on_parent_failure is not OnParentFailure.RUN
+        else FINISHED_STATES
+    )
     for parent in options.depends_on:
         if states.get(parent) not in needed:
             text = f"depends on {parent.hex()}, which is {states.get(parent, 'unknown')}"
@@ -83,7 +100,7 @@ def _parents(
 
 
 def _unconfirmed(move: Move, options: TaskOptions, tasks: ModelTasks) -> Iterator[Violation]:
-    """A prepared task that nobody confirmed is leased from its check queue only."""
+    """An unconfirmed prepared task is only leased from its check queue."""
     is_prepared = options.confirm_within_ms and move.task_id not in tasks.confirmed
     if is_prepared and move.queue != options.check_queue:
         yield _violation("unconfirmed-leased", move, "was never confirmed")

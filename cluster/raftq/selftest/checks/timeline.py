@@ -1,10 +1,11 @@
-"""A history, sorted by what it is about: tasks, leases, settlements.
+"""Indexes a history by task, lease and settlement.
 
-Two facts about calls decide what may be concluded from them:
-- a call is tried again inside the client and inside the cluster, so it may be applied more than
-  once, and a late copy of it may be applied even after it was answered;
-- therefore leases may have been granted that no client ever saw. Their tokens are missing from the
-  sequence of tokens seen (`raftq.selftest.checks.tokens`).
+Two properties of calls limit what a check may conclude:
+
+- Both the client and the cluster retry calls. A call may therefore be applied more than once, and a
+  late copy may be applied even after the response.
+- As a result, leases may have been granted that no client saw. Their tokens are gaps in the
+  observed sequence (see `tokens`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,16 +27,16 @@ from raftq.protocol.commands import (
 from raftq.protocol.replies import Enqueued, Leased, LeasedTask, Settled
 from raftq.selftest.checks.task_history import (
     Creation,
-    Grant,
     Item,
     Kind,
-    Settling,
+    ObservedLease,
+    SettlementItem,
     TaskView,
     end_ms,
 )
 from raftq.selftest.checks.tokens import TokenLine
 from raftq.selftest.checks.violations import Bounds
-from raftq.selftest.history import Operation
+from raftq.selftest.history import RecordedCall
 
 _KINDS: Final[dict[type[Settlement], Kind]] = {
     Ack: Kind.ACK,
@@ -46,34 +47,27 @@ _KINDS: Final[dict[type[Settlement], Kind]] = {
 
 
 class Timeline:
-    """A history, sorted.
-
-    Args:
-        operations: The history, in the order of invocation.
-        bounds: Decide whether the cluster may have forgotten finished tasks.
-    """
-
-    def __init__(self, operations: Iterable[Operation], bounds: Bounds) -> None:
+    def __init__(self, operations: Iterable[RecordedCall], bounds: Bounds) -> None:
         self.bounds = bounds
         self.operations = list(operations)
         self.tasks: dict[bytes, TaskView] = {}
-        self.grants: dict[int, Grant] = {}
-        self.lease_calls: list[Operation] = []
-        self.queue_reads: list[Operation] = []
-        self.clashes: list[tuple[Grant, Operation, LeasedTask]] = []
-        """Replies that name a known token for something else."""
-        self.blind: dict[int, list[Settling]] = {}
-        """Settlements that may have happened, with tokens that no reply had named."""
-        self._settlings: list[Settling] = []
+        self.grants: dict[int, ObservedLease] = {}
+        self.lease_calls: list[RecordedCall] = []
+        self.queue_reads: list[RecordedCall] = []
+        self.clashes: list[tuple[ObservedLease, RecordedCall, LeasedTask]] = []
+        """Responses that reuse a known token for a different lease."""
+        self.blind: dict[int, list[SettlementItem]] = {}
+        """Settlements that may have taken effect, with tokens that no response contained."""
+        self._settlements: list[SettlementItem] = []
         self._first_asked: dict[tuple[str, str], float] = {}
         for operation in self.operations:
             self._sort(operation)
         passed_ms = self._passed_ms()
-        self.may_forget = self._may_forget(passed_ms)
-        """Whether an id may be new again, and a report be refused that counted."""
-        self.may_be_unreadable = self.may_forget or self._may_be_unreadable(passed_ms)
-        """Whether a read may be told that a task finished, and no more."""
-        self._attach_settlings()
+        self.may_have_evicted = self._may_have_evicted(passed_ms)
+        """Whether tombstones may have been evicted, so that a retry can count as a new request."""
+        self.may_be_unreadable = self.may_have_evicted or self._may_be_unreadable(passed_ms)
+        """Whether outcomes may have been evicted, so that a read finds only a tombstone."""
+        self._attach_settlements()
         for task in self.tasks.values():
             task.grants.sort(key=lambda grant: grant.token)
         self.tokens = TokenLine(
@@ -82,19 +76,16 @@ class Timeline:
         )
 
     def task(self, task_id: bytes) -> TaskView:
-        """Return the view of a task id."""
         found = self.tasks.get(task_id)
         if found is None:
             found = self.tasks[task_id] = TaskView(task_id)
         return found
 
-    def blind_of(self, kind: Kind) -> list[Settling]:
+    def blind_of(self, kind: Kind) -> list[SettlementItem]:
         """Return the settlements of one kind that may have settled any task."""
         return [each for some in self.blind.values() for each in some if each.kind is kind]
 
-    # ------------------------------------------------------------ sorting
-
-    def _sort(self, operation: Operation) -> None:
+    def _sort(self, operation: RecordedCall) -> None:
         match operation.call:
             case Enqueue() as call:
                 reply = operation.reply
@@ -113,10 +104,10 @@ class Timeline:
                 items: Sequence[Item] = call.items
                 for item, outcome in zip_longest(items, outcomes[: len(items)]):
                     may = operation.may_have_happened
-                    settling = Settling(operation, _KINDS[type(call)], item, outcome, may)
-                    self._settlings.append(settling)
+                    settlement = SettlementItem(operation, _KINDS[type(call)], item, outcome, may)
+                    self._settlements.append(settlement)
             case _:
-                pass  # Of members, settings, options and lists: other checks judge these.
+                pass  # Other checks cover the remaining calls.
 
     def _sort_creation(self, creation: Creation) -> None:
         task = self.task(creation.new.id)
@@ -126,7 +117,7 @@ class Timeline:
             if known is None or end_ms(creation.operation) < end_ms(known.operation):
                 task.acknowledged = creation
 
-    def _sort_lease(self, operation: Operation, call: LeaseCall) -> None:
+    def _sort_lease(self, operation: RecordedCall, call: LeaseCall) -> None:
         self.lease_calls.append(operation)
         request = (call.worker, call.request_id)
         asked_ms = self._first_asked.setdefault(request, operation.invoked_at_ms)
@@ -136,7 +127,7 @@ class Timeline:
         for leased in operation.reply.leases:
             grant = self.grants.get(leased.token)
             if grant is None:
-                grant = Grant(
+                grant = ObservedLease(
                     leased.task_id,
                     leased.queue,
                     leased.token,
@@ -152,32 +143,30 @@ class Timeline:
             grant.replies.append((operation, leased))
             grant.known_by_ms = min(grant.known_by_ms, operation.ended_at_ms)
 
-    def _attach_settlings(self) -> None:
-        for settling in self._settlings:
-            grant = self.grants.get(settling.token)
-            if settling.is_refused and settling.kind is Kind.ACK:
-                # An ack that had counted in an earlier try is answered "done" while remembered.
-                settling.may_have_happened = self.may_forget
+    def _attach_settlements(self) -> None:
+        for settlement in self._settlements:
+            grant = self.grants.get(settlement.token)
+            if settlement.is_rejected and settlement.kind is Kind.ACK:
+                # A retry of an accepted ack is only rejected after the task was evicted.
+                settlement.may_have_happened = self.may_have_evicted
             if grant is not None:
-                grant.settlings.append(settling)
-            elif settling.may_have_happened:
-                self.blind.setdefault(settling.token, []).append(settling)
+                grant.settlements.append(settlement)
+            elif settlement.may_have_happened:
+                self.blind.setdefault(settlement.token, []).append(settlement)
 
     def _passed_ms(self) -> float:
         times = [operation.invoked_at_ms for operation in self.operations]
         times += [each.ended_at_ms for each in self.operations if each.ended_at_ms is not None]
         return max(times, default=0.0) - min(times, default=0.0)
 
-    def _may_forget(self, passed_ms: float) -> bool:
-        """Return whether the tombstone of a finished task may have been dropped."""
-        acks = sum(isinstance(each.item, AckItem) for each in self._settlings)
+    def _may_have_evicted(self, passed_ms: float) -> bool:
+        acks = sum(isinstance(each.item, AckItem) for each in self._settlements)
         is_one_too_many = acks >= limits.TOMBSTONES_KEPT_MAX
         return passed_ms >= (limits.TOMBSTONE_MS_MIN if is_one_too_many else limits.TOMBSTONE_MS)
 
     def _may_be_unreadable(self, passed_ms: float) -> bool:
-        """Return whether an outcome may have been given up: by age, number or bytes."""
-        acks = [each.item for each in self._settlings if isinstance(each.item, AckItem)]
-        fails = [each.item for each in self._settlings if isinstance(each.item, FailItem)]
+        acks = [each.item for each in self._settlements if isinstance(each.item, AckItem)]
+        fails = [each.item for each in self._settlements if isinstance(each.item, FailItem)]
         kept_bytes = sum(len(item.result or b"") for item in acks)
         kept_bytes += sum(len(item.error) for item in fails)
         wall_ms = passed_ms + self.bounds.wall_error_ms
@@ -189,7 +178,7 @@ class Timeline:
         )
 
 
-def _is_other(grant: Grant, leased: LeasedTask) -> bool:
+def _is_other(grant: ObservedLease, leased: LeasedTask) -> bool:
     return (grant.task_id, grant.queue, grant.attempt) != (
         leased.task_id,
         leased.queue,
@@ -197,6 +186,6 @@ def _is_other(grant: Grant, leased: LeasedTask) -> bool:
     )
 
 
-def _request(operation: Operation) -> tuple[str, str]:
+def _request(operation: RecordedCall) -> tuple[str, str]:
     assert isinstance(operation.call, LeaseCall)
     return operation.call.worker, operation.call.request_id

@@ -1,9 +1,8 @@
-"""The sequence of fencing tokens, and where an unseen lease may hide in it.
+"""The sequence of fencing tokens, and the gaps in which an unobserved lease can hide.
 
-Tokens are integers that grow in the order of the log. A lease that no client saw, because its
-reply was lost, has a token that is missing from those seen. Where none is missing, none was
-granted: that is what turns "x was waiting" from a guess into knowledge, however many replies were
-lost elsewhere.
+Tokens are integers that increase in log order. A lease whose response was lost leaves a gap in the
+observed tokens. Where there is no gap, no such lease exists. That proves that a task was waiting,
+however many responses were lost elsewhere.
 """
 
 from bisect import bisect_left, bisect_right
@@ -13,11 +12,7 @@ from math import inf
 
 
 class TokenLine:
-    """All tokens that clients saw.
-
-    Args:
-        seen: (token, earliest instant of its grant, instant by which it was granted).
-    """
+    """All observed tokens, given as (token, earliest grant time, latest grant time)."""
 
     def __init__(self, seen: Iterable[tuple[int, float, float]]) -> None:
         tokens = list(seen)
@@ -30,17 +25,17 @@ class TokenLine:
         self._ceilings = list(accumulate((token for _, token in reversed(granted)), min))[::-1]
 
     def floor(self, at_ms: float) -> int:
-        """Return the greatest token that was certainly granted before an instant, or 0."""
-        place = bisect_left(self._known_by, at_ms)
-        return self._floors[place - 1] if place else 0
+        """Return the greatest token that was certainly granted before `at_ms`, or 0."""
+        position = bisect_left(self._known_by, at_ms)
+        return self._floors[position - 1] if position else 0
 
     def ceiling(self, at_ms: float) -> float:
-        """Return the least token that was certainly granted after an instant, or infinity."""
-        place = bisect_right(self._granted_from, at_ms)
-        return self._ceilings[place] if place < len(self._ceilings) else inf
+        """Return the least token that was certainly granted after `at_ms`, or infinity."""
+        position = bisect_right(self._granted_from, at_ms)
+        return self._ceilings[position] if position < len(self._ceilings) else inf
 
     def may_hide_one(self, above: int, below: float) -> bool:
-        """Return whether a token strictly between two others was not seen."""
+        """Return whether a token strictly between two others was not observed."""
         if below == inf:
             return True
         seen = bisect_left(self._tokens, below) - bisect_right(self._tokens, above)

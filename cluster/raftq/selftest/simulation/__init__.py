@@ -1,5 +1,5 @@
-"""A whole cluster in one process, in virtual time, from one seed.
+"""Deterministic simulation of a whole cluster in one process, in virtual time, from one seed.
 
-The nodes and the clients are raftq's own production code; only sockets, disk and time are
-replaced. See docs/internals/simulation.md.
+The nodes and clients run production code; only sockets, disks and time are replaced. See
+docs/development/simulator.md.
 """

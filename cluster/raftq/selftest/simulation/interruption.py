@@ -1,4 +1,4 @@
-"""Ctrl-C as a question that is asked between two runs, so that what was found is still told."""
+"""Defers Ctrl-C until the current runs finish, so that their results are still reported."""
 
 import multiprocessing
 import signal
@@ -10,36 +10,40 @@ from types import FrameType
 
 EXIT_INTERRUPTED = 130
 
-_wanted: Event = multiprocessing.Event()
+_wanted: Event | None = None
+"""Created on first use. A pool process that created one on import would leak its semaphores."""
 
 
 def is_stop_wanted() -> bool:
-    """Tell whether somebody pressed Ctrl-C, in this process or the one that started it."""
-    return _wanted.is_set()
+    """Return whether Ctrl-C was pressed in this process or its parent."""
+    return _wanted is not None and _wanted.is_set()
 
 
 def stop_event() -> Event:
-    """Return what `in_worker` needs."""
+    global _wanted
+    if _wanted is None:
+        _wanted = multiprocessing.Event()
     return _wanted
 
 
 def in_worker(event: Event) -> None:
-    """Let a worker process hear of Ctrl-C from its starter alone, and finish its run."""
-    global _wanted  # one for each process, given when it starts
+    """Initialize a pool process to ignore SIGINT and use its parent's stop event."""
+    global _wanted  # Each process has its own reference.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     _wanted = event
 
 
 @contextmanager
-def asked_between_runs() -> Generator[None]:
-    """Let the first Ctrl-C only be noted; the second one interrupts as usual."""
+def deferred_interrupts() -> Generator[None]:
+    """Record the first Ctrl-C in the stop event. A second one interrupts as usual."""
 
     def note(_number: int, _frame: FrameType | None) -> None:
-        print("raftq sim: stopping after the runs under way", file=sys.stderr)
-        _wanted.set()
+        print("raftq sim: stopping after the current runs", file=sys.stderr)
+        wanted.set()
         signal.signal(signal.SIGINT, before)
 
-    _wanted.clear()
+    wanted = stop_event()
+    wanted.clear()
     before = signal.signal(signal.SIGINT, note)
     try:
         yield

@@ -1,4 +1,4 @@
-"""What `raftq sim` prints: a progress bar, tables, and the trace around a violation."""
+"""The output of `raftq sim`: a progress bar, tables, and the trace around a violation."""
 
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -8,13 +8,13 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from raftq.selftest.simulation.mutations import MUTATIONS, UNSEEN
-from raftq.selftest.simulation.runner import Hunt, Job, Report
+from raftq.selftest.simulation.runner import Hunt, Report, RunSpec
 from raftq.selftest.simulation.scenarios import SCENARIOS
 
 
 @contextmanager
 def progress(total: int, what: str, *, is_quiet: bool) -> Generator[Callable[[bool], None]]:
-    """Show a progress bar on stderr, and give the function that takes a step."""
+    """Show a progress bar on stderr, and yield the function that advances it."""
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
     with Progress(
         *columns, TimeRemainingColumn(), console=Console(stderr=True), disable=is_quiet
@@ -31,14 +31,12 @@ def progress(total: int, what: str, *, is_quiet: bool) -> Generator[Callable[[bo
         yield step
 
 
-def command_of(job: Job) -> str:
-    """Return the command that replays a run."""
+def command_of(job: RunSpec) -> str:
     mutation = f" --mutate {job.mutation}" if job.mutation else ""
     return f"raftq sim --scenario {job.scenario} --nodes {job.nodes} --seed {job.seed}{mutation}"
 
 
-def facts(report: Report) -> dict[str, object]:
-    """Return a report as JSON has it."""
+def as_json(report: Report) -> dict[str, object]:
     return {
         "scenario": report.job.scenario,
         "nodes": report.job.nodes,
@@ -54,8 +52,7 @@ def facts(report: Report) -> dict[str, object]:
     }
 
 
-def hunt_facts(hunt: Hunt) -> dict[str, object]:
-    """Return a hunt as JSON has it."""
+def hunt_json(hunt: Hunt) -> dict[str, object]:
     caught = hunt.caught
     return {
         "mutation": hunt.mutation,
@@ -63,17 +60,16 @@ def hunt_facts(hunt: Hunt) -> dict[str, object]:
         "seeds": hunt.seeds,
         "is_whole": hunt.is_whole,
         "stale_patches": hunt.stale_patches,
-        "caught": None if caught is None else facts(caught),
+        "caught": None if caught is None else as_json(caught),
     }
 
 
 def print_names() -> None:
-    """Print every scenario and every mutation."""
     console = Console()
     scenarios = Table("scenario", "what happens")
     for name, scenario in SCENARIOS.items():
         scenarios.add_row(name, scenario.summary)
-    mutations = Table("mutation", "what is missing then", "looked for in")
+    mutations = Table("mutation", "injected bug", "scenarios")
     for name, mutation in MUTATIONS.items():
         where = ", ".join(mutation.scenarios)
         if mutation.not_shown_because:
@@ -87,7 +83,6 @@ def print_names() -> None:
 
 
 def print_summary(reports: Sequence[Report], seconds: float) -> None:
-    """Print a table of scenarios, and how fast it was."""
     table = Table("scenario", "runs", "virtual s", "operations", "entries", "bad seeds")
     for name in SCENARIOS:
         found = [each for each in reports if each.job.scenario == name]
@@ -112,19 +107,17 @@ def print_summary(reports: Sequence[Report], seconds: float) -> None:
 
 
 def print_violation(report: Report) -> None:
-    """Print what was violated, how to see it again, and the end of the trace."""
     console = Console()
     console.print(f"\n[red]{', '.join(report.rules)}[/red]: {command_of(report.job)}")
     for violation in report.violations:
         console.print(violation, markup=False, highlight=False)
     if report.trace:
-        console.print("what happened last:")
+        console.print("end of the trace:")
         for line in report.trace[-25:]:
             console.print(f"  {line}", markup=False, highlight=False)
 
 
 def print_hunts(hunts: Sequence[Hunt]) -> None:
-    """Print which mutations were caught, after how many runs, and by what."""
     table = Table("mutation", "runs", "caught by", "replay")
     for hunt in hunts:
         caught = hunt.caught

@@ -1,4 +1,4 @@
-"""Many runs: seeds over scenarios, on several cores, and mutations until they are caught."""
+"""Runs many seeds on several cores, and runs mutations until a check catches them."""
 
 import re
 import traceback
@@ -10,24 +10,22 @@ from math import inf
 from time import process_time
 from typing import Final
 
-from raftq.selftest.simulation.harness.cluster import Result, run_scenario
+from raftq.selftest.simulation.harness.cluster import Result
 from raftq.selftest.simulation.interruption import in_worker, is_stop_wanted, stop_event
 from raftq.selftest.simulation.mutations import MUTATIONS, mutated
 from raftq.selftest.simulation.scenarios import SCENARIOS
 
 SCENARIO_FAILED: Final = "scenario-failed"
-"""The rule that a scenario breaks which does not come to its end."""
+"""The rule that is reported when a scenario itself raises an exception."""
 _TRACE_LINES: Final = 25
 _AFTERWARDS_SECONDS: Final = 0.3
 _AT_MS: Final = re.compile(r"([0-9.]+) ms")
 _FIRST_CHECKS: Final = 3
-"""Violations of one run that are reported; the later ones mostly follow from the first."""
+"""How many violations per run are reported. Later ones usually follow from the first."""
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
-    """One run to do."""
-
+class RunSpec:
     scenario: str
     nodes: int
     seed: int
@@ -36,44 +34,42 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What came of a job, small enough to send between processes."""
+    """The result of a run, small enough to send between processes."""
 
-    job: Job
+    job: RunSpec
     virtual_seconds: float
     cpu_seconds: float
     operations: int
     entries: int
     rules: list[str] = field(default_factory=list[str])
-    """Names of the broken rules, the first one first; empty if the run was clean."""
+    """The violated rules in order of occurrence. Empty if the run was clean."""
     violations: list[str] = field(default_factory=list[str])
     trace: list[str] = field(default_factory=list[str])
     stale_patches: list[str] = field(default_factory=list[str])
-    """What shows that the mutation does not fit the code any more; see `WatchedPatches`."""
+    """Signs that the mutation no longer matches the code. See `WatchedPatches`."""
 
 
-def play(job: Job, *, whole_trace: bool = False, first_only: bool = False) -> Report:
-    """Do one run.
+def play(job: RunSpec, *, whole_trace: bool = False, first_only: bool = False) -> Report:
+    """Execute one run.
 
     Args:
-        job: What to run.
-        whole_trace: Whether to keep the trace of a clean run, too, and all of it.
-        first_only: Whether to end the run as soon as a promise is seen to be broken.
+        whole_trace: Whether to keep the full trace, even if the run is clean.
+        first_only: Whether to stop at the first violation.
     """
     scenario = SCENARIOS[job.scenario]
-    plan = replace(scenario.plan, nodes=job.nodes)
     seed = f"{job.scenario}/{job.nodes}/{job.seed}"
-    begun = process_time()
+    started_at = process_time()
     try:
         with mutated(job.mutation) as watched:
-            result = run_scenario(seed, plan, scenario.act, first_only=first_only)
-    except Exception:  # Of the scenario itself; it must not cost the reports of all other runs.
+            result = scenario.run(seed, job.nodes, first_only=first_only)
+    except Exception:  # A bug in one scenario must not discard the reports of other runs.
         text = traceback.format_exc()
-        return Report(job, 0.0, process_time() - begun, 0, 0, [SCENARIO_FAILED], [text])
-    report = _report(job, result, process_time() - begun, whole_trace=whole_trace)
+        return Report(job, 0.0, process_time() - started_at, 0, 0, [SCENARIO_FAILED], [text])
+    report = _report(job, result, process_time() - started_at, whole_trace=whole_trace)
     return replace(report, stale_patches=watched.stale())
 
 
-def _report(job: Job, result: Result, cpu_seconds: float, *, whole_trace: bool) -> Report:
+def _report(job: RunSpec, result: Result, cpu_seconds: float, *, whole_trace: bool) -> Report:
     trace = result.trace if whole_trace else _trace_around(result)
     return Report(
         job,
@@ -88,7 +84,7 @@ def _report(job: Job, result: Result, cpu_seconds: float, *, whole_trace: bool) 
 
 
 def _trace_around(result: Result) -> list[str]:
-    """Return what happened up to a little after the first violation; nothing if there is none."""
+    """Return the trace up to shortly after the first violation, if there is one."""
     if not result.violations:
         return []
     first = result.violations[0]
@@ -99,12 +95,10 @@ def _trace_around(result: Result) -> list[str]:
     return before[-_TRACE_LINES:]
 
 
-def play_all(jobs: Iterable[Job], processes: int) -> Iterator[Report]:
-    """Do many runs and yield their reports as they come; begin no more once a stop is wanted.
+def play_all(jobs: Iterable[RunSpec], processes: int) -> Iterator[Report]:
+    """Yield reports as runs finish, and start no more after Ctrl-C.
 
-    Args:
-        jobs: What to run; taken only as far as there is a free process.
-        processes: How many at a time; 1 runs them here, in order.
+    `jobs` is consumed lazily. With one process, they run in order in this process.
     """
     jobs = takewhile(lambda _: not is_stop_wanted(), jobs)
     if processes == 1:
@@ -130,32 +124,30 @@ def _pool(processes: int) -> ProcessPoolExecutor:
     return ProcessPoolExecutor(processes, initializer=in_worker, initargs=(stop_event(),))
 
 
-def spread(seeds: int, first: int, scenarios: list[str], nodes: list[int]) -> Iterator[Job]:
-    """Yield jobs that spread so many seeds evenly over scenarios and sizes."""
+def spread(seeds: int, first: int, scenarios: list[str], nodes: list[int]) -> Iterator[RunSpec]:
     combinations = [(scenario, size) for size in nodes for scenario in scenarios]
     for number in range(seeds):
         scenario, size = combinations[number % len(combinations)]
-        yield Job(scenario, size, first + number // len(combinations))
+        yield RunSpec(scenario, size, first + number // len(combinations))
 
 
 @dataclass(frozen=True, slots=True)
 class Hunt:
-    """How a mutation was looked for."""
+    """The result of trying to catch one mutation."""
 
     mutation: str
     seeds: int
-    """Runs until it was caught, or the whole budget, or those that were done before a stop."""
     caught: Report | None
     stale_patches: list[str] = field(default_factory=list[str])
-    """Why the mutation itself may be wrong, if nothing caught it."""
+    """Why the mutation itself may be broken, if it was not caught."""
     is_whole: bool = True
-    """False if it was stopped before its end."""
+    """False if the search was interrupted."""
 
 
 def hunt(mutation: str, *, budget: int, nodes: int | None = None) -> Hunt:
-    """Run a mutation in the scenarios where it shows best until a check catches it.
+    """Run a mutation in its scenarios until a check catches it.
 
-    A run counts only if it reaches every patch, and the same seed is clean without the mutation.
+    A run counts only if it reaches every patch and the same seed is clean without the mutation.
     """
     stale: list[str] = []
     known = MUTATIONS[mutation]
@@ -165,15 +157,15 @@ def hunt(mutation: str, *, budget: int, nodes: int | None = None) -> Hunt:
         scenario = known.scenarios[number % len(known.scenarios)]
         size = nodes or known.nodes
         seed = number // len(known.scenarios)
-        report = play(Job(scenario, size, seed, mutation), first_only=True)
+        report = play(RunSpec(scenario, size, seed, mutation), first_only=True)
         stale = report.stale_patches
-        if report.rules and not stale and not play(Job(scenario, size, seed)).rules:
+        is_caught = known.rule in report.rules if known.rule else bool(report.rules)
+        if is_caught and not stale and not play(RunSpec(scenario, size, seed)).rules:
             return Hunt(mutation, number + 1, report)
     return Hunt(mutation, budget, None, stale)
 
 
 def hunt_all(mutations: list[str], budget: int, processes: int) -> Iterator[Hunt]:
-    """Look for many mutations, each until it is caught."""
     if processes == 1:
         for mutation in mutations:
             yield hunt(mutation, budget=budget)

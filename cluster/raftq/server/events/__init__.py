@@ -1,1 +1,1 @@
-"""Events of tasks: the newest that this node has applied, and who is told of them."""
+"""Task events: a buffer of the most recent ones, and their delivery to subscribers."""

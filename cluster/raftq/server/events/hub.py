@@ -1,10 +1,11 @@
-"""Who is told of events on this node, and how much of the node's time that may take.
+"""Delivers events to the subscribers of this node within a bounded share of the event loop.
 
-A subscriber asks for its next batch when it has passed on the one before. Those who wait are
-looked after in rounds: one round after new entries, never more often than every few milliseconds,
-with a bound on what it reads and tells, and whoever comes short is first in the next one. So no
-number of subscribers, filters or events takes more than a share of the event loop; who cannot
-follow at that pace falls behind what the ring keeps, and is cut off with `events_lost`.
+A subscriber requests its next batch once it has sent the previous one. Waiting subscribers are
+served in rounds. A round runs after new entries are applied, at most once per `_ROUND_SECONDS`, and
+has a budget for the events that it scans and delivers. Subscribers that the budget did not cover go
+first in the next round. The cost is therefore bounded for any number of subscribers, filters and
+events. A subscriber that cannot keep up falls out of the ring buffer and is disconnected with
+`events_lost`.
 """
 
 import asyncio
@@ -24,76 +25,69 @@ from raftq.protocol.errors import (
     ShuttingDown,
 )
 from raftq.protocol.events import Position, TaskEvent
-from raftq.server.events.recent_events import Cursor, EventRing, Wanted
+from raftq.server.events.recent_events import Cursor, EventFilter, EventRing
 
 _log = logging.getLogger(__name__)
 
 _ROUND_SECONDS: Final = 0.01
-"""Pause between two rounds."""
 _STEPS_PER_ROUND: Final = 5_000
-"""Groups of events that all cursors together look at in a round: about 2 ms."""
+"""The event groups that all cursors together scan in one round, which takes about 2 ms."""
 _EVENTS_PER_ROUND: Final = 1_000
-"""Events that all subscribers together are told in a round: about 2 ms with their encoding."""
-_MARK_SECONDS: Final = limits.EVENT_MARK_MS / 1_000
-_WATCH_SECONDS: Final = 1.0
+"""The events delivered in one round, which takes about 2 ms including their encoding."""
+_HEARTBEAT_SECONDS: Final = limits.EVENT_MARK_MS / 1_000
+_CHECK_INTERVAL_SECONDS: Final = 1.0
 _UNREADY_SECONDS: Final = 3.0
-"""How long a node may be without a leader, or behind, before its subscribers go elsewhere: an
-election is shorter."""
-_LAST_WORDS_SECONDS: Final = 1.0
-"""How long a stopping node waits for subscribers to take why they are sent away."""
+"""How long a node may be leaderless or lagging before it sends its subscribers to another node. An
+election takes less time."""
+_LINGER_SECONDS: Final = 1.0
+"""How long a stopping node waits for its subscribers to read the final error."""
 
 
-class Source(Protocol):
-    """What the hub asks of the replica."""
-
+class EventSource(Protocol):
     @property
     def base_index(self) -> int:
-        """The log index that the machine began with."""
+        """The log index from which the current state machine started."""
         ...
 
-    def view(self) -> ReplicaView:
-        """Return what this node knows right now."""
-        ...
+    def view(self) -> ReplicaView: ...
 
 
-class Batch(NamedTuple):
-    """What a subscriber is told next: perhaps nothing but how far it is."""
+class EventBatch(NamedTuple):
+    """The next events for a subscriber. An empty batch is a heartbeat with its position."""
 
     events: list[TaskEvent]
     position: Position
-    """Behind all events that were told, and all that were passed over."""
 
 
-class Subscription:
-    """One subscriber's place among the events. Use `EventHub.subscribe`; close it in the end."""
+class EventSubscriber:
+    """One subscriber's position in the event stream. Create it with `EventHub.subscribe`."""
 
-    def __init__(self, hub: "EventHub", cursor: Cursor, stands: Callable[[], bool]) -> None:
+    def __init__(self, hub: "EventHub", cursor: Cursor, is_authorized: Callable[[], bool]) -> None:
         self._hub = hub
         self._loop = asyncio.get_running_loop()
         self.cursor: Final = cursor
-        self.stands: Final = stands
-        """Whether what the subscriber was let in by still counts."""
+        self.is_authorized: Final = is_authorized
+        """Returns whether the subscriber's token is still valid."""
         self._error: RaftqError | None = None
-        self._waiting: asyncio.Future[Batch] | None = None
+        self._waiting: asyncio.Future[EventBatch] | None = None
 
     @property
     def position(self) -> Position:
-        """What was told so far."""
         return self.cursor.position
 
-    async def next(self) -> Batch:
-        """Wait for the next events, or for the time to say how far the subscriber is.
+    async def next(self) -> EventBatch:
+        """Wait for the next events or the next heartbeat.
 
         Raises:
             EventsLost: The subscriber was too slow.
-            ShuttingDown, NotReady: It goes on at another node.
-            Forbidden: It is not let in any more.
+            ShuttingDown, NotReady: The subscriber should resume on another node.
+            Forbidden: The subscriber's token was revoked.
         """
         if self._error is not None:
             raise self._error
-        waiting: asyncio.Future[Batch] = self._loop.create_future()
+        waiting: asyncio.Future[EventBatch] = self._loop.create_future()
         self._waiting = waiting
-        timer = self._loop.call_later(_MARK_SECONDS, self._mark)
+        timer = self._loop.call_later(_HEARTBEAT_SECONDS, self._send_heartbeat)
         self._hub.wait(self)
         try:
             return await waiting
@@ -104,110 +98,106 @@ class Subscription:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a batch would reach the subscriber; else its events must not be read yet."""
+        """Whether the subscriber can take a batch. If not, its cursor must not advance."""
         return self._waiting is not None and not self._waiting.done()
 
-    def tell(self, events: list[TaskEvent]) -> None:
-        """Give the subscriber its batch, if it waits for one."""
+    def deliver(self, events: list[TaskEvent]) -> None:
         if self._waiting is not None and not self._waiting.done():
-            self._waiting.set_result(Batch(events, self.cursor.position))
+            self._waiting.set_result(EventBatch(events, self.cursor.position))
 
-    def _mark(self) -> None:
-        self.tell([])
+    def _send_heartbeat(self) -> None:
+        self.deliver([])
 
     def end(self, error: RaftqError) -> None:
-        """Cut the subscriber off; it hears why when it asks for more."""
+        """End the subscription with an error, which `next` raises."""
         self._error = self._error or error
         if self._waiting is not None and not self._waiting.done():
             self._waiting.set_exception(self._error)
 
     def too_slow(self, seconds: float) -> EventsLost:
-        """Return the error of a subscriber that took nothing for so long."""
+        """Count and return the error for a subscriber that has stopped reading."""
         self._hub.cut_off_total += 1
-        return EventsLost(f"this subscriber took nothing of what it was told for {seconds} s")
+        return EventsLost(f"this subscriber is too slow: it read no events for {seconds} s")
 
     def close(self) -> None:
-        """End the subscription; harmless when repeated."""
-        self.end(ShuttingDown("this subscription was ended"))
+        self.end(ShuttingDown("this subscription was closed"))
         self._hub.remove(self)
 
 
 class EventHub:
-    """The ring of this node and its subscribers.
+    """The event buffer of this node and its subscribers.
 
     Args:
-        source: This node's replica.
-        acknowledged_index: Returns a log index by which every write was applied that was
-            acknowledged before the call; takes a deadline.
+        acknowledged_index: Takes a deadline, and returns a log index that covers every write
+            acknowledged so far.
     """
 
     def __init__(
-        self, source: Source, acknowledged_index: Callable[[float], Awaitable[int]]
+        self, source: EventSource, acknowledged_index: Callable[[float], Awaitable[int]]
     ) -> None:
         self._source = source
         self._acknowledged_index = acknowledged_index
         self._loop = asyncio.get_running_loop()
         self._base_index = source.base_index
         self.ring: Final = EventRing(self._base_index)
-        self._subscriptions: dict[Subscription, None] = {}
+        self._subscriptions: dict[EventSubscriber, None] = {}
         self._opening = 0
-        self._waiting: dict[Subscription, None] = {}
-        """Who waits for a batch; whoever was looked after longest ago is first."""
+        self._waiting: dict[EventSubscriber, None] = {}
+        """The subscribers that wait for a batch, least recently served first."""
         self._round: asyncio.TimerHandle | None = None
         self._round_at = 0.0
-        self._watch: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
         self._unready_since: float | None = None
         self._closed: RaftqError | None = None
         self._pushers: set[asyncio.Task[None]] = set()
         self.cut_off_total = 0
-        """Subscribers that were too slow, or asked for what is not kept."""
+        """The number of subscribers that were too slow or requested evicted events."""
 
     def __len__(self) -> int:
         return len(self._subscriptions)
 
-    # ------------------------------------------------------------ the hot path
+    @property
+    def has_subscribers(self) -> bool:
+        return bool(self._subscriptions)
 
     def on_applied(self, applied: Applied) -> None:
-        """Take in an entry: all that is done when nobody has subscribed is to keep it."""
+        """Buffer the events of an entry. Without subscribers, that is the only cost."""
         if self._source.base_index != self._base_index:
-            self._follow_machine()
+            self._detect_snapshot()
         self.ring.append(applied)
         if self._waiting and self._round is None:
-            self._begin_round()
+            self._schedule_round()
 
-    def _follow_machine(self) -> None:
-        """Notice that the machine was replaced by a snapshot's."""
+    def _detect_snapshot(self) -> None:
+        """Reset the buffer if a snapshot has replaced the state machine."""
         if self._source.base_index != self._base_index:
             self._base_index = self._source.base_index
-            self.ring.begin_anew(self._base_index)
-
-    # ------------------------------------------------------------ subscribing
+            self.ring.reset(self._base_index)
 
     async def subscribe(
         self,
-        wanted: Wanted,
+        event_filter: EventFilter,
         position: Position | None,
         deadline: float,
-        stands: Callable[[], bool],
-    ) -> Subscription:
-        """Return a new subscription.
+        is_authorized: Callable[[], bool],
+    ) -> EventSubscriber:
+        """Create a subscription, which the caller must close.
 
         Args:
-            wanted: Which events.
-            position: Behind which it begins, known here already or not; None means now: behind
-                every write that was acknowledged before this call.
-            deadline: The loop-clock instant by which "now" must be known.
-            stands: Whether what the subscriber was let in by still counts.
+            position: Where the subscription starts, which may be ahead of this node. None means
+                after every write acknowledged before this call.
+            deadline: The event-loop time by which the leader must have reported that position.
+            is_authorized: Returns whether the subscriber's token is still valid.
 
         Raises:
-            EventsLost: This node does not keep events from so far back.
+            EventsLost: The events after `position` have been evicted.
             RateLimited: This node has too many subscriptions.
-            NoLeader: It is not known what "now" is.
-            ShuttingDown: This node stops.
+            NoLeader: No leader reported the current position in time.
+            ShuttingDown: This node is stopping.
         """
-        wanted.grant.require("events")
-        if wanted.queue is not None:
-            wanted.grant.require_queue(wanted.queue)
+        event_filter.grant.require("events")
+        if event_filter.queue is not None:
+            event_filter.grant.require_queue(event_filter.queue)
         self._check_open()
         if position is None:
             self._opening += 1
@@ -216,16 +206,18 @@ class EventHub:
             finally:
                 self._opening -= 1
             self._check_open()
-        self._follow_machine()
+        self._detect_snapshot()
         try:
-            cursor = Cursor(self.ring, position, wanted)
+            cursor = Cursor(self.ring, position, event_filter)
         except RaftqError:
             self.cut_off_total += 1
             raise
-        subscription = Subscription(self, cursor, stands)
+        subscription = EventSubscriber(self, cursor, is_authorized)
         self._subscriptions[subscription] = None
-        if self._watch is None:
-            self._watch = self._loop.call_later(_WATCH_SECONDS, self._watch_over)
+        if self._check_timer is None:
+            self._check_timer = self._loop.call_later(
+                _CHECK_INTERVAL_SECONDS, self._check_readiness
+            )
         return subscription
 
     def _check_open(self) -> None:
@@ -233,12 +225,12 @@ class EventHub:
             raise self._closed
         if len(self._subscriptions) + self._opening >= limits.SUBSCRIPTIONS_MAX:
             raise RateLimited(
-                f"this node has {limits.SUBSCRIPTIONS_MAX} subscriptions already; use another one",
+                f"this node already has {limits.SUBSCRIPTIONS_MAX} subscriptions; use another one",
                 retry_after_ms=limits.RETRY_AFTER_MS,
             )
 
     def push(self, pushing: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Run what passes a subscription's batches on; it ends when the hub is closed."""
+        """Run a coroutine that sends a subscription's batches, as a task that the hub owns."""
         task = asyncio.ensure_future(pushing)
         self._pushers.add(task)
         task.add_done_callback(self._on_pushed)
@@ -249,31 +241,26 @@ class EventHub:
         if not task.cancelled() and (error := task.exception()) is not None:
             _log.error("event_push_failed", exc_info=error)
 
-    # ------------------------------------------------------------ rounds
-
-    def wait(self, subscription: Subscription) -> None:
-        """Look after a subscriber in the next round with something for it."""
+    def wait(self, subscription: EventSubscriber) -> None:
+        """Serve a subscriber in the next round that has events for it."""
         self._waiting[subscription] = None
         if self._round is None and subscription.cursor.is_behind:
-            self._begin_round()
+            self._schedule_round()
 
-    def leave(self, subscription: Subscription) -> None:
-        """The subscriber does not wait any more."""
+    def leave(self, subscription: EventSubscriber) -> None:
         self._waiting.pop(subscription, None)
 
-    def remove(self, subscription: Subscription) -> None:
-        """The subscription has ended."""
+    def remove(self, subscription: EventSubscriber) -> None:
         self._subscriptions.pop(subscription, None)
         self._waiting.pop(subscription, None)
-        if not self._subscriptions and self._watch is not None:
-            self._watch.cancel()
-            self._watch = self._unready_since = None
+        if not self._subscriptions and self._check_timer is not None:
+            self._check_timer.cancel()
+            self._check_timer = self._unready_since = None
 
-    def _begin_round(self) -> None:
-        """Look after who waits: soon, if the last round was long ago."""
-        self._round = self._loop.call_at(self._round_at + _ROUND_SECONDS, self._look_after)
+    def _schedule_round(self) -> None:
+        self._round = self._loop.call_at(self._round_at + _ROUND_SECONDS, self._run_round)
 
-    def _look_after(self) -> None:
+    def _run_round(self) -> None:
         self._round = None
         self._round_at = self._loop.time()
         events_left, steps_left = _EVENTS_PER_ROUND, _STEPS_PER_ROUND
@@ -281,18 +268,18 @@ class EventHub:
             if events_left <= 0 or steps_left <= 0:
                 break
             del self._waiting[subscription]
-            told, steps = self._look_after_one(
+            delivered, steps = self._serve(
                 subscription, min(events_left, limits.EVENTS_PER_BATCH_MAX), steps_left
             )
-            events_left -= told
+            events_left -= delivered
             steps_left -= steps + 1
         if any(each.cursor.is_behind for each in self._waiting):
-            self._begin_round()
+            self._schedule_round()
 
-    def _look_after_one(
-        self, subscription: Subscription, events_max: int, steps_max: int
+    def _serve(
+        self, subscription: EventSubscriber, events_max: int, steps_max: int
     ) -> tuple[int, int]:
-        """Give a subscriber what there is for it; without anything it waits on, at the end."""
+        """Deliver a subscriber's events, or move it to the back of the queue if it has none."""
         if not subscription.is_waiting:
             return 0, 0
         try:
@@ -302,22 +289,20 @@ class EventHub:
             subscription.end(error)
             return 0, 1
         if events:
-            subscription.tell(events)
+            subscription.deliver(events)
         else:
             self._waiting[subscription] = None
         return len(events), steps
 
-    # ------------------------------------------------------------ ending
-
-    def _watch_over(self) -> None:
-        """Send subscribers elsewhere when this node has learned nothing new for too long."""
-        self._watch = self._loop.call_later(_WATCH_SECONDS, self._watch_over)
+    def _check_readiness(self) -> None:
+        """Send subscribers to other nodes if this node has not been ready for too long."""
+        self._check_timer = self._loop.call_later(_CHECK_INTERVAL_SECONDS, self._check_readiness)
         reason = self._unready()
         if reason is not None:
             self._end_all(NotReady(reason))
 
     def _unready(self) -> str | None:
-        """Return why this node has been of no use for a while."""
+        """Return why this node is not ready, if that has lasted for `_UNREADY_SECONDS`."""
         reason = self._source.view().not_ready_reason
         now = self._loop.time()
         if reason is None:
@@ -329,15 +314,14 @@ class EventHub:
         return None
 
     def end_revoked(self) -> None:
-        """Cut off subscribers whose token does not count any more."""
         for subscription in list(self._subscriptions):
-            if not subscription.stands():
+            if not subscription.is_authorized():
                 subscription.end(
-                    Forbidden("the token of this subscription does not count any more")
+                    Forbidden("the token of this subscription was revoked or has expired")
                 )
 
     def close(self, error: RaftqError) -> None:
-        """Send every subscriber, and those to come, elsewhere."""
+        """End all subscriptions with an error, and reject new ones with it."""
         self._closed = error
         self._end_all(error)
 
@@ -346,13 +330,12 @@ class EventHub:
             subscription.end(error)
 
     async def stop(self) -> None:
-        """End everything, and wait until what pushes has ended."""
-        self.close(self._closed or ShuttingDown("this node stops; use another one"))
-        for timer in (self._round, self._watch):
+        self.close(self._closed or ShuttingDown("this node is shutting down; use another one"))
+        for timer in (self._round, self._check_timer):
             if timer is not None:
                 timer.cancel()
         if self._pushers:
-            _, late = await asyncio.wait(self._pushers, timeout=_LAST_WORDS_SECONDS)
+            _, late = await asyncio.wait(self._pushers, timeout=_LINGER_SECONDS)
             for task in late:
                 task.cancel()
             if late:

@@ -1,1 +1,1 @@
-"""The HTTP API: its listener, its operations, and the document that describes them."""
+"""The HTTP API: its listener, its handlers and its OpenAPI document."""

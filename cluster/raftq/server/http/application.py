@@ -9,6 +9,7 @@ from tornado.web import Application, RequestHandler
 from raftq.protocol.errors import UnknownMethod
 from raftq.server.http.backup import BackupHandler
 from raftq.server.http.events import EventSocketHandler, EventStreamHandler
+from raftq.server.http.export import ExportHandler
 from raftq.server.http.handler import Handler, HttpContext
 from raftq.server.http.openapi import document
 from raftq.server.http.operations import ENDPOINTS, Endpoint, OperationHandler
@@ -18,30 +19,23 @@ MISDIRECTED: Final = "there is no such path; /v1/openapi.json lists them"
 
 
 class OpenApiHandler(Handler):
-    """GET /v1/openapi.json."""
-
     op = "openapi"
 
     def get(self) -> None:
-        """Return the API's description."""
         self.reply(document(self.context.version))
 
 
 class UnknownHandler(Handler):
-    """Everything else."""
-
     def prepare(self) -> Awaitable[None] | None:
-        """Refuse, whatever the method."""
         raise UnknownMethod(MISDIRECTED)
 
 
 def _pattern(path: str) -> str:
-    """Return the pattern of a path, each name of which stands for one part."""
+    """Convert a path template to a regular expression with one group per parameter."""
     return re.sub(r"\{\w+\}", "([^/]+)", path.replace(".", r"\."))
 
 
 def _endpoints() -> dict[str, dict[str, Endpoint]]:
-    """Return what answers each method of each path of an operation."""
     paths: dict[str, dict[str, Endpoint]] = {}
     for each in ENDPOINTS:
         paths.setdefault(each.path, {})[each.method] = each
@@ -53,20 +47,22 @@ ROUTES: Final[tuple[Route, ...]] = (
     *((_pattern(path), OperationHandler, {"endpoints": by}) for path, by in _endpoints().items()),
     (r"/v1/events", EventStreamHandler, {}),
     (r"/v1/events/ws", EventSocketHandler, {}),
+    (r"/v1/search/export", ExportHandler, {}),
     (r"/v1/backup", BackupHandler, {}),
     (r"/v1/openapi\.json", OpenApiHandler, {}),
     (r"/livez", LiveHandler, {}),
     (r"/readyz", ReadyHandler, {}),
     (r"/metrics", MetricsHandler, {}),
 )
-"""Every path, who answers it, and what that is told."""
 
 
-def application(context: HttpContext, further: Sequence[Route] = ()) -> Application:
-    """Return the Tornado application of one node."""
+def application(context: HttpContext, extra_routes: Sequence[Route] = ()) -> Application:
     shared = {"context": context}
     return Application(
-        [(pattern, handler, shared | told) for pattern, handler, told in (*ROUTES, *further)],
+        [
+            (pattern, handler, shared | arguments)
+            for pattern, handler, arguments in (*ROUTES, *extra_routes)
+        ],
         default_handler_class=UnknownHandler,
         default_handler_args=shared,
         log_function=_log_nothing,

@@ -1,4 +1,4 @@
-"""`GET /v1/backup`: a backup file, sent while it is being made and only as fast as it is taken."""
+"""`GET /v1/backup`: streams a backup as it is written, at the pace at which the client reads."""
 
 import asyncio
 import logging
@@ -14,20 +14,17 @@ _log = logging.getLogger(__name__)
 
 
 class BackupHandler(Handler):
-    """GET /v1/backup."""
-
     op = "backup"
     parameters = frozenset({"consistency", "timeout_ms"})
     _backup: Backup | None = None
 
     def on_connection_close(self) -> None:
-        """The client is gone, and its backup with it."""
         super().on_connection_close()
         if self._backup is not None:
             self._backup.cancel()
 
     def head(self, *texts: str) -> None:
-        """Say what kind of answer GET has, without the cost of a backup."""
+        """Send the headers of a GET response without taking a backup."""
         self.grant.require("backup")
         self.query_consistency()
         self.query_timeout_ms()
@@ -36,7 +33,6 @@ class BackupHandler(Handler):
         self.end_head()
 
     async def get(self) -> None:
-        """Send a backup file while it is being made."""
         self.grant.require("backup")
         consistency = self.query_consistency()
         deadline = asyncio.get_running_loop().time() + self.query_timeout_ms() / 1_000
@@ -45,7 +41,7 @@ class BackupHandler(Handler):
         try:
             await self._send(backup)
         except (BackupFailed, StreamClosedError) as error:
-            # Without the last chunk of the answer, so that nobody takes it for the whole.
+            # Omit the final chunk, so that the client does not treat the backup as complete.
             self.close_connection()
             code = "client_gone" if self.is_client_gone else InternalError.code
             _log.warning("backup_failed", extra={"reason": str(error), "code": code})
@@ -58,13 +54,15 @@ class BackupHandler(Handler):
         self.set_header("Content-Type", "application/octet-stream")
         self.set_header("Raftq-Applied-Index", str(backup.meta.index))
         self.set_header("Raftq-State-Hash", backup.meta.state_hash)
+        if extra := self.context.replica.machine.groups.live:
+            self.set_header("Raftq-Extra-Groups", ",".join(map(str, extra)))
         while piece := await backup.read():
             self.write(piece)  # pyright: ignore[reportUnknownMemberType]  # Tornado's dict is bare
             sent = self.flush()
-            # Not a timeout, which would cancel the future: Tornado reports that as an error.
+            # A timeout would cancel the future, which Tornado logs as an error.
             await asyncio.wait({sent}, timeout=self.context.answer_seconds)
             if not sent.done():
-                raise BackupFailed("the client does not take it")
+                raise BackupFailed("the client stopped reading the backup")
             sent.result()
         self.count("ok")
         self.end(b"")

@@ -1,4 +1,4 @@
-"""The token of a browser that signed in: a cookie that no script reads and no other site uses."""
+"""The dashboard's session cookie, which holds an API token and is HttpOnly and SameSite."""
 
 from typing import Final
 
@@ -6,11 +6,11 @@ from tornado.httputil import HTTPHeaders, parse_cookie
 
 COOKIE: Final = "raftq_token"
 PAGE_HEADER: Final = "Raftq-Page"
-"""Pages of other ports and sibling hosts get the cookie sent, too, but cannot add a header."""
+"""Pages on other ports and sibling hosts can send the cookie too, but cannot add a header."""
 
 
-def take_cookie(method: str, headers: HTTPHeaders) -> None:
-    """Let the cookie count as the bearer token of a request that reads, or is the page's own."""
+def apply_session_cookie(method: str, headers: HTTPHeaders) -> None:
+    """Use the cookie as the bearer token of a same-origin read or of a dashboard request."""
     if "Cookie" not in headers or headers.get("Authorization", "").lower().startswith("bearer "):
         return
     token = parse_cookie(headers["Cookie"]).get(COOKIE)

@@ -1,12 +1,13 @@
-"""Events over HTTP: `GET /v1/events` as server-sent events, `GET /v1/events/ws` as a WebSocket.
+"""Events over HTTP: server-sent events at `/v1/events`, and a WebSocket at `/v1/events/ws`.
 
-Both are a subscription of `hub` and take the same query. Errors before the first event are problem
-documents as everywhere; later ones are told in the stream, which then ends.
+Both take the same query parameters. An error before the first event is an ordinary problem
+document. A later error is sent in the stream, which then ends.
 """
 
 import asyncio
 from collections.abc import Awaitable
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import msgspec
 from tornado.iostream import StreamClosedError
@@ -16,30 +17,29 @@ from tornado.websocket import WebSocketClosedError, WebSocketHandler
 from raftq.protocol import limits
 from raftq.protocol.errors import Forbidden, InvalidRequest, RaftqError
 from raftq.protocol.events import Position
-from raftq.protocol.json_form import to_json
-from raftq.server.events.hub import Batch, Subscription
-from raftq.server.events.recent_events import Wanted
-from raftq.server.http import parameters, problems
+from raftq.protocol.wire.json_form import to_json
+from raftq.server.events.hub import EventBatch, EventSubscriber
+from raftq.server.events.recent_events import EventFilter
+from raftq.server.http import other_groups, parameters, problems
 from raftq.server.http.handler import Handler
 
 QUERY: Final = ("queue", "state", "name", "task_id", "position", "timeout_ms")
-"""What may stand in the query string."""
-_OF_TASKS: Final = ("queue", "state", "name")
+_TASK_FILTERS: Final = ("queue", "state", "name")
 _RETRY_MS: Final = 1_000
-"""How soon a browser shall come back when the stream has ended."""
+"""How long a browser waits before it reconnects."""
 _SENT_BYTES_MAX: Final = 1_024
-"""A WebSocket client has nothing to say; this leaves room for keep-alives of its library."""
+"""A WebSocket client has nothing to send, but its library may send keep-alive messages."""
 _CLOSE_CODES: Final = 4_000
-"""A WebSocket is closed with this plus the status that the error has over HTTP."""
-_GONE: Final = (StreamClosedError, WebSocketClosedError)
+"""A WebSocket's close code is this number plus the HTTP status of the error."""
+_DISCONNECTED: Final = (StreamClosedError, WebSocketClosedError)
 
 
-def _wanted(handler: Handler) -> Wanted:
+def _event_filter(handler: Handler) -> EventFilter:
     tasks = parameters.task_filter(
-        lambda name: handler.get_query_arguments(name) if name in _OF_TASKS else []
+        lambda name: handler.get_query_arguments(name) if name in _TASK_FILTERS else []
     )
     task_id = handler.get_query_argument("task_id", None)
-    return Wanted(
+    return EventFilter(
         tasks.queue,
         frozenset(tasks.states),
         None if task_id is None else parameters.task_id(task_id),
@@ -49,25 +49,22 @@ def _wanted(handler: Handler) -> Wanted:
 
 
 def _position(handler: Handler) -> Position | None:
-    """Return where a subscriber goes on; a browser that comes back says so in a header."""
+    """Return the position to resume from. A reconnecting browser sends it in a header."""
     text = handler.request.headers.get("Last-Event-ID") or handler.get_query_argument(
         "position", ""
     )
     return Position.parse(text) if text else None
 
 
-async def _subscribed(handler: Handler) -> Subscription:
-    """Return the subscription that a request asks for.
-
-    Raises:
-        RaftqError: It is refused.
-    """
-    wanted, position = _wanted(handler), _position(handler)
+async def _subscribe(handler: Handler) -> EventSubscriber:
+    event_filter, position = _event_filter(handler), _position(handler)
+    if event_filter.task_id is not None:
+        other_groups.check_task(handler.context.replica.machine, event_filter.task_id)
     deadline = asyncio.get_running_loop().time() + handler.query_timeout_ms() / 1_000
     authenticator = handler.context.authenticator
     grant = handler.grant
     subscription = await handler.context.service.events.subscribe(
-        wanted, position, deadline, lambda: authenticator.is_valid(grant)
+        event_filter, position, deadline, lambda: authenticator.is_valid(grant)
     )
     if handler.is_client_gone:
         subscription.close()
@@ -77,18 +74,20 @@ async def _subscribed(handler: Handler) -> Subscription:
     return subscription
 
 
-async def _taken(sent: "asyncio.Future[None]", patience: float, subscription: Subscription) -> None:
-    """Wait until the client has taken what was sent.
+async def _wait_until_sent(
+    sent: "asyncio.Future[None]", timeout: float, subscription: EventSubscriber
+) -> None:
+    """Wait until the client has read what was sent.
 
     Raises:
-        EventsLost: It does not.
-        StreamClosedError, WebSocketClosedError: It is gone.
+        EventsLost: The client stopped reading.
+        StreamClosedError, WebSocketClosedError: The client disconnected.
     """
-    # Not a timeout, which would cancel the future: Tornado reports that as an error.
-    await asyncio.wait({sent}, timeout=patience)
+    # A timeout would cancel the future, which Tornado logs as an error.
+    await asyncio.wait({sent}, timeout=timeout)
     if not sent.done():
         sent.add_done_callback(lambda done: done.cancelled() or done.exception())
-        raise subscription.too_slow(patience)
+        raise subscription.too_slow(timeout)
     sent.result()
 
 
@@ -97,42 +96,38 @@ def _problem(error: RaftqError) -> bytes:
 
 
 class EventStreamHandler(Handler):
-    """GET /v1/events."""
-
     op = "events"
     parameters = frozenset(QUERY)
-    _subscription: Subscription | None = None
+    _subscription: EventSubscriber | None = None
 
     def on_connection_close(self) -> None:
-        """The client is gone."""
         super().on_connection_close()
         if self._subscription is not None:
             self._subscription.close()
 
     async def get(self) -> None:
-        """Tell events as they come."""
-        subscription = self._subscription = await _subscribed(self)
+        subscription = self._subscription = await _subscribe(self)
         self.set_header("Content-Type", "text/event-stream")
         self.set_header("Cache-Control", "no-store")
-        self.set_header("X-Accel-Buffering", "no")  # A proxy that collects would tell nothing.
+        self.set_header("X-Accel-Buffering", "no")  # A buffering proxy would hold events back.
         try:
             if self.request.method == "HEAD":
                 self.end_head()
             else:
-                await self._tell(subscription)
-        except _GONE:
+                await self._stream_events(subscription)
+        except _DISCONNECTED:
             raise Finish from None
         finally:
             subscription.close()
 
-    async def _tell(self, subscription: Subscription) -> None:
+    async def _stream_events(self, subscription: EventSubscriber) -> None:
         stalled = False
         try:
-            text = b"retry: %d\n%b" % (_RETRY_MS, _sse(Batch([], subscription.position)))
+            text = b"retry: %d\n%b" % (_RETRY_MS, _sse(EventBatch([], subscription.position)))
             while True:
                 self.write(text)  # pyright: ignore[reportUnknownMemberType]  # Tornado's dict is bare
                 stalled = True
-                await _taken(self.flush(), self.context.answer_seconds, subscription)
+                await _wait_until_sent(self.flush(), self.context.answer_seconds, subscription)
                 stalled = False
                 text = _sse(await subscription.next())
         except RaftqError as error:
@@ -143,65 +138,63 @@ class EventStreamHandler(Handler):
             self.end(b"event: end\ndata: %b\n\n" % _problem(error))
 
 
-def _sse(batch: Batch) -> bytes:
-    """Return a batch as server-sent events; the last block only says how far the client is."""
-    told = [
+def _sse(batch: EventBatch) -> bytes:
+    """Encode a batch as server-sent events. The last block has only the position."""
+    blocks = [
         b"id: %b\ndata: %b\n\n" % (each.position.text.encode(), msgspec.json.encode(to_json(each)))
         for each in batch.events
     ]
-    told.append(b"id: %b\n\n" % batch.position.text.encode())
-    return b"".join(told)
+    blocks.append(b"id: %b\n\n" % batch.position.text.encode())
+    return b"".join(blocks)
 
 
 class EventSocketHandler(WebSocketHandler, Handler):
-    """GET /v1/events/ws."""
-
     op = "events"
     parameters = frozenset(QUERY)
-    _subscription: Subscription | None = None
+    _subscription: EventSubscriber | None = None
 
     @property
     def max_message_size(self) -> int:
-        """The longest message that is read from a client."""
         return _SENT_BYTES_MAX
 
     def check_origin(self, origin: str) -> bool:
-        """Refuse pages of other origins: a browser would let them in with the user's network."""
-        if not super().check_origin(origin):
+        """Reject pages of other origins, which would otherwise use the browser's network access."""
+        is_proxy = self.context.authenticator.cross_site.allows_origin(origin)
+        # Older versions of Tornado ignore Sec-Fetch-Site and compare `Host` case-sensitively.
+        site, host = self.request.headers.get("Sec-Fetch-Site"), self.request.host.lower()
+        is_own = site == "same-origin" if site else urlsplit(origin).netloc.lower() == host
+        if not (is_proxy or is_own or super().check_origin(origin)):
             raise Forbidden(f"a page of {origin:.100} may not read the events of this node")
         return True
 
     async def get(self, *_args: Any, **_settings: Any) -> None:
-        """Become a WebSocket and tell events until it ends."""
         upgrade = self.request.headers.get("Upgrade", "").lower()
         if upgrade != "websocket" or self.request.method != "GET":
             raise InvalidRequest(
-                "this path speaks WebSocket only; GET /v1/events tells the same as plain HTTP"
+                "this path requires a WebSocket; GET /v1/events has the same events over plain HTTP"
             )
-        subscription = self._subscription = await _subscribed(self)
+        subscription = self._subscription = await _subscribe(self)
         try:
             await super().get()
         finally:
             subscription.close()
 
     def open(self, *_args: str, **_settings: str) -> Awaitable[None] | None:
-        """Called by Tornado once it is a WebSocket."""
         assert self._subscription is not None
         self.context.open_requests.discard(self.request.connection)
-        self.context.service.events.push(self._tell(self._subscription))
+        self.context.service.events.push(self._stream_events(self._subscription))
         return None
 
     def on_message(self, message: str | bytes) -> None:
-        """A client has nothing to say."""
+        """Ignore messages from the client."""
 
     def on_close(self) -> None:
-        """Called by Tornado when the WebSocket has ended."""
         if self._subscription is not None:
             self._subscription.close()
 
-    async def _tell(self, subscription: Subscription) -> None:
-        patience = limits.EVENTS_STALL_MS / 1_000
-        batch = Batch([], subscription.position)
+    async def _stream_events(self, subscription: EventSubscriber) -> None:
+        timeout = limits.EVENTS_STALL_MS / 1_000
+        batch = EventBatch([], subscription.position)
         try:
             while True:
                 message = {
@@ -209,9 +202,9 @@ class EventSocketHandler(WebSocketHandler, Handler):
                     "position": batch.position.text,
                 }
                 sent = self.write_message(msgspec.json.encode(message))
-                await _taken(sent, patience, subscription)
+                await _wait_until_sent(sent, timeout, subscription)
                 batch = await subscription.next()
-        except _GONE:
+        except _DISCONNECTED:
             pass
         except RaftqError as error:
             self._end(error)

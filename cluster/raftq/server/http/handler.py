@@ -1,4 +1,4 @@
-"""One HTTP request: what every handler of the API has in common."""
+"""The base class of all HTTP handlers."""
 
 import asyncio
 import logging
@@ -13,15 +13,14 @@ from tornado.web import Finish, RequestHandler
 
 from raftq.consensus.contract import Replica
 from raftq.protocol import limits
+from raftq.protocol.auth.grants import Grant
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.errors import InternalError, InvalidRequest, RaftqError, UnknownMethod
 from raftq.protocol.fields import Consistency, TimeoutMs
-from raftq.protocol.grants import Grant
-from raftq.protocol.idempotency import Mark, mark_of_key
+from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
 from raftq.protocol.operations import METHOD_OF
 from raftq.protocol.replies import Reply, TaskStatus
-from raftq.protocol.roles import AUDITED
 from raftq.server.authentication import Authenticator
 from raftq.server.backups import Backups
 from raftq.server.http import problems
@@ -33,51 +32,48 @@ from raftq.server.service import Service, wait_seconds
 _log = logging.getLogger(__name__)
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
-"""Of a request: with the same key it is a repetition, and gets the first answer."""
+"""A request that repeats this header's value is a retry, and gets the original response."""
 _APPLIED_INDEX: Final = "Raftq-Applied-Index"
-"""Of an answer that may be stale: the log index that it is at least as new as."""
+"""The header of a stale response. The response is at least as new as this log index."""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpContext:
-    """What the handlers share."""
-
     service: Service
     replica: Replica
     metrics: Metrics
     new_id: Callable[[], bytes]
     version: str
     open_requests: set[HTTPConnection]
-    """Connections with a request whose answer has not left yet."""
+    """The connections with a request whose response has not been sent completely."""
     answer_seconds: float
-    """How long a client may take to read an answer."""
+    """How long a client may take to read a response."""
     backups: Backups
     authenticator: Authenticator
 
 
 class _Closable(Protocol):
-    """What Tornado's connections can do, beyond their declared type."""
+    """A method that Tornado's connections have, but that their declared type lacks."""
 
     def close(self) -> None: ...
 
 
 class Handler(RequestHandler):
-    """One request: decode, execute, encode; any error becomes a problem document."""
+    """Decodes and executes one request. Every error becomes a problem document."""
 
     context: HttpContext
     op = "unknown"
     parameters: frozenset[str] | None = frozenset()
-    """Names that may stand in the query string; None if any may."""
+    """The allowed query parameters, or None to allow any."""
 
     def initialize(self, context: HttpContext) -> None:
-        """Called by Tornado."""
         self.context = context
-        self._begun_at = asyncio.get_running_loop().time()
+        self._started_at = asyncio.get_running_loop().time()
         self._running: asyncio.Future[Reply] | None = None
         self.is_client_gone = False
 
     def prepare(self) -> Awaitable[None] | None:
-        """Called by Tornado first: refuse what would be ignored."""
+        """Reject unknown query parameters instead of ignoring them."""
         parameters = self.parameters
         if parameters is not None:
             for name in self.request.query_arguments:
@@ -90,58 +86,57 @@ class Handler(RequestHandler):
 
     @property
     def method(self) -> str:
-        """The method of the request; HEAD counts as GET."""
         return "GET" if self.request.method == "HEAD" else self.request.method or ""
 
     @cached_property
     def grant(self) -> Grant:
-        """What the request's token may do."""
         return self.context.authenticator.grant_of(self.request.headers.get("Authorization"))
 
     @property
     def host(self) -> str:
-        """Where the request comes from."""
         return self.request.remote_ip or ""
 
     def head(self, *texts: str) -> Awaitable[None] | None:
-        """Answer as GET does; Tornado leaves the body out (RFC 9110, section 9.3.2)."""
+        """Respond as to a GET; Tornado omits the body (RFC 9110, section 9.3.2)."""
         return self.get(*texts)
 
     def end_head(self) -> None:
-        """End the answer to a HEAD whose GET is a stream: it has no length to tell."""
+        """Finish a HEAD response for a streaming GET, which has no Content-Length."""
         self.flush()
         self.end(b"")
 
     def set_default_headers(self) -> None:
-        """Called by Tornado."""
         self.set_header("Content-Type", "application/json")
         self.set_header("Server", "raftq")
         self.set_header("X-Content-Type-Options", "nosniff")
 
     def on_connection_close(self) -> None:
-        """The client is gone: stop waiting for tasks on its behalf."""
+        """Cancel the running call, so that no task is leased to a disconnected client."""
         self.is_client_gone = True
         if self._running is not None:
             self._running.cancel()
 
     def compute_etag(self) -> str | None:
-        """Do not hash every answer."""
+        """Skip the cost of hashing every response."""
         return None
 
     def log_exception(self, typ: Any, value: Any, tb: Any) -> None:
         """Errors are logged in `write_error`, once."""
 
     async def execute(self, call: Call, timeout_ms: int) -> Reply:
-        """Execute a call with the caller's deadline."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_ms / 1_000 + wait_seconds(call)
-        mark = self.key_mark()
-        if mark is None and isinstance(call, Enqueue):
-            mark = Mark(self.context.new_id())  # Its ids may have been used before.
+        idempotency_key = self.request_key()
+        if idempotency_key is None and isinstance(call, Enqueue):
+            idempotency_key = IdempotencyKey(
+                self.context.new_id()
+            )  # The client may have used these task ids before.
         grant, service, name = self.grant, self.context.service, METHOD_OF[type(call)]
         grant.require(name)
-        self._running = asyncio.ensure_future(execute_as(grant, service, call, deadline, mark))
-        if name in AUDITED:
+        self._running = asyncio.ensure_future(
+            execute_as(grant, service, call, deadline, idempotency_key)
+        )
+        if name in grant.audited:
             self._running.add_done_callback(
                 partial(service.audit.on_answer, grant.name, self.host, call)
             )
@@ -156,30 +151,25 @@ class Handler(RequestHandler):
                 raise Finish from None
             raise
 
-    def key_mark(self) -> Mark | None:
-        """Return the mark of a request whose sender gave it a key.
-
-        Raises:
-            InvalidRequest: The key is empty or too long.
-        """
+    def request_key(self) -> IdempotencyKey | None:
+        """Return the request's idempotency key, or raise `InvalidRequest` for a bad length."""
         request = self.request
         key = request.headers.get(IDEMPOTENCY_KEY)
         if key is None:
             return None
         if not 0 < len(key) <= limits.KEY_CHARACTERS_MAX:
             raise InvalidRequest(
-                f"{IDEMPOTENCY_KEY} has 1 to {limits.KEY_CHARACTERS_MAX} characters, not {len(key)}"
+                f"{IDEMPOTENCY_KEY} must have 1 to {limits.KEY_CHARACTERS_MAX} characters, "
+                f"not {len(key)}"
             )
         line = f"{request.method} {request.uri}"
-        return mark_of_key(key.encode(), line.encode(), request.body)
+        return key_from_caller(key.encode(), line.encode(), request.body)
 
     def query_timeout_ms(self) -> int:
-        """Return `timeout_ms` of the query string."""
         text = self.get_query_argument("timeout_ms", str(limits.TIMEOUT_MS_DEFAULT))
         return whole_number(text, TimeoutMs, "timeout_ms")
 
     def query_consistency(self) -> Consistency:
-        """Return `consistency` of the query string."""
         text = self.get_query_argument("consistency", Consistency.LINEARIZABLE.value)
         try:
             consistency = Consistency(text)
@@ -191,25 +181,23 @@ class Handler(RequestHandler):
         return consistency
 
     def reply(self, body: object, status: int = 200) -> None:
-        """Send a JSON answer."""
         self.set_status(status)
         self.count("ok")
         self.end(msgspec.json.encode(body))
 
     def write_error(self, status_code: int, **kwargs: Any) -> None:
-        """Turn whatever went wrong into a problem document."""
         error: BaseException | None = kwargs.get("exc_info", (None, None, None))[1]
         if not isinstance(error, RaftqError):
             if status_code == 405:
-                error = UnknownMethod(f"{self.request.method} is not possible on this path")
+                error = UnknownMethod(f"{self.request.method} is not allowed on this path")
             elif 400 <= status_code < 500:
                 error = InvalidRequest(f"malformed request: {error}")
             else:
                 _log.error("request_failed", exc_info=error, extra={"op": self.op})
                 error = InternalError("this is a bug in raftq; the node's log has the details")
-        is_misused = status_code == 405
-        status, headers, body = problems.problem(error, 405 if is_misused else None)
-        if is_misused:
+        is_wrong_method = status_code == 405
+        status, headers, body = problems.problem(error, 405 if is_wrong_method else None)
+        if is_wrong_method:
             self.set_header("Allow", ", ".join(self.methods()))
         self.set_status(status)
         for name, value in headers.items():
@@ -219,29 +207,27 @@ class Handler(RequestHandler):
         self.end(msgspec.json.encode(body))
 
     def end(self, body: bytes) -> None:
-        """Send the last bytes of the answer."""
         if self.context.service.is_shutting_down:
             self.set_header("Connection", "close")
         self.write(body)  # pyright: ignore[reportUnknownMemberType]  # Tornado's dict is bare
         flushed = self.finish()  # pyright: ignore[reportUnknownMemberType]  # Tornado's dict is bare
         connection, open_requests = self.request.connection, self.context.open_requests
-        # A client that does not take its answer would hold the connection for ever.
-        patience = asyncio.get_running_loop().call_later(
+        # A client that does not read its response would hold the connection forever.
+        timeout = asyncio.get_running_loop().call_later(
             self.context.answer_seconds, self.close_connection
         )
 
         def on_flushed(_: "asyncio.Future[None]") -> None:
-            patience.cancel()
+            timeout.cancel()
             open_requests.discard(connection)
 
         flushed.add_done_callback(on_flushed)
 
     def close_connection(self) -> None:
-        """End the connection at once, whatever of the answer has left."""
+        """Close the connection immediately, even in the middle of a response."""
         cast(_Closable, self.request.connection).close()
 
     def methods(self) -> list[str]:
-        """Return the methods that this path has."""
         return [
             name
             for name in self.SUPPORTED_METHODS
@@ -249,6 +235,5 @@ class Handler(RequestHandler):
         ]
 
     def count(self, code: str) -> None:
-        """Count this call with how it ended."""
-        seconds = asyncio.get_running_loop().time() - self._begun_at
+        seconds = asyncio.get_running_loop().time() - self._started_at
         self.context.metrics.count_call(self.op, code, seconds)

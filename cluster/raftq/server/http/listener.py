@@ -1,8 +1,8 @@
-"""Tornado's HTTP server with every bound set.
+"""Tornado's HTTP server with explicit limits on time, size and connections.
 
-Its defaults bear a dripping client for an hour and bodies of 100 MB. A body over the limit is
-answered at once and then read to its end without being kept: if the connection were closed with
-unread bytes, it would be reset, and the client would not hear why.
+By default, Tornado tolerates a slow client for an hour and accepts bodies of 100 MB. Here, an
+oversized body gets its error response immediately, and is then read and discarded. Closing the
+connection with unread input would reset it, and the client would lose the response.
 """
 
 import asyncio
@@ -27,44 +27,38 @@ from raftq.protocol import limits
 from raftq.protocol.errors import Forbidden, PayloadTooLarge, RaftqError
 from raftq.server.authentication import Authenticator
 from raftq.server.http import problems
-from raftq.server.http.cookie import take_cookie
+from raftq.server.http.cookie import apply_session_cookie
 from raftq.server.http.first_request import check_first_request
-from raftq.server.tcp_server import PoliteServer, send_away, too_many_connections
+from raftq.server.tcp_server import DrainingTcpServer, close_with_message, too_many_connections
 
 _TORNADO_BYTES_MAX: Final = 2**62
-"""Tornado's own limit of bodies, out of the way of ours. A refused body is bounded by time."""
+"""Disables Tornado's body limit in favor of ours. A rejected body is bounded by time."""
 
 
 @dataclass(frozen=True, slots=True)
-class HttpPatience:
-    """How long a slow client is borne, in seconds."""
-
+class HttpTimeouts:
     idle: float = limits.HTTP_IDLE_TIMEOUT_MS / 1_000
     body: float = limits.HTTP_BODY_TIMEOUT_MS / 1_000
 
 
 def http_server(
     app: Application,
-    patience: HttpPatience,
+    timeouts: HttpTimeouts,
     open_requests: set[HTTPConnection],
     authenticator: Authenticator,
 ) -> "BoundedHttpServer":
-    """Return a server for an application, not listening yet.
+    """Create a server that is not listening yet.
 
-    Args:
-        app: Answers the requests; takes each connection out of `open_requests` when its answer
-            has left.
-        patience: With slow clients.
-        open_requests: Gets the connections whose request has begun.
-        authenticator: Lets clients in.
+    The server adds a connection to `open_requests` when a request starts, and `app` removes it when
+    the response has been sent.
     """
     server = BoundedHttpServer(
         app,
         max_body_size=_TORNADO_BYTES_MAX,
         max_header_size=limits.HTTP_HEADER_BYTES_MAX,
         max_buffer_size=2 * limits.REQUEST_BYTES_MAX,
-        idle_connection_timeout=patience.idle,
-        body_timeout=patience.body,
+        idle_connection_timeout=timeouts.idle,
+        body_timeout=timeouts.body,
         decompress_request=False,
     )
     server.open_requests = open_requests
@@ -72,52 +66,50 @@ def http_server(
     return server
 
 
-class BoundedHttpServer(PoliteServer, HTTPServer):
-    """Bounds bodies, and the number of connections for each address; asks for tokens."""
+class BoundedHttpServer(DrainingTcpServer, HTTPServer):
+    """Authenticates requests, and limits body size and connections per address."""
 
     open_requests: set[HTTPConnection]
     authenticator: Authenticator
 
     def initialize(self, *args: object, **settings: object) -> None:
-        """Called by Tornado instead of a constructor."""
         self.connections_per_address: Counter[str] = Counter()
         self._newest_request: dict[object, HTTPConnection] = {}
-        self._going: set[asyncio.Future[None]] = set()
-        """Connections that are sent away."""
+        self._closing: set[asyncio.Future[None]] = set()
         super().initialize(*args, **settings)  # type: ignore[arg-type]  # passed on as it came
 
-    def say_farewell(self) -> None:
-        """Make the answer to each further request the last one of its connection."""
+    def disable_keep_alive(self) -> None:
         self.conn_params.no_keep_alive = True
 
     def handle_stream(self, stream: IOStream, address: tuple[str, int]) -> None:
-        """Take a connection, or refuse one too many of an address."""
         host = address[0]
         if self.connections_per_address[host] >= limits.CONNECTIONS_PER_ADDRESS_MAX:
             error = too_many_connections(host)
-            self.authenticator.log_refusal("http", error.message, host)
-            going = asyncio.ensure_future(send_away(stream, problems.last_answer(error)))
-            self._going.add(going)
-            going.add_done_callback(self._going.discard)
+            self.authenticator.log_rejection("http", error.message, host)
+            closing = asyncio.ensure_future(
+                close_with_message(stream, problems.closing_response(error))
+            )
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
             return
         self.connections_per_address[host] += 1
-        log = partial(self.authenticator.log_refusal, "http", host=host)
+        log = partial(self.authenticator.log_rejection, "http", host=host)
         check_first_request(stream, limits.HTTP_FIRST_REQUEST_TIMEOUT_MS / 1_000, log)
         super().handle_stream(stream, address)  # pyright: ignore[reportUnknownMemberType]
 
     def on_close(self, server_conn: object) -> None:
-        """Called by Tornado when a connection has ended.
+        """Clean up after a closed connection.
 
-        Not a close callback of the stream: there is only one of those, and Tornado sets its own.
+        This is not a close callback, because a stream has only one and Tornado uses it.
         """
         super().on_close(server_conn)
-        # A client that went away in the middle of its answer never lets that answer be flushed.
+        # The response is never flushed if the client disconnected in the middle of it.
         request = self._newest_request.pop(server_conn, None)
         if request is not None:
             self.open_requests.discard(request)
-        self._forget(cast(_Served, server_conn).context.address[0])
+        self._release_slot(cast(_ServerConnection, server_conn).context.address[0])
 
-    def _forget(self, host: str) -> None:
+    def _release_slot(self, host: str) -> None:
         self.connections_per_address[host] -= 1
         if not self.connections_per_address[host]:
             del self.connections_per_address[host]
@@ -125,35 +117,33 @@ class BoundedHttpServer(PoliteServer, HTTPServer):
     def start_request(
         self, server_conn: object, request_conn: HTTPConnection
     ) -> HTTPMessageDelegate:
-        """Called by Tornado for each request."""
         inner = super().start_request(server_conn, request_conn)
 
-        def begin() -> None:
+        def on_start() -> None:
             self._newest_request[server_conn] = request_conn
             self.open_requests.add(request_conn)
 
-        host = cast(_Served, server_conn).context.address[0]
+        host = cast(_ServerConnection, server_conn).context.address[0]
 
-        def admit(path: str, authorization: str | None) -> None:
-            self.authenticator.authenticate_request(path, authorization, host)
-
-        return _BoundedBody(inner, request_conn, self.open_requests, begin, admit)
+        return _BoundedBody(
+            inner, request_conn, self.open_requests, on_start, self.authenticator, host
+        )
 
 
 class _Context(Protocol):
     address: tuple[str, int]
 
 
-class _Served(Protocol):
-    """What Tornado hands to `on_close`."""
+class _ServerConnection(Protocol):
+    """The connection object that Tornado passes to `on_close`."""
 
     context: _Context
 
 
 class _BoundedBody(HTTPMessageDelegate):
-    """Passes a request on, unless its sender is not let in or its body is over the limit.
+    """Passes a request on, unless it is unauthorized or its body is too large.
 
-    A stranger is refused by the headers: his body is not kept.
+    An unauthorized request is rejected by its headers, so its body is never buffered.
     """
 
     def __init__(
@@ -161,48 +151,62 @@ class _BoundedBody(HTTPMessageDelegate):
         inner: HTTPMessageDelegate,
         connection: HTTPConnection,
         open_requests: set[HTTPConnection],
-        begin: Callable[[], None],
-        admit: Callable[[str, str | None], None],
+        on_start: Callable[[], None],
+        authenticator: Authenticator,
+        client: str,
     ) -> None:
-        self._begin = begin
-        self._admit = admit
+        self._on_start = on_start
+        self._authenticator = authenticator
+        self._client = client
         self._inner = inner
         self._connection = connection
         self._open_requests = open_requests
         self._bytes = 0
         self._is_head = False
-        self._is_refused = False
+        self._is_rejected = False
 
     def headers_received(
         self, start_line: RequestStartLine | ResponseStartLine, headers: HTTPHeaders
     ) -> Awaitable[None] | None:
-        self._begin()
+        self._on_start()
         request = cast(RequestStartLine, start_line)
         self._is_head = request.method == "HEAD"
-        take_cookie(request.method, headers)
+        apply_session_cookie(request.method, headers)
         received: Awaitable[None] | None = None
-        try:
-            self._admit(request.path, headers.get("Authorization"))
-        except Forbidden as error:
-            self._refuse(error, 401)
-        else:
-            # A body is JSON, whatever it is called: curl's own type makes Tornado read a form.
+        if self._admit(request.path, headers):
+            # Always treat the body as JSON. With curl's default type, Tornado would parse a form.
             headers.pop("Content-Type", None)
             received = self._inner.headers_received(start_line, headers)
             length = headers.get("Content-Length", "")
-            if length.isdecimal() and len(length) < 19:  # Tornado refuses the others.
-                self._refuse_over_limit(int(length))
-        if self._is_refused and "Expect" in headers:
-            del headers["Expect"]  # Else Tornado would ask for the body after the answer.
+            if length.isdecimal() and len(length) < 19:  # Tornado rejects other values.
+                self._reject_if_too_large(int(length))
+        if self._is_rejected and "Expect" in headers:
+            del headers["Expect"]  # Otherwise Tornado would send 100 Continue after the response.
         return received
+
+    def _admit(self, path: str, headers: HTTPHeaders) -> bool:
+        """Return whether the request may proceed; if not, send the error response."""
+        try:
+            self._authenticator.reject_foreign_page(path, headers, self._client)
+        except Forbidden as error:
+            self._reject(error)
+            return False
+        try:
+            self._authenticator.authenticate_request(
+                path, headers.get("Authorization"), self._client
+            )
+        except Forbidden as error:
+            self._reject(error, 401)
+            return False
+        return True
 
     def data_received(self, chunk: bytes) -> Awaitable[None] | None:
         self._bytes += len(chunk)
-        self._refuse_over_limit(self._bytes)
-        return None if self._is_refused else self._inner.data_received(chunk)
+        self._reject_if_too_large(self._bytes)
+        return None if self._is_rejected else self._inner.data_received(chunk)
 
     def finish(self) -> None:
-        if self._is_refused:
+        if self._is_rejected:
             self._connection.finish()
             self._open_requests.discard(self._connection)
         else:
@@ -210,21 +214,21 @@ class _BoundedBody(HTTPMessageDelegate):
 
     def on_connection_close(self) -> None:
         self._open_requests.discard(self._connection)
-        if not self._is_refused:
+        if not self._is_rejected:
             self._inner.on_connection_close()
 
-    def _refuse_over_limit(self, size: int) -> None:
-        if self._is_refused or size <= limits.REQUEST_BYTES_MAX:
+    def _reject_if_too_large(self, size: int) -> None:
+        if self._is_rejected or size <= limits.REQUEST_BYTES_MAX:
             return
         self._inner.on_connection_close()
         error = PayloadTooLarge(
-            f"the body is over {limits.REQUEST_BYTES_MAX} bytes; send less at a time",
+            f"the body is over {limits.REQUEST_BYTES_MAX} bytes; send smaller requests",
             bytes_max=limits.REQUEST_BYTES_MAX,
         )
-        self._refuse(error)
+        self._reject(error)
 
-    def _refuse(self, error: RaftqError, as_status: int | None = None) -> None:
-        """Answer now; `finish` follows when the client has sent everything."""
-        self._is_refused = True
+    def _reject(self, error: RaftqError, as_status: int | None = None) -> None:
+        """Respond immediately. `finish` follows when the client has sent the whole request."""
+        self._is_rejected = True
         start, headers, body = problems.answer(error, as_status)
         self._connection.write_headers(start, headers, None if self._is_head else body)

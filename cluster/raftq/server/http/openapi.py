@@ -1,11 +1,16 @@
-"""The OpenAPI document, generated from the types of the requests and the answers."""
+"""The OpenAPI document, generated from the request and response types."""
 
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Struct, structs
 
 from raftq.protocol import limits
+from raftq.protocol.history import ShownState, TaskSummary
+from raftq.protocol.operations import Operation
+from raftq.protocol.wire.json_form import form_of
+from raftq.server.http import export
 from raftq.server.http.handler import IDEMPOTENCY_KEY
 from raftq.server.http.operations import ENDPOINTS
 from raftq.server.http.parameters import PATH_KINDS, QUERY_KINDS, path_names, split_http
@@ -14,63 +19,131 @@ from raftq.server.http.problems import CODES
 
 
 class Path(NamedTuple):
-    """One method of one path."""
-
+    operation_id: str
     http: str
     summary: str
     answer: type[Struct] | None = None
     body: type[Struct] | None = None
     status: int = 200
     needs_token: bool = True
+    content_type: str = "application/json"
+
+
+_OPERATION_IDS: Final[Mapping[str, str]] = {
+    "GET /v1/tasks": "listTasks",
+    "GET /v1/newest-tasks": "listNewestTasks",
+    "GET /v1/task-names": "listTaskNames",
+    "GET /v1/tasks/{id}/why": "explainTask",
+    "GET /v1/tasks/{id}/call": "getCall",
+    "GET /v1/tasks/{id}/arguments": "getArguments",
+    "POST /v1/tasks/{id}/signals": "sendSignal",
+    "GET /v1/queues": "listQueues",
+    "GET /v1/queues/{queue}/settings": "getQueueSettings",
+    "PATCH /v1/queues/{queue}/settings": "setQueueSettings",
+    "POST /v1/queues/{queue}/purge": "purgeQueue",
+    "GET /v1/bindings": "listBindings",
+    "GET /v1/values/{key}": "getValue",
+    "DELETE /v1/values/{key}": "deleteValue",
+    "GET /v1/workers": "listWorkers",
+    "GET /v1/quota": "getQuota",
+    "GET /v1/limits": "listLimits",
+    "DELETE /v1/limits/{key}": "deleteLimit",
+    "GET /v1/schedules": "listSchedules",
+    "GET /v1/schedules/{name}": "getSchedule",
+    "GET /v1/cluster/members/{member}/changes": "listChanges",
+}
+"""The ids that are not derived from the operation's name. Generated clients use the ids as method
+names, so a released one must not change."""
+
+
+def _operation_id(operation: Operation) -> str:
+    method, path, _ = split_http(operation.http)
+    first, *rest = (f"get_{operation.name}" if method == "GET" else operation.name).split("_")
+    return _OPERATION_IDS.get(f"{method} {path}", first + "".join(map(str.title, rest)))
 
 
 _EVENTS: Final = "?queue&name&state&task_id&position&timeout_ms"
 PATHS: Final = (
     *(
         Path(
-            each.operation.http, each.operation.summary, each.answer_kind(), each.body, each.status
+            _operation_id(each.operation),
+            each.operation.http,
+            each.operation.summary,
+            each.answer_kind(),
+            each.body,
+            each.status,
         )
         for each in ENDPOINTS
     ),
-    Path(f"GET /v1/events{_EVENTS}", "Follow events, as server-sent events"),
-    Path(f"GET /v1/events/ws{_EVENTS}", "Follow events, by WebSocket"),
-    Path("GET /v1/backup?consistency&timeout_ms", "Take a backup; the answer is the file"),
-    Path("GET /v1/openapi.json", "This document"),
-    Path("GET /livez", "Does the event loop answer?", LiveAnswer, needs_token=False),
-    Path("GET /readyz", "Does this node serve calls?", ReadyAnswer, needs_token=False),
-    Path("GET /metrics", "Prometheus metrics"),
+    Path("streamEvents", f"GET /v1/events{_EVENTS}", "Stream events as server-sent events"),
+    Path(
+        "streamEventsOverWebSocket", f"GET /v1/events/ws{_EVENTS}", "Stream events over a WebSocket"
+    ),
+    Path(
+        "exportSearch",
+        f"GET /v1/search/export?{'&'.join(export.FILTERS)}&timeout_ms",
+        "Stream all matches of a search as JSON Lines",
+        form_of(TaskSummary).kind,
+        content_type=export.CONTENT_TYPE,
+    ),
+    Path("getBackup", "GET /v1/backup?consistency&timeout_ms", "Take a backup and download it"),
+    Path("getOpenApi", "GET /v1/openapi.json", "This document"),
+    Path("getLiveness", "GET /livez", "Liveness probe", LiveAnswer, needs_token=False),
+    Path("getReadiness", "GET /readyz", "Readiness probe", ReadyAnswer, needs_token=False),
+    Path("getMetrics", "GET /metrics?queue", "Prometheus metrics"),
 )
 
 
 def document(version: str) -> dict[str, Any]:
-    """Return the OpenAPI 3.1 document of this version."""
     types = [each.body for each in PATHS] + [each.answer for each in PATHS]
     _, schemas = msgspec.json.schema_components(
         [kind for kind in types if kind is not None], ref_template="#/components/schemas/{name}"
     )
+    for schema in schemas.values():
+        _adapt_to_generators(schema)
     paths: dict[str, Any] = {}
     for each in PATHS:
         method, path, _ = split_http(each.http)
-        paths.setdefault(path, {})[method.lower()] = _described(each)
+        paths.setdefault(path, {})[method.lower()] = _describe(each)
     whole: dict[str, Any] = {
         "openapi": "3.1.0",
         "info": {"title": "raftq", "version": version},
         "paths": paths,
-        "security": [{"token": []}, {}],  # The empty one: a node may ask for none.
+        "security": [{"token": []}, {}],  # The empty entry: a node may require none.
         "components": {
             "schemas": {**schemas, "Problem": _PROBLEM},
             "securitySchemes": {"token": _TOKEN},
         },
     }
-    # Patterns are ECMAScript's here, whose `$` is Python's `\Z`.
+    # JSON Schema patterns are ECMAScript, in which `$` means Python's `\Z`.
     text = msgspec.json.encode(whole).replace(rb"\\Z", b"$")
     return msgspec.json.decode(text, type=dict[str, Any])
+
+
+def _adapt_to_generators(schema: dict[str, Any]) -> None:
+    """Rewrite a schema in place, without changing which values it accepts.
+
+    openapi-typescript makes a property with a `default` required, and treats an object without
+    `additionalProperties` as empty. Other generators reject an array without `items`.
+    """
+    if (default := schema.pop("default", None)) is not None:
+        schema["x-default"] = default
+        note = f"Defaults to `{msgspec.json.encode(default).decode()}`."
+        schema["description"] = f"{schema.get('description', '')} {note}".lstrip()
+    if schema.get("type") == "object" and "properties" not in schema:
+        schema.setdefault("additionalProperties", True)
+    if schema.get("type") == "array":
+        schema.setdefault("items", {})
+    parts: list[Any] = [*schema.get("properties", {}).values(), *schema.get("anyOf", ())]
+    for part in (*parts, schema.get("items"), schema.get("additionalProperties")):
+        if part and part is not True:
+            _adapt_to_generators(part)
 
 
 _TOKEN: Final = {
     "type": "http",
     "scheme": "bearer",
-    "description": "As `raftq token new` printed it; a node with a tokens file asks for it.",
+    "description": "An API token from `raftq token new`. Required if the node has a tokens file.",
 }
 _IDEMPOTENCY_KEY: Final[dict[str, Any]] = {
     "name": IDEMPOTENCY_KEY,
@@ -93,11 +166,12 @@ _PROBLEM: Final[dict[str, Any]] = {
 }
 
 
-def _described(each: Path) -> dict[str, Any]:
+def _describe(each: Path) -> dict[str, Any]:
     described: dict[str, Any] = {
+        "operationId": each.operation_id,
         "summary": each.summary,
         "parameters": _parameters(each.http),
-        "responses": _responses(each.status, each.answer),
+        "responses": _responses(each.status, each.answer, each.content_type),
     }
     if each.body is not None:
         content = {"application/json": {"schema": _reference(each.body)}}
@@ -112,10 +186,10 @@ def _reference(kind: type[Struct]) -> dict[str, str]:
     return {"$ref": f"#/components/schemas/{kind.__name__}"}
 
 
-def _responses(status: int, answer: type[Struct] | None) -> dict[str, Any]:
-    done: dict[str, Any] = {"description": "Done"}
+def _responses(status: int, answer: type[Struct] | None, content_type: str) -> dict[str, Any]:
+    done: dict[str, Any] = {"description": "Success"}
     if answer is not None:
-        done["content"] = {"application/json": {"schema": _reference(answer)}}
+        done["content"] = {content_type: {"schema": _reference(answer)}}
     problem = {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}}
     return {str(status): done, "default": {"description": "An error", "content": problem}}
 
@@ -126,15 +200,17 @@ def _parameters(http: str) -> list[dict[str, Any]]:
         {"name": name, "in": "path", "required": True, "schema": _schema(PATH_KINDS[name])}
         for name in path_names(path)
     ]
+    is_search = path.startswith("/v1/search")
+    kinds = {**QUERY_KINDS, "state": list[ShownState]} if is_search else QUERY_KINDS
     in_query = [
-        {"name": name, "in": "query", "required": False, "schema": _schema(QUERY_KINDS[name])}
+        {"name": name, "in": "query", "required": False, "schema": _schema(kinds[name])}
         for name in query
     ]
     return in_path + in_query + ([] if method == "GET" else [_IDEMPOTENCY_KEY])
 
 
 def _schema(kind: Any) -> dict[str, Any]:
-    """Return the schema of a type without references: an enum is written where it is used."""
+    """Return the schema of a type with all references, such as enums, inlined."""
     (schema,), components = msgspec.json.schema_components([kind])
     text = msgspec.json.encode(schema).decode()
     for name, component in components.items():

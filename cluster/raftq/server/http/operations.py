@@ -1,10 +1,11 @@
-"""The operations of `raftq.protocol.operations` over HTTP: requests to calls, replies to answers.
+"""Maps the operations of `raftq.protocol.operations` to HTTP requests and responses.
 
-The body of a request has the fields of the call that its path and query leave. Where a native call
-takes many items, a path names one. Written by hand are the bodies that have more: of leases and of
-sweeps.
+A request body has the fields of the call that are not in the path or the query string. Where a
+native call takes many items, the HTTP path names one. Only the bodies of leases, retries and bulk
+actions have other fields, so only they are written by hand.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Annotated, Any, Final, TypeAlias, cast, get_args, get_origin
 
@@ -13,12 +14,11 @@ from msgspec import Meta, Struct, structs
 from tornado.web import HTTPError
 
 from raftq.protocol import limits
-from raftq.protocol.calls import Call, LeaseCall, TasksCall, TransferLeadership
-from raftq.protocol.codec import MALFORMED
+from raftq.protocol.calls import Call, LeaseCall, PayloadCall, TasksCall, TransferLeadership
 from raftq.protocol.commands import WAITING, Ack, Edit, Sweep, checked_follow_ups, swept_states
-from raftq.protocol.envelope import call_text
-from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.fields import (
+    Consistency,
     Index,
     LeaseCount,
     LeaseMs,
@@ -29,13 +29,39 @@ from raftq.protocol.fields import (
     WaitMs,
     WorkerName,
 )
-from raftq.protocol.json_form import NewId, form_of, is_struct, json_struct, request_fields, to_json
+from raftq.protocol.history import RetryTask, TaskReport
 from raftq.protocol.operations import OPERATIONS, Operation
 from raftq.protocol.options import TaskFilter
-from raftq.protocol.replies import Enqueued, Reply, Settled, Swept, TaskPage, TaskPayload
-from raftq.server.http import parameters, single_item_answers
+from raftq.protocol.replies import (
+    Enqueued,
+    Leased,
+    QueueStatus,
+    Reply,
+    Settled,
+    Swept,
+    TaskPage,
+    TaskPayload,
+)
+from raftq.protocol.steps import StepName
+from raftq.protocol.wire.codec import MALFORMED
+from raftq.protocol.wire.edited_calls import TaskArguments, arguments_of, edited_payload
+from raftq.protocol.wire.envelope import call_text
+from raftq.protocol.wire.json_form import (
+    NewId,
+    form_of,
+    is_struct,
+    json_struct,
+    request_fields,
+    response_with,
+    to_json,
+)
+from raftq.server.demand import demand, oldest_ready_age_ms
+from raftq.server.http import other_groups, parameters, single_item_answers
 from raftq.server.http.bodies import decode_body, in_words
 from raftq.server.http.handler import Handler, HttpContext
+from raftq.server.http.leased_calls import CONVERTER, LEASES_ANSWER, leases_answer
+from raftq.server.http.schedule_secrets import execute_masked
+from raftq.server.scopes.calls import execute_as
 
 _TIMEOUT: Final = ("timeout_ms", TimeoutMs, limits.TIMEOUT_MS_DEFAULT)
 _EMPTY_BODY: Final = json_struct(
@@ -43,23 +69,19 @@ _EMPTY_BODY: Final = json_struct(
 )
 _BODY_NAMES: Final[Mapping[type[Struct], str]] = {TransferLeadership: "TransferLeaderBody"}
 _BODY_TEXTS: Final[Mapping[type[Struct], str]] = {
-    Edit: ": what is left out stays; at most one of the two times"
+    Edit: ": omitted fields are unchanged; set at most one of the two times"
 }
 
 
 class OperationHandler(Handler):
-    """Answers the operations of one path."""
-
     def initialize(
         self, context: HttpContext, endpoints: "Mapping[str, Endpoint] | None" = None
     ) -> None:
-        """Called by Tornado, with the endpoint of each HTTP method."""
         super().initialize(context)
         self._endpoints = endpoints or {}
         self.op = next(each.operation.name for each in self._endpoints.values())
 
     def prepare(self) -> Awaitable[None] | None:
-        """Called by Tornado first."""
         endpoint = self._endpoints.get(self.method)
         if endpoint is None:
             raise HTTPError(405)
@@ -69,21 +91,21 @@ class OperationHandler(Handler):
         return super().prepare()
 
     def methods(self) -> list[str]:
-        """Return the methods that this path has."""
         names = [name for name in self.SUPPORTED_METHODS if name in self._endpoints]
         return [*names, "HEAD"] if "GET" in names else names
 
     async def get(self, *texts: str) -> None:
-        """Answer the operation of the request's method."""
         endpoint = self._endpoints[self.method]
+        if "id" in endpoint.names:
+            other_groups.check_task(self.context.replica.machine, endpoint.path_values(texts)[0])
+        elif "token" in endpoint.names:
+            other_groups.check_lease(self.context.replica.machine, endpoint.path_values(texts)[0])
         self.reply(await endpoint.answer(self, texts), endpoint.status)
 
     post = put = patch = delete = get
 
 
 class Endpoint:
-    """One operation at one path."""
-
     def __init__(self, operation: Operation) -> None:
         self.operation: Final = operation
         self.method, self.path, self.query = parameters.split_http(operation.http)
@@ -97,14 +119,14 @@ class Endpoint:
         self._query: Final = [
             (name, parameters.reader_of(name, parameters.QUERY_KINDS[name]))
             for name in self.query
-            if name not in {*parameters.FILTER, "consistency", "timeout_ms"}
+            if name not in {*parameters.FILTER, "consistency", "timeout_ms", "task_ids"}
         ]
-        self._make, first_item = _maker_of(operation.call, bool(self.names))
+        self._make, first_item = _call_builder(operation.call, bool(self.names))
         self.body, self._fields = self._body_of(first_item)
         self._decoder: Final = None if self.body is None else msgspec.json.Decoder(self.body)
 
     def _body_of(self, item: Any) -> "_Body":
-        """Return the type of the body, and what makes fields of the call of it."""
+        """Return the type of the body, and a function that converts it to the call's fields."""
         if self.method == "GET":
             return None, _no_fields
         if not is_struct(item):
@@ -124,7 +146,6 @@ class Endpoint:
         return json_struct(name, text, fields), read
 
     def answer_kind(self) -> type[Struct]:
-        """Return the type of the answer."""
         kind: Any = self.operation.reply
         if kind is Settled:
             is_lease = "token" in self.names
@@ -138,20 +159,17 @@ class Endpoint:
         return form_of(_item_of(kind) or kind).kind
 
     async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
-        """Do what a request asks for.
-
-        Args:
-            handler: Of the request.
-            texts: What its path has in the place of names.
-        """
-        values = [read(text) for read, text in zip(self._path, texts, strict=True)]
+        """Execute a request, whose path parameters are `texts`, and return the response body."""
+        values = self.path_values(texts)
         call, timeout_ms = self.call(handler, values)
-        return self._shown(await handler.execute(call, timeout_ms), values)
+        return self._render(await execute_masked(handler, call, timeout_ms), values)
+
+    def path_values(self, texts: Sequence[str]) -> list[Any]:
+        return [read(text) for read, text in zip(self._path, texts, strict=True)]
 
     def call(self, handler: Handler, values: list[Any]) -> tuple[Call, int]:
-        """Return what a request asks for, and its timeout."""
         if self.method == "GET":
-            return self._make(*values, **self._asked(handler)), handler.query_timeout_ms()
+            return self._make(*values, **self._query_fields(handler)), handler.query_timeout_ms()
         body = self.decode(handler)
         fields = self._fields(body, handler.context.new_id)
         timeout_ms = body.timeout_ms if self.method == "POST" else handler.query_timeout_ms()
@@ -160,25 +178,23 @@ class Endpoint:
             checked_follow_ups(call.items[0].follow_ups)
         return call, timeout_ms
 
-    def _asked(self, handler: Handler) -> dict[str, Any]:
-        """Return the fields of a call that stand in the query string."""
-        asked: dict[str, Any] = {}
+    def _query_fields(self, handler: Handler) -> dict[str, Any]:
+        named: dict[str, Any] = {}
         if self._has_filter:
-            asked["filter"] = parameters.task_filter(handler.get_query_arguments)
+            named["filter"] = parameters.task_filter(handler.get_query_arguments)
         for name, read in self._query:
             text = handler.get_query_argument(name, None)
             if text is not None:
-                asked["after" if name.startswith("after_") else name] = read(text)
+                named["after" if name.startswith("after_") else name] = read(text)
+        if "task_ids" in self.parameters:
+            texts = handler.get_query_arguments("task_ids")
+            named["task_ids"] = [parameters.task_id(x) for text in texts for x in text.split(",")]
         if "consistency" in self.parameters:
-            asked["consistency"] = handler.query_consistency()
-        return asked
+            named["consistency"] = handler.query_consistency()
+        return named
 
     def decode(self, handler: Handler) -> Any:
-        """Return the body of a request; an empty one counts as `{}`.
-
-        Raises:
-            InvalidRequest: It is malformed; the message names the field.
-        """
+        """Decode the request body, or raise `InvalidRequest` with the malformed field."""
         if self._decoder is None:
             return None
         try:
@@ -186,15 +202,15 @@ class Endpoint:
         except MALFORMED as error:
             raise InvalidRequest(f"malformed body: {in_words(error)}") from None
 
-    def _shown(self, reply: Reply, values: list[Any]) -> Struct:
+    def _render(self, reply: Reply, values: list[Any]) -> Struct:
         if isinstance(reply, Settled):
             if "token" in self.names:
                 return single_item_answers.lease_answer(reply, values[0])
             return single_item_answers.task_answer(reply)
-        shown: Any = getattr(reply, self.operation.part) if self.operation.part else reply
-        if isinstance(shown, list):
-            (shown,) = cast("list[Struct]", shown)
-        return to_json(shown)
+        body: Any = getattr(reply, self.operation.part) if self.operation.part else reply
+        if isinstance(body, list):
+            (body,) = cast("list[Struct]", body)
+        return to_json(body)
 
 
 _Body: TypeAlias = tuple[type[Struct] | None, Callable[[Any, NewId], list[Any]]]
@@ -210,30 +226,26 @@ def _always(fields: list[Any]) -> Callable[[object, NewId], list[Any]]:
 _no_fields: Final = _always([])
 
 
-def _maker_of(call: Any, has_names: bool) -> tuple[Callable[..., Call], Any]:
-    """Return what makes a call of its fields, and the type that has these fields.
+def _call_builder(call: Any, has_names: bool) -> tuple[Callable[..., Call], Any]:
+    """Return a function that builds a call from its fields, and the type that has those fields.
 
-    If a path names one item of a call of many, they are the fields of the item.
+    If the path names one item of a batch call, they are the fields of that item.
     """
     fields = structs.fields(call)
     item = _item_of(fields[0].type) if has_names else None
     if item is None:
         return call, call
 
-    def make(*values: Any, **asked: Any) -> Call:
-        made: Call = call([item(*values) if is_struct(item) else values[0]], **asked)
+    def make(*values: Any, **named: Any) -> Call:
+        made: Call = call([item(*values) if is_struct(item) else values[0]], **named)
         return made
 
     return make, item
 
 
 def _item_of(kind: Any) -> Any:
-    """Return what a list holds; None if a type is no list."""
     plain = get_args(kind)[0] if get_origin(kind) is Annotated else kind
     return get_args(plain)[0] if get_origin(plain) is list else None
-
-
-# ---------------------------------------------------------------- leases
 
 
 class LeaseBody(Struct, frozen=True, forbid_unknown_fields=True):
@@ -248,27 +260,35 @@ class LeaseBody(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LeaseEndpoint(Endpoint):
-    """Leases tasks of one queue; who gives no request id gets one."""
+    """Leases tasks from one queue, and generates a request id if the client sent none."""
 
     def _body_of(self, item: Any) -> _Body:
         return LeaseBody, _no_fields
 
+    def answer_kind(self) -> type[Struct]:
+        return LEASES_ANSWER
+
+    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
+        reply = await handler.execute(*self.call(handler, self.path_values(texts)))
+        assert isinstance(reply, Leased)
+        return await leases_answer(reply)
+
     def call(self, handler: Handler, values: list[Any]) -> tuple[Call, int]:
-        """Return what a request asks for, and its timeout."""
         body: LeaseBody = self.decode(handler)
-        mark = handler.key_mark()
-        request_id = body.request_id or (mark.id if mark else handler.context.new_id()).hex()
+        idempotency_key = handler.request_key()
+        request_id = (
+            body.request_id
+            or (idempotency_key.id if idempotency_key else handler.context.new_id()).hex()
+        )
         call = LeaseCall(values, body.count, body.lease_ms, body.worker, request_id, body.wait_ms)
         return call, body.timeout_ms
 
-
-# ---------------------------------------------------------------- sweeps
 
 _SweepCount = Annotated[int, Meta(ge=1, le=limits.TASKS_PER_SWEEP_MAX)]
 
 
 class PurgeBody(Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/queues/{queue}/purge; with `dry_run` tasks are counted only."""
+    """POST /v1/queues/{queue}/purge; `dry_run` only counts the tasks."""
 
     after: Index = 0
     until: Index = 0
@@ -278,7 +298,7 @@ class PurgeBody(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SweepBody(Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/sweeps; with `dry_run` tasks are counted only."""
+    """POST /v1/sweeps; `dry_run` only counts the tasks."""
 
     action: SweepAction
     filter: TaskFilter = TaskFilter()
@@ -290,58 +310,161 @@ class SweepBody(Struct, frozen=True, forbid_unknown_fields=True):
     timeout_ms: TimeoutMs = limits.TIMEOUT_MS_DEFAULT
 
 
-class SweepEndpoint(Endpoint):
-    """Does one thing with many tasks, of one queue if the path names it; or counts them."""
+class BulkActionEndpoint(Endpoint):
+    """Runs a bulk action, or counts its tasks. A queue in the path means a purge of that queue."""
 
     def _body_of(self, item: Any) -> _Body:
         return PurgeBody if self.names else SweepBody, _no_fields
 
     async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
-        """Do what a request asks for."""
-        values = [read(text) for read, text in zip(self._path, texts, strict=True)]
+        values = self.path_values(texts)
         body: PurgeBody | SweepBody = self.decode(handler)
         if isinstance(body, PurgeBody):
             action, to_queue = SweepAction.CANCEL, None
-            wanted = TaskFilter(queue=values[0], states=list(WAITING))
+            task_filter = TaskFilter(queue=values[0], states=list(WAITING))
         else:
-            action, to_queue, wanted = body.action, body.to_queue, body.filter
+            action, to_queue, task_filter = body.action, body.to_queue, body.filter
         if not body.dry_run:
-            sweep = Sweep(action, wanted, body.after, body.until, body.tasks_max, to_queue)
-            return self._shown(await handler.execute(sweep, body.timeout_ms), values)
-        states = swept_states(action, wanted)
+            sweep = Sweep(action, task_filter, body.after, body.until, body.tasks_max, to_queue)
+            return self._render(await handler.execute(sweep, body.timeout_ms), values)
+        states = swept_states(action, task_filter)
         if not states:
             return form_of(Swept).kind(0, None, None, None)
-        call = TasksCall(structs.replace(wanted, states=states), body.after, 0)
+        call = TasksCall(structs.replace(task_filter, states=states), body.after, 0)
         found = await handler.execute(call, body.timeout_ms)
         assert isinstance(found, TaskPage)
         return form_of(Swept).kind(found.matched, found.next_after, None, None)
 
 
-# ---------------------------------------------------------------- calls
-
-
 class CallAnswer(Struct, frozen=True):
-    """A task's function and arguments, secret ones hidden; null if it is no App's call, or if it is
-    over for good: then its payload is not kept."""
+    """A task's function and arguments, with secrets masked. It is null if the task is not an App's
+    call, or if the task has finished and its payload was dropped."""
 
     call: str | None
 
 
 class CallEndpoint(Endpoint):
-    """Shows the payload of a task as the call that it is."""
-
     def answer_kind(self) -> type[Struct]:
-        """Return the type of the answer."""
         return CallAnswer
 
-    def _shown(self, reply: Reply, values: list[Any]) -> Struct:
+    def _render(self, reply: Reply, values: list[Any]) -> Struct:
         assert isinstance(reply, TaskPayload)
         return CallAnswer(call_text(reply.payload or b""))
 
 
+class ArgumentsEndpoint(Endpoint):
+    def answer_kind(self) -> type[Struct]:
+        return TaskArguments
+
+    def _render(self, reply: Reply, values: list[Any]) -> Struct:
+        assert isinstance(reply, TaskPayload)
+        return arguments_of(reply.payload)
+
+
+class RetryBody(Struct, frozen=True, forbid_unknown_fields=True):
+    """POST /v1/tasks/{id}/retry. `args` replaces all positional arguments, and `kwargs` all
+    keyword arguments. An unchanged value, or `***`, keeps the stored argument. A task resumes after
+    its last recorded step, unless `from_step` names a step to forget with all later ones."""
+
+    args: list[Any] | None = None
+    kwargs: dict[str, Any] | None = None
+    from_step: StepName | None = None
+    timeout_ms: TimeoutMs = limits.TIMEOUT_MS_DEFAULT
+
+
+class RetryEndpoint(Endpoint):
+    """Retries a dead task, after merging the edited arguments into its stored payload."""
+
+    _BODY_BYTES_MAX: Final = 4 * limits.EDITED_PAYLOAD_BYTES_MAX
+
+    def _body_of(self, item: Any) -> _Body:
+        return RetryBody, _no_fields
+
+    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
+        values = self.path_values(texts)
+        if len(handler.request.body) > self._BODY_BYTES_MAX:
+            raise PayloadTooLarge(f"the body of a retry may have {self._BODY_BYTES_MAX} bytes")
+        body: RetryBody = self.decode(handler)
+        payload = None
+        if body.args is not None or body.kwargs is not None:
+            deadline = asyncio.get_running_loop().time() + body.timeout_ms / 1_000
+            # Not `handler.execute`: the request's idempotency key belongs to the write.
+            read = PayloadCall(values[0])
+            found = await execute_as(handler.grant, handler.context.service, read, deadline)
+            assert isinstance(found, TaskPayload)
+            # For a finished task, the command returns a conflict or its first response.
+            if found.payload is not None:
+                payload = edited_payload(found.payload, body.args, body.kwargs)
+        retry = RetryTask(values[0], payload, body.from_step)
+        return self._render(await handler.execute(retry, body.timeout_ms), values)
+
+
+class StepsEndpoint(Endpoint):
+    """Reads a reply with steps and signals, whose values can take seconds to decode in total."""
+
+    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
+        reply = await handler.execute(*self.call(handler, self.path_values(texts)))
+        if isinstance(reply, TaskReport) and reply.steps is None:
+            return to_json(reply)
+        return await asyncio.get_running_loop().run_in_executor(CONVERTER, to_json, reply)
+
+
+_QUEUE_DEMAND_ANSWER: Final = response_with(
+    QueueStatus,
+    "QueueDemandAnswer",
+    "A queue's counts and settings, with two numbers for autoscalers. `demand` is the number of "
+    "ready and leased tasks, or only of the leased ones while the queue is paused. "
+    "`oldest_ready_age_ms` is how long the oldest ready task has been due, or 0 without one.",
+    [("demand", int), ("oldest_ready_age_ms", int)],
+)
+
+
+class QueueEndpoint(Endpoint):
+    """Reads one queue, and adds the numbers for autoscalers."""
+
+    def answer_kind(self) -> type[Struct]:
+        return _QUEUE_DEMAND_ANSWER
+
+    async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
+        call, timeout_ms = self.call(handler, self.path_values(texts))
+        deadline = asyncio.get_running_loop().time() + timeout_ms / 1_000
+        status = await handler.execute(call, timeout_ms)
+        assert isinstance(status, QueueStatus)
+        age_ms = 0
+        if status.counts["ready"]:
+            # The leader's reply has only the age of the next task, which may be of a higher
+            # priority and much younger. This node therefore reads the age from its own state.
+            if handler.query_consistency() is not Consistency.STALE:
+                await handler.context.service.catch_up(deadline)
+            await handler.context.replica.between_entries()
+            age_ms = oldest_ready_age_ms(handler.context.replica, status.queue)
+        fields = structs.asdict(to_json(status))
+        return _QUEUE_DEMAND_ANSWER(**fields, demand=demand(status), oldest_ready_age_ms=age_ms)
+
+
+class HistoryEndpoint(Endpoint):
+    """Reads the history. Every query parameter is a field of the call."""
+
+    def _query_fields(self, handler: Handler) -> dict[str, Any]:
+        names = [name for name in self.query if name != "timeout_ms"]
+        return parameters.history_fields(self.operation.call, names, handler.get_query_arguments)
+
+
 _KINDS: Final[Mapping[str, type[Endpoint]]] = {
+    **dict.fromkeys(("search", "statistics", "errors", "workflows"), HistoryEndpoint),
+    **dict.fromkeys(("steps", "record"), StepsEndpoint),
+    "queue": QueueEndpoint,
     "payload": CallEndpoint,
+    "retry_task": RetryEndpoint,
     "lease": LeaseEndpoint,
-    "sweep": SweepEndpoint,
+    "sweep": BulkActionEndpoint,
 }
-ENDPOINTS: Final = tuple(_KINDS.get(each.name, Endpoint)(each) for each in OPERATIONS if each.http)
+
+
+def _endpoint(operation: Operation) -> Endpoint:
+    if "/arguments?" in operation.http:
+        return ArgumentsEndpoint(operation)
+    return (Endpoint if operation.part else _KINDS.get(operation.name, Endpoint))(operation)
+
+
+ENDPOINTS: Final = tuple(_endpoint(each) for each in OPERATIONS if each.http)

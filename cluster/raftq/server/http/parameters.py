@@ -1,7 +1,8 @@
-"""What stands in a path and in a query string: the type of each name, and how its text is read."""
+"""The types and parsers of path and query parameters."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any, Final, get_args
 from uuid import UUID
 
@@ -23,21 +24,23 @@ from raftq.protocol.fields import (
     ScheduleName,
     TaskId,
     TimeoutMs,
+    Timestamp,
     Token,
     Topic,
     WaitMs,
     WorkerName,
 )
+from raftq.protocol.history import ErrorGroupKey, SearchText, ShownState, Span
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.topics import BindingKey
-from raftq.protocol.vocabulary import PATTERN_WORDS, states_of
+from raftq.protocol.vocabulary import PATTERN_WORDS, one_of, states_of
 from raftq.server.http.bodies import in_words
 
 _FILTER_KINDS: Final = {field.name: field.type for field in structs.fields(TaskFilter)}
 FILTER: Final[Mapping[str, str]] = {
     "state" if name == "states" else name: name for name in _FILTER_KINDS
 }
-"""Name in a query string → field of a filter. `state` may be given several times."""
+"""Maps query parameters to `TaskFilter` fields. `state` may be repeated."""
 PATH_KINDS: Final[Mapping[str, Any]] = {
     "queue": QueueName,
     "member": MemberId,
@@ -59,14 +62,20 @@ QUERY_KINDS: Final[Mapping[str, Any]] = {
     "after_worker": WorkerName,
     "after_binding": BindingKey,
     "before": Index,
+    "text": SearchText,
+    "since_ms": Timestamp,
+    "until_ms": Timestamp,
+    "error_group": ErrorGroupKey,
+    "span": Span,
     "task_id": UUID,
+    "task_ids": list[UUID],
     "position": PositionText,
     "count_max": next(x.type for x in structs.fields(TasksCall) if x.name == "count_max"),
 }
 
 
 def split_http(http: str) -> tuple[str, str, tuple[str, ...]]:
-    """Return (method, path, names in the query) of `GET /path/{name}?name&name`."""
+    """Split `GET /path/{name}?name&name` into the method, the path and the query parameters."""
     method, _, target = http.partition(" ")
     path, _, query = target.partition("?")
     names = [FILTER if name == "filter" else (name,) for name in query.split("&") if name]
@@ -74,18 +83,19 @@ def split_http(http: str) -> tuple[str, str, tuple[str, ...]]:
 
 
 def path_names(path: str) -> list[str]:
-    """Return the names that stand for parts of a path."""
     return re.findall(r"\{(\w+)\}", path)
 
 
 def reader_of(name: str, kind: Any) -> Callable[[str], Any]:
-    """Return what reads the text of a name or number, and refuses what is none."""
+    """Return a parser for a parameter, which raises `InvalidRequest` for an invalid value."""
     if kind is UUID:
         return task_id
+    if kind is Span:
+        return lambda text: one_of(Span, text, name)
     if get_args(kind)[0] is int:
         return lambda text: whole_number(text, kind, name)
     field = "schedule" if name == "name" else name
-    return lambda text: _word(text, kind, field, _EXPECTED.get(kind, _EXPECTED[QueueName]))
+    return lambda text: _parse_string(text, kind, field, _EXPECTED.get(kind, _EXPECTED[QueueName]))
 
 
 _EXPECTED: Final[Mapping[Any, str]] = {
@@ -95,16 +105,16 @@ _EXPECTED: Final[Mapping[Any, str]] = {
 }
 
 
-def _word(text: str, kind: Any, field: str, expected: str) -> str:
+def _parse_string(text: str, kind: Any, field: str, expected: str) -> str:
     try:
-        word: str = msgspec.convert(text, kind)
+        value: str = msgspec.convert(text, kind)
     except msgspec.ValidationError:
         raise InvalidRequest(f"{field} is {text!r:.140}; it must {expected}") from None
-    return word
+    return value
 
 
 def whole_number(text: str, kind: Any, field: str) -> int:
-    """Return an integer from a path or a query string, checked like one from a body."""
+    """Parse an integer parameter, with the same constraints as in a request body."""
     if not re.fullmatch("[0-9]{1,19}", text):
         raise InvalidRequest(f"{field} is {text!r:.40}; it must be a whole number")
     try:
@@ -115,21 +125,43 @@ def whole_number(text: str, kind: Any, field: str) -> int:
 
 
 def task_id(text: str) -> TaskId:
-    """Return the id of a task."""
     try:
         return msgspec.convert(text.strip(), UUID).bytes
     except msgspec.ValidationError:
         raise InvalidRequest(f"the task id is {text!r:.60}; it must be a UUID") from None
 
 
-def task_filter(values_of: Callable[[str], Sequence[str]]) -> TaskFilter:
-    """Return the filter that a query string describes.
+def history_fields(
+    call: type, names: Sequence[str], values_of: Callable[[str], Sequence[str]]
+) -> dict[str, Any]:
+    """Parse the query string of a read of the history, whose parameters are the call's fields."""
+    fields: dict[str, object] = {}
+    for name in names:
+        values = values_of(name)
+        if name == "state":
+            words = [word for each in values for word in each.split(",")]
+            fields["states"] = [one_of(ShownState, word, "state") for word in words]
+        elif len(values) > 1:
+            raise InvalidRequest(f"{name} is given {len(values)} times; give it once")
+        elif values:
+            fields[name] = one_of(Span, values[0], name) if name == "span" else values[0]
+    try:
+        query = msgspec.convert(fields, _query_type(call), strict=False)
+    except msgspec.ValidationError as error:
+        raise InvalidRequest(f"malformed query: {in_words(error)}") from None
+    return {name: getattr(query, name) for name in fields}
 
-    Args:
-        values_of: Returns what is given for a name.
+
+@cache
+def _query_type(call: Any) -> Any:
+    return msgspec.defstruct("Query", [(x.name, x.type, None) for x in structs.fields(call)])
+
+
+def task_filter(values_of: Callable[[str], Sequence[str]]) -> TaskFilter:
+    """Build a filter from a query string. `values_of` returns the values of one parameter.
 
     Raises:
-        InvalidRequest: A value is malformed, or given twice.
+        InvalidRequest: A value is malformed or repeated.
     """
     fields: dict[str, object] = {}
     for name, field in FILTER.items():

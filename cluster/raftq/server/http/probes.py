@@ -1,20 +1,27 @@
-"""What orchestrators and monitoring ask a node: does it live, does it serve, what does it count."""
+"""The liveness, readiness and metrics endpoints."""
+
+from typing import Final
 
 from msgspec import Struct
 
-from raftq.protocol.errors import NotReady
+from raftq.protocol.errors import InvalidRequest, NotReady
+from raftq.protocol.fields import QueueName
 from raftq.server import metrics
 from raftq.server.http.handler import Handler
+from raftq.server.http.parameters import reader_of
+
+_REQUESTED_QUEUES_MAX: Final = 1_000
+_read_queue: Final = reader_of("queue", QueueName)
 
 
 class LiveAnswer(Struct, frozen=True):
-    """The event loop answers."""
+    """The node's event loop is responsive."""
 
     status: str = "ok"
 
 
 class ReadyAnswer(Struct, frozen=True):
-    """This node serves calls."""
+    """The node is ready to serve requests."""
 
     node: str
     leader: str | None
@@ -22,24 +29,18 @@ class ReadyAnswer(Struct, frozen=True):
 
 
 class LiveHandler(Handler):
-    """GET /livez."""
-
     op = "livez"
     parameters = None
 
     def get(self) -> None:
-        """Say that the event loop answers."""
         self.reply(LiveAnswer())
 
 
 class ReadyHandler(Handler):
-    """GET /readyz."""
-
     op = "readyz"
     parameters = None
 
     def get(self) -> None:
-        """Say whether this node serves calls, and if not, why."""
         view = self.context.replica.view()
         reason = view.not_ready_reason
         if self.context.service.is_shutting_down:
@@ -50,15 +51,17 @@ class ReadyHandler(Handler):
 
 
 class MetricsHandler(Handler):
-    """GET /metrics."""
-
     op = "metrics"
     parameters = None
 
-    def get(self) -> None:
-        """Return Prometheus' text format."""
+    async def get(self) -> None:
         if not self.context.authenticator.is_open(self.request.path):
             self.grant.require("metrics")
+        queues = [_read_queue(each) for each in self.get_query_arguments("queue")]
+        if len(queues) > _REQUESTED_QUEUES_MAX:
+            raise InvalidRequest(
+                f"queue is given {len(queues)} times; the limit is {_REQUESTED_QUEUES_MAX}"
+            )
         self.set_header("Content-Type", metrics.CONTENT_TYPE)
         self.count("ok")
-        self.end(self.context.metrics.page())
+        self.end(await self.context.metrics.scrape(queues))

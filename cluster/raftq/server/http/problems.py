@@ -61,17 +61,17 @@ CODES: Final = [
     OutcomeUnknown.code,
     InternalError.code,
 ]
-"""Every code that a problem can have; `not_leader` is told to clients as `no_leader`."""
+"""Every code that a problem document can have. `not_leader` is reported as `no_leader`."""
 
 
 def problem(
     error: RaftqError, status: int | None = None
 ) -> tuple[int, dict[str, str], dict[str, object]]:
-    """Return (status, headers, body) for an error.
+    """Return the status, headers and body for an error.
 
-    Everything that leaves the outcome open is 504 `outcome_unknown`; what is not the caller's
-    doing is 500. `status` is one that HTTP itself asks for, like 405, or 401 for a token that is
-    missing or unknown.
+    Any unknown outcome is 504 `outcome_unknown`, and an error that the caller did not cause is 500.
+    `status` overrides the default where HTTP requires it, for example 405, or 401 for a missing or
+    unknown token.
     """
     code = error.code
     if isinstance(error, OutcomeUnknown):
@@ -81,11 +81,11 @@ def problem(
     elif status is None:
         status = _STATUS.get(type(error), 500)
     headers: dict[str, str] = {}
-    facts: dict[str, object] = dict(error.facts)
+    details: dict[str, object] = dict(error.facts)
     if status in {429, 503, 507}:
         retry_after_ms = error.facts.get("retry_after_ms")
         if not isinstance(retry_after_ms, int):
-            retry_after_ms = facts["retry_after_ms"] = limits.RETRY_AFTER_MS
+            retry_after_ms = details["retry_after_ms"] = limits.RETRY_AFTER_MS
         headers["Retry-After"] = str(max(1, -(-retry_after_ms // 1_000)))
     if status == 401:
         headers["WWW-Authenticate"] = 'Bearer realm="raftq"'
@@ -96,14 +96,16 @@ def problem(
         "code": code,
         "detail": error.message,
     }
-    return status, headers, {**facts, **body}
+    return status, headers, {**details, **body}
 
 
 def answer(
     error: RaftqError, as_status: int | None = None
 ) -> tuple[ResponseStartLine, HTTPHeaders, bytes]:
-    """Return an answer that Tornado's application never sees; the last one, unless a status is
-    given."""
+    """Build an error response outside Tornado's application.
+
+    It closes the connection unless `as_status` is given.
+    """
     status, more_headers, body = problem(error, as_status)
     encoded = msgspec.json.encode(body)
     headers = HTTPHeaders({"Server": "raftq", **more_headers})
@@ -114,8 +116,7 @@ def answer(
     return ResponseStartLine("HTTP/1.1", status, str(body["title"])), headers, encoded
 
 
-def last_answer(error: RaftqError) -> bytes:
-    """Return the answer to a connection that is not served."""
+def closing_response(error: RaftqError) -> bytes:
     start, headers, body = answer(error)
     lines = [f"{start.version} {start.code} {start.reason}"]
     lines += [f"{name}: {value}" for name, value in headers.get_all()]

@@ -1,4 +1,4 @@
-"""The answer to a call about one task or one lease, which natively is a call about many."""
+"""Converts the reply to a batch call into the HTTP response for its only task or lease."""
 
 from typing import Final
 
@@ -9,8 +9,8 @@ from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import Settled, SettledTask
 
 _TEXTS: Final = {
-    "unknown_task": "there is no such task, or it finished long ago and was forgotten",
-    "conflict": "this cannot be done with a task that is {state}",
+    "unknown_task": "there is no such task, or it finished long ago and was evicted",
+    "conflict": "this operation is not allowed on a task that is {state}",
 }
 
 
@@ -21,42 +21,42 @@ class SettledAnswer(Struct, frozen=True):
 
 
 class ChangedTaskAnswer(Struct, frozen=True):
-    """The state of a task that was cancelled, confirmed or edited, and the log index of that."""
+    """The state of a cancelled, confirmed or edited task, and the log index of the change."""
 
     state: TaskState
     index: int
 
 
 def lease_answer(reply: Settled, token: int) -> SettledAnswer:
-    """Return what became of the task of a lease, or raise why nothing did."""
+    """Return the new state of a lease's task, or raise the item's error."""
     (settled,) = reply.items
     if settled.error_code or settled.state is None:
-        raise _lease_refusal(settled.error_code, token)
+        raise _lease_error(settled.error_code, token)
     return SettledAnswer(settled.state)
 
 
 def task_answer(reply: Settled) -> ChangedTaskAnswer:
-    """Return what became of a task, or raise why nothing did."""
+    """Return the new state of a task, or raise the item's error."""
     (settled,) = reply.items
     if settled.error_code or settled.state is None:
-        raise _task_refusal(settled)
+        raise _task_error(settled)
     return ChangedTaskAnswer(settled.state, reply.index)
 
 
-def _lease_refusal(code: str, token: int) -> RaftqError:
+def _lease_error(code: str, token: int) -> RaftqError:
     match code:
         case LeaseLost.code:
-            text = f"the lease {token} is over or was never granted; its task is not yours any more"
+            text = f"lease {token} has ended or was never granted; stop working on its task"
         case TaskCancelled.code:
-            text = "the task was cancelled: stop working on it; its result is refused"
+            text = "the task was cancelled: stop working on it; its result will be rejected"
         case _:
-            text = f"the follow-ups are refused; nothing happened, and the lease {token} is held on"
+            text = f"the follow-ups were rejected; nothing changed, and lease {token} is still held"
     return error_from_code(code, text, {})
 
 
-def _task_refusal(settled: SettledTask) -> RaftqError:
+def _task_error(settled: SettledTask) -> RaftqError:
     text = _TEXTS.get(settled.error_code, settled.error_code)
     if settled.state is None:
         return error_from_code(settled.error_code, text, {})
-    facts = {"state": settled.state.value}
-    return error_from_code(settled.error_code, text.format(state=settled.state.value), facts)
+    details = {"state": settled.state.value}
+    return error_from_code(settled.error_code, text.format(state=settled.state.value), details)

@@ -1,1 +1,1 @@
-"""MessagePack-RPC over TCP: the listener, its connections, what they subscribe to."""
+"""The native protocol, MessagePack-RPC over TCP: listener, connections and subscriptions."""

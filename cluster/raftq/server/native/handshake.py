@@ -1,18 +1,16 @@
-"""The first request on a native connection, read from its params."""
+"""Parses `hello`, the first request on a native connection."""
 
 from typing import Final, NamedTuple
 
 import msgspec
 
 from raftq.protocol import limits
-from raftq.protocol.codec import MALFORMED
 from raftq.protocol.errors import InvalidRequest, UnsupportedVersion
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
+from raftq.protocol.wire.codec import MALFORMED
 
 
 class Hello(NamedTuple):
-    """What a client says of itself."""
-
     client_name: str
     token: str | None
 
@@ -21,14 +19,13 @@ _decoder: Final = msgspec.msgpack.Decoder(list[int | str | bool | None])
 
 
 def parse_hello(params: bytes) -> Hello:
-    """Return a hello from `[version, client_name]` or `[version, client_name, token]`.
+    """Parse `[version, client_name]` or `[version, client_name, token]`.
 
-    Args:
-        params: As they came; after the first hello they may be as long as any request.
+    The size is checked here too, because a second hello may be as large as any other request.
 
     Raises:
-        InvalidRequest: It is malformed.
-        UnsupportedVersion: The client speaks another version.
+        InvalidRequest: The parameters are malformed.
+        UnsupportedVersion: The client uses another protocol version.
     """
     try:
         values = _decoder.decode(params) if len(params) <= limits.HELLO_BYTES_MAX else []
@@ -40,7 +37,7 @@ def parse_hello(params: bytes) -> Hello:
         case [int(version), str(name), str() | None as token] if type(version) is int:
             pass
         case _:
-            raise InvalidRequest("hello takes [version, client_name] and perhaps a token")
+            raise InvalidRequest("hello takes [version, client_name] and an optional token")
     if version != NATIVE_PROTOCOL_VERSION:
         raise UnsupportedVersion(
             f"this node speaks native protocol {NATIVE_PROTOCOL_VERSION}, not {version}",

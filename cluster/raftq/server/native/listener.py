@@ -1,7 +1,6 @@
-"""MessagePack-RPC over TCP, as docs/reference/native-protocol.md describes it byte by byte.
+"""The listener for the native protocol, which docs/development/native-protocol.md specifies.
 
-Who is connected, and what is told to all of them; what one client says and hears is in
-`native_connection`.
+It tracks the open connections and broadcasts notifications. `connection` serves each client.
 """
 
 import asyncio
@@ -18,22 +17,14 @@ from raftq.server.native.connection import (
     NativeConnection,
     NativeContext,
     NativeTimeouts,
-    refusal_of_stream,
+    encode_fatal_error,
 )
 from raftq.server.service import Service
-from raftq.server.tcp_server import PoliteServer, send_away, too_many_connections
+from raftq.server.tcp_server import DrainingTcpServer, close_with_message, too_many_connections
 
 
-class NativeServer(PoliteServer):
-    """Accepts clients.
-
-    Args:
-        service: Executes their calls.
-        greet: Returns the answer to a hello.
-        metrics: Counts calls.
-        authenticator: Lets clients in.
-        timeouts: Of silent clients.
-    """
+class NativeServer(DrainingTcpServer):
+    """Accepts native connections. `greet` returns the response to a hello."""
 
     def __init__(
         self,
@@ -50,17 +41,17 @@ class NativeServer(PoliteServer):
         )
         self.connections: dict[NativeConnection, None] = {}
         self._per_address: Counter[str] = Counter()
-        service.on_leader.append(self._tell_leader)
+        service.on_leader.append(self._notify_leader)
+        service.on_groups_changed.append(self._notify_groups)
         if authenticator.tokens is not None:
             authenticator.tokens.on_change.append(self._end_revoked)
 
     async def handle_stream(self, stream: Stream, address: tuple[str, int]) -> None:
-        """Serve one connection to its end."""
         host = address[0]
         if self._per_address[host] >= limits.CONNECTIONS_PER_ADDRESS_MAX:
             error = too_many_connections(host)
-            self.authenticator.log_refusal("native", error.message, host)
-            await send_away(stream, refusal_of_stream(error))
+            self.authenticator.log_rejection("native", error.message, host)
+            await close_with_message(stream, encode_fatal_error(error))
             return
         self._per_address[host] += 1
         connection = NativeConnection(direct(stream), host, self._context)
@@ -74,24 +65,24 @@ class NativeServer(PoliteServer):
                 del self._per_address[host]
 
     def _end_revoked(self) -> None:
-        """Close the connections of clients whose token does not count any more."""
         for connection in list(self.connections):
             connection.end_if_revoked()
 
-    def _tell_leader(self, view: ReplicaView) -> None:
+    def _notify_leader(self, view: ReplicaView) -> None:
         for connection in self.connections:
             connection.notify("leader", [view.leader, view.term])
 
-    def tell_shutting_down(self) -> None:
-        """Ask every client to send its next calls elsewhere."""
+    def _notify_groups(self) -> None:
+        for connection in self.connections:
+            connection.notify("groups", [])
+
+    def notify_shutting_down(self) -> None:
         for connection in self.connections:
             connection.notify("shutting_down", [])
 
     @property
     def calls_running(self) -> int:
-        """Calls that are not answered yet."""
         return sum(len(connection.running) for connection in self.connections)
 
     async def close_connections(self) -> None:
-        """Close every connection; what was answered has left."""
         await asyncio.gather(*(connection.close() for connection in list(self.connections)))

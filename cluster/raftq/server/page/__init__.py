@@ -1,4 +1,4 @@
-"""What a node serves to the dashboard beside the HTTP API. Paths under /page are no contract.
+"""The dashboard's own endpoints. Paths under /page are not a stable API.
 
-The page's source is in cluster/page; `make page` builds `built/` of it.
+The dashboard's source is in cluster/page, and `make dashboard` builds it into `built/`.
 """

@@ -1,4 +1,4 @@
-"""The paths of the page: its files, signing in, and what it reads and mends."""
+"""The dashboard's routes: static files, sign-in, reads and bulk actions."""
 
 import asyncio
 import re
@@ -11,23 +11,28 @@ from typing import Final, TypeVar
 import msgspec
 from tornado.iostream import StreamClosedError
 
+from raftq.consensus.peers.network import wait_for_write
 from raftq.protocol import limits
 from raftq.protocol.calls import SchedulesCall
-from raftq.protocol.codec import MALFORMED
-from raftq.protocol.commands import Sweep
+from raftq.protocol.commands import GroupSetQueue, Sweep
 from raftq.protocol.errors import (
+    CommitTimeout,
     Conflict,
     Forbidden,
     InvalidRequest,
     OutcomeUnknown,
     UnavailableError,
 )
+from raftq.protocol.fields import QueueName
+from raftq.protocol.groups import CopySettings, GroupEntry, GroupState, SpreadSettings
+from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import ScheduleList, Swept
+from raftq.protocol.wire.codec import MALFORMED
 from raftq.server.http.application import Route
 from raftq.server.http.cookie import COOKIE, PAGE_HEADER
 from raftq.server.http.handler import Handler, HttpContext
 from raftq.server.page import search
-from raftq.server.page.mending import Mending, planned
+from raftq.server.page.bulk_actions import BulkActionRequest, plan_bulk_action, preview_bulk_action
 from raftq.server.page.overview import Page
 from raftq.server.schedules import upcoming
 from raftq.server.scopes.calls import execute_as
@@ -40,19 +45,32 @@ _POLICY: Final = (
     "connect-src 'self'"
 )
 _TICKS: Final = 5
+_RELAYED: Final = (
+    "page/(?:curves|tasks|dead|mend)|v1/tasks/[^/]+(?:/[a-z]+)?|"
+    "v1/(?:search|statistics|errors|findings|workflows|workers|task-names|resumes)|"
+    "v1/cluster/(?:transfer-leader|members/[^/]+/changes)"
+)
+_STATUS_SECONDS: Final = 5.0
+_NO_STATUS_YET: Final = b'{"detail":"no response yet"}'
+_RELAY_SECONDS: Final = 20.0
+_BULK_ACTION_SECONDS: Final = 600.0
+_COPY_ROUNDS: Final = 3
+_WITH_TASKS: Final = (GroupState.OPEN, GroupState.DRAINING)
 
 
 def routes(page: Page) -> list[Route]:
-    """Return the page's paths, and who answers each."""
     handlers: dict[str, type[_PageHandler]] = {
-        "/": _Index,
-        r"/page/(page\.js|page\.css)": _File,
-        "/page/session": _Session,
-        "/page/live": _Live,
-        "/page/curves": _Curves,
-        "/page/ticks": _Ticks,
-        "/page/(tasks|dead)": _Search,
-        "/page/mend": _Mend,
+        "/": _IndexHandler,
+        r"/page/(page\.js|page\.css)": _StaticFileHandler,
+        "/page/session": _SessionHandler,
+        "/page/live": _LiveStatusHandler,
+        "/page/curves": _ChartsHandler,
+        "/page/ticks": _TicksHandler,
+        "/page/(tasks|dead)": _SearchHandler,
+        "/page/mend": _BulkActionHandler,
+        "/page/status": _StatusHandler,
+        "/page/settings": _SpreadSettingsHandler,
+        f"/page/groups/([0-9]{{1,2}})/({_RELAYED})": _RelayHandler,
     }
     return [(path, handler, {"page": page}) for path, handler in handlers.items()]
 
@@ -62,7 +80,7 @@ def _built(name: str) -> bytes:
     return (Path(__file__).parent / "built" / name).read_bytes()
 
 
-def _in(seconds: float) -> float:
+def _deadline_in(seconds: float) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 
@@ -82,15 +100,24 @@ class _PageHandler(Handler):
         except MALFORMED as error:
             raise InvalidRequest(f"malformed body: {error}") from None
 
+    async def relay(
+        self, group: GroupEntry, method: str, path: str, body: bytes, seconds: float
+    ) -> tuple[int, bytes]:
+        authorization = self.request.headers["Authorization"] if self.grant.hash else None
+        return await self.page.relay.send(group, authorization, method, path, body, seconds)
+
     def origins(self) -> list[str]:
-        """Return where a browser finds the members; it keeps cookies by the name that it used."""
+        """Return the origins of all members.
+
+        They use `localhost` if the browser did, because it stores cookies by host name.
+        """
         hosts = [each.http_address for each in self.page.status().nodes]
         if self.request.host_name == "localhost":
             hosts = [each.replace("127.0.0.1:", "localhost:") for each in hosts]
         return [f"{self.request.protocol}://{x}" for x in hosts if re.fullmatch(r"[\w.-]+:\d+", x)]
 
 
-class _Index(_PageHandler):
+class _IndexHandler(_PageHandler):
     def get(self) -> None:
         self.set_header("Content-Type", "text/html; charset=utf-8")
         self.set_header("Content-Security-Policy", " ".join([_POLICY, *self.origins()]))
@@ -98,14 +125,14 @@ class _Index(_PageHandler):
         self.end(_built("index.html").replace(b"CONTENT", content.encode()))
 
 
-class _File(_PageHandler):
+class _StaticFileHandler(_PageHandler):
     def get(self, name: str) -> None:
         self.set_header("Content-Type", f"{_TYPES[name]}; charset=utf-8")
         self.set_header("Cache-Control", "max-age=3600")
         self.end(_built(name))
 
 
-class _Session(_PageHandler):
+class _SessionHandler(_PageHandler):
     def get(self) -> None:
         try:
             grant = self.grant
@@ -116,10 +143,10 @@ class _Session(_PageHandler):
             self.reply({"name": name, "may": sorted(grant.operations), "origins": self.origins()})
 
     def post(self) -> None:
-        """Sign in, or out with an empty token; a page does it at all members, for a failover."""
+        """Sign in, or sign out with an empty token. For failover, this is sent to all members."""
         headers, token = self.request.headers, self.body(str).strip()
         if PAGE_HEADER not in headers and headers.get("Origin") not in self.origins():
-            raise Forbidden("only the page of this cluster signs in")
+            raise Forbidden("only this cluster's dashboard may sign in")
         if not token or self.context.authenticator.tokens is None:
             self.clear_cookie(COOKIE)
         else:
@@ -132,7 +159,10 @@ class _Session(_PageHandler):
         self.end(b"")
 
 
-class _Live(_PageHandler):
+class _LiveStatusHandler(_PageHandler):
+    _reads: "dict[int, asyncio.Task[tuple[int, bytes]]]"
+    _parts: dict[int, bytes]
+
     def head(self, *texts: str) -> None:
         self.end_head()
 
@@ -141,28 +171,119 @@ class _Live(_PageHandler):
         self.set_header("Content-Type", "text/event-stream")
         self.set_header("X-Accel-Buffering", "no")
         context = self.context
-        context.open_requests.discard(self.request.connection)  # A stop does not wait for it.
+        context.open_requests.discard(self.request.connection)  # Shutdown need not wait for it.
+        self._reads, self._parts = {}, {}
         with suppress(StreamClosedError, asyncio.CancelledError):
             while context.authenticator.is_valid(self.grant) and not self.is_client_gone:
-                self.write(b"data: %b\n\n" % await self.page.overview(self.grant))  # pyright: ignore[reportUnknownMemberType]  # Tornado's dict is bare
-                await asyncio.shield(self.flush())
+                self.write(b"data: %b\n\n" % await self._update())  # pyright: ignore[reportUnknownMemberType]  # Tornado's dict is bare
+                await wait_for_write(self.flush())
                 await asyncio.sleep(1)
         self.close_connection()
+        await asyncio.gather(*self._reads.values(), return_exceptions=True)
+
+    async def _update(self) -> bytes:
+        """Return the overview, with the latest one of each extra group or its error as `parts`.
+
+        A slow group delays an update only briefly, because the page reconnects after four seconds.
+        """
+        reads, listed = self._reads, self.context.service.machine.groups.extra
+        numbers = [n for n, x in listed.items() if x.state in _WITH_TASKS]
+        if not numbers:
+            return await self.page.overview(self.grant)
+        for number in set(numbers) - reads.keys():
+            read = self.relay(listed[number], "GET", "page/status", b"", _STATUS_SECONDS)
+            reads[number] = asyncio.create_task(read)
+        await asyncio.wait(reads.values(), timeout=0.3 if self._parts else 2.5)
+        for number in [n for n, read in reads.items() if read.done()]:
+            self._parts[number] = reads.pop(number).result()[1]
+        parts = {n: msgspec.Raw(self._parts.setdefault(n, _NO_STATUS_YET)) for n in numbers}
+        own = await self.page.overview(self.grant)
+        return b'%b,"parts":%b}' % (own.removesuffix(b"}"), msgspec.json.encode(parts))
 
 
-class _Curves(_PageHandler):
+class _StatusHandler(_PageHandler):
+    async def get(self) -> None:
+        """Return one overview. The status 503 makes the home group prefer another member."""
+        self.grant.require("queues")
+        overview = msgspec.Raw(await self.page.overview(self.grant))
+        self.reply(overview, 200 if self.page.status().leader else 503)
+
+
+class _RelayHandler(_PageHandler):
+    async def get(self, number: str, path: str) -> None:
+        self.grant.require("tasks")
+        if (group := self.context.service.machine.groups.extra.get(int(number))) is None:
+            raise InvalidRequest(f"this node does not list a group {number}")
+        seconds = _BULK_ACTION_SECONDS if path == "page/mend" else _RELAY_SECONDS
+        undecoded = (self.request.uri or "").split("/", 4)[4]
+        status, body = await self.relay(group, self.method, undecoded, self.request.body, seconds)
+        self.reply(msgspec.Raw(body), status)
+
+    post = patch = delete = get
+
+
+class _SpreadSettingsHandler(_PageHandler):
+    """Changes a spread queue in every group, by the protocol of client/groups/settings.py."""
+
+    async def patch(self) -> None:
+        queue, changes = self.body(tuple[QueueName, QueueChanges])
+        command, failures = GroupSetQueue(queue, changes), list[str]()
+        for _ in range(_COPY_ROUNDS):
+            wanted = await self._store(command, queue)
+            listed = self.context.service.machine.groups.extra.values()
+            copies = [self._copy(x, wanted) for x in listed if x.state is not GroupState.RETIRED]
+            found = await asyncio.gather(*copies)
+            failures = [each for each in found if isinstance(each, str)]
+            held = [each for each in found if isinstance(each, SpreadSettings)]
+            revisions = [each.revision for each in held if not each.has_values_of(wanted)]
+            if not revisions:
+                break
+            # A group has a concurrent change, or a revision that a restored home group has lost.
+            command = GroupSetQueue(queue, QueueChanges(), max(revisions) + 1)
+        else:
+            failures.append("some groups, whose settings keep changing")
+        if failures:
+            raise CommitTimeout(f"Repeat this change: it did not reach {'; '.join(failures)}.")
+        self.reply({})
+
+    async def put(self) -> None:
+        """Store the home group's settings in this extra group, and return what it then has."""
+        wanted = self.body(SpreadSettings)
+        self.reply(await self._store(CopySettings(wanted), wanted.queue))
+
+    async def _store(self, command: GroupSetQueue | CopySettings, queue: str) -> SpreadSettings:
+        await self.execute(command, limits.TIMEOUT_MS_DEFAULT)
+        await self.context.service.catch_up(_deadline_in(limits.TIMEOUT_MS_DEFAULT / 1_000))
+        if (stored := self.context.service.machine.group_table().spread(queue)) is None:
+            raise Conflict(f"queue {queue} is not spread, so only this group has the change")
+        return stored
+
+    async def _copy(self, group: GroupEntry, wanted: SpreadSettings) -> SpreadSettings | str:
+        """Return the settings that a group has after the copy, or why it failed."""
+        body = msgspec.json.encode(wanted)
+        status, body = await self.relay(group, "PUT", "page/settings", body, _RELAY_SECONDS)
+        if status == 200:
+            return msgspec.json.decode(body, type=SpreadSettings)
+        if status == 409 and group.state is GroupState.JOINING:
+            return wanted  # It receives the settings when it has joined.
+        return f"group {group.number}: {msgspec.json.decode(body).get('detail')}"
+
+
+class _ChartsHandler(_PageHandler):
     def get(self) -> None:
         self.grant.require("queues")
         covers = self.grant.covers if self.grant.queues else None
         if queue := self.get_query_argument("queue", ""):
             self.grant.require_queue(queue)
         is_long = self.get_query_argument("span", "") == "6h"
-        self.reply(
-            self.page.curves.series(is_long, (lambda name: name == queue) if queue else covers)
-        )
+        charts, machine = self.page.charts, self.context.service.machine
+        series = charts.series(is_long, (lambda name: name == queue) if queue else covers)
+        # The totals of all queues are always complete.
+        wanted = [queue] if queue else filter(covers, machine.queues()) if covers else []
+        self.reply({**series, "has_gaps": charts.has_gaps(is_long, wanted)})
 
 
-class _Ticks(_PageHandler):
+class _TicksHandler(_PageHandler):
     async def get(self) -> None:
         found = await self.execute(
             SchedulesCall(self.get_query_argument("name")), self.query_timeout_ms()
@@ -172,50 +293,53 @@ class _Ticks(_PageHandler):
         self.reply(upcoming(one.schedule, one.next_at_ms, _TICKS) if one.next_at_ms else [])
 
 
-class _Search(_PageHandler):
+class _SearchHandler(_PageHandler):
     async def post(self, what: str) -> None:
         self.grant.require("tasks")
         wanted, read = (
-            self.body(search.Wanted),
+            self.body(search.TaskSearch),
             search.page_of if what == "tasks" else search.dead_groups,
         )
-        with suppress(UnavailableError):  # Without a leader, what this node has is worth a look.
-            await self.context.service.catch_up(_in(1))
+        with suppress(UnavailableError):  # Without a leader, local state is still useful.
+            await self.context.service.catch_up(_deadline_in(1))
         self.reply(await self.page.searches.run(lambda machine: read(machine, self.grant, wanted)))
 
 
-class _Mend(_PageHandler):
+class _BulkActionHandler(_PageHandler):
     async def post(self) -> None:
         self.grant.require("sweep")
-        asked, service = self.body(Mending), self.context.service
-        await service.catch_up(_in(limits.TIMEOUT_MS_DEFAULT / 1_000))
-        until = service.machine.last_sequence if asked.until is None else asked.until
-        rounds: list[list[Sweep]] = await self.page.searches.run(
-            lambda machine: planned(machine, self.grant, asked, until)
-        )
-        found = sum(each.until - each.after for sweeps in rounds for each in sweeps)
-        if asked.until is None:
-            self.reply({"tasks": found, "until": until})
+        request, service = self.body(BulkActionRequest), self.context.service
+        await service.catch_up(_deadline_in(limits.TIMEOUT_MS_DEFAULT / 1_000))
+        until = service.machine.last_sequence if request.until is None else request.until
+        if request.until is None:
+            counts: dict[str, int] = await self.page.searches.run(
+                lambda machine: preview_bulk_action(machine, self.grant, request, until)
+            )
+            self.reply(counts)
             return
-        if found > asked.tasks and asked.action != "redrive":
-            raise Conflict(f"{found:,} tasks match by now, and nothing was done: count again")
+        batches: list[list[Sweep]] = await self.page.searches.run(
+            lambda machine: plan_bulk_action(machine, self.grant, request, until)
+        )
+        found = sum(each.until - each.after for commands in batches for each in commands)
+        if found > request.tasks and request.action != "redrive":
+            raise Conflict(f"{found:,} tasks match now, so nothing was changed: count them again")
         tasks, outcome = 0, OutcomeUnknown.code
         try:
-            for sweeps in rounds:
-                tasks += sum(await asyncio.gather(*map(self._sweep, sweeps)))
+            for commands in batches:
+                tasks += sum(await asyncio.gather(*map(self._run, commands)))
             outcome = "ok"
         finally:
-            what = f"{msgspec.json.encode(asked.wanted).decode()} tasks={tasks}"
-            service.audit.record(self.grant.name, self.host, asked.action, what, outcome)
+            what = f"{msgspec.json.encode(request.wanted).decode()} tasks={tasks}"
+            service.audit.record(self.grant.name, self.host, request.action, what, outcome)
         self.reply({"tasks": tasks})
 
-    async def _sweep(self, sweep: Sweep) -> int:
+    async def _run(self, command: Sweep) -> int:
         tasks = 0
         while True:
-            deadline = _in(limits.TIMEOUT_MS_DEFAULT / 1_000)
-            swept = await execute_as(self.grant, self.context.service, sweep, deadline)
+            deadline = _deadline_in(limits.TIMEOUT_MS_DEFAULT / 1_000)
+            swept = await execute_as(self.grant, self.context.service, command, deadline)
             assert isinstance(swept, Swept)
             tasks += swept.tasks
             if swept.next_after is None:
                 return tasks
-            sweep = msgspec.structs.replace(sweep, after=swept.next_after)
+            command = msgspec.structs.replace(command, after=swept.next_after)

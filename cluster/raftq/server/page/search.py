@@ -1,7 +1,6 @@
-"""Find, sort and group tasks for the page; each function here is a `LongReads` job."""
+"""Searches, sorts and groups tasks for the dashboard. These functions run as `LongReads` jobs."""
 
 import heapq
-import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -12,18 +11,21 @@ from msgspec import Meta, Struct, structs
 
 from raftq.consensus.background.pausable import pause
 from raftq.core.machine import Machine
-from raftq.core.tasks.task import Task
-from raftq.protocol.envelope import call_text
-from raftq.protocol.fields import TaskState
-from raftq.protocol.grants import Grant
+from raftq.core.tasks.task import TaskRecord
+from raftq.protocol.auth.grants import Grant
+from raftq.protocol.error_groups import error_group
+from raftq.protocol.fields import TaskState, Timestamp
+from raftq.protocol.history import ErrorGroupKey, SearchCall, SearchText, ShownState
 from raftq.protocol.options import TaskFilter
+from raftq.protocol.wire.envelope import call_text
+from raftq.protocol.wire.json_form import to_json
+from raftq.server.history import in_memory
 
 _ROWS: Final = 50
 _GROUPS_MAX: Final = 200
-_TEXTS_AT_ONCE: Final = 100
+_TASKS_PER_STEP: Final = 100
 _LINE_CHARACTERS: Final = 200
-_VARYING: Final = re.compile(r"\B'(?![A-Za-z_]+')[^']*'|\S+@\S+|\b[0-9a-f-]{16,}\b|\b\d+")
-_ORDERS: Final[dict[str, Callable[[Task], str | int]]] = {
+_ORDERS: Final[dict[str, Callable[[TaskRecord], str | int]]] = {
     "name": lambda task: task.label.name or "",
     "queue": lambda task: task.queue,
     "state": lambda task: task.state or "",
@@ -31,87 +33,136 @@ _ORDERS: Final[dict[str, Callable[[Task], str | int]]] = {
 }
 
 
-class Wanted(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The tasks that match all that is given."""
+class ShownFilter(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The parameters of `GET /v1/search`, which select the same tasks here."""
+
+    name: str | None = None
+    queue: str | None = None
+    state: Annotated[list[ShownState], Meta(max_length=16)] = []
+    text: SearchText = ""
+    since_ms: Timestamp = 0
+    until_ms: Timestamp = 0
+    error_group: ErrorGroupKey | None = None
+    is_unnamed: bool = False
+    """Selects only tasks without a name, whose errors form groups of their own."""
+
+
+class TaskSearch(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Selects the tasks that match all given fields."""
 
     queue: str | None = None
     state: TaskState | None = None
     name: str | None = None
     text: str = ""
-    """In its id, name, keys, worker, newest error, or its call as that is shown."""
+    """Searched in the id, name, keys, worker, latest error and rendered call."""
     error: str | None = None
-    """As `kind_of_error` has it."""
+    """A value that `kind_of_error` returns."""
     ids: Annotated[list[UUID], Meta(max_length=1_000)] | None = None
     parent: UUID | None = None
     sort: Literal["newest", "oldest", "name", "queue", "state", "tries"] = "newest"
     page: Annotated[int, Meta(ge=0, le=2_000)] = 0
+    shown: ShownFilter | None = None
+    by_name: bool = False
+    """Whether `dead_groups` also separates the task names."""
+
+    @property
+    def states(self) -> list[TaskState]:
+        """The states that a match can have, or an empty list for all."""
+        if self.state:
+            return [self.state]
+        return in_memory.task_states(self.shown.state) if self.shown else []
 
 
-def matching(machine: Machine, grant: Grant, wanted: Wanted) -> Iterator[Task]:
-    """Return the tasks that match, of those that a token may see."""
-    text = wanted.text.strip().casefold()
-    for count, task in enumerate(_candidates(machine, wanted), 1):
+def matching(machine: Machine, grant: Grant, query: TaskSearch) -> Iterator[TaskRecord]:
+    text = query.text.strip().casefold()
+    is_shown = _shown_test(machine, query.shown)
+    is_slow = bool(text) or query.error is not None or query.shown is not None
+    for count, task in enumerate(_candidates(machine, query), 1):
         if (
             grant.covers(task.queue)
-            and (wanted.error is None or kind_of_error(task) == wanted.error)
+            and is_shown(task)
+            and (query.error is None or kind_of_error(task) == query.error)
             and (not text or any(text in each.casefold() for each in _texts(machine, task)))
         ):
             yield task
-        if (text or wanted.error is not None) and not count % _TEXTS_AT_ONCE:
+        if is_slow and not count % _TASKS_PER_STEP:
             pause()
 
 
-def _candidates(machine: Machine, wanted: Wanted) -> Iterator[Task]:
-    states = [wanted.state] if wanted.state else []
-    chosen = TaskFilter(queue=wanted.queue, states=states, name=wanted.name)
-    if wanted.ids is not None:
-        for status in filter(None, (machine.task(each.bytes) for each in sorted(set(wanted.ids)))):
+def _shown_test(machine: Machine, shown: ShownFilter | None) -> Callable[[TaskRecord], bool]:
+    if shown is None:
+        return lambda _task: True
+    call = SearchCall(
+        name=shown.name,
+        queue=shown.queue,
+        states=shown.state,
+        text=shown.text,
+        since_ms=shown.since_ms,
+        until_ms=shown.until_ms,
+        error_group=shown.error_group,
+    )
+    is_match = in_memory.matcher(machine, call)
+    return lambda task: not (shown.is_unnamed and task.label.name) and is_match(task)
+
+
+def _candidates(machine: Machine, query: TaskSearch) -> Iterator[TaskRecord]:
+    shown = query.shown or ShownFilter()
+    queue = shown.queue if query.queue is None else query.queue
+    name = shown.name if query.name is None else query.name
+    chosen = TaskFilter(queue=queue, states=query.states, name=name)
+    if query.ids is not None:
+        for status in filter(None, (machine.task(each.bytes) for each in sorted(set(query.ids)))):
             first = islice(machine.search(chosen, after=status.sequence - 1), 1)
             yield from (task for task in first if task.id == status.id)
-    elif wanted.parent is None:
-        yield from machine.search(chosen, after=0 if wanted.sort == "oldest" else None)
-    elif parent := machine.task(wanted.parent.bytes):
+    elif query.parent is None:
+        yield from machine.search(chosen, after=0 if query.sort == "oldest" else None)
+    elif parent := machine.task(query.parent.bytes):
         later = machine.search(chosen, after=parent.sequence)
         yield from (
             task for task in later if task.extras and parent.id in task.extras.options.depends_on
         )
 
 
-def _texts(machine: Machine, task: Task) -> Iterator[str]:
+def _texts(machine: Machine, task: TaskRecord) -> Iterator[str]:
     yield f"{UUID(bytes=task.id)} {task.lease.worker if task.lease else ''}"
     if task.history:
         yield f"{task.history[-1].worker} {task.history[-1].error}"
     if task.extras is not None:
-        has = task.extras.options
-        yield from filter(None, (has.unique_key, has.order_key, has.limit_key, has.fair_key))
+        options = task.extras.options
+        yield from filter(
+            None, (options.unique_key, options.order_key, options.limit_key, options.fair_key)
+        )
     if task.label.name:
         yield f"{task.label.name} {_call(machine, task)}"
 
 
-def _call(machine: Machine, task: Task) -> str:
-    """Return the call of a task, or its name: large payloads are not read for a list."""
+def _call(machine: Machine, task: TaskRecord) -> str:
+    """Return the rendered call of a task, or only its name if its payload is large."""
     found = machine.payload(task.id) if task.label.name and task.payload_bytes < 16_384 else None
     return (call_text(found.payload) if found and found.payload else None) or task.label.name or ""
 
 
-def _error_line(task: Task) -> str:
+def _error_line(task: TaskRecord) -> str:
     lines = (
         (task.history[-1].error or task.history[-1].end if task.history else "").strip().split("\n")
     )
     return lines[-1 if lines[0].startswith("Traceback") else 0][:_LINE_CHARACTERS]
 
 
-def kind_of_error(task: Task) -> str:
-    """Return a task's newest error without the numbers and values by which its like differ."""
-    return _VARYING.sub("…", _error_line(task)) or "…"
+def kind_of_error(task: TaskRecord) -> str:
+    """Return the group of a task's latest error."""
+    return error_group(task.history[-1].error, task.history[-1].end) if task.history else "…"
 
 
-def page_of(machine: Machine, grant: Grant, wanted: Wanted) -> dict[str, object]:
-    """Return one page of rows, and whether more follow."""
-    found, begin = matching(machine, grant, wanted), wanted.page * _ROWS
-    if wanted.sort in _ORDERS:
-        found = iter(heapq.nsmallest(begin + _ROWS + 1, found, key=_ORDERS[wanted.sort]))
-    tasks = list(islice(found, begin, begin + _ROWS + 1))
+def page_of(machine: Machine, grant: Grant, query: TaskSearch) -> dict[str, object]:
+    found, start = matching(machine, grant, query), query.page * _ROWS
+    if query.sort in _ORDERS:
+        found = iter(heapq.nsmallest(start + _ROWS + 1, found, key=_ORDERS[query.sort]))
+    tasks = list(islice(found, start, start + _ROWS + 1))
+    has_more = len(tasks) > _ROWS
+    if query.shown is not None:
+        summaries = [to_json(in_memory.summary(machine, task)) for task in tasks[:_ROWS]]
+        return {"tasks": summaries, "has_more": has_more}
     rows = [
         {
             "id": UUID(bytes=task.id),
@@ -124,17 +175,20 @@ def page_of(machine: Machine, grant: Grant, wanted: Wanted) -> dict[str, object]
         }
         for task in tasks[:_ROWS]
     ]
-    return {"tasks": rows, "has_more": len(tasks) > _ROWS}
+    return {"tasks": rows, "has_more": has_more}
 
 
-def dead_groups(machine: Machine, grant: Grant, wanted: Wanted) -> dict[str, object]:
-    """Return how many tasks of each queue died of each kind of error, most first."""
-    counts: Counter[tuple[str, str]] = Counter()
-    dead = matching(machine, grant, structs.replace(wanted, state=TaskState.DEAD))
+def dead_groups(machine: Machine, grant: Grant, query: TaskSearch) -> dict[str, object]:
+    """Count the dead tasks by queue and kind of error, largest group first."""
+    counts: Counter[tuple[str, str, str | None]] = Counter()
+    dead = matching(machine, grant, structs.replace(query, state=TaskState.DEAD))
     for count, task in enumerate(dead, 1):
-        counts[task.queue, kind_of_error(task)] += 1
-        if not count % _TEXTS_AT_ONCE:
+        counts[task.queue, kind_of_error(task), task.label.name if query.by_name else None] += 1
+        if not count % _TASKS_PER_STEP:
             pause()
     most = counts.most_common(_GROUPS_MAX)
-    groups = [{"queue": queue, "error": error, "tasks": tasks} for (queue, error), tasks in most]
+    groups = [
+        {"queue": queue, "error": error, "tasks": tasks} | ({"name": name} if query.by_name else {})
+        for (queue, error, name), tasks in most
+    ]
     return {"groups": groups, "has_more": len(counts) > _GROUPS_MAX}

@@ -1,4 +1,4 @@
-"""Schedules on the leader: which ticks there are, and their firing."""
+"""Computes the ticks of schedules, and fires them on the leader."""
 
 from raftq.server.schedules.firing import Firing, fire_commands, tick_task_id
 from raftq.server.schedules.ticks import first_tick, upcoming

@@ -1,15 +1,15 @@
-"""Cron expressions in a time zone: from an instant to the ticks after it.
+"""Evaluates cron expressions in a time zone.
 
-`cronsim` reads the expression and finds matching dates of the calendar. What they mean where
-clocks are put forward or back is decided here, because its own stepping by whole hours loses ticks
-where clocks move by half an hour (Australia/Lord_Howe). Two rules, by the hour field:
+`cronsim` parses the expression and finds matching calendar dates. This module handles daylight
+saving time itself, because cronsim steps by whole hours and loses ticks where the clocks move by
+half an hour (Australia/Lord_Howe). The hour field selects one of two rules:
 
-- With `*` as its hour, an expression goes by the time that passes: it ticks at each instant at
-  which the local clock shows a matching time. A time that is skipped has no tick, and one that
-  comes twice has two, so that the pauses between ticks stay as they are.
-- Otherwise it names times of the day, and each has one tick: the first time that the clock shows
-  it. One that is skipped has its tick at the instant at which the clock is put forward; several
-  that are skipped, and one that falls on that instant, share it.
+- If the hour is `*`, the expression follows elapsed time: it ticks whenever the local clock shows a
+  matching time. A skipped time has no tick and a repeated time has two, so the intervals between
+  ticks do not change.
+- Otherwise, the expression names times of day, and each ticks once, at its first occurrence. A
+  skipped time ticks at the moment when the clocks move forward. All times that are skipped or fall
+  on that moment share one tick.
 """
 
 from collections.abc import Iterator
@@ -27,9 +27,9 @@ _FIELDS: Final = 5
 _SECOND: Final = timedelta(seconds=1)
 _EPOCH: Final = datetime(1970, 1, 1)
 _SHIFT_SECONDS_MAX: Final = limits.DAY_MS // 1_000
-"""No clock is put back by more."""
+"""No time zone moves its clocks back by more than this."""
 _LAST_SECOND: Final = int((datetime(9900, 1, 1) - _EPOCH) / _SECOND)
-"""Calendars of computers end with the year 9999."""
+"""`datetime` ends with the year 9999."""
 _EXAMPLE: Final = (
     "write five fields (minute, hour, day of the month, month, day of the week), "
     "such as '30 8 * * MON-FRI', or @hourly, @daily, @weekly, @monthly or @yearly"
@@ -46,19 +46,19 @@ _NICKNAMES: Final = {
 
 
 def five_fields(text: str) -> str:
-    """Return what a word like `@daily` stands for; any other text as it is."""
+    """Expand a nickname such as `@daily`, and return any other string unchanged."""
     return _NICKNAMES.get(text.strip().lower(), text)
 
 
 class Cron:
-    """A cron expression in a time zone.
+    """A cron expression in a time zone. It implements `ticks.Ticks`.
 
     Args:
-        text: Five fields; names, ranges, lists, steps, `L`, `LW` and `#` as cronsim reads them.
-        timezone: As the IANA names it.
+        text: Five fields, with cronsim's syntax for names, ranges, lists, steps, `L`, `LW` and `#`.
+        timezone: An IANA time zone name.
 
     Raises:
-        InvalidRequest: One of them is wrong, or the expression never comes true.
+        InvalidRequest: An argument is invalid, or the expression never matches.
     """
 
     def __init__(self, text: str, timezone: str) -> None:
@@ -72,27 +72,23 @@ class Cron:
         except CronSimError as error:
             raise _invalid(text, str(error).lower()) from None
         if next(matches, None) is None:
-            raise _invalid(text, "no day is like that")
-        self._goes_by_passing_time = fields[1] == "*"
+            raise _invalid(text, "it matches no date")
+        self._follows_elapsed_time = fields[1] == "*"
 
     def after(self, at_ms: int) -> Iterator[int]:
-        """Yield the ticks after an instant, in milliseconds since 1970, in order."""
         if at_ms >= _LAST_SECOND * 1_000:
             return
         second = at_ms // 1_000
-        if self._goes_by_passing_time:
-            while (tick := self._next_shown(second)) is not None:
+        if self._follows_elapsed_time:
+            while (tick := self._next_match(second)) is not None:
                 yield tick * 1_000
                 second = tick
         else:
-            for tick in self._first_shown(second):
+            for tick in self._first_occurrences(second):
                 yield tick * 1_000
 
     def newest(self, after_ms: int, until_ms: int, count_max: int) -> list[int]:
-        """Return the newest ticks after an instant and up to another one, in order.
-
-        Looks back further and further: all ticks of a long time would be too many to look at.
-        """
+        """Search backwards in doubling windows, because a long range has too many ticks to list."""
         span_ms = count_max * limits.MINUTE_MS
         while True:
             start_ms = max(after_ms, until_ms - span_ms)
@@ -106,58 +102,54 @@ class Cron:
             span_ms *= 2
 
     def count(self, after_ms: int, until_ms: int, count_max: int) -> int:
-        """Return how many ticks there are after an instant and up to another one, at most so many
-        as `count_max`."""
         ticks = islice(self.after(after_ms), count_max)
         return sum(1 for tick in ticks if tick <= until_ms)
 
-    # ------------------------------------------------------------ by passing time
-
-    def _next_shown(self, second: int) -> int | None:
-        """Return the next instant at which the local clock shows a matching time."""
-        shown = _date(second + self._offset(second))
+    def _next_match(self, second: int) -> int | None:
+        """Return the next Unix time at which the local clock shows a matching time."""
+        local = _date(second + self._offset(second))
         while True:
-            match = next(CronSim(self._text, shown), None)
+            match = next(CronSim(self._text, local), None)
             if match is None:
                 return None
             tick = _seconds(match) - self._offset(second)
-            turn = self._turn(second, min(tick, second + _SHIFT_SECONDS_MAX))
-            if turn is None:
-                turn = self._turn(second, tick)
-            if turn is None or tick < turn:
+            transition = self._find_transition(second, min(tick, second + _SHIFT_SECONDS_MAX))
+            if transition is None:
+                transition = self._find_transition(second, tick)
+            if transition is None or tick < transition:
                 return tick
-            second = turn
-            shown = _date(second + self._offset(second)) - _SECOND
+            second = transition
+            local = _date(second + self._offset(second)) - _SECOND
 
-    # ------------------------------------------------------------ by times of the day
-
-    def _first_shown(self, second: int) -> Iterator[int]:
-        """Yield the instants after one at which matching times are shown for the first time."""
+    def _first_occurrences(self, second: int) -> Iterator[int]:
+        """Yield the first occurrence of each matching local time after a Unix time."""
         for match in CronSim(self._text, _date(second + self._offset(second))):
-            tick = self._instant(match)
+            tick = self._unix_time(match)
             if tick > second:
                 yield tick
                 second = tick
 
-    def _instant(self, shown: datetime) -> int:
-        """Return when the local clock shows a time first, or is put forward past it."""
-        before = _offset_of(shown.replace(tzinfo=self._zone))
-        after = _offset_of(shown.replace(tzinfo=self._zone, fold=1))
-        instant = _seconds(shown) - before
+    def _unix_time(self, local: datetime) -> int:
+        """Return the Unix time at which a local time first occurs or is skipped."""
+        before = _offset_of(local.replace(tzinfo=self._zone))
+        after = _offset_of(local.replace(tzinfo=self._zone, fold=1))
+        timestamp = _seconds(local) - before
         if after <= before:
-            return instant
-        turn = self._turn(_seconds(shown) - after, instant)
-        assert turn is not None, f"{shown} is skipped in {self._zone}, but no clock moves there"
-        return turn
-
-    # ------------------------------------------------------------ the zone
+            return timestamp
+        transition = self._find_transition(_seconds(local) - after, timestamp)
+        assert transition is not None, (
+            f"{local} is skipped in {self._zone}, but no clock moves there"
+        )
+        return transition
 
     def _offset(self, second: int) -> int:
         return _offset_of(datetime.fromtimestamp(second, self._zone))
 
-    def _turn(self, start: int, end: int) -> int | None:
-        """Return the first second after `start`, up to `end`, with the offset from UTC that is
-        reached at `end`; None if that is the one at `start`."""
+    def _find_transition(self, start: int, end: int) -> int | None:
+        """Return the first second in `(start, end]` at which the UTC offset changes.
+
+        Returns None if the offset is the same at both ends.
+        """
         offset = self._offset(start)
         if self._offset(end) == offset:
             return None
@@ -170,8 +162,10 @@ class Cron:
         return end
 
 
-def _invalid(text: str, wrong: str) -> InvalidRequest:
-    return InvalidRequest(f"cron: {text!r:.80} is no cron expression: {wrong}; {_EXAMPLE}")
+def _invalid(text: str, reason: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"cron: {text!r:.80} is not a valid cron expression: {reason}; {_EXAMPLE}"
+    )
 
 
 def _date(second: int) -> datetime:

@@ -1,8 +1,8 @@
-"""Ticks that have come, as commands: proposed by the leader, exactly once by what they name.
+"""Turns due ticks into commands, which the leader proposes and which take effect exactly once.
 
-A command names the schedule's revision and the tick that it waits for, and the machine ignores
-one that does not match. Two leaders may therefore propose the same tick, and a command whose
-outcome is unknown needs no care: whoever leads next sees whether the tick has been judged.
+A command names the schedule's revision and the tick that the schedule is waiting for. The state
+machine ignores a command that does not match. Two leaders may therefore propose the same tick, and
+an unknown outcome needs no handling: the next leader sees whether the tick was processed.
 """
 
 import asyncio
@@ -20,34 +20,30 @@ from raftq.protocol.commands import FireSchedule
 from raftq.protocol.errors import InvalidRequest, UnavailableError
 from raftq.protocol.options import NewTask, Schedule
 from raftq.protocol.replies import Reply
-from raftq.server.schedules.ticks import judge
+from raftq.server.schedules.ticks import decide_ticks
 
 _log = logging.getLogger(__name__)
 
 _COMMANDS_MAX: Final = 100
 _PAYLOAD_BYTES_MAX: Final = 1 * limits.MIB
-"""Commands that are made in one turn of the loop, and what they carry."""
+"""The limits on the commands that are built in one event-loop iteration."""
 _VERSION_7: Final = 0x7000
 _VARIANT: Final = 0x8000_0000_0000_0000
 
 
 class Firing:
-    """Proposes what is due, one batch after another.
-
-    Args:
-        replica: This node's.
-    """
+    """Proposes the due ticks, one batch at a time."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._loop = asyncio.get_running_loop()
         self.proposed = 0
-        """Commands that are on their way."""
+        """The number of proposals in flight."""
         self._unreadable: dict[str, int] = {}
         """Revisions of schedules that this node cannot evaluate."""
 
     def fire(self) -> None:
-        """Propose the ticks that have come, unless some are on their way; does not wait."""
+        """Propose the due ticks without waiting, unless a batch is still in flight."""
         if self.proposed or not self._replica.is_leader:
             return
         deadline = self._loop.time() + limits.TIMEOUT_MS_DEFAULT / 1_000
@@ -55,12 +51,12 @@ class Firing:
             try:
                 proposal = self._replica.propose(command, deadline)
             except UnavailableError:
-                return  # Whoever leads then, or has room, finds the tick still waiting.
+                return  # The tick stays due until a leader has capacity for it.
             self.proposed += 1
             proposal.add_done_callback(self._on_done)
 
     def overdue_ms(self) -> int:
-        """Return for how long the schedule has waited whose tick came first; 0 if none waits."""
+        """Return how long the oldest due tick has been waiting, or 0 if none is due."""
         next_at_ms = self._replica.machine.next_schedule_at_ms()
         if next_at_ms is None or not self._replica.is_leader:
             return 0
@@ -73,7 +69,6 @@ class Firing:
             self.fire()
 
     def _due(self) -> Iterator[FireSchedule]:
-        """Yield commands for ticks that have come, a bounded number."""
         machine, now_ms = self._replica.machine, self._replica.wall_ms
         left, left_bytes = _COMMANDS_MAX, _PAYLOAD_BYTES_MAX
         for entry in machine.schedules.due(now_ms, _COMMANDS_MAX + len(self._unreadable)):
@@ -87,7 +82,7 @@ class Firing:
     def _read(
         self, entry: ScheduleEntry, cluster_id: str, now_ms: int, count_max: int
     ) -> list[FireSchedule]:
-        """Return a schedule's commands; none if this node cannot read it, which is logged once."""
+        """Return a schedule's commands. If it cannot be evaluated, log once and return none."""
         if self._unreadable.get(entry.name) == entry.revision:
             return []
         try:
@@ -105,16 +100,10 @@ class Firing:
 def fire_commands(
     entry: ScheduleEntry, cluster_id: str, now_ms: int, count_max: int = _COMMANDS_MAX
 ) -> list[FireSchedule]:
-    """Return what fires the ticks of a schedule that have come, in order.
-
-    Args:
-        entry: The schedule; its tick has come.
-        cluster_id: Of the cluster.
-        now_ms: Wall time.
-        count_max: Ticks at a time.
+    """Return the commands for up to `count_max` due ticks of a schedule, in order.
 
     Raises:
-        InvalidRequest: This node cannot read the schedule: it lacks the time zone, for example.
+        InvalidRequest: This node cannot evaluate the schedule; it may lack the time zone.
     """
     schedule = entry.schedule
     return [
@@ -126,7 +115,7 @@ def fire_commands(
             _task(cluster_id, entry, tick.tick_at_ms) if tick.runs else None,
             tick.skipped,
         )
-        for tick in judge(schedule, entry.next_at_ms, now_ms, count_max)
+        for tick in decide_ticks(schedule, entry.next_at_ms, now_ms, count_max)
     ]
 
 
@@ -143,11 +132,11 @@ def _task(cluster_id: str, entry: ScheduleEntry, tick_at_ms: int) -> NewTask:
 
 
 def tick_task_id(cluster_id: str, name: str, revision: int, tick_at_ms: int) -> bytes:
-    """Return the id of a tick's task: a UUIDv7 of the tick's time, the same whoever makes it."""
+    """Return the id of a tick's task: a UUIDv7 of the tick's time that is equal on all nodes."""
     named = f"{cluster_id}\0{name}\0{revision}\0{tick_at_ms}".encode()
-    chance = int.from_bytes(blake2b(named, digest_size=10).digest())
-    begin = (tick_at_ms & 2**48 - 1) << 16 | _VERSION_7 | chance >> 68
-    return begin.to_bytes(8) + (_VARIANT | chance & 2**62 - 1).to_bytes(8)
+    digest = int.from_bytes(blake2b(named, digest_size=10).digest())
+    high = (tick_at_ms & 2**48 - 1) << 16 | _VERSION_7 | digest >> 68
+    return high.to_bytes(8) + (_VARIANT | digest & 2**62 - 1).to_bytes(8)
 
 
 def _jitter_ms(schedule: Schedule, name: str, tick_at_ms: int) -> int:

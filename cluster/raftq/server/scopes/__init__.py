@@ -1,4 +1,4 @@
-"""Tokens that are for some queues only: to them the tasks of other queues do not exist.
+"""Enforces tokens that are scoped to some queues. To them, other queues' tasks do not exist.
 
-`calls` checks what is asked, `replies` what is answered. Source: docs/decisions/0015-roles.md.
+`calls` checks requests, and `replies` filters responses. See docs/decisions/0015-roles.md.
 """

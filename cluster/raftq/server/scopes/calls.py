@@ -1,7 +1,7 @@
-"""Execute a call within the queues of its token.
+"""Executes a call within the queues of its token.
 
-A queue that a call names is checked by its name. A task, lease or schedule of another queue is
-replaced by one that cannot exist, so that the cluster answers as it does for any unknown one.
+A queue that the call names is checked directly. A task, lease or schedule of another queue is
+replaced by one that cannot exist, so the response is the same as for any unknown one.
 """
 
 import secrets
@@ -12,81 +12,109 @@ from uuid import UUID
 from msgspec import structs
 
 from raftq.core.machine import Machine
-from raftq.protocol import calls, commands
+from raftq.protocol import calls, commands, history
+from raftq.protocol.auth.grants import Grant
 from raftq.protocol.calls import Call
 from raftq.protocol.errors import Forbidden, KeyTaken, RequestError
 from raftq.protocol.fields import Consistency
-from raftq.protocol.grants import Grant
-from raftq.protocol.idempotency import Mark
+from raftq.protocol.groups import GroupsCall, SpreadQueue
+from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Reply
-from raftq.server.scopes.replies import own_page, own_part
+from raftq.protocol.steps import StepsCall
+from raftq.server.scopes.replies import visible_page, visible_reply
 from raftq.server.service import Service
 
 _NEVER_GRANTED: Final = 2**53 - 1
+_WITH_SCOPE: Final = history.HistoryRead | history.FindingsCall
 _PAGED: Final = (calls.QueuesCall, calls.SettingsCall, calls.SchedulesCall, calls.WorkersCall)
 
 
 async def execute_as(
-    grant: Grant, service: Service, call: Call, deadline: float, mark: Mark | None = None
+    grant: Grant,
+    service: Service,
+    call: Call,
+    deadline: float,
+    idempotency_key: IdempotencyKey | None = None,
 ) -> Reply:
-    """Do what `Service.execute` does, for a token whose role allows the call.
+    """Run `Service.execute` for a token whose role allows the call.
 
     Raises:
-        Forbidden: The call names a queue that the token is not for.
+        Forbidden: The call names a queue outside the token's scope.
     """
     if not grant.queues:
-        return await service.execute(call, deadline, mark)
-    check = _Check(grant, service.machine)
-    own = check.call(call)
+        return await service.execute(call, deadline, idempotency_key)
+    check = _ScopeCheck(grant, service.machine)
+    scoped = check.call(call)
     if check.may_be_outdated and getattr(call, "consistency", None) is not Consistency.STALE:
         await service.catch_up(deadline)
-        check = _Check(grant, service.machine)
-        own = check.call(call)
-    if check.refusal is not None:
-        raise check.refusal
+        check = _ScopeCheck(grant, service.machine)
+        scoped = check.call(call)
+    if check.rejection is not None:
+        raise check.rejection
     try:
-        if isinstance(own, _PAGED):
-            return await own_page(grant, own, lambda each: service.execute(each, deadline))
-        reply = await service.execute(own, deadline, mark)
+        if isinstance(scoped, _PAGED):
+            return await visible_page(grant, scoped, lambda each: service.execute(each, deadline))
+        reply = await service.execute(scoped, deadline, idempotency_key)
     except RequestError as error:
         text = error.message
         for stand_in, named in check.stand_ins.items():
             text = text.replace(stand_in, named)
         raise type(error)(text, **error.facts) from None
-    return own_part(grant, service.machine, reply)
+    return visible_reply(grant, service.machine, reply)
 
 
-class _Check:
-    """One look at a call, by this node's state."""
-
+class _ScopeCheck:
     def __init__(self, grant: Grant, machine: Machine) -> None:
         self._grant = grant
         self._machine = machine
         self.may_be_outdated = False
         """Whether the result depends on entries that this node may lack."""
-        self.refusal: RequestError | None = None
+        self.rejection: RequestError | None = None
         self.stand_ins: dict[str, str] = {}
 
     def call(self, call: Call) -> Call:
-        """Return the call to execute in its place."""
+        """Return the call with all out-of-scope references replaced."""
         match call:
             case commands.Enqueue():
                 return structs.replace(call, tasks=self._part(call).tasks)
             case commands.EnqueueParts():
                 return structs.replace(call, parts=[self._part(each) for each in call.parts])
-            case commands.Ack() | commands.Fail() | commands.Requeue() | commands.Extend():
+            case (
+                commands.Ack()
+                | commands.Fail()
+                | commands.Requeue()
+                | commands.Extend()
+                | commands.Suspend()
+            ):
                 return structs.replace(call, items=[self._item(each) for each in call.items])
             case commands.Cancel() | commands.Confirm():
                 return structs.replace(call, ids=[self._task(each) for each in call.ids])
-            case commands.Edit():
+            case commands.Checkpoint():
+                scoped: Call = self._item(call)
+                return scoped
+            case calls.ResumesCall(task_ids=[_, *_]):
+                return structs.replace(call, task_ids=[self._task(x) for x in call.task_ids])
+            case commands.Edit() | commands.Signal() | history.RetryTask():
                 return structs.replace(call, id=self._task(call.id))
-            case calls.TaskCall() | calls.ResultCall() | calls.WhyCall() | calls.PayloadCall():
+            case (
+                calls.TaskCall()
+                | calls.ResultCall()
+                | calls.WhyCall()
+                | calls.PayloadCall()
+                | StepsCall()
+            ):
                 return structs.replace(call, task_id=self._task(call.task_id))
             case commands.DeleteSchedule() | calls.SchedulesCall():
                 return structs.replace(call, name=call.name and self._schedule(call.name))
             case commands.SetSchedule():
                 return self._set_schedule(call)
+            case history.ReportAttempts():
+                for item in call.items:  # The history ignores a report about another queue's task.
+                    self._grant.require_queue(item.queue)
+            case _ if isinstance(call, _WITH_SCOPE):
+                narrowed: Call = structs.replace(call, scope=list(self._grant.queues))
+                return narrowed
             case commands.SetLimit():
                 self._set_limit(call)
             case _:
@@ -107,12 +135,14 @@ class _Check:
 
     def _item(self, item: Any) -> Any:
         machine = self._machine
-        # Fencing tokens can be guessed, also those that are about to be granted.
+        # Fencing tokens can be guessed, including those that are about to be granted.
         if item.token > machine.last_token or self._is_foreign(machine.queue_of_lease(item.token)):
             self.may_be_outdated = True
             item = structs.replace(item, token=_NEVER_GRANTED)
-        if isinstance(item, commands.AckItem) and item.follow_ups:
+        if isinstance(item, commands.AckItem | commands.Checkpoint) and item.follow_ups:
             return structs.replace(item, follow_ups=[self._part(each) for each in item.follow_ups])
+        if isinstance(item, commands.SuspendItem) and item.tasks:
+            return structs.replace(item, tasks=[self._task(each) for each in item.tasks])
         return item
 
     def _part(self, part: commands.Enqueue | commands.EnqueuePart) -> commands.EnqueuePart:
@@ -128,7 +158,11 @@ class _Check:
         if options.unique_key is not None:
             self.may_be_outdated = True
             if self._is_foreign(self._machine.queue_of_unique_key(options.unique_key)):
-                self.refusal = KeyTaken(f"the unique key {options.unique_key!r} is taken")
+                self.rejection = KeyTaken(f"the unique key {options.unique_key!r} is taken")
+        if options.debounce_key is not None:
+            self.may_be_outdated = True
+            if any(map(self._is_foreign, self._machine.debounced_queues(options.debounce_key))):
+                self.rejection = KeyTaken(f"the debounce key {options.debounce_key!r} is taken")
         return structs.replace(options, depends_on=[self._task(x) for x in options.depends_on])
 
     def _schedule(self, name: str) -> str:
@@ -144,23 +178,25 @@ class _Check:
         self._grant.require_queue(call.schedule.queue)
         options = self._options(call.schedule.options)
         if self._schedule(call.name) != call.name:
-            self.refusal = Forbidden(f"this token may not call a schedule {call.name}")
+            self.rejection = Forbidden(f"this token may not use the schedule name {call.name}")
         if options and options.unique_key and options.on_conflict == "replace":
-            self.refusal = Forbidden("a schedule that replaces tasks takes a token for all queues")
+            self.rejection = Forbidden(
+                "a schedule that replaces tasks needs a token for all queues"
+            )
         return structs.replace(call, schedule=structs.replace(call.schedule, options=options))
 
     def _set_limit(self, call: commands.SetLimit) -> None:
         self.may_be_outdated = True
-        there = ((each.key, each.limit) for each in self._machine.settings().limits)
-        if not self._grant.covers(call.key) and (call.key, call.limit) not in there:
-            self.refusal = Forbidden(
-                f"the limit key {call.key!r} may count for other queues: name it like "
+        existing = ((each.key, each.limit) for each in self._machine.settings().limits)
+        if not self._grant.covers(call.key) and (call.key, call.limit) not in existing:
+            self.rejection = Forbidden(
+                f"the limit key {call.key!r} may affect other queues: name it after "
                 f"{self._grant.queues[0]}, or have an operator set this limit with `raftq limit`"
             )
 
 
 def _queues_of(call: Call) -> Iterable[str | None]:
-    """Return the queues that a call is about; None is all of them."""
+    """Return the queues that a call accesses, where None means all queues."""
     match call:
         case calls.LeaseCall():
             return call.queues
@@ -168,10 +204,14 @@ def _queues_of(call: Call) -> Iterable[str | None]:
             return call.about.queues
         case calls.QueueCall() | commands.SetQueue() | commands.DeleteQueue():
             return [call.queue]
-        case calls.TasksCall() | calls.NewestTasksCall():
+        case calls.TasksCall() | calls.NewestTasksCall() | calls.ResumesCall():
             return [call.filter.queue]
         case commands.Sweep():
             return [call.filter.queue, call.to_queue or call.filter.queue]
+        case SpreadQueue():
+            return [call.spread.queue]
+        case GroupsCall():
+            return []
         case calls.QueuesCall():
             return [call.after] if call.after else []
         case calls.ClusterCall() | calls.MemberCall() | calls.SettingsCall() | calls.WorkersCall():

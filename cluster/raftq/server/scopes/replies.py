@@ -1,4 +1,4 @@
-"""Take out of a reply what is of other queues than its token's."""
+"""Removes everything from a reply that is outside its token's queues."""
 
 import re
 from collections.abc import Awaitable, Callable
@@ -8,10 +8,12 @@ from msgspec import structs
 
 from raftq.core.machine import Machine
 from raftq.protocol import replies
+from raftq.protocol.auth.grants import Grant
 from raftq.protocol.calls import Call
 from raftq.protocol.errors import UnknownTask
-from raftq.protocol.grants import Grant
+from raftq.protocol.groups import GroupTable
 from raftq.protocol.replies import Reason, Reply, TaskStatus, WorkerStatus
+from raftq.protocol.steps import StepList
 from raftq.server.queries import NO_SUCH_TASK
 
 _ROWS: Final[dict[type, tuple[str, str]]] = {
@@ -20,15 +22,15 @@ _ROWS: Final[dict[type, tuple[str, str]]] = {
     replies.ScheduleList: ("schedules", "name"),
     replies.WorkerList: ("workers", "worker"),
 }
-"""The field of a page that has its rows, and the field of a row behind which the next begins."""
+"""For each type of page: the field with its rows, and the row field that serves as the cursor."""
 
 
-async def own_page(grant: Grant, call: Call, ask: Callable[[Call], Awaitable[Reply]]) -> Reply:
-    """Return the next page that has rows for a token; where it goes on is one of those, too."""
+async def visible_page(grant: Grant, call: Call, ask: Callable[[Call], Awaitable[Reply]]) -> Reply:
+    """Return the next page with rows that a token may see. Its cursor is a visible row too."""
     while True:
         page: Any = await ask(call)
         field, name = next(each for kind, each in _ROWS.items() if isinstance(page, kind))
-        rows = [own for row in getattr(page, field) if (own := _own_row(grant, row, name))]
+        rows = [own for row in getattr(page, field) if (own := _visible_row(grant, row, name))]
         if rows or page.next_after is None:
             after = page.next_after and getattr(rows[-1], name)
             shown: Reply = structs.replace(page, next_after=after, **{field: rows})
@@ -36,7 +38,7 @@ async def own_page(grant: Grant, call: Call, ask: Callable[[Call], Awaitable[Rep
         call = structs.replace(call, after=page.next_after)
 
 
-def _own_row(grant: Grant, row: object, name: str) -> object:
+def _visible_row(grant: Grant, row: object, name: str) -> object:
     if isinstance(row, WorkerStatus):
         tasks = [each for each in row.tasks if grant.covers(each.queue)]
         queues = list(filter(grant.covers, row.about.queues if row.about else ()))
@@ -48,21 +50,23 @@ def _own_row(grant: Grant, row: object, name: str) -> object:
     return grant.covers(queue) and row
 
 
-def own_part(grant: Grant, machine: Machine, reply: Reply) -> Reply:
-    """Return a reply as a token may see it.
+def visible_reply(grant: Grant, machine: Machine, reply: Reply) -> Reply:
+    """Return the part of a reply that a token may see.
 
     Raises:
-        UnknownTask: Its task came into another queue while the call waited.
+        UnknownTask: The task was moved to another queue while the call was waiting.
     """
-    if isinstance(reply, TaskStatus | replies.Why | replies.TaskPayload):
+    if isinstance(reply, TaskStatus | replies.Why | replies.TaskPayload | StepList):
         queue = reply.queue if isinstance(reply, TaskStatus) else machine.queue_of_task(reply.id)
         if queue is None or not grant.covers(queue):
             raise UnknownTask(NO_SUCH_TASK)
     match reply:
         case TaskStatus(cause=cause) if cause and not grant.covers(cause.queue):
             return structs.replace(reply, cause=None)
-        case replies.Leased():  # A repeated request id may have been another worker's.
+        case replies.Leased():  # A reused request id may have been another worker's.
             return structs.replace(reply, leases=[x for x in reply.leases if grant.covers(x.queue)])
+        case GroupTable():
+            return structs.replace(reply, queues=[x for x in reply.queues if grant.covers(x.queue)])
         case replies.Why():
             return structs.replace(
                 reply, reasons=[_reason(grant, machine, x) for x in reply.reasons]
@@ -75,4 +79,4 @@ def _reason(grant: Grant, machine: Machine, reason: Reason) -> Reason:
     named = re.findall(r"\b[0-9a-f]{32}\b", f"{reason.text} {reason.facts}".replace("-", ""))
     if all(grant.covers(machine.queue_of_task(bytes.fromhex(each)) or "") for each in named):
         return reason
-    return Reason(reason.rule, "it waits for what this token may not see", {})
+    return Reason(reason.rule, "it waits for a task that this token may not see", {})

@@ -1,21 +1,15 @@
-"""The broker in memory: calls in, replies out, on the real queue machine and a virtual clock.
-
-It answers as the leader of a cluster of one node would, at once and on the caller's thread; any
-thread may call. A call that waits, for a task or for a result, is a `Poll`, which a later call of
-anybody answers.
-"""
+"""The in-memory broker, which runs the real state machine on a virtual clock."""
 
 import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
 from random import Random
 from typing import Final
 
 from msgspec import structs
 
 from raftq.core.machine import Machine
-from raftq.protocol import codec, limits
+from raftq.protocol import limits
 from raftq.protocol.calls import (
     AnnounceWorker,
     Call,
@@ -25,10 +19,15 @@ from raftq.protocol.calls import (
     ResultCall,
     TaskCall,
     WaitingCall,
+    WatchCall,
+    WorkerLeaseCall,
+    is_prefetch_only,
 )
 from raftq.protocol.commands import (
     Ack,
+    Checkpoint,
     Command,
+    DeleteQueue,
     Enqueue,
     EnqueueParts,
     FireSchedule,
@@ -37,6 +36,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.errors import InvalidRequest, NotReady, RaftqError
 from raftq.protocol.events import Position
 from raftq.protocol.fields import Consistency, QueueName, TaskId
+from raftq.protocol.history import Coverage, FindingsCall, HistoryRead, TaskFindings
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import (
     ClusterStatus,
@@ -45,16 +45,20 @@ from raftq.protocol.replies import (
     NodeStatus,
     Rejected,
     Reply,
+    Swept,
     TaskStatus,
 )
 from raftq.protocol.topics import Publish, copy_for, matches
 from raftq.protocol.values import ValuesCall
 from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.wire import codec
 from raftq.server.admission import ClientCommand, admit, is_command, target_queues
-from raftq.server.events.recent_events import Cursor, EventRing, Wanted
+from raftq.server.events.recent_events import Cursor, EventFilter, EventRing
+from raftq.server.history.answers import answer_from_memory
+from raftq.server.lingering import linger_ends_at_ms, linger_ms_of
 from raftq.server.queries import is_read, read
-from raftq.server.queue_expiry import UnusedQueues
-from raftq.server.result_waiters import is_over
+from raftq.server.queue_expiry import UnusedQueues, cancel_command
+from raftq.server.result_waiters import is_finished
 from raftq.server.schedules import fire_commands
 from raftq.server.value_waiters import read_values
 from raftq.server.workers import Workers
@@ -65,14 +69,34 @@ NODE: Final = "memory"
 _CLUSTER_ID: Final = "memory"
 _TERM: Final = 1
 _SCHEDULES_AT_ONCE: Final = 100
+_NO_HISTORY: Final = Coverage(
+    NODE,
+    "An in-memory cluster keeps no history, so this shows only the tasks that it still holds.",
+    is_available=False,
+)
 
 
 class MemoryBroker:
-    """A cluster in memory.
+    """An in-memory cluster that behaves like the leader of a single-node cluster.
+
+    Requests are executed immediately on the caller's thread, and any thread may send them. A
+    request that waits for a task or a result becomes a `Poll`, which a later request or `advance`
+    answers. Most tests use the broker indirectly, through `app.testing()`.
+
+    Example:
+        >>> from raftq.testing.memory.clients import client
+        >>> broker = MemoryBroker(start_at_ms=1_700_000_000_000)
+        >>> with client(broker) as producer:
+        ...     _ = producer.enqueue("mail", b"hello", delay="1m")
+        >>> broker.ready_queues()
+        []
+        >>> broker.advance(60_000)
+        >>> broker.ready_queues()
+        ['mail']
 
     Args:
-        start_at_ms: Wall time at first, milliseconds since 1970.
-        seed: Of the ids that clients make.
+        start_at_ms: The initial wall time, in milliseconds since the Unix epoch.
+        seed: The random seed for the ids that clients generate. Defaults to 0.
     """
 
     def __init__(self, start_at_ms: int, seed: int = 0) -> None:
@@ -87,19 +111,19 @@ class MemoryBroker:
         self._polls: list[Poll] = []
         self._unused = UnusedQueues()
         self._ring = EventRing()
-        self._followers: list[Future[None]] = []
-        """Who waits for an entry with events."""
+        self._subscribers: list[Future[None]] = []
+        """The subscribers that are waiting for the next log entry."""
         self._apply([FoundCluster(_CLUSTER_ID)])
 
-    # ------------------------------------------------------------ calls
-
     def execute(self, call: Call) -> Reply:
-        """Execute a call that was checked by the codec; none waits.
+        """Execute a validated request without waiting, and return its reply.
 
         Raises:
-            RaftqError: What a leader would answer.
+            RaftqError: The error that a leader would return.
         """
         with self._lock:
+            if isinstance(call, WatchCall):
+                return Leased([])
             if isinstance(call, LeaseCall):
                 return self._grant(call) if self._can_serve(call) else Leased([])
             if is_read(call):
@@ -110,46 +134,50 @@ class MemoryBroker:
                 return self._workers.announce(call)
             if isinstance(call, ClusterCall):
                 return self._status()
+            if isinstance(call, HistoryRead):
+                return answer_from_memory(self._machine, call, _NO_HISTORY)
+            if isinstance(call, FindingsCall):
+                return TaskFindings([], _NO_HISTORY)
             raise InvalidRequest(
-                "a cluster in memory has no nodes to add, remove or choose from; "
-                "use real ones (the fixture raftq_cluster)"
+                "an in-memory cluster has no nodes to add, remove or choose from; use "
+                "real ones (the fixture raftq_cluster)"
             )
 
     def poll(self, call: WaitingCall) -> Poll:
-        """Execute a call that waits; the wait ends at the latest in virtual time.
+        """Start a request that waits. It times out in virtual time.
 
-        The caller must also `leave` the poll when it gives up.
+        A caller that stops waiting must call `leave`.
 
         Raises:
-            RaftqError: What a leader would answer at once.
+            RaftqError: The error that a leader would return immediately.
         """
         with self._lock:
+            if isinstance(call, WatchCall):
+                raise InvalidRequest("an in-memory cluster has no groups to watch")
             poll = Poll(call, self.clock.wall_ms + call.wait_ms)
             if isinstance(call, ValuesCall):
                 self._polls.append(poll)
-                self._tell_values()
+                self._answer_value_polls()
                 return poll
             if isinstance(call, ResultCall):
                 status = self._read(call)
                 assert isinstance(status, TaskStatus)
-                if is_over(status):
+                if is_finished(status):
                     poll.answer(status)
                 else:
                     self._polls.append(poll)
                 return poll
             for earlier in [each for each in self._polls if each.request == poll.request]:
-                self._end(earlier)  # Of the same request only the last try counts.
+                self._finish_poll(earlier)  # A retry supersedes the original request.
             self._polls.append(poll)
             self._offer(poll, call)
             return poll
 
     def leave(self, poll: Poll) -> None:
-        """End a poll whose caller waits no longer; harmless when repeated."""
+        """Remove a poll whose caller has stopped waiting. This is idempotent."""
         with self._lock:
             if poll in self._polls:
                 self._polls.remove(poll)
-
-    # ------------------------------------------------------------ reads and commands
 
     def _read(self, call: ReadCall) -> Reply:
         if isinstance(call, TaskCall | ResultCall) and call.min_index > self._entries:
@@ -166,40 +194,52 @@ class MemoryBroker:
     def _command(self, command: ClientCommand) -> Reply:
         command = admit(command, self._machine, lambda: self.clock.wall_ms)
         self._unused.use(target_queues(command))
-        return self._answered(self._apply([command])[0])
+        return self._unwrap(self._apply([command])[0])
 
-    def _answered(self, reply: CommandReply) -> Reply:
+    def _unwrap(self, reply: CommandReply) -> Reply:
         if isinstance(reply, Rejected):
             raise reply.error()
         return reply
 
-    # ------------------------------------------------------------ polls
-
     def _can_serve(self, call: LeaseCall) -> bool:
-        """Tell whether there is something to write: as on a node, an empty poll leaves no trace."""
+        """Return whether a lease needs a log entry. As on a node, an empty poll writes none."""
         self._unused.use(call.queues)
         return self._machine.remembers_request(call.worker, call.request_id) or any(
             self._machine.ready_count(queue) for queue in call.queues
         )
 
     def _grant(self, call: LeaseCall) -> Leased:
-        reply = self._answered(self._apply([call.command()])[0])
+        reply = self._unwrap(self._apply([call.command()])[0])
         assert isinstance(reply, Leased)
+        self._machine.add_worker_hints(reply, isolates=isinstance(call, WorkerLeaseCall))
         return reply
 
     def _offer(self, poll: Poll, call: LeaseCall) -> None:
-        """Lease for a poll what there is; it waits on if all of it is held back by limit keys."""
-        while poll in self._polls and self._can_serve(call):
+        """Lease ready tasks for a poll. It keeps waiting if limit keys block all of them."""
+        while poll in self._polls and self._can_serve(call) and not self._linger_left_ms(call):
             at = self._polls.index(poll)
-            del self._polls[at]  # What its lease makes ready is for others.
+            del self._polls[at]  # Tasks that this lease makes ready go to other polls.
             reply = self._grant(call)
-            if reply.leases or reply.is_repeat:
+            if reply.leases or reply.is_repeat or is_prefetch_only(call):
                 poll.answer(reply)
             else:
                 self._polls.insert(at, poll)
 
-    def _end(self, poll: Poll) -> None:
-        """Let a poll wait no longer."""
+    def _linger_left_ms(self, call: LeaseCall) -> int:
+        """Return how much longer a call for a batch waits for more tasks than are ready."""
+        machine, linger_ms = self._machine, linger_ms_of(call)
+        if not linger_ms or machine.remembers_request(call.worker, call.request_id):
+            return 0
+        if sum(map(machine.ready_count, set(call.queues))) >= call.count:
+            return 0
+        ends_at_ms = linger_ends_at_ms(machine, call, linger_ms)
+        return 0 if ends_at_ms is None else max(ends_at_ms - self.clock.wall_ms, 0)
+
+    def _lingering(self) -> list[tuple[Poll, LeaseCall]]:
+        polls = [(x, x.call) for x in self._polls if isinstance(x.call, LeaseCall)]
+        return [(poll, call) for poll, call in polls if linger_ms_of(call)]
+
+    def _finish_poll(self, poll: Poll) -> None:
         self._polls.remove(poll)
         if isinstance(poll.call, LeaseCall):
             poll.answer(Leased([]))
@@ -210,111 +250,110 @@ class MemoryBroker:
             poll.answer(error)
 
     def _serve(self, ready: Iterable[QueueName]) -> None:
-        """Give ready tasks to who waits for them, first come first served."""
+        """Offer ready tasks to the waiting polls in order of arrival."""
         for queue in ready:
             for poll in list(self._polls):
                 call = poll.call
                 if isinstance(call, LeaseCall) and queue in call.queues:
                     self._offer(poll, call)
 
-    def _tell_finished(self, finished: Iterable[TaskId]) -> None:
-        """Answer who waits for the end of these tasks."""
+    def _answer_result_polls(self, finished: Iterable[TaskId]) -> None:
         ended = set(finished)
         for poll in [each for each in self._polls if isinstance(each.call, ResultCall)]:
             if isinstance(poll.call, ResultCall) and poll.call.task_id in ended:
                 status = self._machine.task(poll.call.task_id)
-                if status is None or is_over(status):
-                    self._end(poll)
+                if status is None or is_finished(status):
+                    self._finish_poll(poll)
 
-    def _tell_values(self) -> None:
+    def _answer_value_polls(self) -> None:
         for poll in list(self._polls):
             if isinstance(poll.call, ValuesCall) and read_values(self._machine, poll.call).values:
-                self._end(poll)
-
-    # ------------------------------------------------------------ events
+                self._finish_poll(poll)
 
     @property
     def lock(self) -> threading.RLock:
-        """Held while anything changes; who reads a cursor holds it."""
+        """The lock that guards all state. Hold it while reading from a cursor."""
         return self._lock
 
-    def cursor(self, position: Position | None, wanted: Wanted) -> Cursor:
-        """Return a place among the events; None means now.
+    def cursor(self, position: Position | None, wanted: EventFilter) -> Cursor:
+        """Return a cursor over the events after `position`, or from now if that is None.
 
         Raises:
-            EventsLost: They are not kept from so far back.
+            EventsLost: Events that old are no longer kept.
         """
         with self._lock:
             return Cursor(self._ring, position or Position(self._entries), wanted)
 
     def next_entry(self, cursor: Cursor) -> Future[None]:
-        """Return what ends when there is something to read at a cursor."""
+        """Return a future that completes when the cursor has something to read."""
         with self._lock:
             waiting: Future[None] = Future()
-            self._followers.append(waiting)
+            self._subscribers.append(waiting)
             if cursor.is_behind:
-                self._wake_followers()
+                self._wake_subscribers()
             return waiting
 
     def wake(self, waiting: Future[None]) -> None:
-        """End what `next_entry` returned."""
+        """Complete a future from `next_entry` early."""
         with self._lock:
-            if waiting in self._followers:
-                self._followers.remove(waiting)
-                _end(waiting)
+            if waiting in self._subscribers:
+                self._subscribers.remove(waiting)
+                _complete(waiting)
 
-    def _wake_followers(self) -> None:
-        followers, self._followers = self._followers, []
-        for waiting in followers:
-            _end(waiting)
-
-    # ------------------------------------------------------------ time
+    def _wake_subscribers(self) -> None:
+        subscribers, self._subscribers = self._subscribers, []
+        for waiting in subscribers:
+            _complete(waiting)
 
     def advance(self, by_ms: int) -> None:
-        """Let time pass: both clocks move alike, and all falls due in its order."""
+        """Advance wall time and lease time by `by_ms`, processing what becomes due in order."""
         with self._lock:
             end_at_ms = self.clock.wall_ms + by_ms
             while (left_ms := end_at_ms - self.clock.wall_ms) > 0:
                 step_ms = min(left_ms, self._until_due_ms())
-                self._end_unused_queues(0)
+                self._expire_unused_queues(0)
                 self.clock.move(step_ms)
                 self._apply([], step_ms)
-                self._end_unused_queues(step_ms)
+                self._expire_unused_queues(step_ms)
                 while due := self._due_ticks():
                     self._apply(due)
+                for poll, call in self._lingering():
+                    self._offer(poll, call)
                 for poll in [
                     each for each in self._polls if each.wait_ends_at_ms <= self.clock.wall_ms
                 ]:
-                    self._end(poll)
+                    self._finish_poll(poll)
 
-    def _end_unused_queues(self, passed_ms: int) -> None:
+    def _expire_unused_queues(self, passed_ms: int) -> None:
         calls = [poll.call for poll in self._polls if isinstance(poll.call, LeaseCall)]
         polled = {queue for call in calls for queue in call.queues}
-        for name in self._unused.pass_time(self._machine, passed_ms, polled.__contains__):
-            steps, reply = self._unused.ending(self._machine, name), None
-            with suppress(StopIteration):
-                while True:
-                    reply = self._answered(self._apply([steps.send(reply)])[0])
+        self._unused.pass_time(self._machine, passed_ms, polled.__contains__)
+        while self._unused.due:
+            name = next(iter(self._unused.due))
+            after: int | None = self._unused.due.pop(name)
+            while after is not None:
+                page, _ = self._apply([cancel_command(name, after), DeleteQueue(name)])
+                assert isinstance(page, Swept)
+                after = page.next_after
 
     def _due_ticks(self) -> list[Command]:
-        """Return what fires the ticks that have come."""
+        """Return the commands that fire the due schedule ticks."""
         machine, now_ms = self._machine, self.clock.wall_ms
         due = list(machine.schedules.due(now_ms, _SCHEDULES_AT_ONCE))
         return [each for entry in due for each in fire_commands(entry, _CLUSTER_ID, now_ms)]
 
     def _until_due_ms(self) -> int:
-        """Return how long nothing falls due, and at most what one entry can carry."""
+        """Return the time until the next deadline, capped at the step that one entry can carry."""
         machine, now_ms = self._machine, self.clock.wall_ms
-        pauses = [limits.LEASE_TIME_STEP_MAX_MS]
-        pauses += [poll.wait_ends_at_ms - now_ms for poll in self._polls]
+        delays = [limits.LEASE_TIME_STEP_MAX_MS]
+        delays += [poll.wait_ends_at_ms - now_ms for poll in self._polls]
+        delays += filter(None, (self._linger_left_ms(call) for _, call in self._lingering()))
         if (lease_ms := machine.next_lease_deadline_ms()) is not None:
-            pauses.append(lease_ms - machine.lease_now_ms)
+            delays.append(lease_ms - machine.lease_now_ms)
         for wall_ms in (machine.next_wall_due_at_ms(), machine.next_schedule_at_ms()):
             if wall_ms is not None:
-                pauses.append(wall_ms - now_ms)
-        return max(min(pauses), 1)
-
-    # ------------------------------------------------------------ the machine
+                delays.append(wall_ms - now_ms)
+        return max(min(delays), 1)
 
     def ready_queues(self) -> list[QueueName]:
         """Return the queues that have ready tasks, oldest queue first."""
@@ -323,29 +362,31 @@ class MemoryBroker:
             return [queue for queue in machine.queues() if machine.ready_count(queue)]
 
     def _apply(self, commands: list[Command], lease_advance_ms: int = 0) -> list[CommandReply]:
-        """Apply an entry, as bytes, and serve who waits for what it made ready."""
+        """Encode and apply a log entry, then answer the polls that it satisfies."""
         machine = self._machine
-        asked = [each for each in self._asked(commands) if machine.task(each[1].id) is None]
+        requested = [
+            each for each in self._requested_tasks(commands) if machine.task(each[1].id) is None
+        ]
         entry = [ENTRY_VERSION, lease_advance_ms, self.clock.wall_ms, commands]
         self._entries += 1
         applied = machine.apply(codec.encode(entry), self._entries)
-        assert applied.rejected is None, f"the machine refused an entry: {applied.rejected}"
-        self.enqueued += [each for each in asked if machine.task(each[1].id) is not None]
+        assert applied.rejected is None, f"the state machine rejected an entry: {applied.rejected}"
+        self.enqueued += [each for each in requested if machine.task(each[1].id) is not None]
         replies = [machine.answer(each) for each in applied.replies]
         self._ring.append(applied)
-        self._wake_followers()
-        self._tell_finished(applied.finished)
-        self._tell_values()
+        self._wake_subscribers()
+        self._answer_result_polls(applied.finished)
+        self._answer_value_polls()
         self._serve(applied.ready)
         return replies
 
-    def _asked(self, commands: Iterable[Command]) -> Iterator[tuple[QueueName, NewTask]]:
-        """Yield (queue, task) of all tasks that commands ask to create, known or not."""
+    def _requested_tasks(self, commands: Iterable[Command]) -> Iterator[tuple[QueueName, NewTask]]:
+        """Yield (queue, task) for each task that the commands enqueue, even if it exists."""
         for command in commands:
             match command:
                 case Enqueue(queue=queue, tasks=tasks):
                     yield from ((queue, task) for task in tasks)
-                case EnqueueParts(parts=parts):
+                case EnqueueParts(parts=parts) | Checkpoint(follow_ups=parts):
                     yield from ((part.queue, task) for part in parts for task in part.tasks)
                 case Publish(topic=topic):
                     bindings = self._machine.bindings.rows()
@@ -376,7 +417,6 @@ class MemoryBroker:
         )
 
 
-def _end(waiting: Future[None]) -> None:
-    """End a wait, unless it was given up."""
+def _complete(waiting: Future[None]) -> None:
     if waiting.set_running_or_notify_cancel():
         waiting.set_result(None)

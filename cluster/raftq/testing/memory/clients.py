@@ -1,7 +1,6 @@
-"""The real clients, over a broker in memory.
+"""The real clients, connected to an in-memory broker.
 
-Below the clients' methods nothing is imitated: a call becomes the frame that would be sent and is
-read by the node's own codec, and so does its answer.
+Requests and replies pass through the same codec as on the wire.
 """
 
 import asyncio
@@ -11,26 +10,25 @@ from raftq.client import AsyncClient, Client
 from raftq.client.transport.connection import request_frame
 from raftq.client.transport.pending_calls import reply_from_wire
 from raftq.client.transport.retries import closed_error, with_wait
-from raftq.protocol import codec, limits
-from raftq.protocol.calls import Call, WaitingCall
+from raftq.protocol import limits
+from raftq.protocol.calls import Call, LeaseCall, WaitingCall
 from raftq.protocol.errors import RaftqError
 from raftq.protocol.operations import REPLY_OF
 from raftq.protocol.replies import Reply
-from raftq.protocol.requests import call_of, read_request
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.requests import call_of, read_request
+from raftq.server.lingering import linger_ms_of
 from raftq.testing.memory.broker import MemoryBroker
-from raftq.testing.memory.following import MemoryFollower
+from raftq.testing.memory.subscriptions import MemoryFollower
 
 _CALL_ID: Final = 1
 
 
 class MemoryCalls:
-    """Executes a client's calls on a broker in memory; any event loop may use it.
+    """Executes a client's requests on an in-memory broker, from any event loop.
 
-    A wait ends when what it is for is there, or when its time has passed on the broker's clock, or
-    on the real one: a test that lets no virtual time pass is not held for ever.
-
-    Args:
-        broker: Who answers.
+    A wait times out on both the virtual and the real clock, so a test that never advances virtual
+    time does not hang.
     """
 
     def __init__(self, broker: MemoryBroker) -> None:
@@ -39,20 +37,16 @@ class MemoryCalls:
 
     @property
     def is_closed(self) -> bool:
-        """Whether `close` was called."""
         return self._is_closed
 
     @property
     def is_connected(self) -> bool:
-        """Whether there is anybody to call."""
         return not self._is_closed
 
     async def close(self) -> None:
-        """Execute no more calls."""
         self._is_closed = True
 
     async def call(self, call: Call, timeout: float) -> object:
-        """Execute a call and return its reply."""
         if self._is_closed:
             raise closed_error(may_have_happened=False)
         try:
@@ -65,24 +59,25 @@ class MemoryCalls:
         if isinstance(call, WaitingCall) and call.wait_ms:
             return await self._wait(call)
         reply = self._broker.execute(call)
-        await asyncio.sleep(0)  # A loop that only makes calls must let others run, as with nodes.
+        await asyncio.sleep(0)  # Yield to other coroutines, as a network request would.
         return reply
 
     async def _wait(self, call: WaitingCall) -> Reply:
         poll = self._broker.poll(call)
+        linger_ms = linger_ms_of(call) if isinstance(call, LeaseCall) else 0
         try:
-            async with asyncio.timeout(call.wait_ms / 1_000):
+            # The virtual clock may never reach the end of a linger either.
+            async with asyncio.timeout(min(call.wait_ms, linger_ms or call.wait_ms) / 1_000):
                 return await asyncio.wrap_future(poll.future)
         except TimeoutError:
             pass
         finally:
             self._broker.leave(poll)
-        # Asked once more: it may have been granted in this very moment.
+        # Check once more, in case the request was served just as it timed out.
         return self._broker.execute(with_wait(call, 0))
 
 
 def async_client(broker: MemoryBroker) -> AsyncClient:
-    """Return an `AsyncClient` over a broker in memory."""
     return AsyncClient.over(
         MemoryCalls(broker),
         random=broker.random,
@@ -92,23 +87,18 @@ def async_client(broker: MemoryBroker) -> AsyncClient:
 
 
 def client(broker: MemoryBroker) -> Client:
-    """Return a `Client` over a broker in memory."""
     return Client.over(async_client(broker))
 
 
 def _as_received(call: Call, timeout: float) -> Call:
-    """Return a call as a node gets it from the wire.
-
-    Raises:
-        RequestError: The client does not send it, or the node refuses it.
-    """
+    """Encode and decode a request as the wire would. Raises RequestError if it is invalid."""
     timeout_ms = min(max(int(timeout * 1_000), 1), limits.TIMEOUT_MS_MAX)
     request = read_request(request_frame(_CALL_ID, timeout_ms, call))
     return call_of(bytes(request.method), request.params)[2]
 
 
 def _as_answered(call: Call, reply: Reply) -> Reply:
-    """Return a reply as a client gets it from the wire."""
+    """Encode and decode a reply as the wire would."""
     unpacker = codec.new_reply_unpacker()
     unpacker.feed(codec.encode([1, _CALL_ID, None, reply]))
     _, _, _, result = cast("list[object]", next(unpacker))

@@ -1,14 +1,10 @@
-"""A clock that stands still until it is told to go on."""
+"""A clock that moves only when it is advanced."""
 
 from datetime import UTC, datetime, timedelta
 
 
 class VirtualClock:
-    """The time of a broker in memory; `MemoryBroker.advance` moves it, nobody else.
-
-    Args:
-        start_at_ms: Wall time at first, milliseconds since 1970.
-    """
+    """The time of an in-memory broker. Use `MemoryBroker.advance` to move it."""
 
     def __init__(self, start_at_ms: int) -> None:
         self._start_at_ms = start_at_ms
@@ -19,20 +15,20 @@ class VirtualClock:
 
     @property
     def wall_ms(self) -> int:
-        """Wall time, milliseconds since 1970."""
+        """The wall time in milliseconds since the Unix epoch."""
         return self._now_at_ms
 
     @property
     def now(self) -> datetime:
-        """Wall time in UTC."""
+        """The wall time in UTC."""
         return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=self._now_at_ms)
 
     @property
     def elapsed(self) -> timedelta:
-        """How far the clock was moved since its start."""
+        """How far the clock has been advanced since its start."""
         return timedelta(milliseconds=self._now_at_ms - self._start_at_ms)
 
     def move(self, by_ms: int) -> None:
-        """Go on by some milliseconds; only for the broker, which lets happen what falls due."""
+        """Move the clock. Only the broker calls this, because it must process what becomes due."""
         assert by_ms >= 0, "time does not go back"
         self._now_at_ms += by_ms

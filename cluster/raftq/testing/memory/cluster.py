@@ -1,17 +1,13 @@
-"""A cluster in memory as `app.testing()` needs it: the broker, and clients over it."""
+"""The in-memory cluster behind `app.testing()`."""
 
 from raftq.client import AsyncClient, Client
-from raftq.protocol.uuid7 import Uuid7
+from raftq.common.uuid7 import Uuid7
 from raftq.testing.memory.broker import MemoryBroker
 from raftq.testing.memory.clients import async_client, client
 
 
 class Cluster(MemoryBroker):
-    """A broker that makes clients of itself.
-
-    Args:
-        start_at_ms: Wall time at first, milliseconds since 1970.
-    """
+    """An in-memory broker that also creates clients and task ids."""
 
     def __init__(self, start_at_ms: int) -> None:
         super().__init__(start_at_ms)
@@ -26,15 +22,10 @@ class Cluster(MemoryBroker):
         return async_client(self)
 
     def new_id(self) -> bytes:
-        """Return a new task id, the same in every run of a test; safe on any thread."""
+        """Return a new task id. The sequence is deterministic, and the method is thread-safe."""
         with self._lock:
             return self._ids()
 
 
 def open_cluster(start_at_ms: int) -> Cluster:
-    """Return a new cluster in memory.
-
-    Args:
-        start_at_ms: Wall time at first, milliseconds since 1970.
-    """
     return Cluster(start_at_ms)

@@ -1,4 +1,4 @@
-"""A call to a broker in memory that waits."""
+"""Long polls on an in-memory broker."""
 
 from concurrent.futures import Future
 
@@ -7,7 +7,7 @@ from raftq.protocol.replies import Reply
 
 
 class Poll:
-    """A call that waits; its future gets the reply."""
+    """A waiting request, whose future receives the reply."""
 
     def __init__(self, call: WaitingCall, wait_ends_at_ms: int) -> None:
         self.call = call
@@ -16,12 +16,12 @@ class Poll:
 
     @property
     def request(self) -> tuple[str, str] | None:
-        """What a repetition of a lease call is known by."""
+        """The key that identifies retries of a lease request."""
         call = self.call
         return (call.worker, call.request_id) if isinstance(call, LeaseCall) else None
 
     def answer(self, reply: Reply | Exception) -> None:
-        """Give the caller its reply, if it waits still."""
+        """Deliver the reply, unless the caller has stopped waiting."""
         if not self.future.set_running_or_notify_cancel():
             return
         if isinstance(reply, Exception):

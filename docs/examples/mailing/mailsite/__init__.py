@@ -1,1 +1,1 @@
-"""A Django site whose orders are confirmed by mail."""
+"""A Django site that confirms orders by mail, using a raftq App and `on_commit`."""

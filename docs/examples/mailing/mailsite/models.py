@@ -1,4 +1,4 @@
-"""What the site remembers."""
+"""The site's database models."""
 
 from datetime import datetime
 from uuid import UUID, uuid4
@@ -7,7 +7,7 @@ from django.db import models
 
 
 class Order(models.Model):
-    """An order; its id is also that of the task that confirms it."""
+    """An order. Its id is also the id of its confirmation task."""
 
     id: "models.UUIDField[UUID, UUID]" = models.UUIDField(primary_key=True, default=uuid4)
     address: "models.EmailField[str, str]" = models.EmailField()

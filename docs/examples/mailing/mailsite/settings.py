@@ -1,4 +1,4 @@
-"""Django's settings. Where the cluster is, RAFTQ_ADDRESSES says, here as everywhere."""
+"""Django's settings. The cluster's addresses come from RAFTQ_ADDRESSES."""
 
 import os
 from pathlib import Path

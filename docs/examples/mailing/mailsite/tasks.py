@@ -1,19 +1,20 @@
-"""The App of the site."""
+"""The site's App and its tasks."""
 
 from uuid import UUID
 
 from django.core.mail import send_mail
 
 from mailsite.models import Order
+from raftq import App
 from raftq.django import DjangoHook
-from raftq.worker import App
 
+# The hook closes stale database connections. This site does not use two-phase enqueues.
 app = App(hooks=[DjangoHook(two_phase=[])])
 
 
 @app.task(queue="orders", timeout="30s")
 def confirm(order_id: UUID) -> bool:
-    """Confirm an order, unless that was done: a task may run more than once."""
+    """Confirm an order. A task can run twice, so skip an order that is already confirmed."""
     order = Order.objects.get(pk=order_id)
     if order.is_confirmed:
         return False

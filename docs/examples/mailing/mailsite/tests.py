@@ -1,4 +1,4 @@
-"""Tests of the site, on a cluster in memory: `python manage.py test`."""
+"""Tests of the site with an in-memory cluster. Run `python manage.py test`."""
 
 from datetime import timedelta
 from io import StringIO
@@ -12,24 +12,24 @@ from django.utils.timezone import now
 
 from mailsite.models import Order
 from mailsite.tasks import app, confirm
-from raftq.client import NoLeader
+from raftq import NoLeader
 
 
 class OrdersTest(TestCase):
-    """Each test has a cluster of its own."""
+    """Each test gets a new in-memory cluster."""
 
     def setUp(self) -> None:
         self.raftq = self.enterContext(app.testing())
 
     def order(self) -> Order:
-        """Place an order, as a browser does."""
+        """Place an order through the view."""
         with self.captureOnCommitCallbacks(execute=True):
-            answer = self.client.post("/orders", {"address": "a@example.org"})
-        self.assertEqual(answer.status_code, 202)
-        return Order.objects.get(pk=answer.json()["id"])
+            response = self.client.post("/orders", {"address": "a@example.org"})
+        self.assertEqual(response.status_code, 202)
+        return Order.objects.get(pk=response.json()["id"])
 
     def state(self, order: Order) -> str:
-        """Return what the site says about an order."""
+        """Return the state that the site reports for an order."""
         return str(self.client.get(f"/orders/{order.id}").json()["state"])
 
     def test_an_order_is_confirmed_by_mail(self) -> None:
@@ -45,26 +45,26 @@ class OrdersTest(TestCase):
             transaction.set_rollback(True)
         self.assertEqual(self.raftq.enqueued(confirm), [])
 
-    def test_a_worker_that_dies_after_the_mail_sends_no_second_one(self) -> None:
+    def test_a_rerun_after_a_crash_sends_no_second_mail(self) -> None:
         self.order()
         self.raftq.kill_worker(after_run=True)
         (again,) = self.raftq.run_pending()
         self.assertEqual((again.result, len(mail.outbox)), (False, 1))
 
-    def test_what_was_committed_and_not_enqueued_is_found(self) -> None:
-        away = patch("mailsite.views.enqueue_confirmation", side_effect=NoLeader("no leader"))
-        with self.assertLogs("django.test", "ERROR"), away:
+    def test_a_lost_enqueue_is_recovered(self) -> None:
+        outage = patch("mailsite.views.enqueue_confirmation", side_effect=NoLeader("no leader"))
+        with self.assertLogs("django.test", "ERROR"), outage:
             order = self.order()
         self.assertEqual(self.state(order), "accepted")
-        self.assertEqual(self.enqueue_forgotten(), "0 enqueued", "it is young")
+        self.assertEqual(self.enqueue_forgotten(), "0 enqueued", "the order is not overdue")
         Order.objects.update(ordered_at=now() - timedelta(minutes=2))
         self.assertEqual(self.enqueue_forgotten(), "1 enqueued")
-        self.assertEqual(self.enqueue_forgotten(), "0 enqueued", "its task is there")
+        self.assertEqual(self.enqueue_forgotten(), "0 enqueued", "the task already exists")
         self.raftq.run_pending()
         self.assertEqual(self.state(order), "confirmed")
 
     def enqueue_forgotten(self) -> str:
-        """Run the command and return what it says."""
-        said = StringIO()
-        call_command("enqueue_forgotten", stdout=said)
-        return said.getvalue().strip()
+        """Run the command and return its output."""
+        output = StringIO()
+        call_command("enqueue_forgotten", stdout=output)
+        return output.getvalue().strip()

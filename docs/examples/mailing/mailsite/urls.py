@@ -1,4 +1,4 @@
-"""Django's table of paths."""
+"""The site's URL patterns."""
 
 from django.urls import path
 

@@ -1,4 +1,4 @@
-"""What a worker imports: `raftq worker mailsite.worker:app`. Django first, then its tasks."""
+"""Sets up Django and then imports the tasks. Run `raftq worker mailsite.worker:app`."""
 
 import os
 
@@ -7,6 +7,6 @@ import django
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mailsite.settings")
 django.setup()
 
-from mailsite.tasks import app  # noqa: E402  # Models cannot be imported before.
+from mailsite.tasks import app  # noqa: E402  # Importing models requires django.setup().
 
 __all__ = ["app"]

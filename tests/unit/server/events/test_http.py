@@ -16,11 +16,11 @@ from tests.support.server_bench import ServerBench, serving
 from tornado.httpclient import HTTPClientError, HTTPRequest
 from tornado.websocket import WebSocketClientConnection, websocket_connect
 
-from raftq.protocol.credentials import token_line
+from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.errors import ShuttingDown
 from raftq.server.authentication import Access, TokenFile
 from raftq.server.events import hub as hub_module
-from raftq.server.http.listener import HttpPatience
+from raftq.server.http.listener import HttpTimeouts
 
 SECONDS = 5.0
 TOKEN = "rq_aBcDeFgHiJkLmNoPqRsTuVwXyZ0123456789aBcDeFg"
@@ -90,8 +90,8 @@ async def stream(bench: ServerBench, query: str = "", *headers: str) -> Stream:
     return found
 
 
-async def refusal(bench: ServerBench, query: str, *headers: str) -> tuple[int, str]:
-    """Return status and code of a refused request."""
+async def rejection(bench: ServerBench, query: str, *headers: str) -> tuple[int, str]:
+    """Return the status and code of a rejected request."""
     raw = await bench.http("\r\n".join([f"GET /v1/events{query} HTTP/1.1", *headers]))
     head, _, body = raw.partition(b"\r\n\r\n")
     assert b"application/problem+json" in head
@@ -103,23 +103,23 @@ async def refusal(bench: ServerBench, query: str, *headers: str) -> tuple[int, s
 
 
 @asynchronous
-async def test_a_stream_tells_each_event_and_where_to_go_on() -> None:
+async def test_a_stream_sends_each_event_with_its_position() -> None:
     async with serving() as bench:
-        told = await stream(bench, "?position=0")
-        assert (told.status, told.headers["content-type"]) == (200, "text/event-stream")
-        assert told.headers["cache-control"] == "no-store"
-        assert await told.block() == Block({"retry": "1000", "id": "0"})
+        sse = await stream(bench, "?position=0")
+        assert (sse.status, sse.headers["content-type"]) == (200, "text/event-stream")
+        assert sse.headers["cache-control"] == "no-store"
+        assert await sse.block() == Block({"retry": "1000", "id": "0"})
         tell(bench, 1, 1, 2)
-        first, second = await told.block(), await told.block()
+        first, second = await sse.block(), await sse.block()
         assert first is not None and second is not None
         assert (first.fields["id"], first.data) == ("1-0", ONE)
         assert list(first.data) == list(ONE)
         assert (second.fields["id"], second.data["task_id"]) == ("1-1", str(UUID(int=2)))
-        assert await told.block() == Block({"id": "1"}), "a block without data: no event"
+        assert await sse.block() == Block({"id": "1"}), "a block without data: no event"
 
 
 @asynchronous
-async def test_a_stream_goes_on_behind_the_id_that_a_browser_gives_back() -> None:
+async def test_a_stream_resumes_after_the_last_event_id() -> None:
     async with serving() as bench:
         tell(bench, 1, 1, 2)
         tell(bench, 2, 3)
@@ -130,12 +130,12 @@ async def test_a_stream_goes_on_behind_the_id_that_a_browser_gives_back() -> Non
 
 
 @asynchronous
-async def test_a_quiet_stream_says_how_far_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub_module, "_MARK_SECONDS", 0.01)
+async def test_an_idle_stream_reports_its_position(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub_module, "_HEARTBEAT_SECONDS", 0.01)
     async with serving() as bench:
-        told = await stream(bench, "?queue=other&position=0")
+        sse = await stream(bench, "?queue=other&position=0")
         tell(bench, 7, 1)
-        while (block := await told.block()) != Block({"id": "7"}):
+        while (block := await sse.block()) != Block({"id": "7"}):
             assert block is not None and "data" not in block.fields
 
 
@@ -153,8 +153,8 @@ async def test_a_stream_has_only_what_the_query_asks_for() -> None:
             ("state=ready&state=done", [0, 1, 2]),
             (f"task_id={UUID(int=2)}", [2]),
         ):
-            told = await stream(bench, f"?position=0&{query}")
-            assert [(await told.event()).data["number"] for _ in numbers] == numbers, query
+            sse = await stream(bench, f"?position=0&{query}")
+            assert [(await sse.event()).data["number"] for _ in numbers] == numbers, query
 
 
 @pytest.mark.parametrize(
@@ -173,15 +173,15 @@ async def test_a_stream_has_only_what_the_query_asks_for() -> None:
     ],
 )
 @asynchronous
-async def test_a_wrong_query_is_refused(query: str) -> None:
+async def test_an_invalid_query_is_rejected(query: str) -> None:
     async with serving() as bench:
-        assert await refusal(bench, query) == (400, "invalid_request")
-        assert await refusal(bench, "", "Last-Event-ID: x") == (400, "invalid_request")
+        assert await rejection(bench, query) == (400, "invalid_request")
+        assert await rejection(bench, "", "Last-Event-ID: x") == (400, "invalid_request")
         assert len(bench.server.service.events) == 0
 
 
 @asynchronous
-async def test_a_position_that_is_not_kept_is_gone() -> None:
+async def test_an_evicted_position_is_410() -> None:
     async with serving() as bench:
         bench.replica.base_index = 10
         tell(bench, 11, 1)
@@ -192,41 +192,41 @@ async def test_a_position_that_is_not_kept_is_gone() -> None:
 
 
 @asynchronous
-async def test_a_stream_that_is_ended_says_why() -> None:
+async def test_an_ended_stream_reports_the_reason() -> None:
     async with serving() as bench:
-        told = await stream(bench, "?position=0")
-        bench.server.service.events.close(ShuttingDown("this node stops"))
-        end = await told.event()
+        sse = await stream(bench, "?position=0")
+        bench.server.service.events.close(ShuttingDown("this node is shutting down"))
+        end = await sse.event()
         assert (end.fields["event"], end.data["code"]) == ("end", "shutting_down")
-        assert await told.block() is None, "the answer is complete"
-        assert await refusal(bench, "") == (503, "shutting_down")
+        assert await sse.block() is None, "the answer is complete"
+        assert await rejection(bench, "") == (503, "shutting_down")
 
 
 @asynchronous
 async def test_a_node_that_stops_does_not_wait_for_streams() -> None:
     async with serving() as bench:
-        told = await stream(bench, "?position=0")
+        sse = await stream(bench, "?position=0")
         loop = asyncio.get_running_loop()
         began = loop.time()
         await bench.server.drain(began + 10)
         assert loop.time() - began < 5
-        assert (await told.event()).data["code"] == "shutting_down"
+        assert (await sse.event()).data["code"] == "shutting_down"
 
 
 @asynchronous
 async def test_a_client_that_goes_away_leaves_no_subscription() -> None:
     async with serving() as bench:
-        told = await stream(bench, "?position=0")
+        sse = await stream(bench, "?position=0")
         assert len(bench.server.service.events) == 1
-        told.writer.transport.abort()
+        sse.writer.transport.abort()
         await until_left(bench)
 
 
 @asynchronous
-async def test_a_client_that_reads_nothing_is_cut_off() -> None:
-    async with serving(patience=HttpPatience(body=0.05)) as bench:
-        told = await stream(bench, "?position=0")
-        told.writer.transport.pause_reading()  # type: ignore[attr-defined]  # A socket's.
+async def test_a_client_that_stops_reading_is_disconnected() -> None:
+    async with serving(http_timeouts=HttpTimeouts(body=0.05)) as bench:
+        sse = await stream(bench, "?position=0")
+        sse.writer.transport.pause_reading()  # type: ignore[attr-defined]  # A socket's.
         index = 0
         async with asyncio.timeout(30):
             while len(bench.server.service.events):
@@ -254,12 +254,12 @@ def revoke(bench: ServerBench, path: Path) -> None:
 @asynchronous
 async def test_a_stream_needs_a_token_and_ends_with_it(tmp_path: Path) -> None:
     async with guarded(tmp_path) as (bench, path):
-        assert await refusal(bench, "?position=0") == (401, "forbidden")
-        told = await stream(bench, "?position=0", f"Authorization: Bearer {TOKEN}")
+        assert await rejection(bench, "?position=0") == (401, "forbidden")
+        sse = await stream(bench, "?position=0", f"Authorization: Bearer {TOKEN}")
         tell(bench, 1, 1)
-        await told.event()
+        await sse.event()
         revoke(bench, path)
-        assert (await told.event()).data["code"] == "forbidden"
+        assert (await sse.event()).data["code"] == "forbidden"
 
 
 # ---------------------------------------------------------------- WebSocket
@@ -287,13 +287,13 @@ async def message(connection: WebSocketClientConnection) -> dict[str, Any]:
 
 
 @asynchronous
-async def test_a_websocket_tells_batches_and_where_to_go_on() -> None:
+async def test_a_websocket_sends_batches_with_their_position() -> None:
     async with serving() as bench:
         async with socket(bench, "?position=0") as connection:
             assert await message(connection) == {"events": [], "position": "0"}
             tell(bench, 1, 1)
             assert await message(connection) == {"events": [ONE], "position": "1"}
-            await connection.write_message("nobody listens")
+            await connection.write_message("ignored")
             tell(bench, 2, 2, queue="r")
             assert (await message(connection))["position"] == "2"
         await until_left(bench)
@@ -303,26 +303,26 @@ async def test_a_websocket_tells_batches_and_where_to_go_on() -> None:
 
 
 @asynchronous
-async def test_a_websocket_that_is_ended_says_why_and_closes_with_the_status() -> None:
+async def test_an_ended_websocket_reports_the_reason_and_closes_with_the_status() -> None:
     async with serving() as bench, socket(bench, "?position=0") as connection:
         await message(connection)
-        bench.server.service.events.close(ShuttingDown("this node stops"))
+        bench.server.service.events.close(ShuttingDown("this node is shutting down"))
         assert (await message(connection))["end"]["code"] == "shutting_down"
         assert await within(SECONDS, connection.read_message()) is None
         assert (connection.close_code, connection.close_reason) == (4_503, "shutting_down")
 
 
 @asynchronous
-async def test_a_websocket_is_refused_with_a_problem_before_it_is_one() -> None:
+async def test_a_websocket_is_rejected_with_a_problem_before_the_upgrade() -> None:
     async with serving() as bench:
         for query, headers, status in (
             ("?state=asleep", {}, 400),
             ("", {"Origin": "http://elsewhere.example"}, 403),
         ):
-            with pytest.raises(HTTPClientError) as refused:
+            with pytest.raises(HTTPClientError) as rejected:
                 async with socket(bench, query, **headers):
                     pass
-            assert refused.value.code == status
+            assert rejected.value.code == status
         raw = await bench.http("GET /v1/events/ws HTTP/1.1")
         assert json.loads(raw.partition(b"\r\n\r\n")[2])["code"] == "invalid_request"
         await until_left(bench)
@@ -339,10 +339,10 @@ async def test_a_page_of_this_node_may_open_a_websocket() -> None:
 @asynchronous
 async def test_a_websocket_needs_a_token_and_ends_with_it(tmp_path: Path) -> None:
     async with guarded(tmp_path) as (bench, path):
-        with pytest.raises(HTTPClientError) as refused:
+        with pytest.raises(HTTPClientError) as rejected:
             async with socket(bench):
                 pass
-        assert refused.value.code == 401
+        assert rejected.value.code == 401
         headers = {"Authorization": f"Bearer {TOKEN}"}
         async with socket(bench, "?position=0", **headers) as connection:
             await message(connection)

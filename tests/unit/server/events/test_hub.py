@@ -1,4 +1,4 @@
-"""Who is told of events, when, and what bounds it."""
+"""The delivery of events to subscribers, and its bounds."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -21,19 +21,19 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.events import Position, TaskEvent
 from raftq.server.events import hub as hub_module
-from raftq.server.events.hub import Batch, EventHub, Subscription
-from raftq.server.events.recent_events import Wanted
+from raftq.server.events.hub import EventBatch, EventHub, EventSubscriber
+from raftq.server.events.recent_events import EventFilter
 
 SECONDS = 5.0
 START = Position(0)
 
 
 def nothing(_deadline: float) -> Awaitable[int]:
-    raise AssertionError("nobody asked what now is")
+    raise AssertionError("the acknowledged index should not be requested")
 
 
 class Bench:
-    """A hub on a replica whose entries a test makes."""
+    """A hub on a replica whose entries the test supplies."""
 
     def __init__(self, now: Callable[[float], Awaitable[int]] = nothing) -> None:
         self.replica = FakeReplica()
@@ -50,15 +50,17 @@ class Bench:
     async def subscribe(
         self,
         position: Position | None = START,
-        wanted: Wanted | None = None,
-        stands: Callable[[], bool] = lambda: True,
-    ) -> Subscription:
+        event_filter: EventFilter | None = None,
+        is_authorized: Callable[[], bool] = lambda: True,
+    ) -> EventSubscriber:
         loop = asyncio.get_running_loop()
-        return await self.hub.subscribe(wanted or Wanted(), position, loop.time() + SECONDS, stands)
+        return await self.hub.subscribe(
+            event_filter or EventFilter(), position, loop.time() + SECONDS, is_authorized
+        )
 
 
-async def events_of(subscription: Subscription, count: int) -> list[TaskEvent]:
-    """Return so many events, in order, from however many batches."""
+async def events_of(subscription: EventSubscriber, count: int) -> list[TaskEvent]:
+    """Return the next `count` events, from any number of batches."""
     found: list[TaskEvent] = []
     while len(found) < count:
         batch = await within(SECONDS, subscription.next())
@@ -69,42 +71,42 @@ async def events_of(subscription: Subscription, count: int) -> list[TaskEvent]:
 
 
 @asynchronous
-async def test_a_subscriber_is_told_each_event_once_in_order() -> None:
+async def test_a_subscriber_gets_each_event_once_in_order() -> None:
     bench = Bench()
     subscription = await bench.subscribe()
-    told: list[int] = []
+    received: list[int] = []
     for number in range(30):
         bench.entry(number, number + 100)
         if number % 7 == 0:
-            told += [each.index for each in (await within(SECONDS, subscription.next())).events]
-    told += [each.index for each in await events_of(subscription, 60 - len(told))]
-    assert told == [index for index in range(1, 31) for _ in "ab"]
+            received += [each.index for each in (await within(SECONDS, subscription.next())).events]
+    received += [each.index for each in await events_of(subscription, 60 - len(received))]
+    assert received == [index for index in range(1, 31) for _ in "ab"]
 
 
 @asynchronous
-async def test_an_entry_without_subscribers_is_kept_and_nothing_else_happens() -> None:
+async def test_an_entry_without_subscribers_is_only_buffered() -> None:
     bench = Bench()
     made = bench.entry(1)
-    assert bench.hub._round is None and bench.hub._watch is None  # pyright: ignore[reportPrivateUsage]
+    assert bench.hub._round is None and bench.hub._check_timer is None  # pyright: ignore[reportPrivateUsage]
     assert bench.hub.ring.entry(0)[2] is made.events, "the machine's own list is kept"
 
 
 @asynchronous
-async def test_now_is_behind_every_write_that_was_acknowledged_before() -> None:
+async def test_a_new_subscription_starts_after_every_acknowledged_write() -> None:
     async def acknowledged(_deadline: float) -> int:
         return 3
 
     bench = Bench(acknowledged)
     bench.entry(1)
     subscription = await bench.subscribe(None)
-    assert subscription.position == Position(3), "this node lags, and does not tell what is old"
+    assert subscription.position == Position(3), "a lagging node delivers no old events"
     for number in range(4):
         bench.entry(number)
     assert [each.index for each in await events_of(subscription, 2)] == [4, 5]
 
 
 @asynchronous
-async def test_without_a_leader_it_is_not_known_what_now_is() -> None:
+async def test_subscribing_without_a_position_needs_a_leader() -> None:
     async def unknown(_deadline: float) -> int:
         raise NoLeader("none")
 
@@ -115,12 +117,12 @@ async def test_without_a_leader_it_is_not_known_what_now_is() -> None:
 
 
 @asynchronous
-async def test_a_subscriber_that_hears_nothing_is_told_how_far_it_is(
+async def test_an_idle_subscriber_gets_its_position(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(hub_module, "_MARK_SECONDS", 0.01)
+    monkeypatch.setattr(hub_module, "_HEARTBEAT_SECONDS", 0.01)
     bench = Bench()
-    subscription = await bench.subscribe(wanted=Wanted(queue="other"))
+    subscription = await bench.subscribe(event_filter=EventFilter(queue="other"))
     bench.entry(1)
     bench.entry(2)
     while (batch := await within(SECONDS, subscription.next())).position != Position(2):
@@ -128,20 +130,20 @@ async def test_a_subscriber_that_hears_nothing_is_told_how_far_it_is(
 
 
 @asynchronous
-async def test_an_event_that_comes_with_a_mark_is_told_in_the_next_batch() -> None:
+async def test_an_event_that_coincides_with_a_heartbeat_is_in_the_next_batch() -> None:
     bench = Bench()
     subscription = await bench.subscribe()
     waiting = asyncio.ensure_future(subscription.next())
     await turns()
-    subscription.tell([])
+    subscription.deliver([])
     bench.entry(1)
-    bench.hub._look_after()  # pyright: ignore[reportPrivateUsage]  # In the same turn of the loop.
-    assert await waiting == Batch([], Position(0))
+    bench.hub._run_round()  # pyright: ignore[reportPrivateUsage]  # In the same turn of the loop.
+    assert await waiting == EventBatch([], Position(0))
     assert [each.index for each in await events_of(subscription, 1)] == [1]
 
 
 @asynchronous
-async def test_a_slow_subscriber_is_cut_off_and_nothing_is_kept_for_it(
+async def test_a_slow_subscriber_is_disconnected_and_nothing_is_buffered_for_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench = Bench()
@@ -159,7 +161,7 @@ async def test_a_slow_subscriber_is_cut_off_and_nothing_is_kept_for_it(
 
 
 @asynchronous
-async def test_a_subscriber_from_before_what_is_kept_is_refused() -> None:
+async def test_subscribing_at_an_evicted_position_is_rejected() -> None:
     bench = Bench()
     bench.replica.base_index = 10
     bench.index = 10
@@ -171,7 +173,7 @@ async def test_a_subscriber_from_before_what_is_kept_is_refused() -> None:
 
 
 @asynchronous
-async def test_a_snapshot_in_the_place_of_the_machine_ends_what_it_left_a_gap_in() -> None:
+async def test_a_snapshot_ends_the_subscriptions_in_which_it_leaves_a_gap() -> None:
     bench = Bench()
     bench.entry(1)
     behind, ahead = await bench.subscribe(), await bench.subscribe(Position(20))
@@ -184,7 +186,7 @@ async def test_a_snapshot_in_the_place_of_the_machine_ends_what_it_left_a_gap_in
 
 
 @asynchronous
-async def test_every_subscriber_gets_its_turn_however_much_others_want(
+async def test_busy_subscribers_do_not_starve_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(hub_module, "_EVENTS_PER_ROUND", 4)
@@ -195,7 +197,7 @@ async def test_every_subscriber_gets_its_turn_however_much_others_want(
     got = {await bench.subscribe(): 0 for _ in range(6)}
     when_one_was_done: list[int] = []
 
-    async def read(subscription: Subscription) -> None:
+    async def read(subscription: EventSubscriber) -> None:
         while got[subscription] < 200:
             batch = await subscription.next()
             assert len(batch.events) <= 4
@@ -209,19 +211,19 @@ async def test_every_subscriber_gets_its_turn_however_much_others_want(
 
 
 @asynchronous
-async def test_looking_for_what_is_rare_is_bounded_in_each_round(
+async def test_scanning_for_rare_events_is_bounded_per_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(hub_module, "_STEPS_PER_ROUND", 3)
     monkeypatch.setattr(hub_module, "_ROUND_SECONDS", 0.001)
     bench = Bench()
-    subscription = await bench.subscribe(wanted=Wanted(queue="rare"))
+    subscription = await bench.subscribe(event_filter=EventFilter(queue="rare"))
     for number in range(10):
         bench.entry(number)
     bench.entry(99, queue="rare")
     waiting = asyncio.ensure_future(subscription.next())
     await turns()
-    bench.hub._look_after()  # pyright: ignore[reportPrivateUsage]
+    bench.hub._run_round()  # pyright: ignore[reportPrivateUsage]
     assert not waiting.done() and subscription.position < Position(10)
     assert [each.index for each in (await within(SECONDS, waiting)).events] == [11]
 
@@ -241,7 +243,9 @@ async def test_subscriptions_are_bounded_in_number(monkeypatch: pytest.MonkeyPat
 
 
 @asynchronous
-async def test_those_that_are_being_made_count(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pending_subscriptions_count_toward_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(limits, "SUBSCRIPTIONS_MAX", 1)
     leader = asyncio.get_running_loop().create_future()
     bench = Bench(lambda _: leader)
@@ -253,17 +257,17 @@ async def test_those_that_are_being_made_count(monkeypatch: pytest.MonkeyPatch) 
     assert (await first).position == Position(0)
 
 
-async def ended_with(subscription: Subscription, kind: type[RaftqError]) -> bool:
+async def ended_with(subscription: EventSubscriber, kind: type[RaftqError]) -> bool:
     with pytest.raises(kind):
         await within(SECONDS, subscription.next())
     return True
 
 
 @asynchronous
-async def test_a_node_that_learns_nothing_new_sends_its_subscribers_elsewhere(
+async def test_an_unready_node_sends_its_subscribers_elsewhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(hub_module, "_WATCH_SECONDS", 0.01)
+    monkeypatch.setattr(hub_module, "_CHECK_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(hub_module, "_UNREADY_SECONDS", 0.1)
     bench = Bench()
     subscription = await bench.subscribe()
@@ -280,10 +284,10 @@ async def test_a_node_that_learns_nothing_new_sends_its_subscribers_elsewhere(
 
 
 @asynchronous
-async def test_a_subscriber_whose_token_was_revoked_is_told_nothing_more() -> None:
+async def test_a_revoked_subscriber_gets_no_more_events() -> None:
     bench = Bench()
     granted = True
-    subscription = await bench.subscribe(stands=lambda: granted)
+    subscription = await bench.subscribe(is_authorized=lambda: granted)
     other = await bench.subscribe()
     bench.hub.end_revoked()
     bench.entry(1)
@@ -296,7 +300,7 @@ async def test_a_subscriber_whose_token_was_revoked_is_told_nothing_more() -> No
 
 
 @asynchronous
-async def test_a_node_that_stops_sends_subscribers_elsewhere_and_takes_no_more() -> None:
+async def test_a_stopping_node_ends_subscriptions_and_rejects_new_ones() -> None:
     bench = Bench()
     subscription = await bench.subscribe()
     waiting = asyncio.ensure_future(subscription.next())
@@ -310,19 +314,19 @@ async def test_a_node_that_stops_sends_subscribers_elsewhere_and_takes_no_more()
 
 
 @asynchronous
-async def test_what_pushes_events_has_ended_when_the_hub_has_stopped(
+async def test_stopping_the_hub_waits_for_its_tasks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(hub_module, "_LAST_WORDS_SECONDS", 0.01)
+    monkeypatch.setattr(hub_module, "_LINGER_SECONDS", 0.01)
     bench = Bench()
     subscription = await bench.subscribe()
-    said: list[str] = []
+    output: list[str] = []
 
     async def polite() -> None:
         try:
             await subscription.next()
         except ShuttingDown:
-            said.append("goodbye")
+            output.append("goodbye")
 
     async def deaf() -> None:
         await asyncio.Event().wait()
@@ -330,11 +334,11 @@ async def test_what_pushes_events_has_ended_when_the_hub_has_stopped(
     pushers = [bench.hub.push(polite()), bench.hub.push(deaf())]
     await turns()
     await bench.hub.stop()
-    assert said == ["goodbye"] and all(each.done() for each in pushers)
+    assert output == ["goodbye"] and all(each.done() for each in pushers)
 
 
 @asynchronous
-async def test_a_bug_in_what_pushes_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_bug_in_a_push_task_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
 
     async def broken() -> None:
@@ -346,9 +350,9 @@ async def test_a_bug_in_what_pushes_is_logged(caplog: pytest.LogCaptureFixture) 
 
 
 @asynchronous
-async def test_events_of_all_kinds_of_states_are_told() -> None:
+async def test_events_of_all_states_are_delivered() -> None:
     bench = Bench()
-    subscription = await bench.subscribe(wanted=Wanted(states=frozenset({DONE})))
+    subscription = await bench.subscribe(event_filter=EventFilter(states=frozenset({DONE})))
     bench.hub.on_applied(
         applied(1, (READY, "q", numbered(1)), (LEASED, "q", numbered(1)), (DONE, "q", numbered(1)))
     )

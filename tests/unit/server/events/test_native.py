@@ -11,7 +11,7 @@ from tests.support.asyncs import asynchronous, turns, within
 from tests.support.server_bench import NativeClient, error_of, serving
 
 from raftq.protocol import limits
-from raftq.protocol.credentials import token_line
+from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.errors import EventsLost, NoLeader
 from raftq.server.authentication import Access, TokenFile
 from raftq.server.native import subscriptions as native_module
@@ -21,7 +21,7 @@ TOKEN = "rq_aBcDeFgHiJkLmNoPqRsTuVwXyZ0123456789aBcDeFg"
 
 
 async def pushed(client: NativeClient, count: int) -> list[Any]:
-    """Return the next events, without the marks between."""
+    """Return the next events, without the position notifications."""
     found: list[Any] = []
     while len(found) < count:
         message = await client.receive()
@@ -34,7 +34,7 @@ async def pushed(client: NativeClient, count: int) -> list[Any]:
 
 
 @asynchronous
-async def test_events_are_pushed_with_all_that_is_known_of_them() -> None:
+async def test_events_are_pushed_with_all_their_fields() -> None:
     async with serving() as bench:
         client = await bench.native()
         assert await client.call(1, "subscribe", 7, None, [], None, 0) == [
@@ -55,7 +55,7 @@ async def test_events_are_pushed_with_all_that_is_known_of_them() -> None:
 
 
 @asynchronous
-async def test_a_subscription_without_a_position_begins_now() -> None:
+async def test_a_subscription_without_a_position_starts_now() -> None:
     async with serving() as bench:
         bench.replica.apply([])
         client = await bench.native()
@@ -66,7 +66,7 @@ async def test_a_subscription_without_a_position_begins_now() -> None:
 
 
 @asynchronous
-async def test_a_subscription_goes_on_in_the_middle_of_an_entry() -> None:
+async def test_a_subscription_resumes_in_the_middle_of_an_entry() -> None:
     async with serving() as bench:
         client = await bench.native()
         tell(bench, 5, 1, 2, 3)
@@ -75,7 +75,7 @@ async def test_a_subscription_goes_on_in_the_middle_of_an_entry() -> None:
 
 
 @asynchronous
-async def test_one_connection_leaves_subscriptions_to_others(
+async def test_subscriptions_are_limited_per_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "SUBSCRIPTIONS_PER_CLIENT_MAX", 2)
@@ -83,8 +83,8 @@ async def test_one_connection_leaves_subscriptions_to_others(
         client, other = await bench.native(), await bench.native()
         for number in (1, 2):
             assert (await client.call(number, "subscribe", number))[2] is None
-        refused = error_of(await client.call(3, "subscribe", 3), 3, "rate_limited")
-        assert refused.startswith("this connection has 2 subscriptions to events already")
+        rejected = error_of(await client.call(3, "subscribe", 3), 3, "rate_limited")
+        assert rejected.startswith("this connection has 2 subscriptions to events already")
         assert (await other.call(1, "subscribe", 1))[2] is None
         await client.call(4, "unsubscribe", 1)
         assert (await client.call(5, "subscribe", 3))[2] is None
@@ -100,8 +100,8 @@ async def test_several_subscriptions_share_a_connection_with_calls() -> None:
         bench.server.service.on_applied(
             applied(1, (READY, "a", numbered(1)), (DONE, "b", numbered(2)))
         )
-        told = await pushed(client, 3)
-        assert sorted(event[0] for event in told) == [1, 2, 3]
+        received = await pushed(client, 3)
+        assert sorted(event[0] for event in received) == [1, 2, 3]
         assert (await client.call(4, "queue", "a"))[2] is None
 
 
@@ -121,7 +121,7 @@ async def test_an_ended_subscription_is_silent_and_its_number_is_free() -> None:
 
 
 @asynchronous
-async def test_a_subscription_that_is_ended_before_it_began_never_begins() -> None:
+async def test_a_subscription_cancelled_early_never_starts() -> None:
     async with serving() as bench:
         client = await bench.native()
         leader: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -140,7 +140,7 @@ async def test_a_subscription_that_is_ended_before_it_began_never_begins() -> No
 
 
 @asynchronous
-async def test_events_that_are_not_kept_are_told_to_be_lost() -> None:
+async def test_evicted_events_are_reported_as_lost() -> None:
     async with serving() as bench:
         bench.replica.base_index = 10
         tell(bench, 11, 1)
@@ -167,7 +167,9 @@ async def test_events_that_are_not_kept_are_told_to_be_lost() -> None:
     ],
 )
 @asynchronous
-async def test_a_malformed_subscription_is_refused_and_the_connection_goes_on(params: Any) -> None:
+async def test_a_malformed_subscription_is_rejected_and_the_connection_stays_open(
+    params: Any,
+) -> None:
     async with serving() as bench:
         client = await bench.native()
         client.send([0, 1, "subscribe", params])
@@ -179,7 +181,7 @@ async def test_a_malformed_subscription_is_refused_and_the_connection_goes_on(pa
 
 
 @asynchronous
-async def test_without_a_leader_now_is_not_known() -> None:
+async def test_subscribing_without_a_position_needs_a_leader() -> None:
     async with serving() as bench:
 
         async def unknown(_deadline: float) -> int:
@@ -200,7 +202,7 @@ async def ended(client: NativeClient) -> list[Any]:
 
 
 @asynchronous
-async def test_a_node_that_stops_says_so() -> None:
+async def test_a_stopping_node_notifies_its_subscribers() -> None:
     async with serving() as bench:
         client = await bench.native()
         await client.call(1, "subscribe", 4, None, [], None, 0)
@@ -210,7 +212,7 @@ async def test_a_node_that_stops_says_so() -> None:
 
 
 @asynchronous
-async def test_a_client_that_reads_nothing_is_cut_off_and_others_go_on(
+async def test_a_client_that_stops_reading_is_disconnected_and_others_continue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(native_module, "_STALL_SECONDS", 0.05)

@@ -1,4 +1,4 @@
-"""What is kept of events, and how a reader goes on from any place in them."""
+"""Which events the ring retains, and how a reader resumes from any position."""
 
 import pytest
 from hypothesis import given
@@ -9,9 +9,9 @@ from raftq.core.state.effects import Applied
 from raftq.protocol.errors import EventsLost
 from raftq.protocol.events import Position, TaskEvent
 from raftq.protocol.fields import TaskState
-from raftq.server.events.recent_events import Cursor, EventRing, Wanted
+from raftq.server.events.recent_events import Cursor, EventFilter, EventRing
 
-ALL = Wanted()
+ALL = EventFilter()
 
 
 def everything(cursor: Cursor, events_max: int = 3) -> list[TaskEvent]:
@@ -48,7 +48,7 @@ def test_each_event_has_its_entry_its_number_in_it_and_the_time() -> None:
     ]
 
 
-def test_a_reader_goes_on_behind_any_event() -> None:
+def test_a_reader_resumes_after_any_event() -> None:
     ring = filled(*THREE)
     every = everything(Cursor(ring, Position(0), ALL))
     for number, event in enumerate(every, 1):
@@ -57,7 +57,7 @@ def test_a_reader_goes_on_behind_any_event() -> None:
     assert everything(Cursor(ring, Position(4), ALL)) == every[3:]
 
 
-def test_a_reader_ahead_of_this_node_waits_for_what_it_does_not_know() -> None:
+def test_a_reader_ahead_of_this_node_waits_for_it_to_catch_up() -> None:
     ring = filled(*THREE)
     ahead = Cursor(ring, Position.after(7, 0), ALL)
     assert everything(ahead) == [] and ahead.position == Position.after(7, 0)
@@ -67,9 +67,9 @@ def test_a_reader_ahead_of_this_node_waits_for_what_it_does_not_know() -> None:
     assert [each.state for each in everything(ahead)] == [LEASED, DONE]
 
 
-def test_passed_entries_count_as_read_though_nothing_in_them_is_wanted() -> None:
+def test_filtered_entries_count_as_read() -> None:
     ring = filled(*THREE)
-    cursor = Cursor(ring, Position(0), Wanted(queue="none"))
+    cursor = Cursor(ring, Position(0), EventFilter(queue="none"))
     assert everything(cursor) == []
     cursor.read(1, 1)
     assert cursor.position == Position(5)
@@ -80,13 +80,13 @@ def test_passed_entries_count_as_read_though_nothing_in_them_is_wanted() -> None
 
 def test_a_filter_leaves_the_numbers_as_they_are() -> None:
     ring = filled(*THREE)
-    of_queue = everything(Cursor(ring, Position(0), Wanted(queue="b")))
+    of_queue = everything(Cursor(ring, Position(0), EventFilter(queue="b")))
     assert [(each.index, each.number) for each in of_queue] == [(2, 2)]
-    of_states = everything(Cursor(ring, Position(0), Wanted(states=[LEASED, DONE])))
+    of_states = everything(Cursor(ring, Position(0), EventFilter(states=[LEASED, DONE])))
     assert [(each.index, each.number) for each in of_states] == [(5, 0), (5, 1)]
-    (of_task,) = everything(Cursor(ring, Position(0), Wanted(task_id=numbered(2)[0])))
+    (of_task,) = everything(Cursor(ring, Position(0), EventFilter(task_id=numbered(2)[0])))
     assert (of_task.index, of_task.number) == (2, 1)
-    both = Wanted(queue="a", states=[READY], task_id=numbered(3)[0])
+    both = EventFilter(queue="a", states=[READY], task_id=numbered(3)[0])
     assert everything(Cursor(ring, Position(0), both)) == []
 
 
@@ -119,7 +119,7 @@ def test_all_of_the_newest_entry_is_kept_however_many() -> None:
         Cursor(ring, Position.after(2, 8), ALL)
 
 
-def test_a_reader_that_is_too_slow_hears_that_events_are_lost() -> None:
+def test_a_slow_reader_gets_events_lost() -> None:
     ring = filled(*THREE, kept_max=5)
     slow, at_end = Cursor(ring, Position(0), ALL), Cursor(ring, Position(5), ALL)
     ring.append(applied(6, (READY, "q", numbered(*range(5)))))
@@ -128,7 +128,7 @@ def test_a_reader_that_is_too_slow_hears_that_events_are_lost() -> None:
     assert len(everything(at_end)) == 5
 
 
-def test_an_entry_that_was_begun_is_read_to_its_end() -> None:
+def test_an_evicted_entry_is_read_to_its_end_once_started() -> None:
     ring = filled(applied(1, (READY, "q", numbered(1, 2, 3))), kept_max=3)
     cursor = Cursor(ring, Position(0), ALL)
     assert len(cursor.read(1, 10)[0]) == 1 and cursor.position == Position.after(1, 0)
@@ -136,10 +136,10 @@ def test_an_entry_that_was_begun_is_read_to_its_end() -> None:
     assert [each.task_id for each in everything(cursor)] == numbered(2, 3, 4, 5, 6)
 
 
-def test_a_new_machine_begins_a_new_ring() -> None:
+def test_a_reset_clears_the_ring() -> None:
     ring = filled(*THREE)
     old, ahead = Cursor(ring, Position(5), ALL), Cursor(ring, Position(30), ALL)
-    ring.begin_anew(20)
+    ring.reset(20)
     for position in (Position(5), Position.after(20, 0)):
         with pytest.raises(EventsLost) as lost:
             Cursor(ring, position, ALL)
@@ -152,22 +152,22 @@ def test_a_new_machine_begins_a_new_ring() -> None:
     assert [each.index for each in everything(ahead)] == [31]
 
 
-def test_a_ring_of_a_machine_from_a_snapshot_knows_nothing_before_it() -> None:
+def test_a_ring_after_a_snapshot_has_no_earlier_events() -> None:
     ring = EventRing(base_index=10)
     Cursor(ring, Position(10), ALL)
     with pytest.raises(EventsLost):
         Cursor(ring, Position(9), ALL)
 
 
-def test_looking_at_what_is_not_wanted_is_bounded_as_well() -> None:
+def test_scanning_filtered_events_is_bounded_too() -> None:
     ring = filled(applied(1, *[(READY, "a", numbered(each)) for each in range(100)]))
-    cursor = Cursor(ring, Position(0), Wanted(queue="b"))
+    cursor = Cursor(ring, Position(0), EventFilter(queue="b"))
     assert cursor.read(10, 7) == ([], 7)
     assert cursor.is_behind
     searching = Cursor(
         filled(applied(1, (READY, "a", numbered(*range(320))))),
         Position(0),
-        Wanted(task_id=bytes(16)),
+        EventFilter(task_id=bytes(16)),
     )
     assert searching.read(10, 100)[1] == 11, "searching many ids costs more than looking at one"
 
@@ -184,7 +184,7 @@ ENTRIES = st.lists(st.tuples(st.integers(1, 3), st.lists(GROUPS, max_size=4)), m
     kept_max=st.integers(1, 12),
     after=st.tuples(st.integers(1, 20), st.integers(0, 8) | st.none()),
     wanted=st.builds(
-        lambda *given: Wanted(*given),
+        lambda *given: EventFilter(*given),
         st.sampled_from([None, "a"]),
         st.sampled_from([(), (READY,), (READY, DONE)]),
         st.sampled_from([None, bytes(16)]),
@@ -196,22 +196,22 @@ def test_a_reader_misses_nothing_and_sees_nothing_twice(
     entries: list[tuple[int, list[tuple[TaskState, str, list[int]]]]],
     kept_max: int,
     after: tuple[int, int | None],
-    wanted: Wanted,
+    wanted: EventFilter,
     taken_max: int,
     steps_max: int,
 ) -> None:
-    ring, told, index = EventRing(kept_max=kept_max), list[TaskEvent](), 0
+    ring, appended, index = EventRing(kept_max=kept_max), list[TaskEvent](), 0
     for gap, groups in entries:
         index += gap
         entry = applied(index, *[(state, queue, numbered(*ids)) for state, queue, ids in groups])
         ring.append(entry)
         flat = [(state, queue, each) for state, queue, ids, _ in entry.events for each in ids]
-        told += [
+        appended += [
             TaskEvent(index, number, entry.wall_at_ms, each, queue, state)
             for number, (state, queue, each) in enumerate(flat)
         ]
     position = Position.after(*after)
-    behind = [each for each in told if each.position > position]
+    behind = [each for each in appended if each.position > position]
     try:
         cursor = Cursor(ring, position, wanted)
     except EventsLost:
@@ -225,5 +225,5 @@ def test_a_reader_misses_nothing_and_sees_nothing_twice(
     assert found == [
         each
         for each in behind
-        if wanted.takes(each.state, each.queue) and wanted.task_id in (None, each.task_id)
+        if wanted.matches(each.state, each.queue) and wanted.task_id in (None, each.task_id)
     ]

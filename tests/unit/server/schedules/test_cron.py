@@ -1,4 +1,4 @@
-"""Ticks of cron expressions, above all where clocks are put forward or back."""
+"""Ticks of cron expressions, especially around daylight saving time."""
 
 from datetime import datetime
 from itertools import islice
@@ -11,7 +11,7 @@ from raftq.protocol.errors import InvalidRequest
 from raftq.server.schedules.cron import Cron
 
 BERLIN, NEW_YORK, LORD_HOWE = "Europe/Berlin", "America/New_York", "Australia/Lord_Howe"
-# The clocks of each are put forward in spring, and back in autumn, in the night to this day.
+# The days on which each zone moves its clocks forward in spring and back in autumn.
 FORWARD = {BERLIN: "2026-03-29", NEW_YORK: "2026-03-08", LORD_HOWE: "2026-10-04"}
 BACK = {BERLIN: "2026-10-25", NEW_YORK: "2026-11-01", LORD_HOWE: "2026-04-05"}
 
@@ -53,7 +53,7 @@ def test_next_tick_is_the_next_time_that_matches(cron: str, first: str) -> None:
     assert next(Cron(cron, "UTC").after(at("UTC", "2026-11-24T16:05:30"))) == at("UTC", first)
 
 
-def test_tick_lies_after_the_instant_asked_about_not_at_it() -> None:
+def test_tick_is_strictly_after_the_given_time() -> None:
     noon = at("UTC", "2026-11-24T12:00")
     cron = Cron("0 12 * * *", "UTC")
     assert next(cron.after(noon)) == noon + limits.DAY_MS
@@ -103,7 +103,7 @@ def test_time_after_a_skipped_one_keeps_its_tick() -> None:
         (LORD_HOWE, 0, ["04 01:00", "04 03:00", "04 04:00", "04 05:00"]),
     ],
 )
-def test_hourly_ticks_go_on_through_a_clock_put_forward(
+def test_hourly_ticks_continue_when_clocks_move_forward(
     zone: str, minute: int, expected: list[str]
 ) -> None:
     assert shown(f"{minute} * * * *", zone, f"{FORWARD[zone]}T00:00", 4) == expected
@@ -156,7 +156,7 @@ def test_schedule_set_while_a_time_comes_again_waits_for_the_next_day(
         (LORD_HOWE, 0, ["05 01:00", "05 02:00", "05 03:00", "05 04:00"]),
     ],
 )
-def test_hourly_ticks_go_on_through_a_clock_put_back(
+def test_hourly_ticks_continue_when_clocks_move_back(
     zone: str, minute: int, expected: list[str]
 ) -> None:
     begin = "2026-10-25T00:45" if zone == BERLIN else f"{BACK[zone]}T00:00"
@@ -164,12 +164,12 @@ def test_hourly_ticks_go_on_through_a_clock_put_back(
 
 
 def test_last_hour_of_a_day_ticks_twice_where_clocks_are_put_back_at_midnight() -> None:
-    # In Santiago 24:00 becomes 23:00 again; the expression comes true on that day only.
+    # In Santiago 24:00 becomes 23:00 again, and the expression matches only that day.
     ticks = shown("0 * 4 4 *", "America/Santiago", "2026-04-04T22:30", 3)
     assert ticks == ["04 23:00", "04 23:00*", "04 00:00"]
 
 
-# ---------------------------------------------------------------- what is wrong
+# ---------------------------------------------------------------- invalid input
 
 
 @pytest.mark.parametrize(
@@ -184,16 +184,16 @@ def test_last_hour_of_a_day_ticks_twice_where_clocks_are_put_back_at_midnight() 
         ("0 0 3 * * *", "6 fields"),
         ("@daily", "1 fields"),
         ("", "0 fields"),
-        ("* * */31 2 1#5", "no day is like that"),
+        ("* * */31 2 1#5", "it matches no date"),
     ],
 )
-def test_wrong_expression_is_refused_with_what_is_wrong_and_an_example(
+def test_invalid_expression_is_rejected_with_the_reason_and_an_example(
     cron: str, wrong: str
 ) -> None:
-    with pytest.raises(InvalidRequest) as refused:
+    with pytest.raises(InvalidRequest) as rejected:
         Cron(cron, "UTC")
-    assert wrong in refused.value.message
-    assert "such as '30 8 * * MON-FRI'" in refused.value.message
+    assert wrong in rejected.value.message
+    assert "such as '30 8 * * MON-FRI'" in rejected.value.message
 
 
 @pytest.mark.parametrize(
@@ -205,12 +205,12 @@ def test_wrong_expression_is_refused_with_what_is_wrong_and_an_example(
         ("Europe/Berln", "did you mean Europe/Berlin"),
         ("right/Europe/Berlin", "did you mean Europe/Berlin?"),
         ("US/NewYork", "did you mean America/New_York?"),
-        ("../../etc/passwd", "write one like 'Europe/Berlin'"),
-        ("localtime", "is no time zone of the IANA"),
-        ("", "write one like 'Europe/Berlin'"),
+        ("../../etc/passwd", "use a name such as 'Europe/Berlin'"),
+        ("localtime", "is not an IANA time zone"),
+        ("", "use a name such as 'Europe/Berlin'"),
     ],
 )
-def test_unknown_time_zone_is_refused_with_the_nearest_names(zone: str, advice: str) -> None:
-    with pytest.raises(InvalidRequest) as refused:
+def test_unknown_time_zone_is_rejected_with_similar_names(zone: str, advice: str) -> None:
+    with pytest.raises(InvalidRequest) as rejected:
         Cron("* * * * *", zone)
-    assert advice in refused.value.message
+    assert advice in rejected.value.message

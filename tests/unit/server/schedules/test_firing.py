@@ -1,4 +1,4 @@
-"""Firing: what a leader proposes, and that each tick counts once, whoever proposes it."""
+"""What a leader proposes for due ticks. Each tick counts once, whichever node proposes it."""
 
 import logging
 from random import Random
@@ -35,7 +35,7 @@ class Bench:
         self.replica.apply([SetSchedule(name, schedule, self.begin_ms + in_ms)])
 
     async def fire_at(self, after_ms: int) -> None:
-        """Let a time come, and what is due be fired."""
+        """Advance the clock and fire what is due."""
         self.replica.wall_ms = self.begin_ms + after_ms
         self.firing.fire()
         while self.firing.proposed:
@@ -53,7 +53,7 @@ class Bench:
 
 
 @asynchronous
-async def test_tick_that_has_come_enqueues_its_task() -> None:
+async def test_due_tick_enqueues_its_task() -> None:
     bench = Bench()
     bench.set("a", EVERY_MINUTE)
     await bench.fire_at(999)
@@ -68,7 +68,7 @@ async def test_tick_that_has_come_enqueues_its_task() -> None:
 
 
 @asynchronous
-async def test_task_of_a_tick_has_what_the_schedule_says() -> None:
+async def test_task_of_a_tick_has_the_options_of_the_schedule() -> None:
     bench = Bench()
     options = TaskOptions(order_key="k", expires_after_ms=5_000)
     bench.set("a", structs.replace(EVERY_MINUTE, priority=2, attempts_max=3, options=options))
@@ -92,7 +92,7 @@ async def test_only_the_leader_proposes_ticks() -> None:
 
 
 @asynchronous
-async def test_tick_on_its_way_is_not_proposed_again() -> None:
+async def test_tick_in_flight_is_not_proposed_again() -> None:
     bench = Bench()
     bench.set("a", EVERY_MINUTE)
     bench.replica.is_holding = True
@@ -121,7 +121,7 @@ async def test_tick_whose_outcome_is_unknown_is_proposed_again() -> None:
 
 
 @asynchronous
-async def test_proposal_that_is_refused_leaves_the_tick_waiting() -> None:
+async def test_rejected_proposal_leaves_the_tick_due() -> None:
     bench = Bench()
     bench.set("a", EVERY_MINUTE)
     bench.replica.propose_error = NotLeader("handing over")
@@ -156,7 +156,7 @@ async def test_one_batch_carries_a_bounded_number_of_payload_bytes() -> None:
 
 
 @asynchronous
-async def test_schedule_behind_one_with_many_missed_runs_is_fired_as_well() -> None:
+async def test_schedule_with_many_missed_ticks_does_not_starve_others() -> None:
     bench = Bench()
     bench.set("a", structs.replace(EVERY_MINUTE, missed=MissedRuns.ALL))
     bench.set("b", structs.replace(EVERY_MINUTE, missed=MissedRuns.SKIP), in_ms=1_100)
@@ -166,7 +166,7 @@ async def test_schedule_behind_one_with_many_missed_runs_is_fired_as_well() -> N
 
 
 @asynchronous
-async def test_schedule_that_this_node_cannot_read_is_logged_once_and_holds_up_no_other(
+async def test_unreadable_schedule_is_logged_once_and_blocks_no_other(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bench = Bench()
@@ -174,7 +174,7 @@ async def test_schedule_that_this_node_cannot_read_is_logged_once_and_holds_up_n
         bench.set(f"bad{number}", Schedule("q", b"", cron="* * * * *", timezone="Mars/Base"))
     bench.set("good", EVERY_MINUTE, in_ms=2_000)
     with caplog.at_level(logging.ERROR):
-        for _ in range(6):  # Each looks at one batch of those that were not looked at before.
+        for _ in range(6):  # Each call checks one new batch.
             await bench.fire_at(2_000)
     assert bench.status("good").runs == 1
     assert [each.message for each in caplog.records] == ["schedule_unreadable"] * 300
@@ -206,7 +206,7 @@ def test_ids_differ_by_cluster_name_revision_and_tick_and_are_the_same_again() -
 
 
 @asynchronous
-async def test_jitter_delays_each_run_by_its_tick_and_less_than_told() -> None:
+async def test_jitter_depends_on_the_tick_and_stays_below_its_limit() -> None:
     bench = Bench()
     bench.set("a", structs.replace(EVERY_MINUTE, jitter_ms=10_000))
     (entry,) = bench.replica.machine.schedules.due(bench.begin_ms + 1_000)
@@ -222,7 +222,7 @@ async def test_jitter_delays_each_run_by_its_tick_and_less_than_told() -> None:
     assert len(delays) > 15
 
 
-# ---------------------------------------------------------------- what the machine makes of it
+# ---------------------------------------------------------------- in the state machine
 
 
 @pytest.mark.parametrize(
@@ -234,7 +234,7 @@ async def test_jitter_delays_each_run_by_its_tick_and_less_than_told() -> None:
     ],
 )
 @asynchronous
-async def test_tick_while_the_last_task_is_not_over_does_what_overlap_says(
+async def test_tick_during_an_unfinished_task_follows_the_overlap_policy(
     overlap: Overlap, runs: int, skipped: int, first_state: TaskState
 ) -> None:
     bench = Bench()
@@ -280,7 +280,7 @@ async def test_two_leaders_that_propose_the_same_tick_enqueue_one_task() -> None
     st.lists(st.tuples(st.integers(0, 400_000), st.integers(0, 2)), min_size=1, max_size=12),
     st.randoms(use_true_random=False),
 )
-def test_each_tick_is_judged_once_whatever_leaders_propose_and_however_late_it_arrives(
+def test_each_tick_is_processed_once_despite_duplicate_and_late_proposals(
     missed: MissedRuns, leaders: list[tuple[int, int]], chance: Random
 ) -> None:
     every_ms, begin_ms = 7_000, 1_700_000_000_000

@@ -1,4 +1,4 @@
-"""First ticks, and what becomes of the ticks that have come."""
+"""First ticks, and the decisions on due ticks."""
 
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -11,7 +11,7 @@ from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import MissedRuns
 from raftq.protocol.options import Schedule, TaskOptions
-from raftq.server.schedules.ticks import MISSED_AFTER_MS, Judged, first_tick, judge
+from raftq.server.schedules.ticks import MISSED_AFTER_MS, TickDecision, decide_ticks, first_tick
 
 NOON = 1_795_348_800_000
 """2026-11-22T12:00 UTC."""
@@ -26,12 +26,12 @@ def minutely(missed: MissedRuns) -> Schedule:
     return Schedule("q", b"", cron="* * * * *", missed=missed)
 
 
-def runs(judged: list[Judged]) -> list[int]:
-    return [each.tick_at_ms for each in judged if each.runs]
+def runs(decisions: list[TickDecision]) -> list[int]:
+    return [each.tick_at_ms for each in decisions if each.runs]
 
 
-def left_out(judged: list[Judged]) -> int:
-    return sum(each.skipped + (not each.runs) for each in judged)
+def skipped(decisions: list[TickDecision]) -> int:
+    return sum(each.skipped + (not each.runs) for each in decisions)
 
 
 # ---------------------------------------------------------------- the first tick
@@ -68,16 +68,14 @@ def test_first_tick_of_a_cron_is_its_next_time() -> None:
         ),
         (
             Schedule("q", b"", every_ms=1_000, options=TaskOptions(confirm_within_ms=1_000)),
-            "nobody could confirm",
+            "cannot require confirmation",
         ),
     ],
 )
-def test_schedule_that_cannot_work_is_refused_with_what_is_wrong(
-    schedule: Schedule, wrong: str
-) -> None:
-    with pytest.raises(InvalidRequest) as refused:
+def test_invalid_schedule_is_rejected_with_the_reason(schedule: Schedule, wrong: str) -> None:
+    with pytest.raises(InvalidRequest) as rejected:
         first_tick(schedule, NOON)
-    assert wrong in refused.value.message
+    assert wrong in rejected.value.message
 
 
 def test_largest_payload_is_accepted() -> None:
@@ -89,98 +87,104 @@ def test_largest_payload_is_accepted() -> None:
 
 
 @pytest.mark.parametrize("missed", MissedRuns)
-def test_tick_that_is_judged_in_time_runs_and_leads_to_the_next(missed: MissedRuns) -> None:
-    assert judge(minutely(missed), NOON, NOON + 20, 10) == [Judged(NOON, NOON + MINUTE, runs=True)]
+def test_tick_processed_in_time_runs_and_leads_to_the_next(missed: MissedRuns) -> None:
+    assert decide_ticks(minutely(missed), NOON, NOON + 20, 10) == [
+        TickDecision(NOON, NOON + MINUTE, runs=True)
+    ]
 
 
 def test_ticks_are_missed_as_soon_as_the_oldest_is_older_than_a_minute() -> None:
-    judged = judge(every(1_000), NOON, NOON + MISSED_AFTER_MS + 1, 100)
-    assert runs(judged) == [NOON + MISSED_AFTER_MS]
-    assert left_out(judged) == MISSED_AFTER_MS // 1_000
+    decisions = decide_ticks(every(1_000), NOON, NOON + MISSED_AFTER_MS + 1, 100)
+    assert runs(decisions) == [NOON + MISSED_AFTER_MS]
+    assert skipped(decisions) == MISSED_AFTER_MS // 1_000
 
 
 @pytest.mark.parametrize("missed", MissedRuns)
-def test_no_tick_is_left_out_while_the_oldest_is_not_missed(missed: MissedRuns) -> None:
-    judged = judge(every(1_000, missed), NOON, NOON + MISSED_AFTER_MS, 100)
-    assert runs(judged) == list(range(NOON, NOON + MISSED_AFTER_MS + 1, 1_000))
-    assert left_out(judged) == 0
+def test_no_tick_is_skipped_while_the_oldest_is_not_missed(missed: MissedRuns) -> None:
+    decisions = decide_ticks(every(1_000, missed), NOON, NOON + MISSED_AFTER_MS, 100)
+    assert runs(decisions) == list(range(NOON, NOON + MISSED_AFTER_MS + 1, 1_000))
+    assert skipped(decisions) == 0
 
 
-def test_interval_keeps_its_rhythm_however_late_it_is_judged() -> None:
-    assert judge(every(60_000), NOON + 7, NOON + 59_000, 10)[-1].next_at_ms == NOON + 60_007
+def test_interval_keeps_its_phase_however_late_it_is_processed() -> None:
+    assert decide_ticks(every(60_000), NOON + 7, NOON + 59_000, 10)[-1].next_at_ms == NOON + 60_007
 
 
 def test_schedule_whose_calendar_ends_waits_for_nothing() -> None:
     last = int(datetime(9900, 1, 1, tzinfo=UTC).timestamp()) * 1_000
-    assert judge(minutely(MissedRuns.ONE), last, last, 10) == [Judged(last, 0, runs=True)]
+    assert decide_ticks(minutely(MissedRuns.ONE), last, last, 10) == [
+        TickDecision(last, 0, runs=True)
+    ]
 
 
-def test_tick_that_is_no_time_of_the_expression_any_more_leads_to_one() -> None:
+def test_tick_that_no_longer_matches_leads_to_one_that_does() -> None:
     # The rules of its time zone changed since it was computed.
     odd = NOON + 17_000
-    assert judge(minutely(MissedRuns.ONE), odd, odd, 10) == [Judged(odd, NOON + MINUTE, runs=True)]
+    assert decide_ticks(minutely(MissedRuns.ONE), odd, odd, 10) == [
+        TickDecision(odd, NOON + MINUTE, runs=True)
+    ]
 
 
 # ---------------------------------------------------------------- missed
 
 
-def test_missed_ticks_are_left_out_by_skip_but_a_fresh_one_runs() -> None:
+def test_policy_skip_drops_missed_ticks_but_runs_a_fresh_one() -> None:
     now = NOON + 60 * MINUTE + 5_000
-    judged = judge(minutely(MissedRuns.SKIP), NOON, now, 10)
-    assert runs(judged) == [NOON + 60 * MINUTE]
-    assert left_out(judged) == 60
+    decisions = decide_ticks(minutely(MissedRuns.SKIP), NOON, now, 10)
+    assert runs(decisions) == [NOON + 60 * MINUTE]
+    assert skipped(decisions) == 60
 
 
-def test_missed_ticks_are_left_out_by_skip_if_none_is_fresh() -> None:
+def test_policy_skip_drops_all_ticks_if_none_is_fresh() -> None:
     schedule = Schedule("q", b"", cron="0 * * * *", missed=MissedRuns.SKIP)
-    judged = judge(schedule, NOON, NOON + 150 * MINUTE, 10)
-    assert judged == [Judged(NOON, NOON + 180 * MINUTE, runs=False, skipped=2)]
+    decisions = decide_ticks(schedule, NOON, NOON + 150 * MINUTE, 10)
+    assert decisions == [TickDecision(NOON, NOON + 180 * MINUTE, runs=False, skipped=2)]
 
 
 @pytest.mark.parametrize(
     "schedule", [minutely(MissedRuns.ONE), every(MINUTE, MissedRuns.ONE)], ids=["cron", "interval"]
 )
-def test_newest_of_missed_ticks_runs_by_one(schedule: Schedule) -> None:
-    judged = judge(schedule, NOON, NOON + 90 * MINUTE + 30_000, 10)
-    assert judged == [
-        Judged(NOON, NOON + 90 * MINUTE, runs=False, skipped=89),
-        Judged(NOON + 90 * MINUTE, NOON + 91 * MINUTE, runs=True),
+def test_policy_one_runs_the_newest_missed_tick(schedule: Schedule) -> None:
+    decisions = decide_ticks(schedule, NOON, NOON + 90 * MINUTE + 30_000, 10)
+    assert decisions == [
+        TickDecision(NOON, NOON + 90 * MINUTE, runs=False, skipped=89),
+        TickDecision(NOON + 90 * MINUTE, NOON + 91 * MINUTE, runs=True),
     ]
 
 
-def test_single_missed_tick_runs_by_one() -> None:
+def test_policy_one_runs_a_single_missed_tick() -> None:
     schedule = Schedule("q", b"", cron="0 12 * * *")
-    judged = judge(schedule, NOON, NOON + 5 * limits.HOUR_MS, 10)
-    assert judged == [Judged(NOON, NOON + limits.DAY_MS, runs=True)]
+    decisions = decide_ticks(schedule, NOON, NOON + 5 * limits.HOUR_MS, 10)
+    assert decisions == [TickDecision(NOON, NOON + limits.DAY_MS, runs=True)]
 
 
-def test_every_missed_tick_runs_by_all() -> None:
-    judged = judge(minutely(MissedRuns.ALL), NOON, NOON + 90 * MINUTE, 1_000)
-    assert runs(judged) == [NOON + minute * MINUTE for minute in range(91)]
-    assert left_out(judged) == 0
+def test_policy_all_runs_every_missed_tick() -> None:
+    decisions = decide_ticks(minutely(MissedRuns.ALL), NOON, NOON + 90 * MINUTE, 1_000)
+    assert runs(decisions) == [NOON + minute * MINUTE for minute in range(91)]
+    assert skipped(decisions) == 0
 
 
 @pytest.mark.parametrize(
     "schedule", [minutely(MissedRuns.ALL), every(MINUTE, MissedRuns.ALL)], ids=["cron", "interval"]
 )
-def test_all_makes_up_for_the_newest_runs_only_up_to_the_limit(schedule: Schedule) -> None:
+def test_policy_all_runs_only_the_newest_ticks_up_to_the_limit(schedule: Schedule) -> None:
     late = limits.MISSED_RUNS_MAX + 50
-    judged = judge(schedule, NOON, NOON + late * MINUTE, 2_000)
-    assert len(runs(judged)) == limits.MISSED_RUNS_MAX
-    assert runs(judged)[-1] == NOON + late * MINUTE
-    assert left_out(judged) == 51
+    decisions = decide_ticks(schedule, NOON, NOON + late * MINUTE, 2_000)
+    assert len(runs(decisions)) == limits.MISSED_RUNS_MAX
+    assert runs(decisions)[-1] == NOON + late * MINUTE
+    assert skipped(decisions) == 51
 
 
-def test_just_as_many_missed_runs_as_the_limit_are_all_made_up_for() -> None:
+def test_policy_all_runs_exactly_as_many_missed_ticks_as_the_limit() -> None:
     late = limits.MISSED_RUNS_MAX - 1
-    judged = judge(minutely(MissedRuns.ALL), NOON, NOON + late * MINUTE, 2_000)
-    assert (len(runs(judged)), left_out(judged)) == (limits.MISSED_RUNS_MAX, 0)
+    decisions = decide_ticks(minutely(MissedRuns.ALL), NOON, NOON + late * MINUTE, 2_000)
+    assert (len(runs(decisions)), skipped(decisions)) == (limits.MISSED_RUNS_MAX, 0)
 
 
-def test_ticks_left_out_of_a_long_downtime_are_counted_for_an_interval() -> None:
-    judged = judge(every(1_000, MissedRuns.SKIP), NOON, NOON + 30 * limits.DAY_MS, 10)
-    assert left_out(judged) == 30 * limits.DAY_MS // 1_000
-    assert runs(judged) == [NOON + 30 * limits.DAY_MS]
+def test_skipped_ticks_of_a_long_downtime_are_counted_for_an_interval() -> None:
+    decisions = decide_ticks(every(1_000, MissedRuns.SKIP), NOON, NOON + 30 * limits.DAY_MS, 10)
+    assert skipped(decisions) == 30 * limits.DAY_MS // 1_000
+    assert runs(decisions) == [NOON + 30 * limits.DAY_MS]
 
 
 @given(
@@ -189,7 +193,7 @@ def test_ticks_left_out_of_a_long_downtime_are_counted_for_an_interval() -> None
     st.integers(0, 40 * limits.DAY_MS),
     st.integers(1, 50),
 )
-def test_judged_ticks_are_a_chain_that_ends_after_now_or_at_the_bound(
+def test_decisions_form_a_chain_that_ends_after_now_or_at_the_bound(
     missed: MissedRuns, cron: str | None, late_ms: int, count_max: int
 ) -> None:
     schedule = Schedule("q", b"", cron=cron, missed=missed, timezone="Europe/Berlin")
@@ -197,8 +201,8 @@ def test_judged_ticks_are_a_chain_that_ends_after_now_or_at_the_bound(
         schedule = every(12_345, missed)
     tick = first_tick(schedule, NOON)
     now = tick + late_ms
-    judged = judge(schedule, tick, now, count_max)
-    assert judged[0].tick_at_ms == tick
-    assert all(one.next_at_ms == other.tick_at_ms for one, other in pairwise(judged))
-    assert all(each.tick_at_ms <= now and each.next_at_ms > each.tick_at_ms for each in judged)
-    assert judged[-1].next_at_ms > now or len(judged) == count_max
+    decisions = decide_ticks(schedule, tick, now, count_max)
+    assert decisions[0].tick_at_ms == tick
+    assert all(one.next_at_ms == other.tick_at_ms for one, other in pairwise(decisions))
+    assert all(each.tick_at_ms <= now and each.next_at_ms > each.tick_at_ms for each in decisions)
+    assert decisions[-1].next_at_ms > now or len(decisions) == count_max

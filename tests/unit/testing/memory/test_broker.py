@@ -1,4 +1,4 @@
-"""A broker in memory: time passes when a test says so, and whoever waits is served."""
+"""The in-memory broker: the test controls the clock, and long polls are served."""
 
 import asyncio
 import threading
@@ -33,7 +33,7 @@ def broker() -> MemoryBroker:
 # ------------------------------------------------------------ time
 
 
-def test_the_clock_stands_still_between_calls() -> None:
+def test_the_clock_does_not_advance_between_calls() -> None:
     memory = broker()
     with client(memory) as calls:
         made = calls.enqueue("q", b"")
@@ -43,7 +43,7 @@ def test_the_clock_stands_still_between_calls() -> None:
     assert memory.clock.elapsed == timedelta(days=1, hours=1, minutes=1, seconds=1)
 
 
-def test_a_delayed_task_is_ready_at_its_instant_and_not_before() -> None:
+def test_a_scheduled_task_is_ready_exactly_when_due() -> None:
     memory = broker()
     with client(memory) as calls:
         made = calls.enqueue("q", b"", delay="10d")
@@ -53,7 +53,7 @@ def test_a_delayed_task_is_ready_at_its_instant_and_not_before() -> None:
         assert calls.task(made.id).state is TaskState.READY
 
 
-def test_a_lease_runs_out_at_its_instant_and_not_before() -> None:
+def test_a_lease_expires_exactly_when_due() -> None:
     memory = broker()
     with client(memory) as calls:
         calls.enqueue("q", b"")
@@ -68,7 +68,7 @@ def test_a_lease_runs_out_at_its_instant_and_not_before() -> None:
         assert status.errors == ["lease ran out (worker w)"]
 
 
-def test_what_falls_due_on_the_way_happens_at_its_own_instant() -> None:
+def test_each_timer_fires_at_its_own_time_during_an_advance() -> None:
     memory = broker()
     served: list[tuple[int, timedelta]] = []
 
@@ -102,7 +102,7 @@ async def _waiting(memory: MemoryBroker, calls: AsyncClient, worker: str) -> "as
 
 
 @asynchronous
-async def test_who_waits_longest_is_served_first() -> None:
+async def test_the_oldest_poll_is_served_first() -> None:
     memory = broker()
     async with async_client(memory) as calls:
         first = await _waiting(memory, calls, "w1")
@@ -113,7 +113,7 @@ async def test_who_waits_longest_is_served_first() -> None:
 
 
 @asynchronous
-async def test_a_wait_ends_with_its_virtual_time() -> None:
+async def test_a_poll_times_out_in_virtual_time() -> None:
     memory = broker()
     async with async_client(memory) as calls:
         waiting = await _waiting(memory, calls, "w")
@@ -122,7 +122,7 @@ async def test_a_wait_ends_with_its_virtual_time() -> None:
 
 
 @asynchronous
-async def test_a_wait_ends_with_its_real_time_too() -> None:
+async def test_a_poll_also_times_out_in_real_time() -> None:
     async with async_client(broker()) as calls:
         assert await within(5, calls.lease("q", worker="w", wait="20ms")) == []
 
@@ -139,7 +139,7 @@ async def test_a_cancelled_wait_takes_no_task() -> None:
 
 
 @asynchronous
-async def test_a_task_that_was_granted_to_a_cancelled_wait_is_given_back() -> None:
+async def test_a_task_granted_to_a_cancelled_poll_is_requeued() -> None:
     memory = broker()
     async with async_client(memory) as calls:
         waiting = await _waiting(memory, calls, "w")
@@ -152,7 +152,7 @@ async def test_a_task_that_was_granted_to_a_cancelled_wait_is_given_back() -> No
 
 
 @asynchronous
-async def test_of_one_request_only_the_last_try_waits() -> None:
+async def test_only_the_latest_retry_of_a_request_waits() -> None:
     memory = broker()
     call = LeaseCall(["q"], 1, LEASE_MS, "w", "r", 60_000)
     first, second = memory.poll(call), memory.poll(call)
@@ -203,7 +203,7 @@ def test_only_what_was_created_is_listed_as_enqueued() -> None:
     assert [(queue, each.payload) for queue, each in memory.enqueued] == [("q", b"x"), ("q", b"y")]
 
 
-def test_the_leader_s_limits_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_leader_limits_apply(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TASKS_LIVE_MAX", 1)
     with client(broker()) as calls:
         calls.enqueue("q", b"")
@@ -211,15 +211,30 @@ def test_the_leader_s_limits_hold(monkeypatch: pytest.MonkeyPatch) -> None:
             calls.enqueue("q", b"")
 
 
-def test_calls_about_nodes_say_where_there_are_some() -> None:
+def test_calls_about_nodes_point_to_a_real_cluster() -> None:
     with client(broker()) as calls:
         assert calls.cluster().leader == "memory"
         with pytest.raises(InvalidRequest, match="raftq_cluster"):
             calls.transfer_leadership()
 
 
-def test_a_closed_client_says_so() -> None:
+def test_a_closed_client_rejects_calls() -> None:
     calls = client(broker())
     calls.close()
     with pytest.raises(InvalidRequest, match="closed"):
         calls.queue("q")
+
+
+def test_reads_of_the_history_are_answered_from_memory_with_a_notice() -> None:
+    with client(broker()) as calls:
+        done, failed = (calls.enqueue("q", b"") for _ in range(2))
+        first, second = calls.lease("q", worker="w", count=2)
+        calls.ack(first.token, b"sent")
+        calls.fail(second.token, "broken")
+        page = calls.search()
+        assert [(x.id, x.state) for x in page.tasks] == [(failed.id, "retrying"), (done.id, "done")]
+        assert calls.record(done.id).result == b"sent"
+        assert [each.error for each in calls.record(failed.id).attempts] == ["broken"]
+        others = calls.statistics(), calls.errors(), calls.workflows(), calls.findings()
+        for answer in (page, *others, calls.workflow(done.id), calls.schedule_runs("s")):
+            assert answer.coverage.notice and not answer.coverage.is_available

@@ -1,4 +1,4 @@
-"""The broker in memory knows the whole task model: control, schedules, limits, results."""
+"""The in-memory broker supports the whole task model: control, schedules, limits and results."""
 
 import asyncio
 from datetime import timedelta
@@ -171,12 +171,12 @@ def test_lists_settings_and_reasons_are_read() -> None:
     settings = bench.do(SettingsCall())
     assert isinstance(settings, Settings)
     assert settings.quota.tasks_max == 2 and settings.limits[0].limit.concurrency == 2
-    with pytest.raises(QueueFull) as refused:
+    with pytest.raises(QueueFull) as rejected:
         bench.enqueue(3)
-    assert refused.value.facts["retry_after_ms"]
+    assert rejected.value.facts["retry_after_ms"]
 
 
-def test_a_taken_key_refuses_and_a_sweep_cancels() -> None:
+def test_a_taken_key_is_rejected_and_a_bulk_action_cancels() -> None:
     bench = Bench()
     bench.enqueue(1, options=TaskOptions(unique_key="k"))
     with pytest.raises(KeyTaken):
@@ -203,7 +203,7 @@ def test_a_schedule_fires_at_each_tick_of_the_virtual_clock() -> None:
     assert len(bench.broker.enqueued) == 3
 
 
-def test_a_schedule_leaves_out_a_tick_while_its_task_runs() -> None:
+def test_a_schedule_skips_a_tick_while_its_task_runs() -> None:
     bench = Bench()
     schedule = Schedule("q", b"p", every_ms=limits.HOUR_MS, overlap=Overlap.SKIP)
     bench.do(SetSchedule("s", schedule))
@@ -213,7 +213,7 @@ def test_a_schedule_leaves_out_a_tick_while_its_task_runs() -> None:
     assert (found.schedules[0].runs, found.schedules[0].skipped) == (1, 2)
 
 
-def test_a_slowed_queue_serves_who_waits_at_its_pace() -> None:
+def test_a_rate_limited_queue_serves_polls_at_its_rate() -> None:
     bench = Bench()
     bench.do(SetQueue("q", QueueChanges(rate=Rate(1, 1_000))))
     served: list[timedelta] = []
@@ -225,7 +225,7 @@ def test_a_slowed_queue_serves_who_waits_at_its_pace() -> None:
     assert served == [timedelta(seconds=second) for second in range(3)]
 
 
-def test_a_poll_waits_on_while_a_key_is_full_and_is_woken_when_it_is_not() -> None:
+def test_a_poll_waits_until_a_limit_key_has_capacity() -> None:
     bench = Bench()
     bench.do(SetLimit("k", KeyLimit(concurrency=1)))
     bench.enqueue(1, 2, options=TaskOptions(limit_key="k"))
@@ -245,7 +245,7 @@ def result_of(reply: object) -> bytes | None:
     return reply.result
 
 
-def test_a_wait_for_a_result_ends_with_the_task_or_with_its_time() -> None:
+def test_a_result_poll_returns_on_finish_or_timeout() -> None:
     bench = Bench()
     bench.enqueue(1)
     waiting = bench.broker.poll(ResultCall(task_id(1), LONG_MS))
@@ -273,7 +273,7 @@ async def test_a_client_in_memory_waits_for_a_result() -> None:
     assert isinstance(status, TaskStatus) and status.state is TaskState.CANCELLED
 
 
-def test_unknown_and_forgotten_are_two_things() -> None:
+def test_unknown_and_evicted_tasks_are_distinguished() -> None:
     bench = Bench()
     bench.enqueue(1)
     bench.do(Cancel([task_id(1)]))
@@ -284,7 +284,7 @@ def test_unknown_and_forgotten_are_two_things() -> None:
         assert type(error.value) is expected
 
 
-def test_a_status_tells_of_which_log_index_it_is() -> None:
+def test_a_status_reports_its_log_index() -> None:
     bench = Bench()
     bench.enqueue(1)
     fresh = bench.do(TaskCall(task_id(1)))

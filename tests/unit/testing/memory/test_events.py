@@ -1,4 +1,4 @@
-"""Events of a broker in memory: the same as a cluster tells."""
+"""The in-memory broker sends the same events as a cluster."""
 
 import asyncio
 import threading
@@ -15,7 +15,7 @@ SECONDS = 10.0
 
 
 @asynchronous
-async def test_a_test_follows_what_becomes_of_its_tasks() -> None:
+async def test_a_subscriber_receives_the_state_changes_of_its_tasks() -> None:
     cluster = open_cluster(START_AT_MS)
     async with cluster.async_client() as client, client.events(queue="q") as events:
         await client.enqueue("other", b"x")
@@ -30,7 +30,7 @@ async def test_a_test_follows_what_becomes_of_its_tasks() -> None:
 
 
 @asynchronous
-async def test_an_event_wakes_who_waits_and_closing_does() -> None:
+async def test_an_event_or_a_close_wakes_a_waiting_subscriber() -> None:
     cluster = open_cluster(START_AT_MS)
     async with cluster.async_client() as client:
         events = client.events(states=[TaskState.READY], after_index=0)
@@ -51,7 +51,7 @@ async def _rest(events: Events) -> list[TaskEvent]:
 
 
 @asynchronous
-async def test_a_wait_that_is_given_up_disturbs_nobody() -> None:
+async def test_a_cancelled_wait_does_not_affect_others() -> None:
     cluster = open_cluster(START_AT_MS)
     async with cluster.async_client() as client, client.events() as events:
         with pytest.raises(TimeoutError):
@@ -60,7 +60,7 @@ async def test_a_wait_that_is_given_up_disturbs_nobody() -> None:
         assert (await within(SECONDS, anext(events))).task_id == task.id
 
 
-def test_blocking_code_follows_what_other_threads_do() -> None:
+def test_a_blocking_subscriber_receives_events_from_other_threads() -> None:
     cluster = open_cluster(START_AT_MS)
     with (
         cluster.client() as client,
@@ -74,7 +74,7 @@ def test_blocking_code_follows_what_other_threads_do() -> None:
 
 
 @asynchronous
-async def test_what_is_wrong_or_lost_is_refused_as_by_a_node(
+async def test_invalid_and_lost_positions_are_rejected_as_by_a_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = open_cluster(START_AT_MS)

@@ -1,20 +1,20 @@
-"""`app.testing()` with the whole task model: flows, schedules, keys, checks, in virtual time."""
+"""`app.testing()` with workflows, schedules, keys and checks, in virtual time."""
 
 from collections.abc import Generator
 from datetime import UTC, datetime
 
 import pytest
 
+from raftq.app.errors import TaskFailed
 from raftq.client import KeyTaken, TaskState
 from raftq.testing import Testing
 from raftq.worker import App, DoNotRetry, RetryLater, current
-from raftq.worker.errors import TaskFailed
 
 START = datetime(2030, 1, 7, 8, tzinfo=UTC)  # A Monday.
 
 
 class Shop:
-    """An App that uses the whole task model, and what it did."""
+    """An App that uses the whole task model and records its calls."""
 
     def __init__(self) -> None:
         self.app = App("nowhere.invalid:1")
@@ -38,7 +38,7 @@ class Shop:
         def greet(name: str) -> int:
             current().progress(50)
             current().follow_up(note.s(f"hello {name}"))
-            if name == "nobody":
+            if name == "stranger":
                 raise DoNotRetry("there is no such user")
             if name == "busy" and current().attempt == 1:
                 raise RetryLater("later", "10m")
@@ -104,13 +104,13 @@ def test_follow_ups_and_progress_come_with_the_result(shop: Shop, testing: Testi
     assert (job.result(), progress, shop.done) == (9, 50, ["hello ada"])
 
 
-def test_what_a_failed_attempt_would_have_enqueued_is_not(shop: Shop, testing: Testing) -> None:
-    job = shop.greet.enqueue("nobody")
+def test_follow_ups_of_a_failed_attempt_are_dropped(shop: Shop, testing: Testing) -> None:
+    job = shop.greet.enqueue("stranger")
     testing.run_pending(fail_fast=False)
     assert (job.status().state, job.status().failures, shop.done) == (TaskState.DEAD, 1, [])
 
 
-def test_a_retry_waits_as_long_as_the_task_says(shop: Shop, testing: Testing) -> None:
+def test_a_retry_waits_for_the_backoff_of_the_task(shop: Shop, testing: Testing) -> None:
     job = shop.greet.enqueue("busy")
     assert len(testing.run_pending()) == 1
     testing.advance("9m")
@@ -120,13 +120,13 @@ def test_a_retry_waits_as_long_as_the_task_says(shop: Shop, testing: Testing) ->
     assert job.result() == 0 and shop.done == ["hello busy"]
 
 
-def test_the_pauses_that_only_the_app_asks_for_are_left_out(shop: Shop, testing: Testing) -> None:
+def test_the_default_backoff_of_the_app_is_skipped(shop: Shop, testing: Testing) -> None:
     testing.fail_next(ValueError("no"))
     shop.number.enqueue(1)
     assert [run.attempt for run in testing.run_pending()] == [1, 2]
 
 
-def test_a_key_is_free_again_when_its_task_is_over(shop: Shop, testing: Testing) -> None:
+def test_a_key_is_released_when_its_task_finishes(shop: Shop, testing: Testing) -> None:
     first = shop.greet.enqueue("ada")
     with pytest.raises(KeyTaken):
         shop.greet.enqueue("ada")
@@ -134,7 +134,7 @@ def test_a_key_is_free_again_when_its_task_is_over(shop: Shop, testing: Testing)
     assert shop.greet.enqueue("ada").id != first.id
 
 
-def test_a_refused_follow_up_is_a_failure_of_the_run(shop: Shop, testing: Testing) -> None:
+def test_a_rejected_follow_up_fails_the_attempt(shop: Shop, testing: Testing) -> None:
     @shop.app.task(attempts_max=1)
     def twice() -> None:
         current().follow_up(shop.greet.s("ada"))
@@ -145,7 +145,7 @@ def test_a_refused_follow_up_is_a_failure_of_the_run(shop: Shop, testing: Testin
     assert isinstance(run.error, KeyTaken) and job.status().state is TaskState.DEAD
 
 
-def test_an_unconfirmed_task_is_checked_when_its_time_is_over(shop: Shop, testing: Testing) -> None:
+def test_an_unconfirmed_task_is_checked_after_its_deadline(shop: Shop, testing: Testing) -> None:
     kept, lost, confirmed = (shop.pay.enqueue(each) for each in ("kept", "lost", "quick"))
     shop.committed.add("kept")
     assert testing.run_pending() == []
@@ -163,7 +163,7 @@ def test_a_cancelled_task_does_not_run(shop: Shop, testing: Testing) -> None:
     assert testing.run_pending() == [] and shop.done == []
 
 
-def test_a_run_that_is_cancelled_meanwhile_counts_for_nothing(shop: Shop, testing: Testing) -> None:
+def test_an_attempt_cancelled_while_running_is_discarded(shop: Shop, testing: Testing) -> None:
     @shop.app.task
     def cancel_itself() -> int:
         shop.app.job(current().task_id).cancel()

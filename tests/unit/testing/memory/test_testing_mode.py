@@ -1,4 +1,4 @@
-"""`app.testing()`: a test drives the worker and the clock, and sees what the cluster would do."""
+"""`app.testing()`: a test controls the worker and the clock, and sees what a cluster would do."""
 
 import asyncio
 import logging
@@ -10,18 +10,18 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from tests.support.asyncs import asynchronous
 
+from raftq.app.errors import ResultTimeout, TaskFailed, UnknownTaskName
+from raftq.app.jobs.job import Job
+from raftq.app.testing import session
 from raftq.client import InvalidRequest, TaskState
 from raftq.testing import EnqueuedCall, RunRecord, Testing
 from raftq.worker import App, Context, Hook, current
-from raftq.worker.errors import ResultTimeout, TaskFailed, UnknownTaskName
-from raftq.worker.jobs.job import Job
-from raftq.worker.testing import session
 
 START = datetime(2030, 1, 7, 8, tzinfo=UTC)
 
 
 class Shop:
-    """An App with a few tasks, and what they did."""
+    """An App with a few tasks that record their calls."""
 
     def __init__(self) -> None:
         self.app = App("nowhere.invalid:1")
@@ -64,7 +64,7 @@ def testing(shop: Shop) -> Generator[Testing]:
 # ------------------------------------------------------------ running
 
 
-def test_nothing_runs_by_itself_and_a_wait_for_it_ends_at_once(
+def test_nothing_runs_on_its_own_and_waits_time_out_immediately(
     shop: Shop, testing: Testing
 ) -> None:
     job = shop.send.enqueue("a")
@@ -76,9 +76,7 @@ def test_nothing_runs_by_itself_and_a_wait_for_it_ends_at_once(
     assert shop.done == []
 
 
-def test_a_run_is_on_the_caller_s_thread_and_its_result_is_there_at_once(
-    shop: Shop, testing: Testing
-) -> None:
+def test_a_task_runs_synchronously_on_the_calling_thread(shop: Shop, testing: Testing) -> None:
     job = shop.order.enqueue(("a", "b"), START)
     record = testing.run_one()
     assert record is not None and (record.id, record.state) == (job.id, TaskState.DONE)
@@ -92,7 +90,7 @@ def test_arguments_arrive_as_a_worker_reads_them(shop: Shop, testing: Testing) -
     assert shop.done == [(("a",), START)]
 
 
-def test_pending_are_also_the_tasks_that_tasks_enqueue(shop: Shop, testing: Testing) -> None:
+def test_run_pending_includes_tasks_that_tasks_enqueue(shop: Shop, testing: Testing) -> None:
     shop.order.enqueue(("a",), START)
     assert [record.name for record in testing.run_pending()] == ["order", "send"]
     assert testing.run_pending() == []
@@ -105,7 +103,7 @@ def test_only_the_tasks_of_a_queue_can_be_run(shop: Shop, testing: Testing) -> N
     assert [record.name for record in testing.run_pending(queue="default")] == ["order"]
 
 
-def test_a_run_has_the_context_of_a_run() -> None:
+def test_an_attempt_has_a_context() -> None:
     app = App()
     seen: list[Context] = []
 
@@ -178,7 +176,7 @@ async def test_a_coroutine_cannot_run_in_blocking_code_inside_a_loop() -> None:
 
 
 @asynchronous
-async def test_a_run_that_is_cancelled_with_its_test_burns_no_attempt() -> None:
+async def test_cancelling_the_test_uses_up_no_attempt() -> None:
     app = App()
 
     @app.task
@@ -194,7 +192,7 @@ async def test_a_run_that_is_cancelled_with_its_test_burns_no_attempt() -> None:
         assert (status.state, status.failures) == (TaskState.READY, 0)
 
 
-def test_what_a_test_raises_inside_a_task_is_no_failure_of_the_task() -> None:
+def test_a_test_failure_inside_a_task_is_not_a_task_failure() -> None:
     app = App()
 
     @app.task
@@ -211,7 +209,7 @@ def test_what_a_test_raises_inside_a_task_is_no_failure_of_the_task() -> None:
 # ------------------------------------------------------------ failures
 
 
-def test_a_failure_is_recorded_and_tried_again(shop: Shop, testing: Testing) -> None:
+def test_a_failure_is_recorded_and_retried(shop: Shop, testing: Testing) -> None:
     job = shop.break_down.enqueue("oh")
     record = testing.run_one()
     assert record is not None and record.state is TaskState.READY
@@ -219,16 +217,14 @@ def test_a_failure_is_recorded_and_tried_again(shop: Shop, testing: Testing) -> 
     assert "ValueError: oh" in job.status().errors[0]
 
 
-def test_the_exception_of_a_task_that_is_dead_by_it_reaches_the_test(
-    shop: Shop, testing: Testing
-) -> None:
+def test_run_pending_raises_the_exception_of_a_dead_task(shop: Shop, testing: Testing) -> None:
     shop.break_down.enqueue("oh")
     with pytest.raises(ValueError, match="oh"):
         testing.run_pending()
     assert shop.done == ["oh", "oh"]
 
 
-def test_a_dead_task_s_result_is_its_failure(shop: Shop, testing: Testing) -> None:
+def test_the_result_of_a_dead_task_raises_its_failure(shop: Shop, testing: Testing) -> None:
     job = shop.break_down.enqueue("oh")
     states = [record.state for record in testing.run_pending(fail_fast=False)]
     assert states == [TaskState.READY, TaskState.DEAD]
@@ -256,22 +252,20 @@ def test_the_next_run_can_be_made_to_fail(shop: Shop, testing: Testing) -> None:
     assert job.status().failures == 1
 
 
-def test_a_task_that_was_made_to_fail_until_it_is_dead_does_not_stop_the_test(
-    shop: Shop, testing: Testing
-) -> None:
+def test_forced_failures_are_not_raised(shop: Shop, testing: Testing) -> None:
     testing.fail_next(OSError)
     testing.fail_next(OSError)
     shop.send.enqueue("a")
     assert testing.run_pending()[-1].state is TaskState.DEAD
 
 
-def test_a_failure_can_wait_for_a_run_of_one_task(shop: Shop, testing: Testing) -> None:
+def test_fail_next_can_target_one_task(shop: Shop, testing: Testing) -> None:
     testing.fail_next(OSError, task="send")
     shop.order.enqueue(("a",), START)
     assert [record.is_forced for record in testing.run_pending()] == [False, True, False]
 
 
-def test_tasks_that_enqueue_each_other_come_to_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tasks_that_enqueue_each_other_forever_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "RUNS_MAX", 20)
     app = App()
 
@@ -281,11 +275,11 @@ def test_tasks_that_enqueue_each_other_come_to_an_end(monkeypatch: pytest.Monkey
 
     with app.testing() as testing:
         again.enqueue()
-        with pytest.raises(InvalidRequest, match="for ever"):
+        with pytest.raises(InvalidRequest, match="forever"):
             testing.run_pending()
 
 
-def test_a_task_that_the_app_does_not_have_is_an_error_and_stays(testing: Testing) -> None:
+def test_an_unknown_task_raises_and_stays_queued(testing: Testing) -> None:
     other = App()
 
     @other.task
@@ -298,10 +292,10 @@ def test_a_task_that_the_app_does_not_have_is_an_error_and_stays(testing: Testin
         assert client.task(made.id).state is TaskState.READY
 
 
-# ------------------------------------------------------------ time and death
+# ------------------------------------------------------------ time and crashes
 
 
-def test_a_delayed_task_runs_when_its_time_has_come(shop: Shop, testing: Testing) -> None:
+def test_a_scheduled_task_runs_when_due(shop: Shop, testing: Testing) -> None:
     shop.send.options(delay="1m").enqueue("a")
     assert testing.run_pending() == []
     testing.advance("59s")
@@ -312,7 +306,7 @@ def test_a_delayed_task_runs_when_its_time_has_come(shop: Shop, testing: Testing
     assert testing.clock.elapsed == timedelta(minutes=1)
 
 
-def test_a_killed_worker_s_task_comes_back_and_the_crash_counts(
+def test_killing_a_worker_counts_a_crash_and_requeues_the_task(
     shop: Shop, testing: Testing
 ) -> None:
     job = shop.send.enqueue("a")
@@ -324,7 +318,7 @@ def test_a_killed_worker_s_task_comes_back_and_the_crash_counts(
     assert (job.status().crashes, job.status().failures) == (1, 0)
 
 
-def test_a_worker_can_die_when_its_task_is_through(shop: Shop, testing: Testing) -> None:
+def test_a_worker_can_be_killed_after_the_function_ran(shop: Shop, testing: Testing) -> None:
     shop.send.enqueue("a")
     testing.kill_worker(after_run=True)
     testing.run_pending()
@@ -339,7 +333,7 @@ def test_a_task_that_crashes_too_often_is_dead(shop: Shop, testing: Testing) -> 
         testing.kill_worker()
 
 
-def test_time_that_passes_during_a_run_costs_no_lease() -> None:
+def test_advancing_the_clock_during_an_attempt_keeps_the_lease() -> None:
     app = App()
     with app.testing() as testing:
 
@@ -351,10 +345,10 @@ def test_time_that_passes_during_a_run_costs_no_lease() -> None:
         assert testing.run_pending()[0].state is TaskState.DONE
 
 
-# ------------------------------------------------------------ looking
+# ------------------------------------------------------------ inspecting
 
 
-def test_what_was_enqueued_can_be_read(shop: Shop, testing: Testing) -> None:
+def test_enqueued_calls_can_be_inspected(shop: Shop, testing: Testing) -> None:
     shop.send.options(delay="1m", priority=1, headers={"trace": "7"}).enqueue("a", subject="s")
     shop.order.enqueue(("a",), when=START)
     first, second = testing.enqueued()
@@ -371,14 +365,14 @@ def test_arguments_by_name_have_the_defaults(shop: Shop, testing: Testing) -> No
     assert testing.enqueued()[0].arguments == {"address": "a", "subject": "hello"}
 
 
-def test_asking_for_a_task_that_there_is_not_suggests_one(testing: Testing) -> None:
+def test_an_unknown_task_name_suggests_the_nearest(testing: Testing) -> None:
     with pytest.raises(InvalidRequest, match="did you mean 'send'"):
         testing.enqueued("sent")
     with pytest.raises(InvalidRequest, match="did you mean 'send'"):
         testing.fail_next(OSError, task="sent")
 
 
-# ------------------------------------------------------------ beginning and end
+# ------------------------------------------------------------ entering and exiting
 
 
 def test_no_client_of_the_real_cluster_is_made_meanwhile(shop: Shop, testing: Testing) -> None:
@@ -393,13 +387,13 @@ def test_an_app_is_in_testing_mode_once(shop: Shop, testing: Testing) -> None:
         shop.app.testing().__enter__()
 
 
-def test_afterwards_the_app_is_as_before_and_the_mode_is_over(shop: Shop) -> None:
+def test_exiting_restores_the_app(shop: Shop) -> None:
     before = shop.app.access
     with shop.app.testing() as testing:
         assert shop.app.access is not before
     assert shop.app.access is before
     for use in (testing.run_one, testing.run_pending, lambda: testing.advance("1s")):
-        with pytest.raises(InvalidRequest, match="over"):
+        with pytest.raises(InvalidRequest, match="not active"):
             use()
 
 
@@ -410,7 +404,7 @@ def test_two_tests_share_nothing(shop: Shop) -> None:
         assert testing.enqueued() == [] and testing.run_pending() == []
 
 
-def test_a_task_of_a_worker_cannot_begin_a_test(shop: Shop) -> None:
+def test_a_running_task_cannot_enter_testing_mode(shop: Shop) -> None:
     app = App()
 
     @app.task
@@ -419,11 +413,11 @@ def test_a_task_of_a_worker_cannot_begin_a_test(shop: Shop) -> None:
 
     with app.testing() as testing:
         begin.enqueue()
-        with pytest.raises(InvalidRequest, match="for tests"):
+        with pytest.raises(InvalidRequest, match="inside a running task"):
             testing.run_pending()
 
 
-def test_a_start_without_a_time_zone_is_refused(shop: Shop) -> None:
+def test_a_start_without_a_time_zone_is_rejected(shop: Shop) -> None:
     with pytest.raises(InvalidRequest, match="time zone"):
         shop.app.testing(datetime(2030, 1, 1))
 
@@ -440,7 +434,7 @@ async def _enqueue_one(shop: Shop) -> None:
     await shop.send.aenqueue("b")
 
 
-def test_a_forked_child_is_told_that_it_cannot_reach_the_cluster(
+def test_a_forked_child_cannot_reach_the_in_memory_cluster(
     shop: Shop, testing: Testing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = shop.send.enqueue("a")
@@ -454,6 +448,6 @@ async def _ask(job: Job[str]) -> None:
     await job.astatus()
 
 
-def test_no_test_class_of_pytest_is_made_of_what_is_imported() -> None:
+def test_pytest_does_not_collect_the_testing_class() -> None:
     for kind in (Testing, RunRecord, EnqueuedCall):
         assert not kind.__name__.startswith("Test") or getattr(kind, "__test__", True) is False

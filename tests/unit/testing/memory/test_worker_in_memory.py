@@ -1,4 +1,4 @@
-"""The worker loop of production runs on a cluster in memory as it is."""
+"""The production worker loop runs unchanged on an in-memory cluster."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -26,7 +26,7 @@ async def working(broker: MemoryBroker, handler: Handler) -> AsyncGenerator[Asyn
 
 
 class Handled:
-    """A handler that tells of each run."""
+    """A handler that reports each attempt."""
 
     def __init__(self) -> None:
         self.runs: asyncio.Queue[Run] = asyncio.Queue()
@@ -49,7 +49,7 @@ async def test_what_is_enqueued_is_run_and_recorded() -> None:
 
 
 @asynchronous
-async def test_a_delayed_task_is_run_when_the_test_moves_the_clock() -> None:
+async def test_a_scheduled_task_runs_when_the_test_advances_the_clock() -> None:
     broker, handled = MemoryBroker(0), Handled()
     async with working(broker, handled) as calls:
         await calls.enqueue("q", b"x", delay="10s")
@@ -58,7 +58,7 @@ async def test_a_delayed_task_is_run_when_the_test_moves_the_clock() -> None:
 
 
 @asynchronous
-async def test_a_lease_that_ran_out_is_run_again_and_the_first_run_counts_for_nothing() -> None:
+async def test_an_expired_lease_is_retried_and_the_first_attempt_is_discarded() -> None:
     broker, handled = MemoryBroker(0), Handled()
     handled.may_end.clear()
     async with working(broker, handled) as calls:
@@ -73,7 +73,7 @@ async def test_a_lease_that_ran_out_is_run_again_and_the_first_run_counts_for_no
 
 
 @asynchronous
-async def test_a_worker_that_stops_gives_back_what_it_holds() -> None:
+async def test_a_stopping_worker_requeues_its_leases() -> None:
     broker, handled = MemoryBroker(0), Handled()
     handled.may_end.clear()
     async with async_client(broker) as client:

@@ -1,4 +1,4 @@
-"""What holds for tasks on the loop, in threads and in processes alike."""
+"""Behaviour that the async, thread and process executors share."""
 
 import asyncio
 import gc
@@ -18,11 +18,11 @@ from tests.unit.worker.executors.bench import (
     result,
 )
 
+from raftq.app.errors import RunFailed
+from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.outcomes import RequeueTask
+from raftq.app.execution.run import machine_seconds
 from raftq.protocol import limits
-from raftq.worker.errors import RunFailed
-from raftq.worker.errors.remote_error import RemoteError
-from raftq.worker.runs.outcomes import GiveBack
-from raftq.worker.runs.run import machine_seconds
 
 ECHO = dict(zip(KINDS, (tasks.echo, tasks.echo_in_thread, tasks.echo_in_process), strict=True))
 FAIL = dict(zip(KINDS, (tasks.fail, tasks.fail_in_thread, tasks.fail_in_process), strict=True))
@@ -33,10 +33,12 @@ UNSTORABLE = dict(
         strict=True,
     )
 )
-REFUSE = dict(
+NON_RETRYABLE = dict(
     zip(KINDS, (tasks.refuse, tasks.refuse_in_thread, tasks.refuse_in_process), strict=True)
 )
-FACTS = dict(zip(KINDS, (tasks.facts, tasks.facts_in_thread, tasks.facts_in_process), strict=True))
+CONTEXT_TASKS = dict(
+    zip(KINDS, (tasks.facts, tasks.facts_in_thread, tasks.facts_in_process), strict=True)
+)
 FOR_EVER = dict(zip(KINDS, (tasks.wait, tasks.spin_in_thread, tasks.spin_in_process), strict=True))
 WAIT_FOR_ANOTHER = dict(
     zip(
@@ -61,7 +63,7 @@ EXTENDING = dict(
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_results_come_back(kind: str) -> None:
+async def test_results_are_returned(kind: str) -> None:
     async with executing(kind) as executor:
         found = await asyncio.gather(*(result(executor, ECHO[kind], each) for each in range(20)))
     assert found == list(range(20))
@@ -69,20 +71,20 @@ async def test_results_come_back(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_a_run_does_not_begin_when_its_lease_may_have_run_out(
+async def test_attempt_does_not_start_if_its_lease_may_have_expired(
     kind: str, tmp_path: Path
 ) -> None:
     run, invocation = call(FOR_EVER[kind], str(tmp_path / "marks"))
-    run.held_until = machine_seconds() - 0.001  # As after the thaw of a frozen machine.
+    run.held_until = machine_seconds() - 0.001  # This is the state after a frozen host resumes.
     async with executing(kind) as executor:
-        with pytest.raises(GiveBack):
+        with pytest.raises(RequeueTask):
             await executor.run(run, invocation)
     assert lines(tmp_path / "marks") == []
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_a_run_that_ended_is_in_no_cycle_that_only_the_collector_frees(kind: str) -> None:
+async def test_finished_attempt_leaves_no_reference_cycle(kind: str) -> None:
     async with executing(kind) as executor:
         await result(executor, ECHO[kind], 0)
         gc.collect()
@@ -97,7 +99,7 @@ async def test_a_run_that_ended_is_in_no_cycle_that_only_the_collector_frees(kin
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_an_exception_comes_back_with_its_type_its_text_and_the_tasks_own_calls(
+async def test_exception_is_reported_with_type_message_and_only_the_tasks_frames(
     kind: str,
 ) -> None:
     async with executing(kind) as executor:
@@ -113,7 +115,7 @@ async def test_an_exception_comes_back_with_its_type_its_text_and_the_tasks_own_
 @pytest.mark.parametrize("size", [0, limits.RESULT_BYTES_MAX + 1])
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_a_run_whose_result_cannot_be_kept_is_not_repeated(kind: str, size: int) -> None:
+async def test_unstorable_result_is_a_final_failure(kind: str, size: int) -> None:
     async with executing(kind) as executor:
         with pytest.raises(RunFailed) as caught:
             await executor.run(*call(UNSTORABLE[kind], size))
@@ -126,37 +128,35 @@ async def test_a_run_whose_result_cannot_be_kept_is_not_repeated(kind: str, size
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_an_exception_that_a_task_is_not_tried_again_for_comes_back_as_final(
+async def test_non_retryable_exception_is_a_final_failure(
     kind: str,
 ) -> None:
     async with executing(kind) as executor:
         with pytest.raises(RunFailed) as caught:
-            await executor.run(*call(REFUSE[kind]))
+            await executor.run(*call(NON_RETRYABLE[kind]))
     assert caught.value.is_final
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_a_task_knows_its_run(kind: str) -> None:
+async def test_task_sees_its_context(kind: str) -> None:
     async with executing(kind) as executor:
-        facts = await result(executor, FACTS[kind])
-    assert facts == [str(TASK_ID), FACTS[kind].name, "q", "2", "77"]
+        details = await result(executor, CONTEXT_TASKS[kind])
+    assert details == [str(TASK_ID), CONTEXT_TASKS[kind].name, "q", "2", "77"]
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_a_run_ends_at_its_time_limit_and_says_where_it_was(
-    kind: str, tmp_path: Path
-) -> None:
-    mark = tmp_path / "mark"
+async def test_attempt_stops_at_its_time_limit_with_a_traceback(kind: str, tmp_path: Path) -> None:
+    marker = tmp_path / "mark"
     async with executing(kind) as executor:
         assert await result(executor, ECHO[kind], 1) == 1  # A process has started.
-        began = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(RunFailed) as caught:
-            await executor.run(*call(FOR_EVER[kind], str(mark), timeout_ms=200))
-        took = time.monotonic() - began
-        assert lines(mark)[-1] == "ended", "its finally was executed"
-        assert await result(executor, ECHO[kind], 2) == 2, "others go on"
+            await executor.run(*call(FOR_EVER[kind], str(marker), timeout_ms=200))
+        took = time.monotonic() - started_at
+        assert lines(marker)[-1] == "ended", "its finally was executed"
+        assert await result(executor, ECHO[kind], 2) == 2, "other tasks still run"
     assert 0.2 <= took < 0.2 + GRACE + 3
     error = RemoteError.parse(caught.value.text)
     assert error.type == "raftq.worker.TimeLimitExceeded"
@@ -166,7 +166,7 @@ async def test_a_run_ends_at_its_time_limit_and_says_where_it_was(
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_a_task_that_catches_its_time_limit_ends_as_it_says(kind: str) -> None:
+async def test_task_that_catches_its_time_limit_determines_the_outcome(kind: str) -> None:
     async with executing(kind) as executor:
         assert await result(executor, ECHO[kind], 1) == 1
         task = PART[kind]
@@ -180,7 +180,7 @@ async def test_a_task_that_catches_its_time_limit_ends_as_it_says(kind: str) -> 
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_a_run_that_asks_for_more_time_gets_it(kind: str) -> None:
+async def test_attempt_can_extend_its_deadline(kind: str) -> None:
     async with executing(kind) as executor:
         task = EXTENDING[kind]
         run, invocation = call(task, 5.0, 0.6, timeout_ms=300)
@@ -191,33 +191,33 @@ async def test_a_run_that_asks_for_more_time_gets_it(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_runs_that_wait_for_others_keep_none_of_them_from_running(
+async def test_attempts_that_wait_for_tasks_do_not_block_other_attempts(
     kind: str, tmp_path: Path
 ) -> None:
-    mark = tmp_path / "mark"
+    marker = tmp_path / "mark"
     async with executing(kind, 1) as executor:
         for _ in range(2):
-            calls = [call(WAIT_FOR_ANOTHER[kind], str(mark)) for _ in range(3)]
+            calls = [call(WAIT_FOR_ANOTHER[kind], str(marker)) for _ in range(3)]
             waiting = [asyncio.create_task(executor.run(*each)) for each in calls]
             assert await within(60, result(executor, ECHO[kind], 1)) == 1
             assert not any(each.done() for each in waiting)
-            mark.touch()
+            marker.touch()
             await within(30, asyncio.gather(*waiting))
-            mark.unlink()
+            marker.unlink()
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @asynchronous
-async def test_a_cancelled_run_is_interrupted_and_waited_for(kind: str, tmp_path: Path) -> None:
-    mark = tmp_path / "mark"
+async def test_cancelled_attempt_is_interrupted_and_awaited(kind: str, tmp_path: Path) -> None:
+    marker = tmp_path / "mark"
     async with executing(kind) as executor:
         assert await result(executor, ECHO[kind], 1) == 1
-        running = asyncio.create_task(executor.run(*call(FOR_EVER[kind], str(mark))))
+        running = asyncio.create_task(executor.run(*call(FOR_EVER[kind], str(marker))))
         await asyncio.sleep(0.05)
         if kind == "process":
-            await until(lambda: lines(mark) == ["began"])
+            await until(lambda: lines(marker) == ["began"])
         running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await running
-        assert lines(mark)[-1] == "ended"
+        assert lines(marker)[-1] == "ended"
         assert await result(executor, ECHO[kind], 2) == 2

@@ -1,4 +1,4 @@
-"""Child processes: replaced in time, and their deaths told from failures."""
+"""Child processes are replaced at their limits, and their deaths count as crashes."""
 
 import asyncio
 import os
@@ -14,12 +14,12 @@ from tests.support import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, until
 from tests.unit.worker.executors.bench import call, lines, processes, result
 
-from raftq.worker.errors import RunFailed
+from raftq.app.errors import RunFailed
+from raftq.app.execution.outcomes import ChildStartupFailed, RunCrashed
+from raftq.app.execution.run import Run
+from raftq.app.tasks.task import Task
 from raftq.worker.executors.processes import ChildOptions, ProcessExecutor
-from raftq.worker.executors.thread_bridge import ThreadBridge
-from raftq.worker.runs.outcomes import NoChildWorks, RunCrashed
-from raftq.worker.runs.run import Run
-from raftq.worker.tasks.task import Task
+from raftq.worker.executors.thread_bridge import LoopBridge
 
 
 def is_alive(pid: int) -> bool:
@@ -31,7 +31,7 @@ def is_alive(pid: int) -> bool:
 
 
 @asynchronous
-async def test_a_child_runs_task_after_task() -> None:
+async def test_child_is_reused() -> None:
     async with processes(1) as executor:
         pids = [await result(executor, tasks.pid) for _ in range(5)]
         assert len(set(pids)) == 1 and pids[0] != os.getpid()
@@ -40,14 +40,14 @@ async def test_a_child_runs_task_after_task() -> None:
 
 
 @asynchronous
-async def test_no_more_children_run_than_there_may_be() -> None:
+async def test_number_of_children_is_limited() -> None:
     async with processes(2) as executor:
         await asyncio.gather(*(result(executor, tasks.pid) for _ in range(12)))
         assert executor.started_total == 2
 
 
 @asynchronous
-async def test_a_child_is_replaced_after_its_number_of_tasks() -> None:
+async def test_child_is_replaced_after_its_task_limit() -> None:
     async with processes(1, tasks_max=2) as executor:
         pids = [await result(executor, tasks.pid) for _ in range(5)]
     assert pids[0] == pids[1] != pids[2] == pids[3] != pids[4]
@@ -55,7 +55,7 @@ async def test_a_child_is_replaced_after_its_number_of_tasks() -> None:
 
 
 @asynchronous
-async def test_a_child_that_took_too_much_memory_is_replaced_when_its_run_has_ended() -> None:
+async def test_child_over_its_memory_limit_is_replaced_after_the_attempt() -> None:
     async with processes(1, memory_max_bytes=200 << 20) as executor:
         first = await result(executor, tasks.grow, 1)
         assert await result(executor, tasks.grow, 300) == first, "the run itself ends well"
@@ -72,21 +72,21 @@ async def test_a_child_that_took_too_much_memory_is_replaced_when_its_run_has_en
     ],
 )
 @asynchronous
-async def test_a_child_that_dies_is_a_crash_and_the_next_run_gets_another(
+async def test_child_death_is_a_crash_and_the_next_attempt_gets_a_new_child(
     task: Task[..., Any], args: tuple[object, ...], reason: str
 ) -> None:
     async with processes(1) as executor:
         await result(executor, tasks.pid)
-        began = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(RunCrashed) as caught:
             await executor.run(*call(task, *args))
-        assert time.monotonic() - began < 10, "what it has forked is not waited for"
+        assert time.monotonic() - started_at < 10, "what it has forked is not waited for"
         assert re.match(reason, str(caught.value))
         assert await result(executor, tasks.echo_in_process, 1) == 1
 
 
 @asynchronous
-async def test_sys_exit_in_a_child_is_a_failure_like_others() -> None:
+async def test_sys_exit_in_a_child_is_an_ordinary_failure() -> None:
     async with processes(1) as executor:
         before = await result(executor, tasks.pid)
         with pytest.raises(RunFailed, match="SystemExit: 3"):
@@ -95,23 +95,23 @@ async def test_sys_exit_in_a_child_is_a_failure_like_others() -> None:
 
 
 @asynchronous
-async def test_a_child_that_dies_while_it_has_nothing_to_do_harms_nobody() -> None:
+async def test_death_of_an_idle_child_affects_no_task() -> None:
     async with processes(1) as executor:
         pid = await result(executor, tasks.pid)
         os.kill(pid, signal.SIGKILL)
         await until(lambda: not is_alive(pid))
-        await asyncio.sleep(0.5)  # Its end is noticed a moment after it.
+        await asyncio.sleep(0.5)  # The executor notices the exit a moment later.
         assert await result(executor, tasks.pid) != pid
 
 
 @asynchronous
-async def test_signals_of_others_end_no_run(tmp_path: Path) -> None:
-    """What stops a whole group of processes means the worker, which lets runs end."""
-    mark = tmp_path / "mark"
+async def test_external_signals_do_not_stop_an_attempt(tmp_path: Path) -> None:
+    """A signal to a group of processes is meant for the worker, which drains."""
+    marker = tmp_path / "mark"
     async with processes(1) as executor:
         pid = await result(executor, tasks.pid)
-        run = asyncio.create_task(result(executor, tasks.sleep_in_process, 0.5, str(mark)))
-        await until(lambda: lines(mark))
+        run = asyncio.create_task(result(executor, tasks.sleep_in_process, 0.5, str(marker)))
+        await until(lambda: lines(marker))
         for number in (signal.SIGTERM, signal.SIGINT):
             os.kill(pid, number)
         assert await run is None
@@ -119,44 +119,46 @@ async def test_signals_of_others_end_no_run(tmp_path: Path) -> None:
 
 
 @asynchronous
-async def test_when_a_child_cannot_import_the_app_the_next_is_started_later() -> None:
-    here = ThreadBridge(asyncio.get_running_loop())
-    async with ProcessExecutor(here, 1, ChildOptions("tests.support.no_such:app")) as executor:
+async def test_failed_import_delays_the_next_child_with_backoff() -> None:
+    worker_loop = LoopBridge(asyncio.get_running_loop())
+    async with ProcessExecutor(
+        worker_loop, 1, ChildOptions("tests.support.no_such:app")
+    ) as executor:
         pauses: list[float] = []
         for _ in range(2):
-            for _ in range(2):  # The second one finds that none can be started.
-                with pytest.raises(NoChildWorks, match=r"there is no module 'tests\.support"):
+            for _ in range(2):  # The second attempt falls into the backoff.
+                with pytest.raises(ChildStartupFailed, match=r"there is no module 'tests\.support"):
                     await executor.run(*call(tasks.pid))
-            pauses.append(executor._pause_seconds)
-            executor._next_try_at = 0.0  # As if the pause were over.
+            pauses.append(executor._backoff_seconds)
+            executor._next_try_at = 0.0  # Skip the backoff.
         assert pauses == [1.0, 2.0]
         assert executor.started_total == 2
 
 
 @asynchronous
-async def test_hooks_open_things_in_each_child_and_close_them(
+async def test_lifespan_hooks_run_in_each_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    mark = tmp_path / "mark"
-    monkeypatch.setenv("HOOK_MARK", str(mark))
-    here = ThreadBridge(asyncio.get_running_loop())
+    marker = tmp_path / "mark"
+    monkeypatch.setenv("HOOK_MARK", str(marker))
+    worker_loop = LoopBridge(asyncio.get_running_loop())
     options = ChildOptions("tests.support.hooked_tasks:app")
     payload = hooked_tasks.what_is_open.payload((), {}, {})
     run = Run(bytes(16), "q", 77, 1, payload)
     invocation = hooked_tasks.app.read(payload)
-    async with ProcessExecutor(here, 1, options) as executor:
+    async with ProcessExecutor(worker_loop, 1, options) as executor:
         found = await executor.run(run, invocation)
         assert hooked_tasks.what_is_open.decode_result(found) == ["child"]
-        assert not mark.exists()
-    assert mark.read_text() == "closed"
+        assert not marker.exists()
+    assert marker.read_text() == "closed"
     monkeypatch.setenv("HOOK_BREAKS", "1")
-    async with ProcessExecutor(here, 1, options) as executor:
-        with pytest.raises(NoChildWorks, match="no such model"):
+    async with ProcessExecutor(worker_loop, 1, options) as executor:
+        with pytest.raises(ChildStartupFailed, match="no such model"):
             await executor.run(run, invocation)
 
 
 @asynchronous
-async def test_large_arguments_and_results_pass() -> None:
+async def test_large_arguments_and_errors_are_transferred() -> None:
     async with processes(1) as executor:
         payload = "x" * 900_000
         with pytest.raises(RunFailed, match="ValueError: xxx"):
@@ -164,6 +166,6 @@ async def test_large_arguments_and_results_pass() -> None:
 
 
 @asynchronous
-async def test_helpers_that_a_task_has_forked_end_when_they_are_told_to() -> None:
+async def test_forked_helpers_exit_on_sigterm() -> None:
     async with processes(1) as executor:
         assert await result(executor, tasks.end_helpers_in_process) == [-signal.SIGTERM] * 40

@@ -1,4 +1,4 @@
-"""Calls into a loop from elsewhere: all of them, in order, for few wake-ups."""
+"""Calls from other threads all reach the loop, in order and with few wake-ups."""
 
 import asyncio
 import threading
@@ -7,52 +7,52 @@ from functools import partial
 import pytest
 from tests.support.asyncs import asynchronous, turns, until
 
-from raftq.worker.executors.thread_bridge import BatchedBridge, ThreadBridge
+from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
 from raftq.worker.executors.timed_run import Interrupted
 
 
 @asynchronous
-async def test_calls_of_several_threads_arrive_all_and_in_the_order_of_each() -> None:
-    crossing = ThreadBridge(asyncio.get_running_loop())
-    heard: list[tuple[int, int]] = []
+async def test_calls_from_several_threads_arrive_in_per_thread_order() -> None:
+    bridge = LoopBridge(asyncio.get_running_loop())
+    received: list[tuple[int, int]] = []
 
     def call(number: int) -> None:
         for each in range(500):
-            crossing.call(partial(heard.append, (number, each)))
+            bridge.call(partial(received.append, (number, each)))
 
     threads = [threading.Thread(target=call, args=(number,)) for number in range(4)]
     for thread in threads:
         thread.start()
-    await until(lambda: len(heard) == 2_000)
+    await until(lambda: len(received) == 2_000)
     for number in range(4):
-        assert [each for who, each in heard if who == number] == list(range(500))
+        assert [each for sender, each in received if sender == number] == list(range(500))
     for thread in threads:
         thread.join()
 
 
 @asynchronous
-async def test_a_call_from_within_a_call_is_made_too() -> None:
-    crossing = ThreadBridge(asyncio.get_running_loop())
-    heard: list[str] = []
-    crossing.call(lambda: crossing.call(lambda: heard.append("inner")))
-    await until(lambda: heard == ["inner"])
+async def test_nested_call_is_executed() -> None:
+    bridge = LoopBridge(asyncio.get_running_loop())
+    received: list[str] = []
+    bridge.call(lambda: bridge.call(lambda: received.append("inner")))
+    await until(lambda: received == ["inner"])
 
 
-def test_calls_into_a_loop_that_is_closed_are_dropped() -> None:
+def test_calls_to_a_closed_loop_are_dropped() -> None:
     loop = asyncio.new_event_loop()
-    crossing = ThreadBridge(loop)
+    bridge = LoopBridge(loop)
     loop.close()
-    crossing.call(lambda: None)
+    bridge.call(lambda: None)
 
 
 @asynchronous
-async def test_an_interrupted_caller_does_not_silence_the_others(
+async def test_interrupted_caller_does_not_block_later_calls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     loop = asyncio.get_running_loop()
     wake = loop.call_soon_threadsafe
-    crossing = ThreadBridge(loop)
-    heard: list[str] = []
+    bridge = LoopBridge(loop)
+    received: list[str] = []
 
     def interrupted(*_: object) -> None:
         monkeypatch.setattr(loop, "call_soon_threadsafe", wake)
@@ -60,21 +60,21 @@ async def test_an_interrupted_caller_does_not_silence_the_others(
 
     monkeypatch.setattr(loop, "call_soon_threadsafe", interrupted)
     with pytest.raises(Interrupted):
-        crossing.call(partial(heard.append, "first"))
-    crossing.call(partial(heard.append, "second"))
-    await until(lambda: heard == ["first", "second"])
+        bridge.call(partial(received.append, "first"))
+    bridge.call(partial(received.append, "second"))
+    await until(lambda: received == ["first", "second"])
 
 
 @asynchronous
-async def test_what_one_turn_says_crosses_together() -> None:
+async def test_calls_of_one_loop_iteration_are_batched() -> None:
     loop = asyncio.get_running_loop()
-    heard: list[int] = []
+    received: list[int] = []
     batches: list[int] = []
 
-    class Counting(ThreadBridge):
+    class Counting(LoopBridge):
         def call(self, *functions: object) -> None:
             batches.append(len(functions))
-            heard.extend(range(len(functions)))
+            received.extend(range(len(functions)))
 
     gathering = BatchedBridge(loop, Counting(loop))
     for _ in range(3):

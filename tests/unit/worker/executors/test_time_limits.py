@@ -1,4 +1,4 @@
-"""Code that does its best not to end: what stops it, and what is said when nothing does."""
+"""How uncooperative code is stopped, and what is reported when it cannot be."""
 
 import asyncio
 import logging
@@ -11,13 +11,13 @@ from tests.support import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, turns, until, within
 from tests.unit.worker.executors.bench import GRACE, call, executing, lines, result
 
-from raftq.worker.errors import RunFailed
-from raftq.worker.errors.remote_error import RemoteError
+from raftq.app.errors import RunFailed
+from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.outcomes import RequeueTask, StillRunning
 from raftq.worker.executors import thread_interrupts
 from raftq.worker.executors.event_loop import LoopExecutor
 from raftq.worker.executors.thread_interrupts import clear_in_thread, interrupt_run
 from raftq.worker.executors.timed_run import Interrupted
-from raftq.worker.runs.outcomes import GiveBack, StillRunning
 
 
 @asynchronous
@@ -33,7 +33,7 @@ async def test_python_code_that_blocks_the_loop_is_interrupted_and_other_tasks_l
 
 
 @asynchronous
-async def test_a_call_that_blocks_the_loop_cannot_be_stopped_and_is_named() -> None:
+async def test_c_call_that_blocks_the_loop_is_reported_as_still_running() -> None:
     async with executing("async") as executor:
         with pytest.raises(StillRunning) as caught:
             await executor.run(*call(tasks.block_in_c, 2.5, timeout_ms=200))
@@ -41,7 +41,7 @@ async def test_a_call_that_blocks_the_loop_cannot_be_stopped_and_is_named() -> N
 
 
 @asynchronous
-async def test_a_coroutine_that_swallows_cancellation_cannot_be_stopped_and_is_named() -> None:
+async def test_coroutine_that_swallows_cancellation_is_reported_as_still_running() -> None:
     async with executing("async") as executor:
         with pytest.raises(StillRunning) as caught:
             await executor.run(*call(tasks.swallow, timeout_ms=200))
@@ -52,7 +52,7 @@ async def test_a_coroutine_that_swallows_cancellation_cannot_be_stopped_and_is_n
 
 
 @asynchronous
-async def test_a_cancelled_run_that_waits_for_a_blocked_loop_is_not_blamed() -> None:
+async def test_attempt_that_waits_for_a_blocked_loop_does_not_fail() -> None:
     async with executing("async") as executor:
         blocking = asyncio.create_task(executor.run(*call(tasks.block_in_c, 0.2)))
         assert await result(executor, tasks.echo, 1) == 1
@@ -60,7 +60,7 @@ async def test_a_cancelled_run_that_waits_for_a_blocked_loop_is_not_blamed() -> 
 
 
 @asynchronous
-async def test_who_blocks_the_loop_is_logged_once_with_what_to_do(
+async def test_task_that_blocks_the_loop_is_logged_once_with_advice(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with caplog.at_level(logging.WARNING, "raftq.worker"):
@@ -75,19 +75,19 @@ async def test_who_blocks_the_loop_is_logged_once_with_what_to_do(
 
 
 @asynchronous
-async def test_a_decorated_coroutine_runs_where_others_do_and_ends_at_its_limit(
+async def test_decorated_coroutine_runs_on_the_task_loop_and_stops_at_its_limit(
     tmp_path: Path,
 ) -> None:
-    mark = tmp_path / "mark"
+    marker = tmp_path / "mark"
     async with executing("async"), executing("thread") as executor:
         with pytest.raises(RunFailed, match="time limit") as caught:
-            await executor.run(*call(tasks.wait_decorated, str(mark), timeout_ms=200))
+            await executor.run(*call(tasks.wait_decorated, str(marker), timeout_ms=200))
         assert not isinstance(caught.value, StillRunning)
-        await until(lambda: lines(mark) == ["began-raftq-loop", "ended"])
+        await until(lambda: lines(marker) == ["began-raftq-loop", "ended"])
 
 
 @asynchronous
-async def test_a_thread_that_waits_in_c_cannot_be_stopped_and_is_named() -> None:
+async def test_thread_blocked_in_c_is_reported_as_still_running() -> None:
     async with executing("thread", 2) as executor:
         with pytest.raises(StillRunning) as caught:
             await executor.run(*call(tasks.sleep_in_thread, 20.0, timeout_ms=200))
@@ -97,22 +97,22 @@ async def test_a_thread_that_waits_in_c_cannot_be_stopped_and_is_named() -> None
 
 
 @asynchronous
-async def test_a_run_that_nobody_wants_any_more_is_still_held_to_its_time_limit() -> None:
+async def test_unwanted_attempt_keeps_its_time_limit() -> None:
     async with executing("thread", 1) as executor:
         unwanted = asyncio.create_task(
             executor.run(*call(tasks.sleep_in_thread, 8.0, timeout_ms=1_500))
         )
         await asyncio.sleep(0.1)
-        unwanted.cancel()  # As when its lease is lost.
-        began = time.monotonic()
+        unwanted.cancel()  # A lost lease has the same effect.
+        started_at = time.monotonic()
         with pytest.raises(StillRunning) as caught:
             await unwanted
-        assert time.monotonic() - began < 6
+        assert time.monotonic() - started_at < 6
     assert "in sleep_in_thread" in RemoteError.parse(caught.value.text).traceback
 
 
 @asynchronous
-async def test_a_thread_is_started_only_for_a_run_that_finds_none_idle() -> None:
+async def test_thread_is_started_only_if_none_is_idle() -> None:
     before = set(threading.enumerate())
     async with executing("thread", 2) as executor:
         for value in range(3):
@@ -124,7 +124,7 @@ async def test_a_thread_is_started_only_for_a_run_that_finds_none_idle() -> None
 
 
 @asynchronous
-async def test_the_time_of_a_run_that_waits_for_a_thread_does_not_run() -> None:
+async def test_waiting_for_a_thread_does_not_count_against_the_time_limit() -> None:
     async with executing("thread", 1) as executor:
         first = asyncio.create_task(executor.run(*call(tasks.sleep_in_thread, 0.5)))
         await turns()
@@ -134,7 +134,7 @@ async def test_the_time_of_a_run_that_waits_for_a_thread_does_not_run() -> None:
 
 
 @asynchronous
-async def test_a_cancelled_run_that_waits_for_a_thread_ends_at_once_and_never_begins() -> None:
+async def test_cancelled_attempt_that_waits_for_a_thread_never_starts() -> None:
     async with executing("thread", 1) as executor:
         first = asyncio.create_task(executor.run(*call(tasks.sleep_in_thread, 0.5)))
         await turns()
@@ -149,8 +149,8 @@ async def test_a_cancelled_run_that_waits_for_a_thread_ends_at_once_and_never_be
 
 
 @asynchronous
-async def test_an_interrupt_never_strikes_the_next_run_of_its_thread() -> None:
-    """Runs end just about when their time is over, again and again."""
+async def test_interrupt_never_hits_the_next_attempt_on_its_thread() -> None:
+    """Many attempts finish almost exactly at their time limit."""
     async with executing("thread", 1) as executor:
         ended: list[str] = []
         for _ in range(150):
@@ -165,7 +165,7 @@ async def test_an_interrupt_never_strikes_the_next_run_of_its_thread() -> None:
 
 
 @asynchronous
-async def test_a_group_of_coroutines_ends_at_its_time_limit_like_any_other() -> None:
+async def test_task_group_stops_at_its_time_limit() -> None:
     async with executing("async") as executor:
         with pytest.raises(RunFailed) as caught:
             await executor.run(*call(tasks.wait_in_group, timeout_ms=100))
@@ -184,29 +184,29 @@ async def test_a_thread_that_cleans_up_for_too_long_is_interrupted_again() -> No
 
 
 @asynchronous
-async def test_a_process_that_ignores_every_request_is_killed() -> None:
+async def test_process_that_ignores_interrupts_is_killed() -> None:
     async with executing("process") as executor:
         await result(executor, tasks.echo_in_process, 1)
-        began = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(RunFailed, match="time limit"):
             await executor.run(*call(tasks.ignore_in_process, timeout_ms=200))
-        assert time.monotonic() - began < 0.2 + 2 * GRACE + 3
+        assert time.monotonic() - started_at < 0.2 + 2 * GRACE + 3
         assert await result(executor, tasks.echo_in_process, 1) == 1
 
 
 @asynchronous
-async def test_a_process_that_waits_in_a_system_call_ends_at_its_limit_at_once() -> None:
+async def test_process_in_a_system_call_stops_promptly_at_its_limit() -> None:
     async with executing("process") as executor:
         await result(executor, tasks.echo_in_process, 1)
-        began = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(RunFailed) as caught:
             await executor.run(*call(tasks.sleep_in_process, 60.0, timeout_ms=200))
-        assert time.monotonic() - began < 30
+        assert time.monotonic() - started_at < 30
     assert "in sleep_in_process" in RemoteError.parse(caught.value.text).traceback
 
 
 @asynchronous
-async def test_a_cancelled_process_that_ignores_every_request_is_killed() -> None:
+async def test_cancelled_process_that_ignores_interrupts_is_killed() -> None:
     async with executing("process") as executor:
         await result(executor, tasks.echo_in_process, 1)
         running = asyncio.create_task(executor.run(*call(tasks.ignore_in_process)))
@@ -218,13 +218,13 @@ async def test_a_cancelled_process_that_ignores_every_request_is_killed() -> Non
         assert await result(executor, tasks.echo_in_process, 1) == 1
 
 
-def test_an_interrupt_that_was_taken_back_is_not_raised(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_withdrawn_interrupt_is_not_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     gate, ended = threading.Lock(), threading.Event()
     outcomes: list[str] = []
 
     def wait_at_gate() -> None:
         with gate:
-            outcomes.append("went on")
+            outcomes.append("continued")
 
     def run() -> None:
         try:
@@ -233,7 +233,7 @@ def test_an_interrupt_that_was_taken_back_is_not_raised(monkeypatch: pytest.Monk
             outcomes.append("interrupted")
         ended.set()
 
-    monkeypatch.setattr(thread_interrupts, "_RUNS", (run.__code__,))
+    monkeypatch.setattr(thread_interrupts, "_TASK_CALLERS", (run.__code__,))
     for take_back in (True, False):
         gate.acquire()
         ended.clear()
@@ -247,11 +247,11 @@ def test_an_interrupt_that_was_taken_back_is_not_raised(monkeypatch: pytest.Monk
         gate.release()
         thread.join(20)
         assert ended.is_set()
-    assert outcomes[0] == "went on" and "interrupted" in outcomes[1:]
+    assert outcomes[0] == "continued" and "interrupted" in outcomes[1:]
 
 
 @asynchronous
-async def test_a_thread_that_logs_is_interrupted_and_leaves_no_lock_of_logging_behind(
+async def test_interrupted_thread_leaves_no_logging_lock_held(
     tmp_path: Path,
 ) -> None:
     handler = logging.FileHandler(tmp_path / "log")
@@ -273,7 +273,7 @@ async def test_a_thread_that_logs_is_interrupted_and_leaves_no_lock_of_logging_b
 
 
 @asynchronous
-async def test_a_thread_that_waits_again_and_again_is_interrupted() -> None:
+async def test_thread_that_waits_repeatedly_is_interrupted() -> None:
     async with executing("thread", 1) as executor:
         with pytest.raises(RunFailed) as caught:
             await executor.run(*call(tasks.wait_in_thread, 30.0, timeout_ms=100))
@@ -282,15 +282,15 @@ async def test_a_thread_that_waits_again_and_again_is_interrupted() -> None:
 
 
 @asynchronous
-async def test_a_coroutine_that_exits_ends_one_run_and_not_the_loop() -> None:
+async def test_sys_exit_in_a_coroutine_fails_one_attempt_and_not_the_loop() -> None:
     async with executing("async") as executor:
-        with pytest.raises(RunFailed, match="this part cannot go on"):
+        with pytest.raises(RunFailed, match="this part cannot continue"):
             await within(10, executor.run(*call(tasks.exit_in_a_part)))
         assert await within(10, result(executor, tasks.echo, 1)) == 1
 
 
 @asynchronous
-async def test_a_run_that_another_kept_from_ending_in_time_is_not_blamed() -> None:
+async def test_attempt_stalled_by_another_task_does_not_exceed_its_limit() -> None:
     async with executing("async") as executor:
         extending = tasks.extend_and_wait
         held_up = asyncio.create_task(executor.run(*call(extending, 0.3, 0.1)))
@@ -300,7 +300,7 @@ async def test_a_run_that_another_kept_from_ending_in_time_is_not_blamed() -> No
 
 
 @asynchronous
-async def test_more_time_that_is_asked_for_when_it_is_over_is_not_given() -> None:
+async def test_deadline_cannot_be_extended_after_it_has_passed() -> None:
     async with executing("process") as executor:
         await result(executor, tasks.echo_in_process, 1)
         with pytest.raises(RunFailed, match=r"time limit of 0\.2 s"):
@@ -315,28 +315,28 @@ async def test_more_time_that_is_asked_for_when_it_is_over_is_not_given() -> Non
 
 
 @asynchronous
-async def test_a_run_without_a_thread_is_given_back_and_never_executed(
+async def test_task_is_requeued_unexecuted_if_no_thread_can_start(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    mark = tmp_path / "mark"
+    marker = tmp_path / "mark"
 
-    def refuse(_thread: threading.Thread) -> None:
+    def fail_to_start(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
     async with executing("thread", 2) as executor:
-        with monkeypatch.context() as short, pytest.raises(GiveBack, match="no thread"):
-            short.setattr(threading.Thread, "start", refuse)
-            await executor.run(*call(tasks.sleep_in_thread, 0.0, str(mark)))
+        with monkeypatch.context() as short, pytest.raises(RequeueTask, match="no thread"):
+            short.setattr(threading.Thread, "start", fail_to_start)
+            await executor.run(*call(tasks.sleep_in_thread, 0.0, str(marker)))
         assert await within(10, result(executor, tasks.echo_in_thread, 1)) == 1
         with monkeypatch.context() as short:
-            short.setattr(threading.Thread, "start", refuse)
+            short.setattr(threading.Thread, "start", fail_to_start)
             runs = [result(executor, tasks.echo_in_thread, each) for each in range(3)]
             assert await within(10, asyncio.gather(*runs)) == [0, 1, 2], "one thread does them all"
-    assert not mark.exists()
+    assert not marker.exists()
 
 
 @asynchronous
-async def test_a_thread_that_waits_for_an_answer_of_the_cluster_is_interrupted() -> None:
+async def test_thread_that_waits_for_the_cluster_is_interrupted() -> None:
     async with executing("thread", 1) as executor:
         waiting = asyncio.create_task(executor.run(*call(tasks.wait_for_an_answer)))
         await asyncio.sleep(0.05)

@@ -1,4 +1,4 @@
-"""The garbage collector of a worker process: it looks less often, unless the App says how often."""
+"""A worker process collects garbage less often, unless the App has configured the collector."""
 
 import gc
 import weakref
@@ -6,18 +6,18 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftq.worker.supervision.garbage_collection import look_less_often
+from raftq.worker.supervision.garbage_collection import tune_garbage_collector
 
 
 class Thing:
-    """Something that the collector tracks and that a weak reference can watch."""
+    """An object that the collector tracks and that supports weak references."""
 
     other: "Thing | None" = None
 
 
 @pytest.fixture(autouse=True)
 def pristine() -> Iterator[None]:
-    """Have the collector as Python starts it, and leave it as it was."""
+    """Start with the default collector settings, and restore them afterwards."""
     before = gc.get_threshold()
     gc.unfreeze()
     yield
@@ -26,22 +26,22 @@ def pristine() -> Iterator[None]:
     gc.unfreeze()
 
 
-def test_thousands_of_objects_that_are_kept_bring_no_look() -> None:
-    look_less_often()
+def test_thousands_of_live_objects_trigger_no_collection() -> None:
+    tune_garbage_collector()
     before = gc.get_stats()[0]["collections"]
     kept = [[number] for number in range(5_000)]
     assert gc.get_stats()[0]["collections"] == before
     assert len(kept) == 5_000
 
 
-def test_what_was_loaded_is_looked_at_no_more() -> None:
+def test_loaded_objects_are_frozen() -> None:
     loaded = Thing()
-    look_less_often()
+    tune_garbage_collector()
     assert not any(each is loaded for each in gc.get_objects())
 
 
-def test_garbage_of_tasks_in_cycles_is_still_found() -> None:
-    look_less_often()
+def test_new_cyclic_garbage_is_still_collected() -> None:
+    tune_garbage_collector()
     thing = Thing()
     thing.other = thing
     watched = weakref.ref(thing)
@@ -51,16 +51,16 @@ def test_garbage_of_tasks_in_cycles_is_still_found() -> None:
     assert len(kept) == 200_000
 
 
-def test_thresholds_that_an_app_has_set_count() -> None:
+def test_thresholds_of_the_app_are_kept() -> None:
     gc.set_threshold(50, 3, 3)
-    look_less_often()
+    tune_garbage_collector()
     assert gc.get_threshold() == (50, 3, 3)
     assert gc.get_freeze_count() == 0
 
 
-def test_a_collector_that_an_app_has_put_off_stays_so() -> None:
+def test_disabled_collector_stays_disabled() -> None:
     before = gc.get_threshold()
     gc.disable()
-    look_less_often()
+    tune_garbage_collector()
     assert not gc.isenabled()
     assert gc.get_threshold() == before

@@ -1,4 +1,4 @@
-"""`module:name` leads to an App, or to words that say what to do."""
+"""`module:name` resolves to an App, or to an error with advice."""
 
 import sys
 from collections.abc import Generator
@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from raftq.app.application.loading import AppNotFound, load_app
 from raftq.worker import App
-from raftq.worker.apps.loading import AppNotFound, load_app
 
 FILES = {
     "oneapp.py": "from raftq.worker import App\napp = App()\nnumber = 7\n",
@@ -22,7 +22,7 @@ FILES = {
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[None]:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[None]:
     (tmp_path / "package").mkdir()
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
@@ -43,19 +43,22 @@ def test_an_app_is_found(target: str) -> None:
 @pytest.mark.parametrize(
     ("target", "text"),
     [
-        ("", "names no App; write MODULE:NAME, like mail:app"),
-        ("one app:app", "names no App; write MODULE:NAME"),
+        ("", "invalid App path '': expected MODULE:NAME, such as mail:app"),
+        ("one app:app", "expected MODULE:NAME"),
         ("oneapp.py:app", "there is no module 'oneapp.py'"),
         ("onapp:app", r"there is no module 'onapp' .*did you mean 'oneapp'.*PYTHONPATH"),
         ("pakage.jobs:app", r"there is no module 'pakage' .*did you mean 'package'"),
         ("package.jbos:app", r"there is no module 'package.jbos'"),
         ("oneapp:ap", r"has no App 'ap' \(did you mean 'app'\?\); its Apps are app"),
-        ("oneapp:number", "number of module oneapp is no App but int; its Apps are app"),
-        ("twoapps", "which App of module twoapps\\? its Apps are mail, web"),
+        (
+            "oneapp:number",
+            "number of module oneapp has type int, expected an App; its Apps are app",
+        ),
+        ("twoapps", "expected exactly one App in module twoapps; its Apps are mail, web"),
         ("noapp:app", "it has none; make one with App"),
     ],
 )
-def test_a_mistake_is_told_with_what_to_do(target: str, text: str) -> None:
+def test_invalid_target_is_reported_with_advice(target: str, text: str) -> None:
     with pytest.raises(AppNotFound, match=text):
         load_app(target)
 
@@ -68,9 +71,7 @@ def test_a_mistake_is_told_with_what_to_do(target: str, text: str) -> None:
         ("raising:app", ["raising.py", "in helper", "RuntimeError: no settings"]),
     ],
 )
-def test_a_module_that_fails_is_shown_with_its_own_calls_only(
-    target: str, texts: list[str]
-) -> None:
+def test_import_error_shows_only_the_modules_own_frames(target: str, texts: list[str]) -> None:
     with pytest.raises(AppNotFound) as caught:
         load_app(target)
     message = caught.value.message

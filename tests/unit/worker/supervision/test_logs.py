@@ -1,4 +1,4 @@
-"""The log of worker processes: JSON lines, with the ids of the task that runs."""
+"""Worker processes log JSON lines that carry the ids of the current task."""
 
 import json
 import logging
@@ -10,8 +10,8 @@ from uuid import UUID
 import pytest
 from tests.support.run_control import Control
 
-from raftq.worker.runs.logs import Style, configure_logs, keep_logs
-from raftq.worker.tasks.context import Context, running_as
+from raftq.app.execution.logs import Style, configure_logs, keep_logs
+from raftq.app.tasks.context import Context, running_as
 
 CONTEXT = Context(UUID(int=1), "send", "mail", 2, 77, Control())
 
@@ -36,10 +36,10 @@ def test_a_line_is_json_and_names_its_process(capsys: Capture) -> None:
     assert line == {"event": "worker_ready", "level": "info", "tasks": 3, "process": "2"}
 
 
-def test_what_anybody_logs_in_a_run_carries_the_tasks_ids(capsys: Capture) -> None:
+def test_every_log_line_of_an_attempt_carries_the_task_ids(capsys: Capture) -> None:
     configure_logs("info", "json", "2")
     with running_as(CONTEXT):
-        logging.getLogger("somebody.else").warning("%s is slow", "smtp")
+        logging.getLogger("third.party").warning("%s is slow", "smtp")
         CONTEXT.logger.info("sent", extra={"bytes": 5})
     first, second = (json.loads(line) for line in capsys.readouterr().err.splitlines())
     ids = {"task_id": str(UUID(int=1)), "task_name": "send", "attempt": 2, "token": 77}
@@ -48,7 +48,7 @@ def test_what_anybody_logs_in_a_run_carries_the_tasks_ids(capsys: Capture) -> No
 
 
 @pytest.mark.parametrize("style", ["json", "text"])
-def test_an_exception_is_logged_with_its_calls(capsys: Capture, style: Style) -> None:
+def test_exception_is_logged_with_its_traceback(capsys: Capture, style: Style) -> None:
     configure_logs("info", style, "2")
     password = "s3cr" + "3t"
     try:
@@ -57,7 +57,7 @@ def test_an_exception_is_logged_with_its_calls(capsys: Capture, style: Style) ->
         logging.getLogger("x").exception("failed")
     written = capsys.readouterr().err
     assert "ValueError: bad" in written and "test_logs.py" in written
-    assert password not in written, "variables are nobody's business"
+    assert password not in written, "local variables must not be logged"
 
 
 @pytest.mark.parametrize("root", [{}, {"root": {"handlers": ["theirs"], "level": "WARNING"}}])
@@ -79,7 +79,7 @@ def test_an_app_that_configures_its_own_log_does_not_silence_the_workers(
     assert json.loads(line)["error"] == "no such user"
 
 
-def test_who_configures_the_logger_of_raftq_decides_about_its_log(capsys: Capture) -> None:
+def test_explicit_configuration_of_the_raftq_logger_is_kept(capsys: Capture) -> None:
     log = configure_logs("info", "json", "2")
     logging.getLogger().handlers = []
     ours = logging.getLogger("raftq")

@@ -1,4 +1,4 @@
-"""The parent of worker processes: mistakes end it, deaths and hangs do not."""
+"""The supervisor exits on configuration errors, and survives processes that die or hang."""
 
 import asyncio
 import logging
@@ -18,7 +18,7 @@ from tests.support.fake_node import FakeCluster
 from tests.unit.worker.fake_queue import FakeQueue
 
 from raftq.protocol.errors import Forbidden, InvalidRequest
-from raftq.worker.loop.settings import Settings
+from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import file_watching, link, supervisor
 from raftq.worker.supervision.supervisor import Supervisor
 from raftq.worker.supervision.worker_process import WorkerProcess
@@ -26,14 +26,14 @@ from raftq.worker.supervision.worker_process import WorkerProcess
 
 @asynccontextmanager
 async def working(
-    folder: Path, *arguments: str, refused: bool = False
+    directory: Path, *arguments: str, is_forbidden: bool = False
 ) -> AsyncGenerator[WorkerCommand]:
     """Provide a worker on a scripted node."""
     async with FakeCluster(1) as cluster:
         cluster["n1"].fallback = FakeQueue([])
-        if refused:
+        if is_forbidden:
             cluster["n1"].hello = Forbidden("the token is not known")
-        worker = WorkerCommand(folder, cluster.addresses)
+        worker = WorkerCommand(directory, cluster.addresses)
         worker.start(*arguments)
         try:
             yield worker
@@ -42,12 +42,12 @@ async def working(
 
 
 def has(worker: WorkerCommand, event: str, count: int) -> bool:
-    """Return whether an event was logged so often."""
+    """Return whether an event was logged exactly `count` times."""
     return len(worker.events(event)) == count
 
 
 async def code_of(worker: WorkerCommand) -> int:
-    """Wait for the end of a worker."""
+    """Wait for a worker to exit, and return its status."""
     process = worker.process
     assert process is not None
     await until(lambda: process.poll() is not None)
@@ -63,7 +63,7 @@ async def code_of(worker: WorkerCommand) -> int:
     ],
 )
 @asynchronous
-async def test_a_mistake_is_told_once_and_ends_all(
+async def test_configuration_error_is_printed_once_and_stops_all_processes(
     tmp_path: Path, arguments: list[str], text: str
 ) -> None:
     async with working(tmp_path, *arguments) as worker:
@@ -72,8 +72,8 @@ async def test_a_mistake_is_told_once_and_ends_all(
 
 
 @asynchronous
-async def test_a_token_that_is_refused_ends_all_with_a_code_of_its_own(tmp_path: Path) -> None:
-    async with working(tmp_path, "jobs:app", refused=True) as worker:
+async def test_rejected_token_stops_all_processes_with_its_own_status(tmp_path: Path) -> None:
+    async with working(tmp_path, "jobs:app", is_forbidden=True) as worker:
         assert await code_of(worker) == 5
         assert "raftq: the token is not known [forbidden]" in worker.log
 
@@ -82,17 +82,17 @@ async def test_a_token_that_is_refused_ends_all_with_a_code_of_its_own(tmp_path:
     ("arguments", "text"),
     [
         (["jobs:app", "-q", "ma il"], "queue is 'ma il'; a name has"),
-        (["jobs:app", "-q", "mail:x"], "write NAME or NAME:LIMIT, like reports:2"),
-        (["jobs:app", "--drain", "soon"], "'soon' is no duration"),
+        (["jobs:app", "-q", "mail:x"], "expected NAME:LIMIT, such as reports:2"),
+        (["jobs:app", "--drain", "soon"], "invalid duration 'soon'"),
         (["jobs:app", "--log-level", "loud"], "--log-level: 'loud'"),
     ],
 )
-def test_a_wrong_option_is_told_before_anything_starts(arguments: list[str], text: str) -> None:
+def test_invalid_option_is_reported_before_anything_starts(arguments: list[str], text: str) -> None:
     ended = raftq_inside("worker", *arguments)
     assert ended.code == 2 and text in ended.err
 
 
-def test_reloading_without_its_package_says_what_to_install(
+def test_reload_without_watchfiles_names_the_package_to_install(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def find_nothing(_name: str) -> None:
@@ -104,7 +104,7 @@ def test_reloading_without_its_package_says_what_to_install(
 
 
 @asynchronous
-async def test_a_process_that_dies_again_and_again_is_restarted_more_and_more_slowly(
+async def test_repeatedly_dying_process_is_restarted_with_backoff(
     tmp_path: Path,
 ) -> None:
     async with working(tmp_path, "jobs:app") as worker:
@@ -135,7 +135,7 @@ async def test_the_third_signal_kills(tmp_path: Path) -> None:
 
 
 @asynchronous
-async def test_a_process_that_is_told_to_end_by_others_is_replaced(tmp_path: Path) -> None:
+async def test_externally_terminated_process_is_replaced(tmp_path: Path) -> None:
     async with working(tmp_path, "jobs:app") as worker:
         await until(lambda: worker.events("worker_ready"))
         (pid,) = worker.worker_pids()
@@ -149,7 +149,7 @@ async def test_a_process_that_is_told_to_end_by_others_is_replaced(tmp_path: Pat
 
 @asynccontextmanager
 async def supervising(made: Supervisor) -> AsyncGenerator[None]:
-    """Run a supervisor here, and end it."""
+    """Run a supervisor in this process, and stop it afterwards."""
     running = asyncio.create_task(made.run())
     try:
         yield
@@ -160,20 +160,20 @@ async def supervising(made: Supervisor) -> AsyncGenerator[None]:
 
 
 @asynchronous
-async def test_a_process_whose_lock_is_held_for_ever_is_killed_and_replaced(
+async def test_process_that_holds_the_gil_forever_is_killed_and_replaced(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(supervisor, "_SILENT_SECONDS", 3.0)
-    monkeypatch.setattr(supervisor, "_LOOK_SECONDS", 0.5)
+    monkeypatch.setattr(supervisor, "_CHECK_SECONDS", 0.5)
     task = held_lock.hold_the_lock
     payload = task.payload((str(tmp_path / "mark"),), {}, {})
     async with FakeCluster(1) as cluster:
         queue = FakeQueue([payload])
         cluster["n1"].fallback = queue
         monkeypatch.setenv("RAFTQ_ADDRESSES", cluster.addresses)
-        # One slot: a scripted node would go on to answer a poll of the process that was killed.
+        # With more slots, the scripted node would answer a poll of the killed process.
         target = "tests.support.held_lock:app"
-        settings = Settings(target=target, lease_seconds=1.0, concurrency=1)
+        settings = WorkerSettings(target=target, lease_seconds=1.0, concurrency=1)
         with caplog.at_level(logging.INFO, "raftq.worker"):
             async with supervising(Supervisor(settings, 1)):
                 await until(lambda: "worker_process_silent" in caplog.messages, 30)
@@ -191,13 +191,13 @@ async def test_a_process_that_does_not_stop_in_time_is_killed(
     async with FakeCluster(1) as cluster:
         cluster["n1"].fallback = FakeQueue([])
         monkeypatch.setenv("RAFTQ_ADDRESSES", cluster.addresses)
-        settings = Settings(target="tests.support.held_lock:app", drain_seconds=0.1)
+        settings = WorkerSettings(target="tests.support.held_lock:app", drain_seconds=0.1)
         made = Supervisor(settings, 1)
         running = asyncio.create_task(made.run())
         await until(lambda: cluster["n1"].calls)
-        (place,) = made._places  # pyright: ignore[reportPrivateUsage] - to hang its process
-        assert place.pid is not None
-        os.kill(place.pid, signal.SIGSTOP)
+        (child,) = made._processes  # pyright: ignore[reportPrivateUsage] - to hang its process
+        assert child.pid is not None
+        os.kill(child.pid, signal.SIGSTOP)
         with caplog.at_level(logging.INFO, "raftq.worker"):
             made.stop()
             assert await within(30, running) == 1
@@ -205,24 +205,26 @@ async def test_a_process_that_does_not_stop_in_time_is_killed(
 
 
 @asynchronous
-async def test_a_process_that_cannot_be_started_is_tried_again(
+async def test_failed_process_start_is_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     starts: list[int] = []
     real = WorkerProcess.start
 
-    def fail_once(place: WorkerProcess) -> None:
-        starts.append(place.number)
+    def fail_once(child: WorkerProcess) -> None:
+        starts.append(child.number)
         if len(starts) == 1:
             raise BlockingIOError(11, "Resource temporarily unavailable")
-        real(place)
+        real(child)
 
     monkeypatch.setattr(WorkerProcess, "start", fail_once)
     async with FakeCluster(1) as cluster:
         cluster["n1"].fallback = FakeQueue([])
         monkeypatch.setenv("RAFTQ_ADDRESSES", cluster.addresses)
         with caplog.at_level(logging.INFO, "raftq.worker"):
-            async with supervising(Supervisor(Settings(target="tests.support.held_lock:app"), 1)):
+            async with supervising(
+                Supervisor(WorkerSettings(target="tests.support.held_lock:app"), 1)
+            ):
                 await until(lambda: cluster["n1"].calls)
         assert starts == [1, 1]
         assert "temporarily unavailable" in str(

@@ -1,11 +1,11 @@
-"""A place for a worker process: what is left of a start that the system refused."""
+"""A worker process that the system cannot start leaks no resources."""
 
 import subprocess
 import warnings
 
 import pytest
 
-from raftq.worker.loop.settings import Settings
+from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision.worker_process import WorkerProcess
 
 
@@ -13,13 +13,13 @@ from raftq.worker.supervision.worker_process import WorkerProcess
 def test_a_process_that_cannot_be_started_leaves_nothing_open(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def refuse(*_: object, **__: object) -> None:
+    def fail_to_start(*_: object, **__: object) -> None:
         raise BlockingIOError("no more processes")
 
-    monkeypatch.setattr(subprocess, "Popen", refuse)
-    place = WorkerProcess(1, Settings(target="module:app"), lambda: None)
+    monkeypatch.setattr(subprocess, "Popen", fail_to_start)
+    process = WorkerProcess(1, WorkerSettings(target="module:app"), lambda: None)
     with warnings.catch_warnings(record=True) as left_open:
         with pytest.raises(OSError, match="no more"):
-            place.start()
-        assert not place.is_running
+            process.start()
+        assert not process.is_running
     assert [str(each.message) for each in left_open] == []

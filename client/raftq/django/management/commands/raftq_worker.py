@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
@@ -13,30 +14,34 @@ from raftq.cli.commands import run
 
 
 class Command(BaseCommand):
-    """Runs a worker."""
-
-    help = "Run tasks. Takes the options of `raftq worker`, too: -q, -c, --processes, --reload, …"
+    help = "Run a worker. Also accepts the options of `raftq worker`, such as -q, -c and --reload."
     _passed_on: Sequence[str] = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.allow_abbrev = False
-        parser.add_argument("--backend", default="default", help="Which of TASKS.")
-        parser.add_argument("--app", metavar="MODULE:NAME", help="An App of raftq in its place.")
+        parser.add_argument("--backend", default="default", help="The alias of a backend in TASKS.")
+        parser.add_argument(
+            "--app", metavar="MODULE:NAME", help="Run a raftq App instead of a backend."
+        )
 
     def run_from_argv(self, argv: list[str]) -> None:
         self._called_from_command_line = True
         own, self._passed_on = self.create_parser(argv[0], argv[1]).parse_known_args(argv[2:])
         words = [f"--{x}={getattr(own, x)}" for x in ("backend", "app") if getattr(own, x)]
-        super().run_from_argv([*argv[:2], *words, *["--skip-checks"] * own.skip_checks])
+        words += ["--skip-checks"] * own.skip_checks + ["--traceback"] * own.traceback
+        super().run_from_argv([*argv[:2], *words, f"--verbosity={own.verbosity}"])
 
     def handle(self, *args: Any, **options: Any) -> None:
         words, target = list(self._passed_on), options["app"]
+        if options["verbosity"] != 1:  # A later --log-level takes precedence.
+            words.insert(0, f"--log-level={'debug' if options['verbosity'] else 'warning'}")
         if target is None:
             target = options["backend"]
             queues = _queues_of(target)
-            if not any(word.startswith(("-q", "--queue")) for word in words):
+            if not any(word.startswith(("-q", "-Q", "--queue")) for word in words):
                 words += [f"--queue={each}" for each in queues]
-            if urls := getattr(settings, "ROOT_URLCONF", None):  # Tasks may stand beside views.
+            # Tasks may be defined next to views.
+            if urls := getattr(settings, "ROOT_URLCONF", None):
                 words += ["--include", urls]
         elif ":" not in target:
             target += ":"
@@ -47,9 +52,12 @@ class Command(BaseCommand):
 
 
 def _queues_of(alias: str) -> list[str]:
-    from raftq.django.backend import RaftqBackend
-    from raftq.django.interface import tasks
+    try:
+        from raftq.django.backend import RaftqBackend
+        from raftq.django.interface import task_backends
+    except ImproperlyConfigured as error:
+        raise CommandError(error) from None
 
-    if alias not in tasks.task_backends or not isinstance(tasks.task_backends[alias], RaftqBackend):
+    if alias not in task_backends or not isinstance(task_backends[alias], RaftqBackend):
         raise CommandError(f'the BACKEND of TASKS[{alias!r}] is not "raftq.django.RaftqBackend"')
-    return list(tasks.task_backends.settings[alias].get("QUEUES", ["default"]))
+    return list(task_backends.settings[alias].get("QUEUES", ["default"]))

@@ -18,7 +18,6 @@ __all__ = ["FAULTS", "SHORT", "Fault", "Need"]
 
 _GROUPS: Final = (processes, workers, networks, disks, members, clocks, backups, mixed)
 FAULTS: Final[dict[str, Fault]] = {fault.name: fault for group in _GROUPS for fault in group.FAULTS}
-"""In the order of the report."""
 
 SHORT: Final = ("kill-leader", "partition-leader", "power-cut-all", "freeze-workers")
-"""One of each kind, for every day."""
+"""One fault of each kind, for `--short`."""

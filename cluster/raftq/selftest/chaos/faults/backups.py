@@ -1,4 +1,4 @@
-"""Backups of a cluster that is being hurt."""
+"""Backups that are taken while faults are injected."""
 
 import json
 import subprocess
@@ -8,16 +8,16 @@ from typing import Any, Final
 
 from raftq.selftest.chaos.faults.fault import Fault
 from raftq.selftest.chaos.harness.arena import Arena
-from raftq.selftest.chaos.harness.watcher import look
+from raftq.selftest.chaos.harness.poller import poll_status
 
 _TIMEOUT_SECONDS: Final = 40
 
 
 def backup_meanwhile(arena: Arena, _round: int) -> None:
-    """Take a backup, then one while the leader dies; each must be whole and of one state."""
+    """Take backups before, during and after a leader crash. Each must be consistent."""
     _take(arena, "calm")
     leader = arena.leader()
-    taking = _begin(arena, "killed")
+    taking = _start(arena, "killed")
     arena.hold(arena.random.uniform(0.1, 0.5))
     arena.note(f"{leader.id} is killed")
     leader.kill_at_once()
@@ -28,18 +28,18 @@ def backup_meanwhile(arena: Arena, _round: int) -> None:
 
 
 def _applied(arena: Arena) -> int:
-    views = [look(node) for node in arena.nodes if node.is_running]
+    views = [poll_status(node) for node in arena.nodes if node.is_running]
     return max((view.applied_index for view in views if view is not None), default=0)
 
 
 def _take(arena: Arena, name: str) -> None:
     before = _applied(arena)
-    index = _finish(arena, name, _begin(arena, name))
-    text = f"backup {name} is of index {index}, but {before} had been applied before"
+    index = _finish(arena, name, _start(arena, name))
+    text = f"backup {name} is at index {index}, but {before} had been applied before"
     arena.expect(index >= before, "backup-old", text)
 
 
-def _begin(arena: Arena, name: str) -> "subprocess.Popen[str]":
+def _start(arena: Arena, name: str) -> "subprocess.Popen[str]":
     command = ["backup", "take", str(_file(arena, name)), "--address", arena.cluster.addresses]
     return subprocess.Popen(
         [sys.executable, "-m", "raftq.cli.main", *command, "--timeout", "30s", "--json"],
@@ -50,30 +50,31 @@ def _begin(arena: Arena, name: str) -> "subprocess.Popen[str]":
 
 
 def _finish(arena: Arena, name: str, taking: "subprocess.Popen[str]") -> int:
-    """Wait for a backup, check it, and return its index."""
-    out, words = taking.communicate(timeout=_TIMEOUT_SECONDS)
+    out, stderr = taking.communicate(timeout=_TIMEOUT_SECONDS)
     taken = taking.returncode == 0
-    arena.expect(taken, "no-backup", f"backup {name} ended with {taking.returncode}: {words}")
+    arena.expect(taken, "no-backup", f"backup {name} exited with {taking.returncode}: {stderr}")
     if not taken:
         return 0
-    told: dict[str, Any] = json.loads(out)
-    index, state_hash = told["index"], told["state_hash"]
-    arena.note(f"backup {name} is of index {index}")
+    manifest: dict[str, Any] = json.loads(out)
+    index, state_hash = manifest["index"], manifest["state_hash"]
+    arena.note(f"backup {name} is at index {index}")
     command = [sys.executable, "-m", "raftq.cli.main", "backup", "verify", "--json"]
     checked = subprocess.run(
         [*command, str(_file(arena, name))], capture_output=True, text=True, check=False
     )
     found: dict[str, Any] = json.loads(checked.stdout) if checked.returncode == 0 else {}
     same = (found.get("index"), found.get("state_hash")) == (index, state_hash)
-    arena.expect(same, "backup-damaged", f"{told} was taken, {found or checked.stderr} is there")
-    seen = arena.watcher.hash_at(index)
+    arena.expect(
+        same, "backup-damaged", f"{manifest} was taken, {found or checked.stderr} is there"
+    )
+    seen = arena.poller.hash_at(index)
     text = f"backup {name} has the state {state_hash} at index {index}, a node had {seen}"
     arena.expect(seen in (None, state_hash), "backup-divergence", text)
     return int(index)
 
 
 def _file(arena: Arena, name: str) -> Path:
-    return arena.folder / f"{name}.backup"
+    return arena.directory / f"{name}.backup"
 
 
 FAULTS: Final = (

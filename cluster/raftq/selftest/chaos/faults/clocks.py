@@ -1,7 +1,8 @@
-"""Wall clocks that are a day wrong.
+"""Wall clocks that are wrong by a day.
 
-One wrong clock in three must move nothing, because the log's wall time is the voters' median. So
-the checks make no allowance for it: a delayed task that starts early, or never, is a violation.
+One wrong clock in three must have no effect, because wall time is the median of the voters' clocks.
+The checks therefore make no allowance for it: a scheduled task that starts early, or never, is a
+violation.
 """
 
 from typing import Final
@@ -14,7 +15,7 @@ _SHIM: Final = frozenset({Need.SHIM})
 
 
 def _step(arena: Arena, round_number: int, seconds: float) -> None:
-    """Step the clock of the leader, or of a follower that is then one of the two nodes left."""
+    """Step the leader's clock, or step a follower's clock and then kill the leader."""
     leader = arena.leader()
     node = leader if round_number % 2 == 0 else arena.followers()[0]
     assert node.shim is not None
@@ -31,12 +32,10 @@ def _step(arena: Arena, round_number: int, seconds: float) -> None:
 
 
 def clock_ahead(arena: Arena, round_number: int) -> None:
-    """Set the clock of one node a day ahead, right, and ahead again."""
     _step(arena, round_number, _DAY_SECONDS)
 
 
 def clock_behind(arena: Arena, round_number: int) -> None:
-    """Set the clock of one node back by a day, right, and back again."""
     _step(arena, round_number, -_DAY_SECONDS)
 
 
@@ -47,7 +46,7 @@ FAULTS: Final = (
         "the wall clock of one node steps a day back",
         clock_behind,
         _SHIM,
-        # With the leader gone, the time goes on from what the next one had applied by then.
+        # After a failover, time continues from what the new leader had applied.
         wall_error_ms=400.0,
     ),
 )

@@ -4,12 +4,15 @@ from typing import Final
 
 from raftq.protocol import limits
 from raftq.selftest.chaos.faults.fault import Fault, Need
-from raftq.selftest.chaos.harness.arena import Arena
+from raftq.selftest.chaos.faults.processes import empty_disk
+from raftq.selftest.chaos.harness.arena import Arena, RoundPlan
+from raftq.selftest.chaos.harness.node_history import is_history_complete
 from raftq.selftest.chaos.harness.nodes import ChaosNode
 from raftq.selftest.chaos.harness.shim import Sync
 
 _SHIM: Final = frozenset({Need.SHIM})
 _DISKS: Final = frozenset({Need.DISKS})
+_WAIT_SECONDS: Final = 30.0
 
 
 def _some_node(arena: Arena, round_number: int) -> ChaosNode:
@@ -17,7 +20,6 @@ def _some_node(arena: Arena, round_number: int) -> ChaosNode:
 
 
 def power_cut(arena: Arena, round_number: int) -> None:
-    """Cut the power of one node."""
     node = _some_node(arena, round_number)
     arena.note(f"{node.id} loses power")
     node.power_off()
@@ -26,8 +28,7 @@ def power_cut(arena: Arena, round_number: int) -> None:
 
 
 def power_cut_all(arena: Arena, _round: int) -> None:
-    """Cut the power of every node at the same moment, as far as that goes."""
-    arena.note("everybody loses power")
+    arena.note("every node loses power")
     for node in arena.nodes:
         node.pause()
     for node in arena.nodes:
@@ -37,8 +38,20 @@ def power_cut_all(arena: Arena, _round: int) -> None:
         node.power_on()
 
 
+def lose_compacted_logs(arena: Arena, round_number: int) -> None:
+    """Cut the power and wipe a disk when the log can no longer rebuild the history."""
+    snapshots = [node.directory / "snapshots" / "current.snapshot" for node in arena.nodes]
+    written = arena.wait_for(lambda: all(each.exists() for each in snapshots), _WAIT_SECONDS)
+    arena.expect(written, "not-hit", f"a node wrote no snapshot within {_WAIT_SECONDS:g} s")
+    for fault in (power_cut_all, empty_disk):
+        fault(arena, round_number)
+        is_whole = arena.wait_for(
+            lambda: all(map(is_history_complete, arena.nodes)), _WAIT_SECONDS, poll=0.2
+        )
+        arena.expect(is_whole, "history-gap", f"a history has a gap after {fault.__name__}")
+
+
 def slow_syncs(arena: Arena, round_number: int) -> None:
-    """Let each sync take half a second: on the leader, on a follower, on a majority."""
     leader, *followers = arena.leader(), *arena.followers()
     victims = ([leader], followers[:1], [leader, followers[0]])[round_number % 3]
     arena.note(f"syncs are slow on {', '.join(node.id for node in victims)}")
@@ -49,16 +62,15 @@ def slow_syncs(arena: Arena, round_number: int) -> None:
 
 
 def failing_syncs(arena: Arena, round_number: int) -> None:
-    """Let syncs fail on one node, which must stop; what it had not synced is lost if it has a disk
-    of its own."""
+    """Make fsync fail on one node, which must exit. With a loop disk, unsynced data is lost."""
     node = _some_node(arena, round_number)
     assert node.shim is not None
     arena.note(f"syncs fail on {node.id}")
-    arena.may_end.add(node.id)
+    arena.may_exit.add(node.id)
     node.shim.set_sync(Sync.FAILS)
     ended = arena.wait_for(lambda: not node.is_running, 5.0)
-    arena.note(f"{node.id} has ended: {ended}")
-    arena.expect(ended, "went-on", f"{node.id} goes on after a failed sync")
+    arena.note(f"{node.id} has exited: {ended}")
+    arena.expect(ended, "went-on", f"{node.id} keeps running after a failed sync")
     node.shim.heal()
     if node.disk is not None:
         node.power_off()
@@ -69,30 +81,29 @@ def failing_syncs(arena: Arena, round_number: int) -> None:
 
 
 def hung_disk(arena: Arena, round_number: int) -> None:
-    """Let the syncs of one node neither end nor fail: of the leader, who must give way, or of a
-    follower. Either goes on answering, and says what is wrong."""
+    """Make fsync hang on one node, which must step down if it leads, and report the problem."""
     node = _some_node(arena, round_number)
     assert node.shim is not None
     arena.note(f"the disk of {node.id} hangs")
     node.shim.set_sync(Sync.HANGS)
-    gave_way = arena.wait_for(lambda: arena.cluster.chaos_leader() not in (None, node), 5.0)
-    arena.expect(gave_way, "stubborn", f"{node.id} leads on, and its disk hangs")
+    stepped_down = arena.wait_for(lambda: arena.cluster.chaos_leader() not in (None, node), 5.0)
+    arena.expect(stepped_down, "stubborn", f"{node.id} still leads although its disk hangs")
 
-    def says_so() -> bool:
+    def reports_disk() -> bool:
         answer = node.get("/readyz")
         return answer is not None and answer[0] == 503 and b"disk" in answer[1]
 
-    arena.expect(arena.wait_for(says_so, 3.0), "unsaid", f"{node.id} does not say that it hangs")
+    arena.expect(arena.wait_for(reports_disk, 3.0), "unsaid", f"{node.id} does not report its disk")
     arena.hold(3.0)
     node.shim.set_sync(Sync.HONEST)
     arena.hold(1.0)
 
 
 def _fill(arena: Arena, victims: list[ChaosNode], round_number: int) -> None:
-    """Leave less than the reserve, then nothing; in every third round nothing at once, so that
-    writes are on their way when the disk is full."""
+    """Leave less than the reserve, then nothing. Every third round fills the disk at once, so that
+    writes are in flight when it is full."""
     names = ", ".join(node.id for node in victims)
-    arena.may_end.update(node.id for node in victims)
+    arena.may_exit.update(node.id for node in victims)
     if round_number % 3 != 2:
         _leave(victims, limits.DISK_RESERVE_BYTES // 2)
         arena.note(f"less than the reserve is left on {names}")
@@ -110,12 +121,10 @@ def _leave(victims: list[ChaosNode], left_bytes: int) -> None:
 
 
 def disk_full(arena: Arena, round_number: int) -> None:
-    """Fill the disk of one node, in two steps."""
     _fill(arena, [_some_node(arena, round_number)], round_number)
 
 
 def disk_full_majority(arena: Arena, round_number: int) -> None:
-    """The same with two of three nodes."""
     leader, *followers = arena.leader(), *arena.followers()
     victims = followers if round_number % 2 else [leader, followers[0]]
     _fill(arena, victims, round_number)
@@ -124,8 +133,15 @@ def disk_full_majority(arena: Arena, round_number: int) -> None:
 FAULTS: Final = (
     Fault("power-cut", "one node loses power, and all unsynced writes", power_cut, _DISKS),
     Fault("power-cut-all", "every node loses power at once", power_cut_all, _DISKS),
+    Fault(
+        "power-cut-compacted",
+        "after snapshots, every node loses power, and then one its disk",
+        lose_compacted_logs,
+        _DISKS,
+        RoundPlan(snapshot_entries=150),
+    ),
     Fault("slow-fsync", "each fsync takes 500 ms more", slow_syncs, _SHIM),
-    Fault("hung-disk", "the syncs of one node neither end nor fail", hung_disk, _SHIM),
+    Fault("hung-disk", "the syncs of one node never return", hung_disk, _SHIM),
     Fault("failing-fsync", "fsync fails on one node, and loses the writes", failing_syncs, _SHIM),
     Fault("disk-full", "the disk of one node fills up", disk_full, _DISKS),
     Fault(

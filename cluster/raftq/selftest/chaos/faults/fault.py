@@ -1,14 +1,14 @@
-"""What a fault is."""
+"""The definition of a chaos fault."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from raftq.selftest.chaos.harness.arena import Arena, Plan
+from raftq.selftest.chaos.harness.arena import Arena, RoundPlan
 
 
 class Need(StrEnum):
-    """What a fault needs of the machine."""
+    """What a fault requires of the host."""
 
     NETWORK = "network namespaces"
     DISKS = "loop-mounted disks"
@@ -17,18 +17,15 @@ class Need(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One way in which things go wrong.
-
-    `act` makes it, under load, and may leave it standing: the round heals everything after.
-    """
+    """A fault that `act` injects under load. The round heals whatever `act` leaves broken."""
 
     name: str
     summary: str
     act: Callable[[Arena, int], None]
-    """Called with the arena and the number of the round, which chooses among variants."""
+    """Called with the arena and the round number, which selects a variant."""
     needs: frozenset[Need] = frozenset()
-    plan: Plan = field(default_factory=Plan)
+    plan: RoundPlan = field(default_factory=RoundPlan)
     recovery_ms: float = 10_000.0
-    """Once healed, a command is committed within this time."""
+    """After healing, a command must be committed within this time."""
     wall_error_ms: float = 50.0
-    """By so much wall time may be off: a node tells its clock with each heartbeat."""
+    """The tolerated error of wall time. Nodes report their clocks with each heartbeat."""

@@ -1,11 +1,13 @@
 """Processes that are killed, frozen and restarted."""
 
+import os
 import signal
 from pathlib import Path
 from typing import Final
 
 from raftq.selftest.chaos.faults.fault import Fault, Need
-from raftq.selftest.chaos.harness.arena import Arena, Plan
+from raftq.selftest.chaos.harness.arena import Arena, RoundPlan
+from raftq.selftest.chaos.harness.node_history import history_processes
 from raftq.selftest.chaos.harness.nodes import STOP_SECONDS, ChaosNode
 
 
@@ -19,21 +21,18 @@ def _kill(arena: Arena, victims: list[ChaosNode], *, seconds: float) -> None:
 
 
 def kill_leader(arena: Arena, _round: int) -> None:
-    """Kill the leader, twice: the second time the one that was elected."""
     for _ in range(2):
         _kill(arena, [arena.leader()], seconds=arena.random.uniform(0.3, 2.0))
         arena.hold(1.5)
 
 
 def kill_follower(arena: Arena, _round: int) -> None:
-    """Kill each follower in turn."""
     for node in arena.followers():
         _kill(arena, [node], seconds=arena.random.uniform(0.5, 1.5))
         arena.cluster.wait_ready()
 
 
 def kill_majority(arena: Arena, round_number: int) -> None:
-    """Kill a majority, with the leader in it or not."""
     followers = arena.followers()
     count = len(arena.nodes) // 2 + 1
     victims = followers[:count]
@@ -43,8 +42,19 @@ def kill_majority(arena: Arena, round_number: int) -> None:
 
 
 def kill_all(arena: Arena, _round: int) -> None:
-    """Kill every node at once."""
     _kill(arena, list(arena.nodes), seconds=arena.random.uniform(0.0, 1.0))
+
+
+def kill_history(arena: Arena, _round: int) -> None:
+    """Hit all nodes together, so that no peer can supply what the others have lost."""
+    for signal_number in (signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL):
+        is_running = arena.wait_for(lambda: all(map(history_processes, arena.nodes)), _WAIT_SECONDS)
+        arena.expect(is_running, "not-hit", "a node has no history process")
+        arena.note(f"every history process gets {signal_number.name}")
+        for node in arena.nodes:
+            for process in history_processes(node):
+                os.kill(process, signal_number)
+        arena.hold(arena.random.uniform(1.5, 3.0))
 
 
 def _freeze(arena: Arena, node: ChaosNode, round_number: int) -> None:
@@ -56,28 +66,24 @@ def _freeze(arena: Arena, node: ChaosNode, round_number: int) -> None:
 
 
 def freeze_leader(arena: Arena, round_number: int) -> None:
-    """Stop the leader's process for seconds, then let it go on as if nothing had been."""
     _freeze(arena, arena.leader(), round_number)
 
 
 def freeze_follower(arena: Arena, round_number: int) -> None:
-    """The same with a follower."""
     _freeze(arena, arena.followers()[0], round_number)
 
 
 def rolling_restart(arena: Arena, _round: int) -> None:
-    """SIGTERM each node in turn, the leader among them, and start it again."""
     for node in arena.nodes:
         arena.note(f"restarting {node.id}")
         node.send(signal.SIGTERM)
-        code = node.wait_end(STOP_SECONDS)
-        arena.expect(code == 0, "unclean-stop", f"{node.id} ended with {code}")
+        code = node.wait_exit(STOP_SECONDS)
+        arena.expect(code == 0, "unclean-stop", f"{node.id} exited with {code}")
         node.start()
         arena.cluster.wait_ready()
 
 
 def empty_disk(arena: Arena, _round: int) -> None:
-    """Kill a follower, empty its disk, start it again under the same id."""
     node = arena.followers()[0]
     arena.note(f"{node.id} loses its disk")
     node.kill_at_once()
@@ -93,47 +99,46 @@ def kill_in_compaction(arena: Arena, round_number: int) -> None:
 
 
 def kill_in_install(arena: Arena, round_number: int) -> None:
-    """Kill a node while it receives a snapshot from the leader."""
     node = arena.followers()[0]
     arena.note(f"{node.id} stays away until it needs a snapshot")
     node.kill_at_once()
-    snapshot = arena.leader().folder / "snapshots" / "current.snapshot"
+    snapshot = arena.leader().directory / "snapshots" / "current.snapshot"
     before = _identity(snapshot)
-    written = arena.wait_for(lambda: _identity(snapshot) != before, _TRIES_SECONDS)
-    arena.expect(written, "not-hit", f"no snapshot was written within {_TRIES_SECONDS:g} s")
-    arena.hold(_CUT_SECONDS)
+    written = arena.wait_for(lambda: _identity(snapshot) != before, _WAIT_SECONDS)
+    arena.expect(written, "not-hit", f"no snapshot was written within {_WAIT_SECONDS:g} s")
+    arena.hold(_COMPACTION_SECONDS)
     node.start()
     _kill_when(arena, "current.snapshot.1.tmp", [node], round_number, "receives a snapshot")
 
 
 def _identity(path: Path) -> int:
-    """Return what changes when a file is replaced; 0 if there is none."""
+    """Return the file's inode, which changes when it is replaced, or 0 if it is missing."""
     try:
         return path.stat().st_ino
     except FileNotFoundError:
         return 0
 
 
-_CUT_SECONDS: Final = 3.0
-"""After this the leader has cut its log behind a snapshot that it wrote."""
-_TRIES_SECONDS: Final = 20.0
+_COMPACTION_SECONDS: Final = 3.0
+"""The leader compacts its log within this time after it writes a snapshot."""
+_WAIT_SECONDS: Final = 20.0
 
 
 def _kill_when(
     arena: Arena, name: str, nodes: list[ChaosNode], round_number: int, what: str
 ) -> None:
-    """Kill the first of the nodes in whose snapshot folder a file of this name shows up."""
+    """Kill the first node in whose snapshot directory a file called `name` appears."""
     for node in nodes:
         assert node.shim is not None
-        node.shim.slow_syncs(0.05)  # So that the file is there for long enough to be seen.
+        node.shim.slow_syncs(0.05)  # Keep the file around for long enough to be seen.
     found: list[ChaosNode] = []
 
     def shows_up() -> bool:
-        found.extend(node for node in nodes if (node.folder / "snapshots" / name).exists())
+        found.extend(node for node in nodes if (node.directory / "snapshots" / name).exists())
         return bool(found)
 
-    if not arena.wait_for(shows_up, _TRIES_SECONDS, poll=0.001):
-        arena.expect(False, "not-hit", f"no node {what} within {_TRIES_SECONDS:g} s")
+    if not arena.wait_for(shows_up, _WAIT_SECONDS, poll=0.001):
+        arena.expect(False, "not-hit", f"no node {what} within {_WAIT_SECONDS:g} s")
         return
     node = found[0]
     arena.hold(arena.random.uniform(0.0, 0.04))
@@ -149,13 +154,24 @@ def _kill_when(
     arena.hold(1.0)
 
 
-_COMPACTING: Final = Plan(snapshot_entries=150)
+_COMPACTING: Final = RoundPlan(snapshot_entries=150)
 FAULTS: Final = (
     Fault("kill-leader", "SIGKILL of the leader, twice", kill_leader),
-    Fault("secured", "the same where all speak TLS", kill_leader, plan=Plan(is_secured=True)),
+    Fault(
+        "secured",
+        "kill-leader with TLS and API tokens",
+        kill_leader,
+        plan=RoundPlan(is_secured=True),
+    ),
     Fault("kill-follower", "SIGKILL of each follower in turn", kill_follower),
     Fault("kill-majority", "SIGKILL of two of three nodes at once", kill_majority),
     Fault("kill-all", "SIGKILL of every node at once", kill_all),
+    Fault(
+        "kill-history",
+        "SIGKILL and SIGSTOP of every history process",
+        kill_history,
+        frozenset({Need.NETWORK}),  # It needs Linux, as namespaces do.
+    ),
     Fault("freeze-leader", "SIGSTOP of the leader for 5, 12 and 30 s", freeze_leader),
     Fault("freeze-follower", "SIGSTOP of a follower for 5, 12 and 30 s", freeze_follower),
     Fault("rolling-restart", "SIGTERM and start of each node in turn", rolling_restart),

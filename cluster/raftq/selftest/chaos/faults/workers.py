@@ -3,13 +3,12 @@
 from typing import Final
 
 from raftq.selftest.chaos.faults.fault import Fault
-from raftq.selftest.chaos.harness.arena import Arena, Plan
+from raftq.selftest.chaos.harness.arena import Arena, RoundPlan
 
-_WITH_VICTIM: Final = Plan(workers_apart=True)
+_WITH_VICTIM: Final = RoundPlan(workers_apart=True)
 
 
 def kill_workers(arena: Arena, _round: int) -> None:
-    """Kill workers again and again, while they have tasks."""
     victim = arena.client("victim")
     for life in range(2, 5):
         arena.hold(arena.random.uniform(0.5, 1.5))
@@ -20,7 +19,7 @@ def kill_workers(arena: Arena, _round: int) -> None:
 
 
 def freeze_workers(arena: Arena, _round: int) -> None:
-    """Freeze workers for longer than their leases last: then they ack what is another's."""
+    """Freeze workers until their leases expire, so that they send stale acks."""
     victim = arena.client("victim")
     for _ in range(3):
         arena.note(f"{victim.name} is frozen")

@@ -1,1 +1,1 @@
-"""The nodes of a chaos run, what surrounds them, and its clients."""
+"""The nodes of a chaos run, their environment and their clients."""

@@ -1,5 +1,6 @@
-"""Everything in one round: the nodes with their surroundings, the clients, what was recorded."""
+"""The state of one round: the nodes, their environment, the clients and the observations."""
 
+import sqlite3
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -15,15 +16,16 @@ from raftq.protocol.errors import StorageError
 from raftq.selftest.chaos.harness.client_process import ClientProcess
 from raftq.selftest.chaos.harness.disks import LoopDisk
 from raftq.selftest.chaos.harness.final_state import keep_final_state
-from raftq.selftest.chaos.harness.network import Network
+from raftq.selftest.chaos.harness.network import NamespaceNetwork
+from raftq.selftest.chaos.harness.node_history import is_history_complete, read_history
 from raftq.selftest.chaos.harness.nodes import ChaosCluster, ChaosNode
+from raftq.selftest.chaos.harness.poller import NodePoller, poll_status
 from raftq.selftest.chaos.harness.security import Secrets, new_secrets
 from raftq.selftest.chaos.harness.shim import Shim
-from raftq.selftest.chaos.harness.watcher import Watcher, look
 from raftq.selftest.chaos.harness.written_history import now_ms, read_histories
 from raftq.selftest.checks import Violation
-from raftq.selftest.facts import ClusterFacts
 from raftq.selftest.history import History
+from raftq.selftest.observations import ClusterObservations
 from raftq.selftest.workload import Load
 
 _POLL_SECONDS: Final = 0.02
@@ -31,39 +33,42 @@ _POLL_SECONDS: Final = 0.02
 _READY_SECONDS: Final = 30.0
 
 _WARM_BYTES: Final = 30_000
-"""History of one client process after which the load counts as running."""
+"""The load counts as running once each client process has written this much history."""
 
 _CLIENTS_END_SECONDS: Final = 30.0
 
 DRAIN_SECONDS: Final = 60.0
-"""Once all faults have ended, every task can be worked off within this time."""
+"""After the last fault, all tasks must be processed within this time."""
 
-LEVEL_SECONDS: Final = 20.0
-"""Once the load has ended, all nodes are in the same state within this time."""
+CONVERGE_SECONDS: Final = 20.0
+"""After the load stops, all nodes must reach the same state within this time."""
 
-_REPORTED_EVENTS: Final = ("node_failed", "commands_failed", "entry_refused")
-"""Log events that no fault excuses."""
+_REPORTED_EVENTS: Final = (
+    "node_failed",
+    "commands_failed",
+    "entry_refused",
+    "history_entry_skipped",
+)
+"""These log events indicate a bug, whatever the fault."""
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """What a round is made of."""
-
+class RoundPlan:
     nodes: int = 3
     snapshot_entries: int = 400
-    """Few, so that every round compacts several times."""
+    """Low, so that every round compacts the log several times."""
     load: Load = field(
         default_factory=lambda: Load(pause=0.04, call_timeout=4.0, lease=1.5, delay_max=1.0)
     )
     workers_apart: bool = False
-    """Whether there are further workers, in a process of their own that can be hurt."""
+    """Whether extra workers run in a separate process that faults can target."""
     is_secured: bool = False
-    """Whether nodes and clients speak TLS and ask for certificates and tokens."""
+    """Whether TLS, certificates and API tokens are required."""
 
 
 @dataclass(frozen=True, slots=True)
 class Equipment:
-    """What this machine can do; a fault that needs what is missing is left out."""
+    """What the host supports. Faults that need anything else are skipped."""
 
     has_network: bool
     has_disks: bool
@@ -71,33 +76,24 @@ class Equipment:
 
 
 class Arena:
-    """One round's nodes and clients. Use it in `with`.
+    """A context manager for one round's nodes and clients, in an empty directory."""
 
-    Args:
-        folder: Where everything goes; it is empty.
-        plan: What there is.
-        equipment: What can be done.
-        seed: Of all decisions of the harness and the clients.
-    """
-
-    def __init__(self, folder: Path, plan: Plan, equipment: Equipment, seed: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, plan: RoundPlan, equipment: Equipment, seed: str) -> None:
+        self.directory = directory
         self.plan = plan
         self.seed = seed
         self.random = Random(seed)
-        self.facts = ClusterFacts()
+        self.observations = ClusterObservations()
         self.violations: list[Violation] = []
         self.notes: list[str] = []
         self.healed_at_ms: float | None = None
-        self.may_end: set[str] = set()
-        """Nodes that the fault may bring to end themselves."""
+        self.may_exit: set[str] = set()
+        """Nodes that are allowed to exit because of the fault."""
         self._stack = ExitStack()
         self._clients: list[ClientProcess] = []
         self._equipment = equipment
-        self._begun = time.monotonic()
+        self._started_at = time.monotonic()
         self._applied_index = 0
-
-    # ------------------------------------------------------------ life
 
     def __enter__(self) -> "Arena":
         try:
@@ -117,37 +113,37 @@ class Arena:
 
     def _build(self) -> None:
         ids = [f"n{number}" for number in range(1, self.plan.nodes + 1)]
-        self.network: Network | None = None
+        self.network: NamespaceNetwork | None = None
         if self._equipment.has_network:
-            self.network = Network(ids)
+            self.network = NamespaceNetwork(ids)
             self._stack.callback(self.network.close)
         disks: dict[str, LoopDisk] = {}
         if self._equipment.has_disks:
             for name in ids:
-                disks[name] = LoopDisk(self.folder / f"{name}.disk", self.folder / name)
+                disks[name] = LoopDisk(self.directory / f"{name}.disk", self.directory / name)
                 self._stack.callback(disks[name].unmount)
         shims: dict[str, Shim] = {}
         if self._equipment.shim_library is not None:
             for name in ids:
-                shim = Shim(self._equipment.shim_library, self.folder / f"{name}.shim")
+                shim = Shim(self._equipment.shim_library, self.directory / f"{name}.shim")
                 shims[name] = shim
                 self._stack.callback(shim.close)
         settings = {"snapshot-entries": str(self.plan.snapshot_entries)}
         if self.network is not None and not self.plan.is_secured:
             settings["insecure"] = "true"
         self.cluster = ChaosCluster(
-            self.folder, self.plan.nodes, settings, self.network, disks, shims
+            self.directory, self.plan.nodes, settings, self.network, disks, shims
         )
         self.nodes = self.cluster.members
         self.secrets: Secrets | None = None
         if self.plan.is_secured:
             hosts = {node.id: node.host for node in self.nodes}
-            self.secrets = new_secrets(self.folder / "secrets", hosts)
+            self.secrets = new_secrets(self.directory / "secrets", hosts)
         for node in self.nodes:
             node.secrets = self.secrets
         self._stack.callback(self._end_processes)
-        self.watcher = Watcher(self.nodes, self.facts)
-        self._stack.callback(self.watcher.stop)
+        self.poller = NodePoller(self.nodes, self.observations)
+        self._stack.callback(self.poller.stop)
 
     def _end_processes(self) -> None:
         for client in self._clients:
@@ -157,11 +153,7 @@ class Arena:
                 node.kill_at_once()
 
     def start(self) -> None:
-        """Start nodes and clients, and wait until there is load.
-
-        Raises:
-            RuntimeError: A node is not ready in time, or no client gets on.
-        """
+        """Start the nodes and clients, and wait until there is load."""
         for node in self.nodes:
             node.start()
         for node in self.nodes:
@@ -170,21 +162,21 @@ class Arena:
             self.start_client("victim", "worker,worker,runner", self.nodes[-1])
         self.cluster.wait_ready(_READY_SECONDS)
         if not self.wait_for(self._is_warm, _READY_SECONDS):
-            raise RuntimeError(f"the clients do not get on; see {self.folder}")
+            raise RuntimeError(f"the clients make no progress; see {self.directory}")
 
     def _is_warm(self) -> bool:
         return all(client.written_bytes > _WARM_BYTES for client in self._clients)
 
     def start_client(self, name: str, programs: str, site: ChaosNode) -> ClientProcess:
-        """Start a process with clients beside a node."""
+        """Start a client process in the network namespace of a node."""
         prefix = [] if self.network is None else self.network.prefix(site.id)
-        # Its own node first: the others are learnt from it, and are tried when it is gone.
+        # List the local node first. The client tries the others when it is down.
         addresses = ",".join(
             node.native for node in sorted(self.nodes, key=lambda n: n is not site)
         )
         client = ClientProcess(
             name,
-            self.folder,
+            self.directory,
             programs,
             self.plan.load,
             addresses,
@@ -196,23 +188,19 @@ class Arena:
         return client
 
     def client(self, name: str) -> ClientProcess:
-        """Return a process with clients by its name."""
         return next(client for client in self._clients if client.name == name)
 
-    # ------------------------------------------------------------ for faults
-
     def note(self, text: str) -> None:
-        """Record what is being done, for the person who reads about a violation."""
-        self.notes.append(f"{time.monotonic() - self._begun:7.3f} {now_ms():.0f} {text}")
+        """Add a line to the timeline that is shown with a violation."""
+        self.notes.append(f"{time.monotonic() - self._started_at:7.3f} {now_ms():.0f} {text}")
 
     def hold(self, seconds: float) -> None:
-        """Let the load and the fault go on."""
         time.sleep(seconds)
 
     def wait_for(
         self, condition: Callable[[], bool], seconds: float, poll: float = _POLL_SECONDS
     ) -> bool:
-        """Wait until something holds; False if it does not in time."""
+        """Wait for a condition, and return False on timeout."""
         deadline = time.monotonic() + seconds
         while not condition():
             if time.monotonic() > deadline:
@@ -221,32 +209,24 @@ class Arena:
         return True
 
     def leader(self) -> ChaosNode:
-        """Wait for a leader and return it.
-
-        Raises:
-            RuntimeError: There is none in time.
-        """
         self.cluster.wait_leader(_READY_SECONDS)
         leader = self.cluster.chaos_leader()
         return leader if leader is not None else self.leader()
 
     def followers(self) -> list[ChaosNode]:
-        """Return the nodes that do not lead, in random order."""
         leader = self.leader()
         rest = [node for node in self.nodes if node is not leader]
         self.random.shuffle(rest)
         return rest
 
     def expect(self, holds: bool, rule: str, text: str) -> None:
-        """Demand something that only this fault knows of."""
+        """Record a violation of a fault-specific rule unless `holds` is true."""
         if not holds:
             self.note(f"violated: {rule}")
             self.violations.append(Violation(rule, text))
 
-    # ------------------------------------------------------------ the end of a round
-
     def heal(self) -> None:
-        """End every fault; start what does not run."""
+        """Remove all faults and restart stopped nodes."""
         self.note("healed")
         if self.network is not None:
             self.network.heal()
@@ -264,14 +244,14 @@ class Arena:
                 node.power_on()
             elif not node.is_running:
                 code = None if node.process is None else node.process.returncode
-                self.note(f"{node.id} had ended with {code}")
-                expected = node.id in self.may_end or (code is not None and code < 0)
-                text = f"{node.id} ended with {code}:\n{node.last_words()}"
+                self.note(f"{node.id} had exited with {code}")
+                expected = node.id in self.may_exit or (code is not None and code < 0)
+                text = f"{node.id} exited with {code}:\n{node.last_words()}"
                 self.expect(expected, "node-ended", text)
                 node.start()
 
     def settle(self) -> None:
-        """Wait until all nodes serve, end the load, work off every task, wait for equal states."""
+        """Wait for all nodes, stop the load, drain the queues and wait for equal states."""
         try:
             self.cluster.wait_ready(_READY_SECONDS)
         except RuntimeError as error:
@@ -280,63 +260,70 @@ class Arena:
         self.hold(1.0)
         self._end_clients()
         self._drain()
-        self._level()
+        self._wait_converged()
+        # A gap that remains is no violation, because the node reports it. The report counts it.
+        self.wait_for(lambda: all(map(is_history_complete, self.nodes)), CONVERGE_SECONDS, 0.2)
 
     def _end_clients(self) -> None:
         for client in self._clients:
             client.ask_to_stop()
         for client in self._clients:
             if not client.wait(_CLIENTS_END_SECONDS):
-                self.expect(False, "client-stuck", f"{client.name} does not end")
+                self.expect(False, "client-stuck", f"{client.name} did not exit")
                 client.kill()
-            is_well = client.was_killed or client.exit_code == 0
+            exited_cleanly = client.was_killed or client.exit_code == 0
             self.expect(
-                is_well, "client-failed", f"{client.name}: {client.log.read_text()[-2000:]}"
+                exited_cleanly, "client-failed", f"{client.name}: {client.log.read_text()[-2000:]}"
             )
 
     def _drain(self) -> None:
         drainer = self.start_client("drainer", "drainer", self.nodes[0])
-        self.facts.is_drained = drainer.wait(DRAIN_SECONDS)
+        self.observations.is_drained = drainer.wait(DRAIN_SECONDS)
         text = f"tasks are left {DRAIN_SECONDS:g} s after the last fault"
-        self.expect(self.facts.is_drained, "not-drained", text)
+        self.expect(self.observations.is_drained, "not-drained", text)
 
-    def _level(self) -> None:
-        level: dict[str, str] = {}
+    def _wait_converged(self) -> None:
+        states: dict[str, str] = {}
 
-        def is_level() -> bool:
-            level.clear()
+        def has_converged() -> bool:
+            states.clear()
             for node in self.nodes:
-                if (view := look(node)) is not None and view.commit_index == view.applied_index:
-                    level[node.id] = f"{view.applied_index} {view.state_hash}"
-            return len(level) == len(self.nodes) and len(set(level.values())) == 1
+                if (
+                    view := poll_status(node)
+                ) is not None and view.commit_index == view.applied_index:
+                    states[node.id] = f"{view.applied_index} {view.state_hash}"
+            return len(states) == len(self.nodes) and len(set(states.values())) == 1
 
-        holds = self.wait_for(is_level, LEVEL_SECONDS)
-        text = f"the nodes differ {LEVEL_SECONDS:g} s after the load ended: {level}"
+        holds = self.wait_for(has_converged, CONVERGE_SECONDS)
+        text = f"the nodes differ {CONVERGE_SECONDS:g} s after the load ended: {states}"
         self.expect(holds, "not-level", text)
-        self._applied_index = int(level[self.nodes[0].id].split()[0]) if holds else 0
+        self._applied_index = int(states[self.nodes[0].id].split()[0]) if holds else 0
 
     def stop(self) -> None:
-        """Stop the nodes and read what they leave behind."""
-        self.watcher.stop()
-        self.violations += self.watcher.violations
+        """Stop the nodes and check their logs and data directories."""
+        self.poller.stop()
+        self.violations += self.poller.violations
         for client in self._clients:
             client.close()
         codes = self.cluster.stop_cleanly()
         for node in self.nodes:
             code = codes[node.id]
-            self.expect(code == 0, "unclean-stop", f"{node.id} ended with {code}")
+            self.expect(code == 0, "unclean-stop", f"{node.id} exited with {code}")
             for event in _bad_events(node):
                 self.expect(False, "bug", f"{node.id} logged {event}")
-            self._read_folder(node)
+            self._read_directory(node)
 
-    def _read_folder(self, node: ChaosNode) -> None:
+    def _read_directory(self, node: ChaosNode) -> None:
         try:
-            keep_final_state(self.facts, node.id, node.folder, self._applied_index)
+            keep_final_state(self.observations, node.id, node.directory, self._applied_index)
         except StorageError as error:
-            self.expect(False, "damaged", f"the data folder of {node.id}: {error}")
+            self.expect(False, "damaged", f"the data directory of {node.id}: {error}")
+        try:
+            self.observations.histories[node.id] = read_history(node)
+        except sqlite3.Error as error:
+            self.expect(False, "damaged", f"the history of {node.id}: {error}")
 
     def history(self) -> History:
-        """Return what all clients saw."""
         return read_histories(client.history for client in self._clients if client.written_bytes)
 
 
@@ -349,6 +336,6 @@ def _bad_events(node: ChaosNode) -> Iterator[str]:
         try:
             event = msgspec.json.decode(line, type=_LogLine).event
         except msgspec.MsgspecError:
-            continue  # The last words of a node that could not start, or of Python itself.
+            continue  # This is plain text from a node that failed to start, or from Python itself.
         if event in _REPORTED_EVENTS:
             yield line.decode(errors="replace")[:1_000]

@@ -1,6 +1,6 @@
-"""One process with clients: the programs of the simulator, on a real network.
+"""A process that runs the simulator's client programs on a real network.
 
-Reads its orders from stdin: a line ends the programs, the end of the file ends the process.
+A line on stdin stops the programs gracefully, and end of file exits immediately.
 """
 
 import argparse
@@ -29,13 +29,12 @@ from raftq.selftest.workload import (
 Program = Callable[[ClientContext], Awaitable[None]]
 
 TOKEN_VARIABLE = "RAFTQ_TOKEN"
-"""Where a client's token is; among the arguments everybody could read it."""
+"""The API token is passed in the environment because arguments are visible to all users."""
 
 PROGRAMS = ("producer", "worker", "runner", "reader", "drainer")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the programs until they end or are told to."""
     options = _parser().parse_args(arguments)
     asyncio.run(_run(options))
 
@@ -58,17 +57,17 @@ async def _run(options: argparse.Namespace) -> None:
     known = KnownTasks()
     is_stopping = False
 
-    def heard() -> None:
+    def on_stdin() -> None:
         nonlocal is_stopping
         if not sys.stdin.buffer.readline():
-            sys.exit(1)  # The run is gone.
+            sys.exit(1)  # The parent process has exited.
         is_stopping = True
 
-    asyncio.get_running_loop().add_reader(sys.stdin, heard)
+    asyncio.get_running_loop().add_reader(sys.stdin, on_stdin)
     async with asyncio.TaskGroup() as running:
         for number, kind in enumerate(options.programs.split(","), 1):
             name = f"{options.name}.{kind}{number}"
-            chance = Random(f"{options.seed}/{name}")
+            rng = Random(f"{options.seed}/{name}")
             client = RecordingClient(
                 history,
                 options.addresses,
@@ -76,9 +75,9 @@ async def _run(options: argparse.Namespace) -> None:
                 name=name,
                 token=os.environ.get(TOKEN_VARIABLE),
                 tls_ca=options.tls_ca,
-                random=chance,
+                random=rng,
             )
-            context = ClientContext(client, chance, name, lambda: is_stopping)
+            context = ClientContext(client, rng, name, lambda: is_stopping)
             running.create_task(_program(context, _program_of(kind, load, known)))
 
 
@@ -100,7 +99,7 @@ def _program_of(kind: str, load: Load, known: KnownTasks) -> Program:
         case "drainer":
             return drainer(load)
         case _:
-            raise ValueError(f"{kind!r} is no program; known are {', '.join(PROGRAMS)}")
+            raise ValueError(f"{kind!r} is not a program; expected one of {', '.join(PROGRAMS)}")
 
 
 if __name__ == "__main__":

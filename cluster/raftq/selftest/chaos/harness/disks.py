@@ -1,7 +1,7 @@
-"""The nodes' disks: a small file system each, which can lose power and fill up.
+"""A small file system for each node, which can lose power and fill up.
 
-A power cut is the file system's own shutdown call without a flush of its log: nothing that is in
-the page cache reaches the image any more, and what was synced is there when it is mounted again.
+A power cut is the file system's shutdown ioctl without a log flush. Nothing in the page cache
+reaches the image after that, and synced data is present at the next mount.
 """
 
 import errno
@@ -21,7 +21,7 @@ _SHUTDOWN: Final = 0x8004587D
 _NO_LOG_FLUSH: Final = 2
 
 _DISK_BYTES: Final = 768 * MIB
-"""Sparse, and more than twice the reserve below which a node refuses enqueues."""
+"""The image is sparse, and more than twice the reserve below which a node rejects enqueues."""
 
 _BUSY_SECONDS: Final = 10.0
 
@@ -29,46 +29,35 @@ _FORMAT: Final = ("-q", "-F", "-m", "0", "-E", "lazy_itable_init=1,lazy_journal_
 
 
 class LoopDisk:
-    """An ext4 file system in a file, mounted at a folder.
+    """An ext4 file system in a new image file, mounted at a new directory."""
 
-    Args:
-        image: The file; made.
-        folder: Where it is mounted; made.
-    """
-
-    def __init__(self, image: Path, folder: Path) -> None:
+    def __init__(self, image: Path, directory: Path) -> None:
         self._image = image
-        self.folder = folder
-        self._ballast = folder / "ballast"
-        folder.mkdir(parents=True)
+        self.directory = directory
+        self._ballast = directory / "ballast"
+        directory.mkdir(parents=True)
         with image.open("wb") as file:
             file.truncate(_DISK_BYTES)
         run("mkfs.ext4", *_FORMAT, str(image))
         self.mount()
 
     def mount(self) -> None:
-        """Mount it; after a power cut the file system repairs itself first."""
-        run("mount", "-o", "loop", str(self._image), str(self.folder))
+        run("mount", "-o", "loop", str(self._image), str(self.directory))
 
     def cut_power(self) -> None:
-        """Let no write reach the disk any more. Whoever has files open should be stopped before,
-        and killed after."""
-        descriptor = os.open(self.folder, os.O_RDONLY)
+        """Block all writes. Stop processes with open files before this, and kill them after."""
+        descriptor = os.open(self.directory, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, _SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
         finally:
             os.close(descriptor)
 
     def unmount(self) -> None:
-        """Unmount it, once nobody has files open.
-
-        Raises:
-            OSError: Somebody still has.
-        """
+        """Unmount the disk, retrying while files are still open."""
         deadline = time.monotonic() + _BUSY_SECONDS
         while True:
             try:
-                run("umount", str(self.folder))
+                run("umount", str(self.directory))
             except RuntimeError as error:
                 if time.monotonic() > deadline:
                     raise OSError(errno.EBUSY, str(error)) from None
@@ -77,19 +66,18 @@ class LoopDisk:
                 return
 
     def fill(self, left_bytes: int) -> None:
-        """Take all space but so many bytes; with 0, to the last block."""
         if sys.platform != "linux":
             raise NotImplementedError("file systems in loop devices need Linux")
         self.free()
-        space = os.statvfs(self.folder)
+        space = os.statvfs(self.directory)
         wanted = space.f_bavail * space.f_frsize - left_bytes
         descriptor = os.open(self._ballast, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600)
         try:
-            # A little less: the file system needs blocks of its own for so large a file.
+            # Allocate slightly less, because a large file needs metadata blocks.
             os.posix_fallocate(descriptor, 0, wanted if left_bytes else wanted - MIB)
             while left_bytes == 0:
                 os.write(descriptor, bytes(space.f_frsize))
-                os.fdatasync(descriptor)  # Space is only certainly taken when it is on the disk.
+                os.fdatasync(descriptor)  # Space is only certain to be allocated after a sync.
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
@@ -97,5 +85,4 @@ class LoopDisk:
             os.close(descriptor)
 
     def free(self) -> None:
-        """Give the space back."""
         self._ballast.unlink(missing_ok=True)

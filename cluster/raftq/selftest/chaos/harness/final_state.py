@@ -1,33 +1,28 @@
-"""The final state of a node, read from the data folder that it left behind."""
+"""Reads the final state of a stopped node from its data directory."""
 
 from pathlib import Path
 
 from google_crc32c import value as crc32c
 
-from raftq.consensus.state_machine.offline import replay_folder
+from raftq.consensus.state_machine.offline import replay_directory
 from raftq.selftest.chaos.harness.written_history import now_ms
-from raftq.selftest.facts import ClusterFacts, LogSeen
+from raftq.selftest.observations import ClusterObservations, LogSeen
 from raftq.storage.data_dir import JOURNAL_NAME
 from raftq.storage.files import RealFiles
 from raftq.storage.recovery import read_entries, read_log
 
 
-def keep_final_state(facts: ClusterFacts, node: str, folder: Path, applied_index: int) -> None:
-    """Record the machine and the log of a node that has stopped.
+def keep_final_state(
+    observations: ClusterObservations, node: str, directory: Path, applied_index: int
+) -> None:
+    """Record the state machine and log of a stopped node, or raise `StorageError`.
 
-    Args:
-        facts: Where they are recorded.
-        node: The node's id.
-        folder: Its data folder.
-        applied_index: Entries after this one are not applied: they may not be committed.
-
-    Raises:
-        StorageError: The folder does not hold what the node had promised.
+    Entries after `applied_index` are not applied, because they may be uncommitted.
     """
-    files, journal = RealFiles(), folder / JOURNAL_NAME
-    state = replay_folder(files, folder, applied_index)
+    files, journal = RealFiles(), directory / JOURNAL_NAME
+    state = replay_directory(files, directory, applied_index)
     try:
-        facts.keep_machine(node, state.index, state.machine)
+        observations.keep_machine(node, state.index, state.machine)
     finally:
         state.close()
     seen = [
@@ -36,4 +31,4 @@ def keep_final_state(facts: ClusterFacts, node: str, folder: Path, applied_index
     ]
     if seen:
         terms, crcs = [term for _, term, _ in seen], [crc for _, _, crc in seen]
-        facts.events.append(LogSeen(now_ms(), node, seen[0][0], terms, crcs))
+        observations.events.append(LogSeen(now_ms(), node, seen[0][0], terms, crcs))

@@ -1,8 +1,8 @@
-"""The run's own little world: namespaces that the kernel removes with the process.
+"""Isolates a chaos run in namespaces that the kernel removes with the process.
 
-The run starts itself anew under `unshare`, with process, mount and network namespaces of its own.
-Its children, mounts, loop devices and network devices exist only in there, and end with it,
-however it ends: a SIGKILL leaves nothing behind, and nothing outside was ever touched.
+The run re-executes itself under `unshare` with its own PID, mount and network namespaces. Its
+children, mounts, loop devices and network devices exist only there, so even SIGKILL leaves nothing
+behind.
 """
 
 import ctypes
@@ -56,46 +56,39 @@ def why_not_isolated() -> str | None:
     return None
 
 
-def folder_inside() -> Path | None:
-    """Return the folder of the run if this process is the one that was started anew."""
-    folder = os.environ.get(_INSIDE)
-    return None if folder is None else Path(folder)
+def directory_inside() -> Path | None:
+    """Return the run's directory if this is the re-executed process."""
+    directory = os.environ.get(_INSIDE)
+    return None if directory is None else Path(directory)
 
 
-def run_inside(arguments: Sequence[str], folder: Path) -> int:
-    """Run this program with the same arguments in namespaces of its own; return its exit code."""
+def run_inside(arguments: Sequence[str], directory: Path) -> int:
+    """Re-execute this program in new namespaces, and return its exit status."""
     command = [*_UNSHARE, sys.executable, "-m", "raftq.selftest.chaos", *arguments]
-    environment = {**os.environ, _INSIDE: str(folder)}
+    environment = {**os.environ, _INSIDE: str(directory)}
     process = subprocess.Popen(command, env=environment, preexec_fn=_die_with_parent)
     try:
         while True:
             try:
                 return process.wait()
             except KeyboardInterrupt:
-                continue  # The terminal has told the program inside, too, and it ends by itself.
+                continue  # The child also received the signal, and exits by itself.
     finally:
-        process.kill()  # If this one is told to end; all inside ends with it.
+        process.kill()  # This also kills everything inside the namespaces.
         process.wait()
 
 
 def _die_with_parent() -> None:
-    """Be killed when the parent dies, whatever kills it."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def prepare() -> None:
-    """Set up the namespaces that this process was started in."""
     NAMED_NAMESPACES.mkdir(parents=True, exist_ok=True)
     run("mount", "-t", "tmpfs", "tmpfs", str(NAMED_NAMESPACES))
     run("ip", "link", "set", "lo", "up")
 
 
 def run(*command: str) -> None:
-    """Run a tool of the system.
-
-    Raises:
-        RuntimeError: It failed; the text has what it said.
-    """
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     if ended.returncode != 0:
         raise RuntimeError(f"{' '.join(command)}: {ended.stderr.strip() or ended.stdout.strip()}")

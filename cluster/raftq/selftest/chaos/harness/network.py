@@ -1,4 +1,4 @@
-"""The nodes' network: a namespace for each, and the switch between them."""
+"""The nodes' network: one namespace per node, connected by a switch."""
 
 import subprocess
 import sys
@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from raftq.selftest.chaos.harness.isolation import NAMED_NAMESPACES, run
-from raftq.selftest.chaos.harness.switch import Rules, Way, mac_of
+from raftq.selftest.chaos.harness.switch import LinkRule, Rules, mac_of
 
-CUT: Final = Way(loss=1.0)
+CUT: Final = LinkRule(loss=1.0)
 
 _PREFIX: Final = "10.77.0."
 
@@ -20,12 +20,8 @@ _HARNESS: Final = "run"
 _DEVICE_BYTES: Final = 1_500
 
 
-class Network:
-    """Namespaces named after the nodes, joined by a switch; the run itself has a port, too.
-
-    Args:
-        names: The nodes.
-    """
+class NamespaceNetwork:
+    """The namespaces and the switch. The harness has its own port on the switch."""
 
     def __init__(self, names: list[str]) -> None:
         self._names = names
@@ -36,16 +32,15 @@ class Network:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )
-        self._hear("ready")
+        self._expect_reply("ready")
         for number, name in enumerate(self._ports, 1):
             self._join(number, name)
 
     def address(self, name: str) -> str:
-        """Return the IP address of a node."""
         return f"{_PREFIX}{self._ports.index(name) + 1}"
 
     def prefix(self, name: str) -> list[str]:
-        """Return the command that starts another one in a node's namespace."""
+        """Return the command prefix that runs a program in a node's namespace."""
         return ["nsenter", f"--net={NAMED_NAMESPACES / name}"]
 
     def _join(self, number: int, name: str) -> None:
@@ -60,63 +55,58 @@ class Network:
         run(*inside, "ip", "address", "add", f"{_PREFIX}{number}/24", "dev", name)
         run(*inside, "ip", "link", "set", name, "up")
         for other, port in enumerate(self._ports, 1):
-            if port != name:  # Else a cut way would still be forgotten long after it is healed.
+            if port != name:  # A dynamic ARP entry would stay failed long after a partition heals.
                 neighbour = (f"{_PREFIX}{other}", "lladdr", mac_of(other).hex(":"))
                 run(*inside, "ip", "neigh", "add", *neighbour, "dev", name, "nud", "permanent")
 
-    # ------------------------------------------------------------ faults
-
-    def set_way(self, source: str, target: str, way: Way) -> None:
-        """Say what happens to frames from one node to another, from now on."""
-        self._rules[f"{source}>{target}"] = way
-        self._tell()
+    def set_link(self, source: str, target: str, link: LinkRule) -> None:
+        self._rules[f"{source}>{target}"] = link
+        self._send_rules()
 
     def separate(self, *groups: Iterable[str]) -> None:
-        """Let nothing pass between nodes of different groups."""
+        """Drop all frames between nodes of different groups."""
         sides = [list(group) for group in groups]
         for ours, theirs in permutations(sides, 2):
             for source in ours:
                 for target in theirs:
                     self._rules[f"{source}>{target}"] = CUT
-        self._tell()
+        self._send_rules()
 
     def unplug(self, name: str) -> None:
-        """Cut a node off from everybody, the run included."""
+        """Disconnect a node from all others and from the harness."""
         for other in self._ports:
             if other != name:
                 self._rules[f"{name}>{other}"] = self._rules[f"{other}>{name}"] = CUT
-        self._tell()
+        self._send_rules()
 
     def plug(self, name: str) -> None:
-        """Clear every way from and to a node."""
-        self._rules = {way: rule for way, rule in self._rules.items() if name not in way.split(">")}
-        self._tell()
+        self._rules = {
+            link: rule for link, rule in self._rules.items() if name not in link.split(">")
+        }
+        self._send_rules()
 
-    def impair(self, way: Way) -> None:
-        """Make every way between nodes bad."""
+    def impair(self, link: LinkRule) -> None:
         for source, target in permutations(self._names, 2):
-            self._rules[f"{source}>{target}"] = way
-        self._tell()
+            self._rules[f"{source}>{target}"] = link
+        self._send_rules()
 
     def heal(self) -> None:
-        """Clear every way."""
         self._rules.clear()
-        self._tell()
+        self._send_rules()
 
-    def _tell(self) -> None:
+    def _send_rules(self) -> None:
         assert self._switch.stdin is not None
         self._switch.stdin.write(msgspec.json.encode(self._rules) + b"\n")
         self._switch.stdin.flush()
-        self._hear("ok")
+        self._expect_reply("ok")
 
-    def _hear(self, word: str) -> None:
+    def _expect_reply(self, expected: str) -> None:
         assert self._switch.stdout is not None
-        heard = self._switch.stdout.readline().decode().strip()
-        if heard != word:
-            raise RuntimeError(f"the switch said {heard!r} instead of {word!r}")
+        reply = self._switch.stdout.readline().decode().strip()
+        if reply != expected:
+            raise RuntimeError(f"the switch replied {reply!r} instead of {expected!r}")
 
     def close(self) -> None:
-        """End the switch and remove the namespaces."""
         if self._switch.stdin is not None:
             self._switch.stdin.close()
         self._switch.wait(10)

@@ -1,4 +1,4 @@
-"""The nodes of a chaos run: real processes, each at a place of its own."""
+"""The node processes of a chaos run."""
 
 import os
 import signal
@@ -9,9 +9,9 @@ from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Final
 
-from raftq.cli.local_cluster import LocalCluster, NodeProcess, free_ports
+from raftq.local_cluster import LocalCluster, NodeProcess, free_ports
 from raftq.selftest.chaos.harness.disks import LoopDisk
-from raftq.selftest.chaos.harness.network import Network
+from raftq.selftest.chaos.harness.network import NamespaceNetwork
 from raftq.selftest.chaos.harness.security import Secrets
 from raftq.selftest.chaos.harness.shim import Shim
 
@@ -25,21 +25,16 @@ _PEER_PORT: Final = 7621
 
 
 class ChaosNode(NodeProcess):
-    """One node that can be hurt.
+    """A node into which faults can be injected.
 
-    Args:
-        cluster: What it is a member of.
-        number: Makes its id.
-        network: Where it has a namespace; None for a port on loopback.
-        disk: Where its data folder is; None for a folder beside its log.
-        shim: What stands between it and its disk and clock, if anything does.
+    Without a `network` it listens on loopback, and without a `disk` it uses a plain directory.
     """
 
     def __init__(
         self,
         cluster: LocalCluster,
         number: int,
-        network: Network | None,
+        network: NamespaceNetwork | None,
         disk: LoopDisk | None,
         shim: Shim | None,
     ) -> None:
@@ -48,28 +43,24 @@ class ChaosNode(NodeProcess):
         self.disk = disk
         self.shim = shim
         self.lives = 0
-        """How often its process was started."""
+        """How many times the process has been started."""
         self.is_wiped = False
-        """Whether it begins its next life with an empty disk."""
         self.is_without_power = False
         self.secrets: Secrets | None = None
         self.on_start: Callable[[ChaosNode], None] = lambda _: None
         if disk is not None:
-            self.folder = disk.folder / "data"
+            self.directory = disk.directory / "data"
 
     @property
     def native(self) -> str:
-        """host:port of the native protocol."""
         return super().native if self._network is None else self._at(NATIVE_PORT)
 
     @property
     def http(self) -> str:
-        """host:port of HTTP."""
         return super().http if self._network is None else self._at(_HTTP_PORT)
 
     @property
     def peer(self) -> str:
-        """host:port for the other nodes."""
         return super().peer if self._network is None else self._at(_PEER_PORT)
 
     def _at(self, port: int) -> str:
@@ -77,18 +68,15 @@ class ChaosNode(NodeProcess):
         return f"{self._network.address(self.id)}:{port}"
 
     def command(self) -> list[str]:
-        """Return the command line, in the node's namespace, with its secrets."""
         prefix = [] if self._network is None else self._network.prefix(self.id)
         flags = {} if self.secrets is None else self.secrets.flags(self.id)
         return [*prefix, *super().command(), *(f"--{name}={flags[name]}" for name in flags)]
 
     @property
     def host(self) -> str:
-        """Where it listens."""
         return self.native.rpartition(":")[0]
 
     def get(self, path: str) -> tuple[int, bytes] | None:
-        """Return (status, body) of an HTTP GET, or None if the node does not answer."""
         if self.secrets is None:
             return super().get(path)
         connection = HTTPSConnection(self.http, timeout=1.0, context=self.secrets.tls())
@@ -103,17 +91,13 @@ class ChaosNode(NodeProcess):
             connection.close()
 
     def environment(self) -> dict[str, str]:
-        """Return the environment, with the shim in it."""
         return {**super().environment(), **({} if self.shim is None else self.shim.environment)}
 
     def start(self) -> None:
-        """Start the process."""
         self.lives += 1
         super().start()
         self.on_start(self)
         self.is_wiped = False
-
-    # ------------------------------------------------------------ faults
 
     def signal_all(self, signal_number: signal.Signals) -> None:
         """Send a signal to the process and its snapshot writers."""
@@ -122,27 +106,24 @@ class ChaosNode(NodeProcess):
             os.killpg(self.process.pid, signal_number)
 
     def kill_at_once(self) -> None:
-        """SIGKILL the process and its snapshot writers in one go."""
         self.signal_all(signal.SIGKILL)
         self.kill()
 
     def kill_alone(self) -> None:
-        """SIGKILL the process only: a snapshot that it was writing goes on without it."""
+        """SIGKILL only the node, so that its snapshot writer keeps running."""
         assert self.process is not None
         self.process.kill()
         self.process.wait()
 
     def pause(self) -> None:
-        """Stop the process as SIGSTOP does."""
         self.signal_all(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let a stopped process go on."""
         if self.is_running:
             self.signal_all(signal.SIGCONT)
 
     def power_off(self) -> None:
-        """Cut the power: nothing is sent or written any more, not even a goodbye."""
+        """Cut the power. The node sends and writes nothing more, not even a TCP reset."""
         assert self.disk is not None
         self.is_without_power = True
         if self._network is not None:
@@ -153,7 +134,6 @@ class ChaosNode(NodeProcess):
         self.kill_at_once()
 
     def power_on(self) -> None:
-        """Bring the disk back, as it was left, and start the process."""
         assert self.disk is not None
         self.disk.unmount()
         self.disk.mount()
@@ -162,32 +142,27 @@ class ChaosNode(NodeProcess):
         self.is_without_power = False
         self.start()
 
-    def wait_end(self, seconds: float) -> int | None:
-        """Wait for the process to end by itself, and return its exit code; None if it does not."""
+    def wait_exit(self, seconds: float) -> int | None:
+        """Return the exit status, or None if the process does not exit in time."""
         assert self.process is not None
         with suppress(subprocess.TimeoutExpired):
             return self.process.wait(seconds)
         return None
 
     def wipe(self) -> None:
-        """Empty the disk of a node that is not running."""
-        _remove_all(self.folder)
+        _remove_all(self.directory)
         self.is_wiped = True
 
 
 class TwinNode(ChaosNode):
-    """A second process with the id of a node, at the same place, on an empty folder.
+    """A second process with another node's id and host, and an empty data directory."""
 
-    Args:
-        cluster: Whose member it says to be.
-        of: The node.
-        network: Where that one has a namespace; None for ports on loopback.
-    """
-
-    def __init__(self, cluster: LocalCluster, of: ChaosNode, network: Network | None) -> None:
+    def __init__(
+        self, cluster: LocalCluster, of: ChaosNode, network: NamespaceNetwork | None
+    ) -> None:
         super().__init__(cluster, int(of.id.removeprefix("n")), network, None, None)
-        self.folder = of.folder.with_name(f"{of.id}-twin")
-        self.log = cluster.folder / f"{of.id}-twin.log"
+        self.directory = of.directory.with_name(f"{of.id}-twin")
+        self.log = cluster.directory / f"{of.id}-twin.log"
         self.secrets = of.secrets
         self._ports: dict[int, int] = dict(
             zip((NATIVE_PORT, _HTTP_PORT, _PEER_PORT), free_ports(3), strict=True)
@@ -202,50 +177,36 @@ class TwinNode(ChaosNode):
 
     @property
     def native(self) -> str:
-        """host:port of the native protocol."""
         return self._at(NATIVE_PORT)
 
     @property
     def http(self) -> str:
-        """host:port of HTTP."""
         return self._at(_HTTP_PORT)
 
     @property
     def peer(self) -> str:
-        """host:port for the other nodes."""
         return self._at(_PEER_PORT)
 
 
-def _remove_all(folder: Path) -> None:
-    for path, folders, names in os.walk(folder, topdown=False):
+def _remove_all(directory: Path) -> None:
+    for path, directories, names in os.walk(directory, topdown=False):
         for name in names:
             (Path(path) / name).unlink()
-        for name in folders:
+        for name in directories:
             (Path(path) / name).rmdir()
 
 
 class ChaosCluster(LocalCluster):
-    """The members; see `LocalCluster`.
-
-    Args:
-        folder: Data folders and logs go here.
-        size: Number of nodes.
-        settings: Further `raftqd` flags without dashes in front.
-        network: Their network; None for loopback.
-        disks: Their disks by id; those without one use a folder.
-        shims: Their shims by id.
-    """
-
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         size: int,
         settings: dict[str, str],
-        network: Network | None,
+        network: NamespaceNetwork | None,
         disks: dict[str, LoopDisk],
         shims: dict[str, Shim],
     ) -> None:
-        super().__init__(folder, size, settings=settings)
+        super().__init__(directory, size, settings=settings)
         self.members = [
             ChaosNode(self, number, network, disks.get(f"n{number}"), shims.get(f"n{number}"))
             for number in range(1, size + 1)
@@ -253,7 +214,7 @@ class ChaosCluster(LocalCluster):
         self.nodes = [*self.members]
 
     def chaos_leader(self) -> ChaosNode | None:
-        """Return the leader of the newest term, as the nodes that answer see it."""
+        """Return the leader of the highest term that any reachable node reports."""
         best: tuple[int, str] | None = None
         for node in self.members:
             view = node.view() if node.is_running else None
@@ -268,8 +229,7 @@ class ChaosCluster(LocalCluster):
         leader = self.chaos_leader()
         for node in sorted(self.members, key=lambda node: node is leader):
             node.send(signal.SIGTERM)
-        return {node.id: node.wait_end(STOP_SECONDS) for node in self.members}
+        return {node.id: node.wait_exit(STOP_SECONDS) for node in self.members}
 
     def leader(self) -> NodeProcess | None:
-        """Return the leader of the newest term."""
         return self.chaos_leader()

@@ -1,4 +1,4 @@
-"""The preloaded library between a node and its disk and clock: compiled here, steered by a file."""
+"""Compiles and controls the LD_PRELOAD library that intercepts a node's fsync and clock."""
 
 import mmap
 import shutil
@@ -17,27 +17,19 @@ _COMPILERS: Final = ("cc", "gcc", "clang")
 
 
 class Sync(IntEnum):
-    """What fsync and fdatasync do."""
-
     HONEST = 0
     LIES = 1
     FAILS = 2
     HANGS = 3
-    """They neither end nor fail, until they are honest again."""
+    """Calls block until the mode changes."""
 
 
 def compiler() -> str | None:
-    """Return the path of a C compiler, if there is one."""
     return next((path for name in _COMPILERS if (path := shutil.which(name))), None)
 
 
-def compile_shim(folder: Path) -> Path:
-    """Compile the library into a folder and return its path.
-
-    Raises:
-        RuntimeError: The compiler is not content; the text has what it said.
-    """
-    path = folder / "shim.so"
+def compile_shim(directory: Path) -> Path:
+    path = directory / "shim.so"
     tool = compiler()
     assert tool is not None, "ask compiler() first"
     with as_file(files("raftq.selftest.chaos.harness") / "shim.c") as source:
@@ -49,12 +41,7 @@ def compile_shim(folder: Path) -> Path:
 
 
 class Shim:
-    """One node's shim.
-
-    Args:
-        library: See `compile_shim`.
-        control: The file through which it is steered; made.
-    """
+    """Controls one node's shim through a memory-mapped file."""
 
     def __init__(self, library: Path, control: Path) -> None:
         self._library = library
@@ -65,29 +52,24 @@ class Shim:
 
     @property
     def environment(self) -> dict[str, str]:
-        """What a process needs in its environment to be shimmed."""
         return {"LD_PRELOAD": str(self._library), "RAFTQ_CHAOS_SHIM": str(self._control)}
 
     def step_clock(self, seconds: float) -> None:
-        """Set the wall clock wrong by so much, from now on."""
         self._put(0, int(seconds * _NANOSECONDS))
 
     def slow_syncs(self, seconds: float) -> None:
-        """Let each sync take so much longer."""
         self._put(1, int(seconds * _NANOSECONDS))
 
     def set_sync(self, mode: Sync) -> None:
-        """Say what syncs do."""
         self._put(2, mode)
 
     @property
     def syncs(self) -> int:
-        """How many syncs the node, or its snapshot writers, have asked for."""
+        """The number of syncs that the node and its snapshot writers have requested."""
         count: int = struct.unpack_from("=q", self._map, 24)[0]
         return count
 
     def heal(self) -> None:
-        """Make the disk honest and quick, and the clock right again."""
         self.step_clock(0)
         self.slow_syncs(0)
         self.set_sync(Sync.HONEST)
@@ -96,5 +78,4 @@ class Shim:
         struct.pack_into("=q", self._map, 8 * number, value)
 
     def close(self) -> None:
-        """Let the file go."""
         self._map.close()

@@ -1,10 +1,10 @@
-"""The network switch between the nodes, a program in user space: it can lose, delay and reorder.
+"""A user-space Ethernet switch that can drop, delay and reorder frames.
 
-Each port is a tap device, which the run moves into a node's network namespace. A frame goes from
-port to port by its destination address, under the rule for that way. TCP itself runs in the
-kernel, so what connections make of lost and late packets is what they make of it anywhere.
+Each port is a tap device in a node's network namespace. Frames are forwarded by destination
+address, subject to the rule for that link. TCP runs in the kernel, so connections react to loss and
+delay as they do in production.
 
-Rules come as lines of JSON on stdin, each replacing all before; a line on stdout confirms it.
+Each JSON line on stdin replaces all rules, and a line on stdout confirms it.
 """
 
 import fcntl
@@ -33,52 +33,42 @@ _FRAMES_AT_ONCE: Final = 64
 _LATE_FRAMES_MAX: Final = 20_000
 
 
-class Way(msgspec.Struct, frozen=True):
-    """What happens to frames on one way, from a port to another."""
+class LinkRule(msgspec.Struct, frozen=True):
+    """The impairments of one direction of a link."""
 
     loss: float = 0.0
-    """Share of frames that are lost; 1.0 cuts the way."""
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
-    """Up to so much more delay for each frame, which reorders them."""
+    """The maximum random extra delay per frame, which reorders frames."""
     doubled: float = 0.0
-    """Share of frames that arrive twice."""
 
 
-Rules = dict[str, Way]
-"""Ways by `from>to`; those that are not named are clear."""
+Rules = dict[str, LinkRule]
+"""Rules by `from>to`. Links without a rule are healthy."""
 
 
 def mac_of(number: int) -> bytes:
-    """Return the hardware address behind a port, from 1 to 254."""
     return bytes([2, 0, 0, 0, 0, number])
 
 
 class Switch:
-    """Forwards frames between ports.
-
-    Args:
-        ports: Open descriptors of taps by name, in the order of their hardware addresses.
-        random: Decides which frames suffer.
-    """
+    """Forwards frames. `ports` maps names to tap descriptors, in the order of their MACs."""
 
     def __init__(self, ports: dict[str, int], random: Random) -> None:
         self._ports = ports
         self._names = {mac_of(number): name for number, name in enumerate(ports, 1)}
         self._random = random
-        self._rules: dict[tuple[str, str], Way] = {}
+        self._rules: dict[tuple[str, str], LinkRule] = {}
         self._late: list[tuple[float, int, int, bytes]] = []
         self._count = 0
 
     def set_rules(self, rules: Rules) -> None:
-        """Replace all rules; frames that are already late stay so, unless their way is cut."""
         self._rules = {}
-        for name, way in rules.items():
+        for name, link in rules.items():
             source, _, target = name.partition(">")
-            self._rules[source, target] = way
+            self._rules[source, target] = link
 
     def read(self, source: str) -> None:
-        """Forward what waits at a port."""
         descriptor = self._ports[source]
         for _ in range(_FRAMES_AT_ONCE):
             try:
@@ -91,14 +81,14 @@ class Switch:
                 self._forward(source, target, frame)
 
     def _forward(self, source: str, target: str, frame: bytes) -> None:
-        way = self._rules.get((source, target))
-        if way is None:
+        link = self._rules.get((source, target))
+        if link is None:
             _send(self._ports[target], frame)
             return
-        if self._random.random() < way.loss:
+        if self._random.random() < link.loss:
             return
-        for _ in range(2 if self._random.random() < way.doubled else 1):
-            late = (way.delay_ms + way.jitter_ms * self._random.random()) / 1_000
+        for _ in range(2 if self._random.random() < link.doubled else 1):
+            late = (link.delay_ms + link.jitter_ms * self._random.random()) / 1_000
             if late <= 0:
                 _send(self._ports[target], frame)
             elif len(self._late) < _LATE_FRAMES_MAX:
@@ -107,7 +97,7 @@ class Switch:
                 heapq.heappush(self._late, entry)
 
     def send_late(self) -> float | None:
-        """Send what is due, and return the seconds until more is; None if nothing waits."""
+        """Send the frames that are due, and return the seconds until the next one, if any."""
         now = monotonic()
         while self._late and self._late[0][0] <= now:
             _, _, descriptor, frame = heapq.heappop(self._late)
@@ -119,11 +109,10 @@ def _send(descriptor: int, frame: bytes) -> None:
     try:
         os.write(descriptor, frame)
     except (BlockingIOError, OSError):
-        return  # The queue is full or the device is down: a lost frame.
+        return  # The queue is full or the device is down, so the frame is lost.
 
 
 def open_tap(name: str) -> int:
-    """Make a tap device that exists as long as its descriptor is open."""
     descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     request = struct.pack("16sH22x", name.encode(), _IFF_TAP | _IFF_NO_PI)
     fcntl.ioctl(descriptor, _TUNSETIFF, request)
@@ -131,7 +120,6 @@ def open_tap(name: str) -> int:
 
 
 def main(names: Sequence[str]) -> None:
-    """Be the switch until stdin ends. Arguments: names of the taps to make."""
     ports = {name: open_tap(name) for name in names}
     switch = Switch(ports, Random())
     selector = selectors.DefaultSelector()

@@ -1,8 +1,8 @@
-"""A history that survives its client: written to a file at each call, read back by the run.
+"""A history that is written to a file, so that it survives a killed client.
 
-Every call is written when it begins, and again when it ends; the last line of a number counts. The
-kernel keeps what a killed process has written, so a call that was cut short is there as one that
-never ended. All clients read one clock, CLOCK_MONOTONIC of the machine.
+Each call is written when it starts and again when it returns, and the last line for a call wins.
+The kernel keeps what a killed process has written, so an interrupted call appears as pending. All
+clients use the host's CLOCK_MONOTONIC.
 """
 
 import os
@@ -14,53 +14,42 @@ import msgspec
 
 from raftq.protocol.calls import Call
 from raftq.protocol.replies import Reply
-from raftq.selftest.history import History, Operation, dump_history, load_history
+from raftq.selftest.history import History, RecordedCall, dump_history, load_history
 
 
 def now_ms() -> float:
-    """Return the clock of the run, which all its processes share."""
     return time.monotonic() * 1_000
 
 
 class WrittenHistory(History):
-    """A history that is also written to a file, call by call.
-
-    Args:
-        path: The file; it must not exist.
-    """
-
     def __init__(self, path: Path) -> None:
         super().__init__(now_ms)
         flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_APPEND
         self._file = os.open(path, flags, 0o600)
 
-    def invoke(self, client: str, call: Call) -> Operation:
-        """Record that a client begins a call, in the file, too."""
+    def invoke(self, client: str, call: Call) -> RecordedCall:
         operation = super().invoke(client, call)
         self._write(operation)
         return operation
 
-    def ok(self, operation: Operation, reply: Reply) -> None:
-        """Record the reply of a call, in the file, too."""
+    def ok(self, operation: RecordedCall, reply: Reply) -> None:
         super().ok(operation, reply)
         self._write(operation)
 
-    def fail(self, operation: Operation, error: BaseException) -> None:
-        """Record the error that a call ended with, in the file, too."""
+    def fail(self, operation: RecordedCall, error: BaseException) -> None:
         super().fail(operation, error)
         self._write(operation)
 
-    def _write(self, operation: Operation) -> None:
+    def _write(self, operation: RecordedCall) -> None:
         os.write(self._file, b"".join(dump_history([operation])))
 
 
 def read_histories(paths: Iterable[Path]) -> History:
-    """Return the histories of several clients as one, in the order of invocation.
+    """Merge the histories of several clients in order of invocation.
 
-    A last line without its end, of a client that died while it wrote, is left out: its call had
-    been written when it began.
+    A truncated last line, from a client that died while writing it, is ignored.
     """
-    operations: list[Operation] = []
+    operations: list[RecordedCall] = []
     for path in paths:
         lines = path.read_bytes().split(b"\n")[:-1]
         latest = {each.number: each for each in load_history(lines)}

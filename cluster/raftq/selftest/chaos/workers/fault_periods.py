@@ -1,4 +1,4 @@
-"""When workers were hurt, and when nothing excuses them."""
+"""Records when faults were active, so that the checks can excuse delays and crashes."""
 
 import time
 from collections.abc import Generator
@@ -8,47 +8,47 @@ from math import inf
 from typing import Final
 
 RECOVERY_SECONDS: Final = 6.0
-"""For so long after a fault, things may be late: leases run out, processes start."""
+"""Delays are excused for this long after a fault, while leases expire and processes restart."""
 
 
 @dataclass(slots=True)
 class FaultPeriod:
-    """One fault, from its beginning to the end of its aftermath, in Unix time."""
+    """One fault and its recovery period, in Unix time."""
 
     what: str
-    begun_at: float
-    over_at: float = inf
+    started_at: float
+    ended_at: float = inf
 
 
 class FaultPeriods:
-    """Knows what was done to workers, and when."""
-
     def __init__(self) -> None:
-        self.hurts: Final[list[FaultPeriod]] = []
+        self.periods: Final[list[FaultPeriod]] = []
 
     @contextmanager
     def disturbed(self, what: str) -> Generator[None]:
-        """Take note of a fault that lasts as long as the block."""
-        hurt = FaultPeriod(what, time.time())
-        self.hurts.append(hurt)
+        """Record a fault that lasts for the duration of the block."""
+        period = FaultPeriod(what, time.time())
+        self.periods.append(period)
         try:
             yield
         finally:
-            hurt.over_at = time.time() + RECOVERY_SECONDS
+            period.ended_at = time.time() + RECOVERY_SECONDS
 
     def at(self, moment: float) -> bool:
-        """Whether nothing was wrong at a moment."""
-        return not any(hurt.begun_at <= moment < hurt.over_at for hurt in self.hurts)
+        """Return whether no fault was active at `moment`."""
+        return not any(period.started_at <= moment < period.ended_at for period in self.periods)
 
     def seconds(self, since: float, until: float) -> float:
-        """Return how much of a stretch of time nothing was wrong in."""
+        """Return the number of fault-free seconds in an interval."""
         calm, reached = 0.0, since
-        for hurt in sorted(self.hurts, key=lambda each: each.begun_at):
-            calm += max(min(hurt.begun_at, until) - reached, 0.0)
-            reached = max(reached, hurt.over_at)
+        for period in sorted(self.periods, key=lambda each: each.started_at):
+            calm += max(min(period.started_at, until) - reached, 0.0)
+            reached = max(reached, period.ended_at)
         return calm + max(until - reached, 0.0)
 
     def between(self, since: float, until: float) -> str:
-        """Say what was wrong in a stretch of time."""
-        found = [each.what for each in self.hurts if each.begun_at < until and each.over_at > since]
+        """List the faults that were active in an interval."""
+        found = [
+            each.what for each in self.periods if each.started_at < until and each.ended_at > since
+        ]
         return ", ".join(found) or "nothing"

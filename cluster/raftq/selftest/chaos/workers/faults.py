@@ -1,4 +1,4 @@
-"""What hurts workers, each while tasks run."""
+"""The faults that are injected into workers while they run tasks."""
 
 import asyncio
 import os
@@ -21,7 +21,7 @@ from raftq.selftest.chaos.workers.tasks.fatal import FATAL
 from raftq.selftest.chaos.workers.worker import LEASE_SECONDS, WorkerCommand
 
 STOP_SECONDS: Final = 30.0
-"""How long a worker may take to end: runs, their grace, the interpreter."""
+"""The time for a worker to finish its attempts, wait out the grace period and exit."""
 
 _BROKEN_SECONDS: Final = 10.0
 _SPARE_BYTES: Final = 6 * MIB
@@ -30,69 +30,62 @@ _SPARE_BYTES: Final = 6 * MIB
 
 @dataclass(frozen=True, slots=True)
 class FaultTarget:
-    """What a fault works with."""
-
     worker: WorkerCommand
     proxies: Proxies
     random: Random
-    ruin: Callable[[str], Awaitable[None]]
-    """Enqueues a ruinous task and waits for its end."""
+    run_fatal_task: Callable[[str], Awaitable[None]]
+    """Enqueues a task that breaks its worker process, and waits until it has finished."""
 
     async def outlive_leases(self) -> None:
-        """Let more time pass than a lease has."""
         await asyncio.sleep(LEASE_SECONDS * self.random.uniform(1.2, 2.0))
 
 
 async def freeze(target: FaultTarget) -> None:
-    """SIGSTOP to the worker processes and all they started, for longer than a lease."""
+    """Freeze the worker processes and their children until the leases have expired."""
     groups = {each.group for each in target.worker.processes()}
-    _tell(groups, signal.SIGSTOP)
+    _signal_groups(groups, signal.SIGSTOP)
     try:
         await target.outlive_leases()
     finally:
-        _tell(groups, signal.SIGCONT)
+        _signal_groups(groups, signal.SIGCONT)
 
 
-def _tell(groups: set[int], number: signal.Signals) -> None:
+def _signal_groups(groups: set[int], number: signal.Signals) -> None:
     for group in groups:
         with suppress(ProcessLookupError):
             os.killpg(group, number)
 
 
 async def kill_process(target: FaultTarget) -> None:
-    """SIGKILL to the worker processes; their parent starts others."""
-    _tell({each.group for each in target.worker.processes()}, signal.SIGKILL)
+    """Kill the worker processes, which the supervisor then replaces."""
+    _signal_groups({each.group for each in target.worker.processes()}, signal.SIGKILL)
 
 
 async def kill(target: FaultTarget) -> None:
-    """SIGKILL to all of a worker, which is started again."""
     target.worker.kill_all()
     await asyncio.sleep(target.random.uniform(0, 2))
     target.worker.start()
 
 
 async def kill_parent(target: FaultTarget) -> None:
-    """SIGKILL to the command alone: its processes must end, and another command starts."""
-    target.worker.tell(signal.SIGKILL)
-    await wait_end(target.worker)
+    """Kill only the supervisor. Its processes must exit by themselves."""
+    target.worker.send_signal(signal.SIGKILL)
+    await wait_exit(target.worker)
     target.worker.start()
 
 
 async def stop(target: FaultTarget) -> None:
-    """SIGTERM, the end, and a new start."""
-    target.worker.tell(signal.SIGTERM)
-    await wait_end(target.worker)
+    target.worker.send_signal(signal.SIGTERM)
+    await wait_exit(target.worker)
     target.worker.start()
 
 
 async def reload(target: FaultTarget) -> None:
-    """A file of the program changes."""
-    (target.worker.folder / "changed.py").write_text(f"number = {target.random.random()}\n")
+    (target.worker.directory / "changed.py").write_text(f"number = {target.random.random()}\n")
 
 
 async def cut(target: FaultTarget) -> None:
-    """The cluster cannot be reached for longer than a lease."""
-    target.proxies.cut(target.worker.folder)
+    target.proxies.cut(target.worker.directory)
     try:
         await target.outlive_leases()
     finally:
@@ -100,10 +93,10 @@ async def cut(target: FaultTarget) -> None:
 
 
 async def break_import(target: FaultTarget) -> None:
-    """Child processes end, and new ones cannot import the App for a while."""
-    broken: Path = target.worker.folder / BROKEN
+    """Kill the child processes, and make importing the App fail for a while."""
+    broken: Path = target.worker.directory / BROKEN
     broken.touch()
-    for each in find_processes(target.worker.folder):
+    for each in find_processes(target.worker.directory):
         if CHILD_PROCESS in each.command:
             with suppress(ProcessLookupError):
                 os.kill(each.pid, signal.SIGKILL)
@@ -112,41 +105,37 @@ async def break_import(target: FaultTarget) -> None:
 
 
 async def starve(target: FaultTarget) -> None:
-    """Memory is short for a moment, so that a new worker process cannot start another thread."""
+    """Limit memory briefly, so that a new worker process cannot start another thread."""
     if sys.platform != "linux":
-        raise OSError("limiting another process takes Linux")
+        raise OSError("limiting another process requires Linux")
     old = {each.pid for each in target.worker.processes()}
-    _tell(old, signal.SIGKILL)
+    _signal_groups(old, signal.SIGKILL)
     while not (new := [each.pid for each in target.worker.processes() if each.pid not in old]):
         await asyncio.sleep(0.01)
-    while len(list(Path(f"/proc/{new[0]}/task").iterdir())) < 2:  # Its loop for tasks has begun.
+    while len(list(Path(f"/proc/{new[0]}/task").iterdir())) < 2:  # Wait for its task thread.
         await asyncio.sleep(0.01)
     pages = int(Path(f"/proc/{new[0]}/statm").read_text().split()[0])
     free = resource.prlimit(new[0], resource.RLIMIT_AS)
     short = pages * resource.getpagesize() + _SPARE_BYTES, free[1]
     resource.prlimit(new[0], resource.RLIMIT_AS, short)
     await asyncio.sleep(1)
-    for each in find_processes(target.worker.folder):  # Its children have inherited the limit.
+    for each in find_processes(target.worker.directory):  # Its children inherited the limit.
         with suppress(ProcessLookupError):
             resource.prlimit(each.pid, resource.RLIMIT_AS, free)
 
 
-async def wait_end(worker: WorkerCommand) -> None:
-    """Wait until a command has ended, and all that belongs to it.
-
-    Raises:
-        TimeoutError: It takes too long.
-    """
+async def wait_exit(worker: WorkerCommand) -> None:
+    """Wait until a worker and all its processes have exited, or raise TimeoutError."""
     async with asyncio.timeout(STOP_SECONDS):
-        while worker.is_running or find_processes(worker.folder):
+        while worker.is_running or find_processes(worker.directory):
             await asyncio.sleep(0.05)
 
 
-def _ruined_by(name: str) -> Callable[[FaultTarget], Awaitable[None]]:
-    async def ruin(target: FaultTarget) -> None:
-        await target.ruin(name)
+def _fatal_task_fault(name: str) -> Callable[[FaultTarget], Awaitable[None]]:
+    async def run_fatal_task(target: FaultTarget) -> None:
+        await target.run_fatal_task(name)
 
-    return ruin
+    return run_fatal_task
 
 
 FAULTS: Final[dict[str, Callable[[FaultTarget], Awaitable[None]]]] = {
@@ -159,6 +148,6 @@ FAULTS: Final[dict[str, Callable[[FaultTarget], Awaitable[None]]]] = {
     "break-import": break_import,
     "starve": starve,
     **({"reload": reload} if find_spec("watchfiles") else {}),
-    **{name: _ruined_by(name) for name in FATAL},
+    **{name: _fatal_task_fault(name) for name in FATAL},
 }
-"""By name; without what needs a package that is not installed."""
+"""`reload` is omitted if watchfiles is not installed."""

@@ -1,4 +1,4 @@
-"""What stands between clients and nodes, so that one worker can be cut off from the cluster."""
+"""TCP proxies between clients and nodes, which can partition one worker from the cluster."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -14,12 +14,9 @@ _BYTES: Final = 65_536
 
 
 class Proxies:
-    """Pass on what clients and nodes say. Use it in `async with`.
+    """An async context manager that runs one proxy for each node port.
 
-    While a worker is cut off, its bytes wait, as on a network that loses all and tries again.
-
-    Args:
-        nodes: Their ports; each gets a gate.
+    The bytes of a partitioned worker are held back, as TCP retransmission would do.
     """
 
     def __init__(self, nodes: Sequence[int]) -> None:
@@ -27,7 +24,6 @@ class Proxies:
         self._servers: list[asyncio.Server] = []
         self._running: set[asyncio.Task[None]] = set()
         self._cut_off: Path | None = None
-        """The folder of the worker that is cut off."""
         self._is_open = asyncio.Event()
         self._is_open.set()
 
@@ -46,16 +42,13 @@ class Proxies:
 
     @property
     def ports(self) -> list[int]:
-        """The ports of the proxies, in the order of their nodes."""
         return [server.sockets[0].getsockname()[1] for server in self._servers]
 
     def cut(self, worker: Path) -> None:
-        """Cut the worker of a folder off."""
         self._cut_off = worker
         self._is_open.clear()
 
     def heal(self) -> None:
-        """Pass everything on again."""
         self._cut_off = None
         self._is_open.set()
 
@@ -64,7 +57,8 @@ class Proxies:
             task = asyncio.current_task()
             assert task is not None
             self._running.add(task)
-            with suppress(asyncio.CancelledError):  # The end of the run; asyncio would log it.
+            # asyncio would log the cancellation at shutdown.
+            with suppress(asyncio.CancelledError):
                 await self._serve(node, client, to_client)
             self._running.discard(task)
             to_client.transport.abort()
@@ -75,21 +69,21 @@ class Proxies:
         self, node: int, client: asyncio.StreamReader, to_client: asyncio.StreamWriter
     ) -> None:
         port: int = to_client.get_extra_info("peername")[1]
-        await self._pass(port)
+        await self._wait_until_open(port)
         try:
             from_node, to_node = await asyncio.open_connection("127.0.0.1", node)
         except OSError:
             return
-        ways = [
+        copies = [
             asyncio.create_task(self._copy(port, client, to_node)),
             asyncio.create_task(self._copy(port, from_node, to_client)),
         ]
         try:
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for way in ways:
-                way.cancel()
-            await asyncio.gather(*ways, return_exceptions=True)
+            for copy in copies:
+                copy.cancel()
+            await asyncio.gather(*copies, return_exceptions=True)
             to_node.transport.abort()
 
     async def _copy(
@@ -97,11 +91,11 @@ class Proxies:
     ) -> None:
         with suppress(ConnectionError):
             while data := await source.read(_BYTES):
-                await self._pass(port)
+                await self._wait_until_open(port)
                 target.write(data)
                 await target.drain()
 
-    async def _pass(self, port: int) -> None:
-        """Wait while whoever connected from a port is cut off."""
+    async def _wait_until_open(self, port: int) -> None:
+        """Wait while the client with this source port is partitioned."""
         while self._cut_off is not None and has_connection(self._cut_off, port):
             await self._is_open.wait()

@@ -1,4 +1,4 @@
-"""The rules for tasks, from what the cluster says of them and what the journal shows."""
+"""Checks each task against its status in the cluster and its entries in the attempt log."""
 
 import asyncio
 import re
@@ -8,49 +8,45 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from raftq.protocol.fields import OVER, TaskState
+from raftq.protocol.fields import FINISHED_STATES, TaskState
 from raftq.protocol.replies import TaskStatus
 from raftq.selftest.chaos.workers.fault_periods import FaultPeriods
+from raftq.selftest.chaos.workers.tasks.attempt_log import (
+    ENDED,
+    STARTED,
+    AttemptLogEntry,
+    AttemptLogReader,
+)
 from raftq.selftest.chaos.workers.tasks.registry import ChaosTask
-from raftq.selftest.chaos.workers.tasks.run_log import BEGUN, ENDED, Entry, JournalReader
 from raftq.selftest.chaos.workers.worker import WorkerCommand
 from raftq.selftest.checks import Violation
 from raftq.worker import Job
 
 _LATE_SECONDS: Final = 25.0
-"""How long any task may take, where nothing is wrong: a limit, the grace after it, and a start."""
+"""The fault-free time that a task may take: its time limit, the grace period and a restart."""
 
 _LATE_HARMLESS_SECONDS: Final = 10.0
-"""The same for a quick task: on a busy machine a child process takes seconds to start."""
+"""The same for a quick task. On a busy machine a child process takes seconds to start."""
 
 _CLOCK_SECONDS: Final = 0.1
-"""By how much the cluster's time and that of the journal may differ."""
+"""The tolerated difference between the cluster's time and the attempt log's."""
 
 _LINES: Final = 8
 
 
 @dataclass(slots=True, eq=False)
-class EnqueuedTask:
-    """A task that was enqueued, and is to end truly."""
-
+class TrackedTask:
     chaos_task: ChaosTask
     text: str
     job: Job[str]
-    given_at: float
+    enqueued_at: float
     is_harmless: bool
     finished_at: float | None = None
     is_late: bool = False
 
 
 class TaskChecker:
-    """Looks at tasks until each has ended.
-
-    Args:
-        journal: Written by the tasks.
-        workers: Whose logs are shown.
-        faults_seen: What excuses a delay.
-        report: Called with each broken rule at once.
-    """
+    """Tracks tasks until they finish, and calls `report` with each violation."""
 
     def __init__(
         self,
@@ -59,32 +55,30 @@ class TaskChecker:
         faults_seen: FaultPeriods,
         report: Callable[[Violation], None],
     ) -> None:
-        self._journal = JournalReader(journal)
+        self._journal = AttemptLogReader(journal)
         self._workers = workers
         self._faults_seen = faults_seen
         self._report = report
-        self._entries: dict[str, list[Entry]] = {}
-        self._enqueued: dict[str, EnqueuedTask] = {}
-        self.open: list[EnqueuedTask] = []
-        """Tasks that have not ended."""
+        self._entries: dict[str, list[AttemptLogEntry]] = {}
+        self._enqueued: dict[str, TrackedTask] = {}
+        self.open: list[TrackedTask] = []
+        """The unfinished tasks."""
 
     @property
     def total(self) -> int:
-        """Tasks that were enqueued."""
         return len(self._enqueued)
 
-    def add(self, enqueued: EnqueuedTask) -> None:
-        """Watch a task from now on."""
+    def add(self, enqueued: TrackedTask) -> None:
         self._enqueued[str(enqueued.job.id)] = enqueued
         self.open.append(enqueued)
 
-    async def look(self) -> None:
-        """Judge what has happened since the last look."""
-        looked_at = list(self.open)
-        statuses = await asyncio.gather(*(each.job.astatus() for each in looked_at))
+    async def check(self) -> None:
+        """Check what has happened since the previous call."""
+        checked = list(self.open)
+        statuses = await asyncio.gather(*(each.job.astatus() for each in checked))
         self._read_journal()
-        for enqueued, status in zip(looked_at, statuses, strict=True):
-            if status.state in OVER:
+        for enqueued, status in zip(checked, statuses, strict=True):
+            if status.state in FINISHED_STATES:
                 assert status.finished_at_ms is not None
                 enqueued.finished_at = status.finished_at_ms / 1_000
                 self.open.remove(enqueued)
@@ -95,70 +89,83 @@ class TaskChecker:
         for entry in self._journal.read():
             self._entries.setdefault(entry.task_id, []).append(entry)
             enqueued = self._enqueued.get(entry.task_id)
-            if enqueued is None or enqueued.finished_at is None or entry.what != BEGUN:
+            if enqueued is None or enqueued.finished_at is None or entry.what != STARTED:
                 continue
             late = entry.at - enqueued.finished_at
-            if late > _CLOCK_SECONDS:
-                self._tell("run-again", enqueued, f"ran again {late:.1f} s after it was recorded")
+            if late > _CLOCK_SECONDS and not self._was_frozen_after_lease_check(entry):
+                self._report_task(
+                    "run-again", enqueued, f"ran again {late:.1f} s after it was recorded"
+                )
 
-    # ------------------------------------------------------------ the rules
+    def _was_frozen_after_lease_check(self, entry: AttemptLogEntry) -> bool:
+        """Return whether a freeze explains why an attempt started with an expired lease.
 
-    def _check_end(self, enqueued: EnqueuedTask, status: TaskStatus) -> None:
+        A worker checks the lease and then calls the task, and SIGSTOP can arrive between the two
+        steps. No worker can prevent that, which is why tasks get fencing tokens. A worker that
+        still considers the lease valid has a bug, and a freeze does not excuse it.
+        """
+        return entry.is_lease_overdue and "freeze" in self._faults_seen.between(entry.at, entry.at)
+
+    def _check_end(self, enqueued: TrackedTask, status: TaskStatus) -> None:
         reason = status.errors[-1] if status.errors else ""
         if enqueued.chaos_task.dies_of is None:
             self._check_done(enqueued, status, reason)
         elif status.state is not TaskState.DEAD or not re.search(
             enqueued.chaos_task.dies_of, reason
         ):
-            wanted = f"it must be dead of {enqueued.chaos_task.dies_of!r}"
-            self._tell("untrue-end", enqueued, f"is {status.state}: {_short(reason)}; {wanted}")
+            wanted = f"expected dead with an error matching {enqueued.chaos_task.dies_of!r}"
+            self._report_task(
+                "untrue-end", enqueued, f"is {status.state}: {_short(reason)}; {wanted}"
+            )
         if enqueued.is_harmless:
             self._check_harmless(enqueued, status)
 
-    def _check_done(self, enqueued: EnqueuedTask, status: TaskStatus, reason: str) -> None:
+    def _check_done(self, enqueued: TrackedTask, status: TaskStatus, reason: str) -> None:
         if status.state is not TaskState.DONE:
-            self._tell(
-                "untrue-end", enqueued, f"is {status.state}: {_short(reason)}; it must be done"
+            self._report_task(
+                "untrue-end", enqueued, f"is {status.state}: {_short(reason)}; expected done"
             )
         elif not (enqueued.chaos_task.task.decode_result(status.result) or "").endswith(
             enqueued.text
         ):
-            self._tell("untrue-end", enqueued, "is done with a result that is not its own")
+            self._report_task("untrue-end", enqueued, "is done with a result that is not its own")
         elif not any(each.what == ENDED for each in self._of(enqueued)):
-            self._tell("untrue-end", enqueued, "is done, and its function never ended well")
+            self._report_task("untrue-end", enqueued, "is done, but its function never returned")
 
-    def _check_harmless(self, enqueued: EnqueuedTask, status: TaskStatus) -> None:
+    def _check_harmless(self, enqueued: TrackedTask, status: TaskStatus) -> None:
         assert enqueued.finished_at is not None
         if status.failures:
             reasons = "; ".join(map(_short, status.errors))
-            self._tell("blamed", enqueued, f"did nothing wrong and has failed: {reasons}")
+            self._report_task("blamed", enqueued, f"did nothing wrong and has failed: {reasons}")
         elif (
             status.crashes
-            and self._faults_seen.between(enqueued.given_at, enqueued.finished_at) == "nothing"
+            and self._faults_seen.between(enqueued.enqueued_at, enqueued.finished_at) == "nothing"
         ):
-            self._tell("blamed", enqueued, f"was lost, and no worker was hurt: {status.errors}")
+            self._report_task(
+                "blamed", enqueued, f"was lost, but no fault was active: {status.errors}"
+            )
 
-    def _check_time(self, enqueued: EnqueuedTask, status: TaskStatus) -> None:
+    def _check_time(self, enqueued: TrackedTask, status: TaskStatus) -> None:
         until = enqueued.finished_at or time.time()
-        took = self._faults_seen.seconds(enqueued.given_at, until)
+        took = self._faults_seen.seconds(enqueued.enqueued_at, until)
         limit = _LATE_HARMLESS_SECONDS if enqueued.is_harmless else _LATE_SECONDS
         if took > limit and not enqueued.is_late:
             enqueued.is_late = True
-            text = f"is {status.state} by {status.worker} after {until - enqueued.given_at:.1f} s, "
-            self._tell("late", enqueued, f"{text}of which nothing excuses {took:.1f} s")
+            text = (
+                f"is {status.state} by {status.worker} after {until - enqueued.enqueued_at:.1f} s, "
+            )
+            self._report_task("late", enqueued, f"{text}of which nothing excuses {took:.1f} s")
 
-    # ------------------------------------------------------------ evidence
-
-    def _of(self, enqueued: EnqueuedTask) -> list[Entry]:
+    def _of(self, enqueued: TrackedTask) -> list[AttemptLogEntry]:
         return self._entries.get(str(enqueued.job.id), [])
 
-    def _tell(self, rule: str, enqueued: EnqueuedTask, what: str) -> None:
+    def _report_task(self, rule: str, enqueued: TrackedTask, what: str) -> None:
         id = str(enqueued.job.id)
         until = enqueued.finished_at or time.time()
         lines = [f"{enqueued.chaos_task.task.name} {id} {what}"]
-        lines.append(f"hurt meanwhile: {self._faults_seen.between(enqueued.given_at, until)}")
-        is_over = "over" if enqueued.finished_at else "seen"
-        lines.append(f"enqueued at {_clock(enqueued.given_at)}, {is_over} at {_clock(until)}")
+        lines.append(f"active faults: {self._faults_seen.between(enqueued.enqueued_at, until)}")
+        label = "finished" if enqueued.finished_at else "seen"
+        lines.append(f"enqueued at {_clock(enqueued.enqueued_at)}, {label} at {_clock(until)}")
         for each in self._of(enqueued)[-_LINES:]:
             lines.append(
                 f"journal: {_clock(each.at)} {each.what}, attempt {each.attempt}, "

@@ -1,4 +1,4 @@
-"""One `raftq worker` that can be hurt and started again."""
+"""Starts, signals and restarts one `raftq worker`, and reads its log."""
 
 import os
 import signal
@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.selftest.chaos.workers.processes import WorkerProcess, find_processes
-from raftq.selftest.chaos.workers.tasks.run_log import FOLDER_VARIABLE
+from raftq.selftest.chaos.workers.processes import FoundProcess, find_processes
+from raftq.selftest.chaos.workers.tasks.attempt_log import DIRECTORY_VARIABLE
 
 TARGET: Final = "raftq.selftest.chaos.workers.tasks:app"
-PLACES: Final = 4
-"""Of each worker, for each kind of execution."""
+SLOTS: Final = 4
+"""The slots of each worker for each kind of execution."""
 LEASE_SECONDS: Final = 2.0
 _DRAIN_SECONDS: Final = 3.0
 _MEMORY_MIB: Final = 150
@@ -29,38 +29,30 @@ _SHOWN_CHARACTERS: Final = 300
 
 
 @dataclass(frozen=True, slots=True)
-class End:
-    """The end of a worker process that its parent had not ordered."""
+class ProcessExit:
+    """A worker process exit that the supervisor did not request. `at` is Unix time."""
 
     at: float
-    """Unix time."""
     is_replaced_at_once: bool
 
 
 class WorkerCommand:
-    """A worker: its command, its log and its processes.
+    """A `raftq worker` with its log and processes. It is named after its directory."""
 
-    Args:
-        folder: Where it works; its name is the worker's.
-        environment: Says where the cluster is.
-        reloads: Whether it starts its processes again when a file of the folder changes.
-    """
-
-    def __init__(self, folder: Path, environment: Mapping[str, str], reloads: bool) -> None:
-        folder.mkdir()
-        self.folder: Final = folder
-        self.name: Final = folder.name
-        self.log: Final = folder.with_suffix(".log")
+    def __init__(self, directory: Path, environment: Mapping[str, str], reloads: bool) -> None:
+        directory.mkdir()
+        self.directory: Final = directory
+        self.name: Final = directory.name
+        self.log: Final = directory.with_suffix(".log")
         self.reloads: Final = reloads
-        self._environment = {**environment, FOLDER_VARIABLE: str(folder)}
+        self._environment = {**environment, DIRECTORY_VARIABLE: str(directory)}
         self._process: subprocess.Popen[bytes] | None = None
         self._read_bytes = 0
 
     def start(self) -> None:
-        """Start it; it appends to its log."""
         options = {
-            "--concurrency": PLACES,
-            "--children": PLACES,
+            "--concurrency": SLOTS,
+            "--children": SLOTS,
             "--lease": f"{LEASE_SECONDS}s",
             "--drain": f"{_DRAIN_SECONDS}s",
             "--child-memory-max": _MEMORY_MIB,
@@ -72,7 +64,7 @@ class WorkerCommand:
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 command,
-                cwd=self.folder,
+                cwd=self.directory,
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -82,75 +74,61 @@ class WorkerCommand:
 
     @property
     def is_running(self) -> bool:
-        """Whether the command has not ended."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def exit_code(self) -> int | None:
-        """Of the command."""
         return None if self._process is None else self._process.poll()
 
-    def processes(self) -> list[WorkerProcess]:
-        """Return its worker processes."""
-        return [each for each in find_processes(self.folder) if each.leads]
+    def processes(self) -> list[FoundProcess]:
+        return [each for each in find_processes(self.directory) if each.leads]
 
-    def tell(self, signal_number: signal.Signals) -> None:
-        """Send a signal to the command."""
+    def send_signal(self, signal_number: signal.Signals) -> None:
         if self._process is not None:
             self._process.send_signal(signal_number)
 
-    def tell_groups(self, signal_number: signal.Signals) -> None:
-        """Send a signal to its worker processes, with all that they have started."""
-        for each in self.processes():
-            with suppress(ProcessLookupError):
-                os.killpg(each.group, signal_number)
-
     def kill_all(self) -> None:
-        """End everything that belongs to it."""
         if self.is_running:
-            self.tell(signal.SIGKILL)
-        while found := find_processes(self.folder):
+            self.send_signal(signal.SIGKILL)
+        while found := find_processes(self.directory):
             for each in found:
                 with suppress(ProcessLookupError):
                     os.kill(each.pid, signal.SIGKILL)
         if self._process is not None:
             self._process.wait()
 
-    # ------------------------------------------------------------ its log
-
-    def new_ends(self) -> list[End]:
-        """Return the ends of its worker processes of which the log has told since last time."""
+    def new_exits(self) -> list[ProcessExit]:
+        """Return the process exits that were logged since the previous call."""
         with self.log.open("rb") as file:
             file.seek(self._read_bytes)
             whole = [line for line in file if line.endswith(b"\n")]
         self._read_bytes += sum(map(len, whole))
-        return [_end(line) for line in whole if _DIED in line or _REPLACED in line]
+        return [_parse_exit(line) for line in whole if _DIED in line or _REPLACED in line]
 
     def last_lines(self, about: str, count: int) -> list[str]:
-        """Return the last lines of the log that have a text, without those of chatty tasks."""
+        """Return the last log lines that contain `about`, without the noise of logging tasks."""
         with self.log.open("rb") as file:
-            facts = (line for line in file if line.startswith(b"{") and _NOISE not in line)
-            found = [line for line in facts if about.encode() in line]
-        return [f"{self.name}: {_shown(line)}" for line in found[-count:]]
+            fields = (line for line in file if line.startswith(b"{") and _NOISE not in line)
+            found = [line for line in fields if about.encode() in line]
+        return [f"{self.name}: {_format_line(line)}" for line in found[-count:]]
 
 
-def _end(line: bytes) -> End:
+def _parse_exit(line: bytes) -> ProcessExit:
     at = datetime.fromisoformat(msgspec.json.decode(line)["ts"]).timestamp()
-    return End(at, _REPLACED in line)
+    return ProcessExit(at, _REPLACED in line)
 
 
-def _shown(line: bytes) -> str:
-    """Return a line of the log as a person reads it."""
+def _format_line(line: bytes) -> str:
     try:
-        facts: dict[str, Any] = msgspec.json.decode(line)
-        return " ".join(_parts(facts))[:_SHOWN_CHARACTERS]
+        fields: dict[str, Any] = msgspec.json.decode(line)
+        return " ".join(_parts(fields))[:_SHOWN_CHARACTERS]
     except (msgspec.DecodeError, TypeError, AttributeError):
         return line.decode(errors="replace").rstrip()[:_SHOWN_CHARACTERS]
 
 
-def _parts(facts: dict[str, Any]) -> Iterator[str]:
-    yield str(facts.pop("ts", ""))
-    yield str(facts.pop("event", ""))
-    for name, value in facts.items():
+def _parts(fields: dict[str, Any]) -> Iterator[str]:
+    yield str(fields.pop("ts", ""))
+    yield str(fields.pop("event", ""))
+    for name, value in fields.items():
         if name not in ("task_id", "level", "exception", "token"):
             yield f"{name}={value}"

@@ -1,1 +1,1 @@
-"""What stands in for sockets, disks and time: see docs/internals/simulation.md."""
+"""Simulated sockets, disks and time. See docs/development/simulator.md."""

@@ -1,18 +1,17 @@
-"""A simulated process: an asyncio event loop of its own on the world's clock.
+"""A simulated process: an asyncio event loop that runs on the world's virtual clock.
 
-Fault model, written down before the fake:
+The fault model is:
 
-- Each process has a **monotonic clock** with an arbitrary start and a rate that is slightly off,
-  and a **wall clock** with an error that can change in steps.
-- A process runs in **turns**, like asyncio: what is ready at the beginning of a turn runs, what it
-  makes ready runs in the next turn. A turn takes time; work that blocks it takes more.
-- A **paused** process (SIGSTOP, a frozen virtual machine) runs no turn; what arrives is kept, and
-  its clocks go on.
-- A **killed** process never runs again, from the instruction at which it was killed: code that is
-  in the middle of a turn meets `ProcessKilled` at its next file operation, and what it still sends
-  goes nowhere.
+- Each process has a **monotonic clock** with an arbitrary origin and a slightly wrong rate, and a
+  **wall clock** whose error can change in steps.
+- As in asyncio, each **iteration** runs the callbacks that were ready at its start. An iteration
+  takes virtual time, and blocking work makes it longer.
+- A **paused** process (SIGSTOP, a frozen VM) runs no iterations. Its input is buffered, and its
+  clocks keep running.
+- A **killed** process never runs again. Code in the middle of an iteration gets `ProcessKilled` at
+  its next file operation, and anything that it sends is dropped.
 
-There are no threads, no executors and no real sockets here; asking for one is an error.
+Threads, executors and real sockets are not supported.
 """
 
 import asyncio
@@ -27,99 +26,77 @@ from raftq.selftest.simulation.environment.world import WALL_AT_MS, World
 
 Ts = TypeVarTuple("Ts")
 
-TURN_SECONDS: Final = 20e-6
-"""What each turn takes, at least."""
+ITERATION_SECONDS: Final = 20e-6
+"""The minimum duration of an iteration."""
 
 CLOCK_READ_SECONDS: Final = 5e-6
-"""How far the clock moves when PySyncObj reads it, so that its loops that wait for it end."""
+"""Each clock read by PySyncObj advances the clock, so that its busy loops terminate."""
 
 _CLOCK_READS_MAX: Final = 10_000
-"""Reads in one turn that show that such a loop waits. Each message takes one or two, and when a
-link comes back, more than a thousand arrive together."""
+"""This many reads in one iteration indicate a busy loop. Each message needs one or two, and more
+than a thousand messages can arrive together when a link recovers."""
 
 
 class ProcessKilled(BaseException):
-    """Unwinds the code of a process that was killed in the middle of a turn."""
+    """Unwinds the stack of a process that was killed in the middle of an iteration."""
 
 
 class Dialler(Protocol):
-    """Connects asyncio protocols for a process."""
-
     async def connect_protocol(
         self, factory: Callable[[], asyncio.Protocol], host: str, port: int
     ) -> tuple[asyncio.Transport, asyncio.Protocol]: ...
 
 
-class Clock:
-    """The clocks of one machine.
-
-    Args:
-        world: Whose time they follow.
-        name: Of the machine; chooses their errors.
-        drift: The greatest relative error of the monotonic clock.
-    """
+class SimClock:
+    """The clocks of one host. `drift` is the maximum relative error of the monotonic clock."""
 
     def __init__(self, world: World, name: str, drift: float) -> None:
-        chance = world.chance(f"clock {name}")
+        rng = world.rng(f"clock {name}")
         self._world = world
-        self.start = chance.uniform(100.0, 100_000.0)
-        """What the monotonic clock showed when the world began."""
-        self.rate = 1.0 + chance.uniform(-drift, drift)
-        self.wall_error_ms = chance.uniform(-20.0, 20.0)
-        """How far the wall clock is ahead; change it to step the clock."""
+        self.start = rng.uniform(100.0, 100_000.0)
+        """The monotonic clock's value at virtual time 0."""
+        self.rate = 1.0 + rng.uniform(-drift, drift)
+        self.wall_error_ms = rng.uniform(-20.0, 20.0)
+        """How far the wall clock is ahead. Assign to it to step the clock."""
 
     def wall_ms(self) -> int:
-        """Return milliseconds since 1970."""
         return int(WALL_AT_MS + self._world.now * 1_000 + self.wall_error_ms)
 
 
 class Callback(Struct, eq=False):
-    """Stands for `asyncio.Handle`, which is written in Python and takes three times as long to
-    make: each turn of a process needs one."""
+    """A replacement for `asyncio.Handle`, which takes three times as long to create."""
 
     call: Callable[..., object] | None
-    """None once it is cancelled."""
+    """None after cancellation."""
     arguments: tuple[Any, ...]
     context: Context | None
-    """None is the process's own."""
+    """None selects the process's shared context."""
 
     def cancel(self) -> None:
-        """Do not call it any more."""
         self.call, self.arguments = None, ()
 
     def cancelled(self) -> bool:
-        """Tell whether it is never called."""
         return self.call is None
 
 
-class Timer(Callback, eq=False):
-    """Stands for `asyncio.TimerHandle`."""
+class SimTimer(Callback, eq=False):
+    """A replacement for `asyncio.TimerHandle`. `due_at` is on the process's clock."""
 
-    process: "Process"
+    process: "SimProcess"
     due_at: float
-    """By the clock of the process."""
 
     def when(self) -> float:
-        """Return when it is due."""
         return self.due_at
 
     def fire(self) -> None:
-        """Let the process call it, unless it was cancelled."""
         if self.call is not None:
             self.process.post(self)
 
 
-class Process(asyncio.AbstractEventLoop):
-    """One process of one machine.
+class SimProcess(asyncio.AbstractEventLoop):
+    """The event loop of one simulated process."""
 
-    Args:
-        world: Where it lives.
-        name: Of the process, for the trace.
-        clock: Of its machine.
-        network: Where it connects to others.
-    """
-
-    def __init__(self, world: World, name: str, clock: Clock, network: Dialler) -> None:
+    def __init__(self, world: World, name: str, clock: SimClock, network: Dialler) -> None:
         self.world = world
         self.name = name
         self.clock = clock
@@ -127,7 +104,6 @@ class Process(asyncio.AbstractEventLoop):
         self.is_alive = True
         self.is_paused = False
         self.on_error: Callable[[str], None] | None = None
-        """Called with what no code of the process handled."""
         self._ready: deque[Callback] = deque()
         self._never_run: list[Callback] = []
         self._is_scheduled = False
@@ -136,42 +112,36 @@ class Process(asyncio.AbstractEventLoop):
         self._clock_reads = 0
         self._stall: tuple[int, float] | None = None
         self._context = copy_context()
-        """Shared by all callbacks that have none of their own: copying one for each would cost more
-        than most of them."""
+        """Shared by callbacks without a context, because copying costs more than most callbacks."""
         world.processes.append(self)
 
-    # ------------------------------------------------------------ life
-
     def pause(self) -> None:
-        """Run no more turns until `resume`."""
         self.is_paused = True
 
     def resume(self) -> None:
-        """Go on with what has become ready."""
         self.is_paused = False
         self._schedule()
 
     def kill(self) -> None:
-        """Never run again."""
         self.is_alive = False
-        self._never_run += self._ready  # Their coroutines end when they are buried, not before.
+        self._never_run += self._ready  # Keep their coroutines alive until `close_coroutines`.
         self._ready.clear()
 
     @property
     def spent(self) -> float:
-        """How long the current turn has taken."""
+        """The duration of the current iteration so far."""
         return self._spent
 
     def spend(self, seconds: float) -> None:
-        """Let the current turn take longer: the process is blocked."""
+        """Block the process by making the current iteration longer."""
         self._spent += seconds
 
     def stall_in(self, reads: int, seconds: float) -> None:
-        """Stand still in the middle of a turn, when the clock is read for the `reads`-th time."""
+        """Stall in the middle of an iteration, at the `reads`-th clock read from now."""
         self._stall = reads, seconds
 
     def read_clock(self) -> float:
-        """Return the monotonic clock, to code that may wait for it without returning."""
+        """Read the monotonic clock on behalf of code that may busy-wait on it."""
         self._spent += CLOCK_READ_SECONDS
         if self._stall is not None:
             reads, seconds = self._stall
@@ -180,14 +150,22 @@ class Process(asyncio.AbstractEventLoop):
                 self._spent += seconds
         self._clock_reads += 1
         if self._clock_reads == _CLOCK_READS_MAX and self.on_error is not None:
-            self.on_error(f"it read the clock {_CLOCK_READS_MAX} times in one turn: it spins")
+            self.on_error(f"it read the clock {_CLOCK_READS_MAX} times in one iteration: busy loop")
         return self.time()
 
-    def bury(self) -> None:
-        """Close what is left of the coroutines, at a moment that does not depend on the garbage
-        collector. Their `finally` blocks run, and reach nothing: the process is dead."""
+    def close_coroutines(self) -> None:
+        """Close the remaining coroutines at a deterministic time, not at garbage collection.
+
+        Their `finally` blocks run but have no effect, because the process is dead.
+        """
         self.kill()
-        for task in sorted(asyncio.all_tasks(self), key=lambda task: task.get_name()):
+        closed: set[asyncio.Task[Any]] = set()
+        while tasks := asyncio.all_tasks(self) - closed:  # A `finally` block may create tasks.
+            closed |= tasks
+            self._close(tasks)
+
+    def _close(self, tasks: "set[asyncio.Task[Any]]") -> None:
+        for task in sorted(tasks, key=lambda task: task.get_name()):
             task._log_destroy_pending = False  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue]  # asyncio's own switch; no public one
             coroutine = task.get_coro()
             try:
@@ -195,44 +173,43 @@ class Process(asyncio.AbstractEventLoop):
                 assert isinstance(coroutine, Coroutine)
                 coroutine.close()
             except BaseException:
-                pass  # The code of a dead process may not know how to die.
+                pass  # Cleanup code may fail in a dead process.
             finally:
                 asyncio._set_running_loop(None)
 
-    # ------------------------------------------------------------ turns
-
     def post(self, callback: Callback) -> None:
-        """Call something in the next turn."""
         if self.is_alive:
             self._ready.append(callback)
             if not self._is_scheduled:
                 self._schedule()
+        else:
+            self._never_run.append(callback)
 
     def _schedule(self) -> None:
         if self._ready and not self._is_scheduled and self.is_alive and not self.is_paused:
             self._is_scheduled = True
-            self.world.at(self._busy_until, self._turn)
+            self.world.at(self._busy_until, self._activate)
 
-    def _turn(self) -> None:
+    def _activate(self) -> None:
         world = self.world
         world.current = self
         if world.last is not self:
             asyncio._set_running_loop(self)
             world.last = self
         try:
-            self._context.run(self._run_turns)
+            self._context.run(self._run_iterations)
         finally:
             world.current = None
         self._schedule()
 
-    def _run_turns(self) -> None:
-        """Run turns for as long as nothing else in the world is due in between."""
+    def _run_iterations(self) -> None:
+        """Run iterations until another event in the world is due."""
         world, ready = self.world, self._ready
         self._is_scheduled = False
         while self.is_alive and not self.is_paused:
-            self._spent = TURN_SECONDS
+            self._spent = ITERATION_SECONDS
             self._clock_reads = 0
-            self._is_scheduled = True  # What becomes ready now belongs to the next turn.
+            self._is_scheduled = True  # New callbacks belong to the next iteration.
             for _ in range(len(ready)):
                 self._run(ready.popleft())
                 if not self.is_alive:
@@ -261,7 +238,7 @@ class Process(asyncio.AbstractEventLoop):
     # ------------------------------------------------------------ asyncio.AbstractEventLoop
 
     def time(self) -> float:
-        """Return the monotonic clock; in a turn, what the turn took so far is added."""
+        """Return the monotonic clock, including the time spent in the current iteration."""
         clock = self.clock
         return clock.start + self.world.now * clock.rate + self._spent
 
@@ -271,7 +248,6 @@ class Process(asyncio.AbstractEventLoop):
         *args: *Ts,
         context: Context | None = None,
     ) -> Callback:
-        """Run a callback in the next turn."""
         handle = Callback(callback, args, context)
         self.post(handle)
         return handle
@@ -282,8 +258,7 @@ class Process(asyncio.AbstractEventLoop):
         callback: Callable[[*Ts], object],
         *args: *Ts,
         context: Context | None = None,
-    ) -> Timer:
-        """Run a callback later."""
+    ) -> SimTimer:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(  # type: ignore[override]  # as above
@@ -292,14 +267,12 @@ class Process(asyncio.AbstractEventLoop):
         callback: Callable[[*Ts], object],
         *args: *Ts,
         context: Context | None = None,
-    ) -> Timer:
-        """Run a callback at an instant of this process's clock."""
-        timer = Timer(callback, args, context, self, when)
+    ) -> SimTimer:
+        timer = SimTimer(callback, args, context, self, when)
         self.world.at((when - self.clock.start) / self.clock.rate, timer.fire)
         return timer
 
     def create_future(self) -> "asyncio.Future[Any]":
-        """Return a future of this loop."""
         return asyncio.Future(loop=self)
 
     def create_task(
@@ -309,23 +282,18 @@ class Process(asyncio.AbstractEventLoop):
         name: str | None = None,
         context: Context | None = None,
     ) -> "asyncio.Task[Any]":
-        """Start a task of this loop."""
         return asyncio.Task(coro, loop=self, name=name, context=context)
 
     def get_debug(self) -> bool:
-        """Return False."""
         return False
 
     def is_running(self) -> bool:
-        """Tell whether this process's code runs at this moment."""
         return self.world.current is self
 
     def is_closed(self) -> bool:
-        """Tell whether the process is dead."""
         return not self.is_alive
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Called by asyncio with an error that nothing handled."""
         error = context.get("exception")
         if not self.is_alive or isinstance(error, ProcessKilled):
             return
@@ -337,10 +305,8 @@ class Process(asyncio.AbstractEventLoop):
     async def create_connection(  # type: ignore[override]  # of the many forms, the one in use
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str, port: int
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        """Connect a protocol, as the client does."""
         return await self.network.connect_protocol(protocol_factory, host, port)
 
 
-def new_process(world: World, name: str, clock: Clock, network: Dialler) -> Process:
-    """Return a new process; see `Process`."""
-    return Process(world, name, clock, network)  # type: ignore[abstract]  # pyright: ignore[reportAbstractUsage]  # what is missing is not simulated
+def new_process(world: World, name: str, clock: SimClock, network: Dialler) -> SimProcess:
+    return SimProcess(world, name, clock, network)  # type: ignore[abstract]  # pyright: ignore[reportAbstractUsage]  # what is missing is not simulated

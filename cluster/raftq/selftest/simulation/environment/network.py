@@ -1,29 +1,30 @@
-"""The simulated network: TCP-like connections between processes, and all the ways they break.
+"""The simulated network: TCP-like connections between processes, and their failures.
 
-Fault model, written down before the fake:
+The fault model is:
 
-- A connection carries bytes **in order**, each way on its own, in pieces of at most `_PIECE_BYTES`,
-  each with a random delay; a link (one direction between two machines) can be slow.
-- A **partition** blocks links, one way or both. Bytes wait, as TCP would send them again, and
-  arrive in order after the link heals; new connections are not answered meanwhile.
-- A connection that **breaks** loses a random suffix of what is in flight each way; both ends learn
-  of it, perhaps at different times. One end may learn of it first and connect again while the **old
-  connection still delivers** to the other.
-- A **killed** process closes its connections: what it sent arrives, then the end of the stream.
-- A machine that **loses power** says nothing: its peers are left with a half-open connection, which
-  is reset when they send on it after the machine is back.
-- Bytes are never changed, doubled or reordered within a connection: TCP prevents it.
-- A sender is told that its bytes were taken while fewer than `SEND_BUFFER_BYTES` are in flight.
+- Each direction of a connection delivers bytes **in order**, in pieces of at most `_PIECE_BYTES`
+  with random delays. A link (one direction between two hosts) can be slow.
+- A **partition** blocks links in one or both directions. As with TCP retransmission, bytes arrive
+  in order after it heals. Connection attempts get no response until then.
+- A **broken** connection loses a random suffix of the bytes in flight in each direction. The ends
+  may notice at different times, so one can reconnect while the **old connection still delivers** to
+  the other.
+- A **killed** process closes its connections. Its last bytes arrive, followed by end of stream.
+- A host that **loses power** sends nothing. Its peers keep a half-open connection, which is reset
+  when they send on it after the host is back.
+- Within a connection, bytes are never corrupted, duplicated or reordered.
+- A write completes when at most `SEND_BUFFER_BYTES` are in flight.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
+
+from tornado.iostream import StreamClosedError
 
 from raftq.consensus.peers.network import Serve, Stream
-from raftq.selftest.simulation.environment.event_loop import Process
-from raftq.selftest.simulation.environment.streams import SimStream, SimTransport
+from raftq.selftest.simulation.environment.event_loop import SimProcess
 from raftq.selftest.simulation.environment.world import World
 
 SEND_BUFFER_BYTES: Final = 256 * 1024
@@ -31,42 +32,38 @@ SEND_BUFFER_BYTES: Final = 256 * 1024
 _PIECE_BYTES: Final = 2_048
 
 _RETRY_SECONDS: Final = 0.3
-"""How often a connection attempt over a blocked link is made again (TCP's SYN)."""
+"""The interval between connection attempts over a blocked link (SYN retransmission)."""
 
 
 class Receiver(Protocol):
-    """What a connection's end does with what arrives; called on the process's loop."""
+    """Callbacks for one end of a connection, which run on its process's event loop."""
 
     def on_data(self, data: bytes) -> None: ...
     def on_end(self) -> None: ...
 
 
-class End:
+class ConnectionEnd:
     """One end of a connection; `peer` is the other."""
 
-    def __init__(self, network: "SimNetwork", process: Process, host: str) -> None:
+    def __init__(self, network: "SimNetwork", process: SimProcess, host: str) -> None:
         self.network = network
         self.process = process
         self.host = host
-        self.peer: End = self
+        self.peer: ConnectionEnd = self
         self.receiver: Receiver | None = None
         self.is_closed = False
-        """This end sends and receives no more."""
         self.is_lost = False
-        """Its machine has forgotten the connection without a word."""
+        """Whether its host lost the connection without notifying the peer."""
         self.is_held = False
-        """What is in flight waits, whatever the link does; see `SimNetwork.give_up`."""
+        """Whether delivery is suspended regardless of the link. See `SimNetwork.give_up`."""
         self.in_flight_bytes = 0
-        """On the way to this end."""
         self._in_flight: deque[tuple[float, bytes | None]] = deque()
         self._last_at = 0.0
         self._senders: deque[asyncio.Future[None]] = deque()
-        """The other end's writes that were not taken yet."""
-
-    # ------------------------------------------------------------ the process's side
+        """The peer's writes that are waiting for buffer space."""
 
     def send(self, data: bytes) -> "asyncio.Future[None]":
-        """Send to the other end; the future is done when the bytes are taken."""
+        """Send bytes, and return a future that completes when the buffer accepts them."""
         taken: asyncio.Future[None] = self.process.create_future()
         peer = self.peer
         if self.is_closed or not self.process.is_alive:
@@ -83,22 +80,20 @@ class End:
         return taken
 
     def close(self) -> None:
-        """End the connection; what was sent still arrives."""
+        """Close the connection. Bytes that were already sent still arrive."""
         if not self.is_closed:
             self.is_closed = True
             self._in_flight.clear()
             if not self.peer.is_lost:
                 self.peer.carry(None)
-            self.network.forget(self)
-
-    # ------------------------------------------------------------ the network's side
+            self.network.remove(self)
 
     def carry(self, data: bytes | None) -> None:
-        """Put a piece, or the end of the stream, on its way to this end."""
+        """Schedule the delivery of a piece to this end, or of end of stream if it is None."""
         network = self.network
         if self.is_closed:
             return
-        sent_at = network.world.now + self.peer.process.spent  # Its turn may have stood still.
+        sent_at = network.world.now + self.peer.process.spent  # The sender may have been blocked.
         when = max(self._last_at, sent_at + network.delay(self.peer.host, self.host))
         self._last_at = when
         self._in_flight.append((when, data))
@@ -106,7 +101,7 @@ class End:
         network.world.at(when, self.arrive)
 
     def arrive(self) -> None:
-        """Hand over what is due, unless the link is blocked."""
+        """Deliver the pieces that are due, unless the link is blocked."""
         network, queue = self.network, self._in_flight
         if not queue or self.is_held or network.is_blocked(self.peer.host, self.host):
             return
@@ -130,23 +125,21 @@ class End:
         self.peer.process.call_soon(take)
 
     def break_now(self) -> None:
-        """Tell this end's process that the connection is over."""
+        """Notify this end's process that the connection is closed."""
         if not self.is_closed:
             self.is_closed = True
             self._in_flight.clear()
-            self.network.forget(self)
+            self.network.remove(self)
             if self.receiver is not None:
                 self.process.call_soon(self.receiver.on_end)
 
     def lose_suffix(self) -> None:
-        """Lose a random part of what is in flight to this end, from some place on."""
         kept = self.network.random.randint(0, len(self._in_flight))
         while len(self._in_flight) > kept:
             data = self._in_flight.pop()[1]
             self.in_flight_bytes -= 0 if data is None else len(data)
 
     def delay_all(self, seconds: float) -> None:
-        """Let everything in flight, and what follows, arrive later."""
         shifted = [(when + seconds, data) for when, data in self._in_flight]
         self._in_flight = deque(shifted)
         for when, _ in shifted:
@@ -154,75 +147,150 @@ class End:
         self._last_at = max(self._last_at, self.network.world.now) + seconds
 
 
-class SimNetwork:
-    """All connections of a world.
+class SimStream:
+    """Presents a connection to a node, in place of Tornado's `IOStream`."""
 
-    Args:
-        world: Its time and chance.
-        delay_seconds: The mean delay of one piece.
-    """
+    def __init__(self, end: ConnectionEnd) -> None:
+        self._end = end
+        end.receiver = self
+        self._buffer = bytearray()
+        self._reading: tuple[asyncio.Future[bytes], int, bool] | None = None
+        self._is_ended = False
+
+    def set_nodelay(self, value: bool) -> None:
+        """Do nothing, because Nagle's algorithm is not simulated."""
+
+    def read_bytes(self, num_bytes: int, partial: bool = False) -> "asyncio.Future[bytes]":
+        future: asyncio.Future[bytes] = self._end.process.create_future()
+        assert self._reading is None or self._reading[0].done(), "one read at a time"
+        self._reading = (future, num_bytes, partial)
+        self._complete_read()
+        return future
+
+    def write(self, data: bytes) -> "asyncio.Future[None]":
+        if self.closed():
+            raise StreamClosedError
+        return self._end.send(bytes(data))
+
+    def close(self) -> None:
+        self._end.close()
+        self._is_ended = True
+        self._complete_read()
+
+    def closed(self) -> bool:
+        return self._is_ended or self._end.is_closed
+
+    def on_data(self, data: bytes) -> None:
+        self._buffer += data
+        self._complete_read()
+
+    def on_end(self) -> None:
+        self._is_ended = True
+        self._complete_read()
+
+    def _complete_read(self) -> None:
+        if self._reading is None or self._reading[0].done():
+            return
+        future, size, partial = self._reading
+        if len(self._buffer) >= size or (partial and self._buffer):
+            data = bytes(self._buffer[:size])
+            del self._buffer[:size]
+            self._reading = None
+            future.set_result(data)
+        elif self._is_ended:
+            self._reading = None
+            future.set_exception(StreamClosedError())
+
+
+class SimTransport(asyncio.Transport):
+    """Presents a connection to a client, in place of asyncio's transport."""
+
+    def __init__(self, end: ConnectionEnd, protocol: asyncio.Protocol) -> None:
+        super().__init__()
+        self._end = end
+        end.receiver = self
+        self._protocol = protocol
+        self._is_closed = False
+
+    def write(self, data: Any) -> None:
+        if not self._is_closed:
+            self._end.send(bytes(data))
+
+    def abort(self) -> None:
+        self._end.close()
+        if not self._is_closed:
+            self._is_closed = True
+            self._end.process.call_soon(self._protocol.connection_lost, None)
+
+    def close(self) -> None:
+        self.abort()
+
+    def is_closing(self) -> bool:
+        return self._is_closed
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return default
+
+    def on_data(self, data: bytes) -> None:
+        if not self._is_closed:
+            self._protocol.data_received(data)
+
+    def on_end(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            self._protocol.connection_lost(None)
+
+
+class SimNetwork:
+    """All connections of a world. `delay_seconds` is the mean delay of one piece."""
 
     def __init__(self, world: World, delay_seconds: float = 0.0004) -> None:
         self.world = world
-        self.random = world.chance("network")
+        self.random = world.rng("network")
         self.delay_seconds = delay_seconds
         self.hosts_up: set[str] = set()
-        """Machines that answer at all."""
         self.slow: dict[tuple[str, str], float] = {}
-        """Links that take this many seconds more."""
+        """The extra delay of each slow link, in seconds."""
         self._blocked: set[tuple[str, str]] = set()
-        self._ends: dict[End, None] = {}
-        self._listeners: dict[tuple[str, int], tuple[Process, Callable[[SimStream], None]]] = {}
-
-    # ------------------------------------------------------------ links
+        self._ends: dict[ConnectionEnd, None] = {}
+        self._listeners: dict[tuple[str, int], tuple[SimProcess, Callable[[SimStream], None]]] = {}
 
     def delay(self, source: str, target: str) -> float:
-        """Return how long a piece takes."""
         mean = self.delay_seconds
         return mean / 4 + self.random.expovariate(1 / mean) + self.slow.get((source, target), 0.0)
 
     def is_blocked(self, source: str, target: str) -> bool:
-        """Tell whether nothing passes from one machine to another."""
         return (source, target) in self._blocked
 
     def block(self, source: str, target: str) -> None:
-        """Let nothing pass in one direction."""
         self._blocked.add((source, target))
 
     def unblock(self, source: str, target: str) -> None:
-        """Let pass, in one direction, what has waited and what comes."""
         self._blocked.discard((source, target))
         for end in list(self._ends):
             if (end.peer.host, end.host) == (source, target):
                 end.arrive()
 
     def heal(self) -> None:
-        """Unblock and speed up every link."""
         self._blocked.clear()
         self.slow.clear()
         self.release()
         for end in list(self._ends):
             end.arrive()
 
-    # ------------------------------------------------------------ connections
-
     def listen(
-        self, address: tuple[str, int], process: Process, accept: Callable[[SimStream], None]
+        self, address: tuple[str, int], process: SimProcess, accept: Callable[[SimStream], None]
     ) -> None:
-        """Let a process accept connections."""
         self._listeners[address] = (process, accept)
 
-    def stop_listening(self, process: Process) -> None:
-        """Let a process accept no more."""
+    def stop_listening(self, process: SimProcess) -> None:
         for address in [a for a, (owner, _) in self._listeners.items() if owner is process]:
             del self._listeners[address]
 
-    def open(self, process: Process, host: str, address: tuple[str, int]) -> End | None:
-        """Connect, or return None if the machine refuses.
-
-        Raises:
-            TimeoutError: Nothing answers now; try again later.
-        """
+    def open(
+        self, process: SimProcess, host: str, address: tuple[str, int]
+    ) -> ConnectionEnd | None:
+        """Connect, or return None if the port is closed. Raise TimeoutError if unreachable."""
         target = address[0]
         if target not in self.hosts_up or self.is_blocked(host, target):
             raise TimeoutError
@@ -231,37 +299,33 @@ class SimNetwork:
         listener = self._listeners.get(address)
         if listener is None or not listener[0].is_alive:
             return None
-        ours, theirs = End(self, process, host), End(self, listener[0], target)
+        ours, theirs = ConnectionEnd(self, process, host), ConnectionEnd(self, listener[0], target)
         ours.peer, theirs.peer = theirs, ours
         self._ends[ours] = self._ends[theirs] = None
         listener[0].call_soon(listener[1], SimStream(theirs))
         return ours
 
-    def forget(self, end: End) -> None:
-        """Drop an end that is closed."""
+    def remove(self, end: ConnectionEnd) -> None:
         self._ends.pop(end, None)
 
-    def reset_later(self, end: End) -> None:
-        """Answer for a machine that knows nothing of a connection, once it is up again."""
+    def reset_later(self, end: ConnectionEnd) -> None:
+        """Reset a half-open connection if the host that lost it is reachable again."""
         if end.peer.host in self.hosts_up and not self.is_blocked(end.host, end.peer.host):
             self.world.after(self.delay(end.peer.host, end.host), end.break_now)
 
-    # ------------------------------------------------------------ faults
-
-    def connections_between(self, first: str, second: str) -> list[End]:
+    def connections_between(self, first: str, second: str) -> list[ConnectionEnd]:
         """Return both ends of every connection between two machines, oldest first."""
         pairs = {(first, second), (second, first)}
         return [end for end in self._ends if (end.host, end.peer.host) in pairs]
 
     def break_connections(self, first: str, second: str) -> None:
-        """Break every connection between two machines; both ends learn of it."""
         for end in self.connections_between(first, second):
             if not end.is_closed:
                 end.lose_suffix()
                 end.carry(None)
 
     def break_one_side(self, first: str, second: str, lag: float) -> None:
-        """Break every connection, but let `second` receive what is in flight, late, first."""
+        """Break all connections for `first` now, while `second` gets the rest after `lag`."""
         for end in self.connections_between(first, second):
             if end.host == second and not end.is_closed:
                 end.delay_all(lag)
@@ -269,8 +333,7 @@ class SimNetwork:
                 end.peer.break_now()
 
     def give_up(self, first: str, second: str) -> None:
-        """Let `first` forget its connections to `second`; what `second` has not received of them
-        waits for `release`."""
+        """Make `first` drop its connections to `second`, and hold their data until `release`."""
         for end in self.connections_between(first, second):
             if end.host == second and not end.is_closed:
                 end.is_held = True
@@ -278,42 +341,35 @@ class SimNetwork:
                 end.peer.break_now()
 
     def release(self) -> None:
-        """Let through what waits on connections that one side gave up."""
+        """Deliver the data that `give_up` held back."""
         for end in [end for end in self._ends if end.is_held]:
             end.is_held = False
             end.arrive()
 
-    def process_died(self, process: Process, *, says_goodbye: bool) -> None:
-        """End the connections of a process: with a word (killed) or without (power lost)."""
+    def process_died(self, process: SimProcess, *, sends_fin: bool) -> None:
+        """End a process's connections, either with a FIN (killed) or silently (power loss)."""
         self.stop_listening(process)
         for end in [end for end in self._ends if end.process is process]:
-            if says_goodbye:
+            if sends_fin:
                 end.close()
             else:
                 end.is_closed = end.is_lost = True
                 end.peer.lose_suffix()
-                self.forget(end)
+                self.remove(end)
 
 
 class HostNetwork:
-    """The network as one process sees it; implements `consensus.peers.network.Network`.
-
-    Args:
-        network: The world's.
-        host: The machine that this process is on.
-    """
+    """One process's view of the network. It implements the `Network` of `consensus`."""
 
     def __init__(self, network: SimNetwork, host: str) -> None:
         self._network = network
         self.host = host
-        self._random = network.world.chance(f"dial {host}")
+        self._random = network.world.rng(f"dial {host}")
 
     async def dial(self, host: str, port: int) -> Stream:
-        """Connect a stream."""
         return SimStream(await self._connect(host, port))
 
     def listen(self, host: str, port: int, serve: Serve) -> None:
-        """Serve accepted streams, each in a task of its own."""
         process = _running()
         tasks: dict[asyncio.Task[None], None] = {}
 
@@ -328,20 +384,18 @@ class HostNetwork:
         self._network.listen((host, port), process, accept)
 
     def stop_listening(self) -> None:
-        """Accept no more."""
         self._network.stop_listening(_running())
 
     async def connect_protocol(
         self, factory: Callable[[], asyncio.Protocol], host: str, port: int
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        """Connect an asyncio protocol."""
         end = await self._connect(host, port)
         protocol = factory()
         transport = SimTransport(end, protocol)
         protocol.connection_made(transport)
         return transport, protocol
 
-    async def _connect(self, host: str, port: int) -> End:
+    async def _connect(self, host: str, port: int) -> ConnectionEnd:
         network = self._network
         await asyncio.sleep(network.delay(self.host, host) + network.delay(host, self.host))
         while True:
@@ -352,11 +406,11 @@ class HostNetwork:
             else:
                 break
         if end is None:
-            raise ConnectionRefusedError(f"{host}:{port} refuses")
+            raise ConnectionRefusedError(f"{host}:{port} is closed")
         return end
 
 
-def _running() -> Process:
+def _running() -> SimProcess:
     loop = asyncio.get_running_loop()
-    assert isinstance(loop, Process)
+    assert isinstance(loop, SimProcess)
     return loop

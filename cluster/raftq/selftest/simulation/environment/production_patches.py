@@ -1,8 +1,8 @@
-"""What has no constructor argument: names of modules, replaced while a world runs.
+"""Replaces the module globals that cannot be injected, while a simulation runs.
 
-PySyncObj reads the clock, opens snapshot files and looks for them through names of its modules; the
-journal draws a salt from the operating system; workers ask it how long they were frozen. Each is
-directed to the process whose code runs at that moment. One world at a time.
+PySyncObj reads the clock and opens snapshot files through its module globals. The journal draws a
+salt from the operating system, and workers read its clock to detect freezes. Each call is
+redirected to the simulated process that is running. Only one simulation can run at a time.
 """
 
 import logging
@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 import pysyncobj.serializer as serializer_module
 import pysyncobj.syncobj as pysyncobj_module
 
+from raftq.app.execution import run as run_module
 from raftq.protocol import limits
 from raftq.selftest.patching import Patch, patched
 from raftq.selftest.simulation.environment.world import World
 from raftq.storage import segment as segment_module
-from raftq.worker.runs import run as run_module
 
 if TYPE_CHECKING:
     from raftq.selftest.simulation.environment.disk import ProcessFiles
@@ -36,49 +36,45 @@ OTHER_LIMITS = {
     "LOG_CACHE_BYTES": 2_048,
     "PAYLOAD_CACHE_BYTES": 2_048,
     "PAYLOAD_CHUNK_BYTES": 1_024,
-    "FOLDER_REPLACED_AFTER_MS": 500,
+    "DIRECTORY_REPLACED_AFTER_MS": 500,
     "RESULT_BYTES_KEPT_MAX": 20_000,
     "JOURNAL_RESERVE_BYTES": 32_768,
 }
-"""Limits that are changed, so that a small run meets what is rare in a small run: snapshots of many
-parts, a backlog of many messages, many entries under way, payloads and entries that only the disk
-has, results that push out those of others."""
+"""Reduced limits, so that a short simulation reaches rare cases: snapshots with many parts, long
+backlogs, many entries in flight, cache misses, and evicted results."""
 
 
 class _OperatingSystem:
-    """Stands in for what PySyncObj and the journal use of the operating system."""
+    """Replaces the operating system functions that PySyncObj and the journal use."""
 
     def __init__(self, world: World, files_of: "dict[str, ProcessFiles]") -> None:
         self._world = world
         self._files_of = files_of
-        self._salt = world.chance("salt")
+        self._salt = world.rng("salt")
         self.path = self
-        """So that this can stand in for `os`, too."""
+        """Lets this object replace `os` too."""
 
     def monotonic(self) -> float:
-        """Return the clock of the process that runs; reading it takes time."""
+        """Return the clock of the running process. Reading it takes simulated time."""
         process = self._world.current
         assert process is not None, "the clock is read outside a process"
         return process.read_clock()
 
     def clock_gettime(self, _clock: int) -> float:
-        """Return the same: no machine sleeps here."""
+        """Return the same clock, because simulated hosts are never suspended."""
         return self.monotonic()
 
     def random(self) -> float:
-        """Stand in for `random.random`, whose only use is a timer that is switched off."""
+        """Replace `random.random`, which only a disabled timer uses."""
         return 0.5
 
     def urandom(self, size: int) -> bytes:
-        """Return bytes of chance."""
         return self._salt.randbytes(size)
 
     def isfile(self, path: str) -> bool:
-        """Tell whether a node has a file."""
         return self._files(path).exists(path)
 
     def open(self, path: str, mode: str) -> object:
-        """Open a file of a node."""
         return self._files(path).open(path, mode)
 
     def _files(self, path: str) -> "ProcessFiles":
@@ -86,42 +82,40 @@ class _OperatingSystem:
 
 
 class _Listener(logging.Handler):
-    """Writes what the code logs into the trace."""
+    """Writes log records into the trace."""
 
     def __init__(self, world: World) -> None:
         super().__init__(logging.INFO)
         self._world = world
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Take one record."""
         process = self._world.current
-        facts = {
+        details = {
             name: value
             for name, value in vars(record).items()
             if name in ("error", "reason", "index", "peer", "token", "code")
         }
         where = process.name if process is not None else "-"
         error = record.exc_info[1] if record.exc_info else None
-        text = f"{record.levelname} {record.getMessage()} {facts or ''} {error or ''}".rstrip()
+        text = f"{record.levelname} {record.getMessage()} {details or ''} {error or ''}".rstrip()
         self._world.note(f"{where} log: {text}")
         if record.getMessage() in _BUGS and process is not None and process.on_error is not None:
             process.on_error(f"{record.getMessage()}: {error}")
 
 
 _BUGS = {"native_connection_failed", "forwarded_call_failed", "call_failed", "commands_failed"}
-"""What is logged when raftq meets an error that its authors did not think of."""
+"""The log events that indicate an unexpected exception in raftq."""
 
 
 @contextmanager
 def replaced(
     world: World, files_of: "dict[str, ProcessFiles]", other_limits: Mapping[str, int]
 ) -> Generator[None]:
-    """Direct everything to a world for the length of a block.
+    """Redirect the module globals to a simulation for the duration of a block.
 
     Args:
-        world: The world.
-        files_of: The files of each node; its data folder is `/node/…`.
-        other_limits: Limits that are other in this run, besides `OTHER_LIMITS`.
+        files_of: The files of each node, whose data directory is `/<node>`.
+        other_limits: Limits to override in addition to `OTHER_LIMITS`.
     """
     seams = _OperatingSystem(world, files_of)
     patches: list[Patch] = [
@@ -139,7 +133,7 @@ def replaced(
 
 @contextmanager
 def _listening(world: World) -> Generator[None]:
-    """Write the log of raftq into the trace, and what PySyncObj logs nowhere."""
+    """Write raftq's log into the trace, and silence PySyncObj's."""
     logger, pysyncobj_logger = logging.getLogger("raftq"), logging.getLogger("pysyncobj")
     before = logger.propagate, logger.level, pysyncobj_logger.level
     listener = _Listener(world)

@@ -1,12 +1,11 @@
-"""The forked child that writes a snapshot, in virtual time.
+"""Simulates the forked child that writes a snapshot.
 
-Fault model, written down before the fake:
+The fault model is:
 
-- The child has the machine **as it was at the fork** and takes a while; the node goes on.
-- It can be **stopped at any step**, by the node or by the fault that takes the node; then any part
-  of what it does was done.
-- It is a process of its own: when the node is **killed**, it may live on as an orphan and finish
-  its file while the next node process is running. Power loss ends it.
+- The child sees the state machine **as of the fork**, and runs concurrently with the node.
+- It can be **stopped at any step**, by the node or by a fault, leaving a partial write.
+- When the node is **killed**, the child may survive as an orphan and finish its file while the next
+  node process is running. A power loss always ends it.
 """
 
 import copy
@@ -17,48 +16,38 @@ from pathlib import Path
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.versions import SNAPSHOT_FORMAT_VERSION
 from raftq.selftest.simulation.environment.disk import ProcessFiles, SimDisk
-from raftq.selftest.simulation.environment.event_loop import Process, ProcessKilled
+from raftq.selftest.simulation.environment.event_loop import ProcessKilled, SimProcess
 from raftq.storage.record_chain import Chunk
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 
 
 class _Child:
-    """The child as the owner of file operations."""
-
     def __init__(self) -> None:
         self.is_alive = True
         self.spent = 0.0
 
     def spend(self, seconds: float) -> None:
-        """Do nothing: the child blocks only itself."""
+        """Do nothing, because the child blocks only itself."""
 
 
 class ForkingStore(SnapshotStore):
-    """The node's snapshot store; what the child is told to write is kept for it."""
+    """A snapshot store that captures the state at the fork instead of writing it."""
 
-    def __init__(self, files: ProcessFiles, folder: Path) -> None:
-        super().__init__(files, folder)
+    def __init__(self, files: ProcessFiles, directory: Path) -> None:
+        super().__init__(files, directory)
         self.at_fork: tuple[SnapshotMeta, list[Chunk], int] | None = None
 
     def write(
         self, meta: SnapshotMeta, chunks: Iterable[Chunk], version: int = SNAPSHOT_FORMAT_VERSION
     ) -> None:
-        """Take the state as it is at the fork."""
         self.at_fork = (meta, list(chunks), version)
 
 
 class SimBackground:
-    """Runs a snapshot's writing as a child of a simulated node; implements `Background`.
-
-    Args:
-        disk: The machine's disk.
-        process: The node.
-        store: The node's snapshots.
-        seconds: The mean time of a snapshot.
-    """
+    """A `Background` that writes snapshots in a simulated child, in `seconds` on average."""
 
     def __init__(
-        self, disk: SimDisk, process: Process, store: ForkingStore, seconds: float
+        self, disk: SimDisk, process: SimProcess, store: ForkingStore, seconds: float
     ) -> None:
         self._disk = disk
         self._process = process
@@ -70,7 +59,7 @@ class SimBackground:
         self._write: Callable[[], None] = lambda: None
 
     def start(self, job: Callable[[], None], keep: Collection[int]) -> None:
-        """Fork; the child reads everything at once."""
+        """Fork. The child reads the whole state immediately."""
         self._damage = None
         try:
             job()
@@ -84,7 +73,7 @@ class SimBackground:
         files = ProcessFiles(self._disk, child)
         store = copy.copy(self._store)
         vars(store)["_files"] = files
-        self._write = lambda: files.beside(lambda: SnapshotStore.write(store, *written))
+        self._write = lambda: files.in_background(lambda: SnapshotStore.write(store, *written))
         inner = self._disk.files
         duration = self._disk.random.expovariate(1 / self._seconds) * self._disk.slowness
         self._disk.world.after(
@@ -92,7 +81,6 @@ class SimBackground:
         )
 
     def poll(self) -> bool | None:
-        """Return None while the child runs, else whether it succeeded."""
         if self._damage is not None:
             raise self._damage
         if self._child is None:
@@ -100,11 +88,10 @@ class SimBackground:
         return self._outcome
 
     def stop(self) -> None:
-        """Kill the child."""
         self.interrupt()
 
     def interrupt(self) -> None:
-        """End the child in the middle of its work."""
+        """Kill the child after a random number of steps."""
         child = self._child
         if child is None or not child.is_alive:
             return
@@ -122,7 +109,7 @@ class SimBackground:
         self._outcome = False
 
     def node_was_killed(self) -> None:
-        """Decide whether the child lives on as an orphan."""
+        """Decide randomly whether the child survives as an orphan."""
         if self._disk.random.random() < 0.5:
             self.interrupt()
 

@@ -1,1 +1,1 @@
-"""A simulated cluster with its clients, and what observes it."""
+"""A simulated cluster, its clients and its observers."""

@@ -1,22 +1,22 @@
-"""One run: a cluster and its clients, a scenario that makes them suffer, and what it broke."""
+"""One simulation run: a cluster, its clients, a fault scenario and the resulting violations."""
 
 import asyncio
 import gc
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
 from raftq.protocol.errors import StorageError
-from raftq.protocol.versions import ENTRY_VERSION_THAT_REMEMBERS
+from raftq.protocol.versions import ENTRY_VERSION_WITH_IDEMPOTENCY
 from raftq.selftest.checks import Bounds, Violation, check_all
-from raftq.selftest.checks.events import Followed, check_events
+from raftq.selftest.checks.events import ReceivedEvents, check_events
 from raftq.selftest.checks.task_model import check_moves
 from raftq.selftest.history import History
-from raftq.selftest.patching import patched
+from raftq.selftest.patching import Patch, patched
 from raftq.selftest.simulation.environment.disk import ProcessFiles
-from raftq.selftest.simulation.environment.event_loop import Clock, Process, new_process
+from raftq.selftest.simulation.environment.event_loop import SimClock, SimProcess, new_process
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
 from raftq.selftest.simulation.environment.production_patches import replaced
 from raftq.selftest.simulation.environment.world import World
@@ -41,36 +41,31 @@ from raftq.selftest.workload import (
 T = TypeVar("T")
 
 RECOVERY_SECONDS: Final = 5.0
-"""Once all faults have ended, a command is committed within this virtual time."""
+"""After the last fault, a command must be committed within this virtual time."""
 
 DRAIN_SECONDS: Final = 40.0
-"""Once all faults have ended, every task can be worked off within this virtual time."""
+"""After the last fault, all tasks must be processed within this virtual time."""
 
 CONVERGE_SECONDS: Final = 10.0
-"""Once the load has ended, all nodes are in the same state within this virtual time."""
+"""After the load stops, all nodes must reach the same state within this virtual time."""
 
 _LEASE_DRIFT: Final = 0.021
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """What a run is made of."""
-
+class SimPlan:
     nodes: int = 3
     seconds: float = 6.0
-    """How long the faults go on."""
     settings: NodeSettings = field(default_factory=NodeSettings)
     load: Load = field(default_factory=Load)
     wall_error_ms: float = RIGHT_CLOCKS_MS
-    """The most that the cluster's wall time is wrong; see `checks.Bounds`."""
+    """The maximum error of the cluster's wall time. See `checks.Bounds`."""
     limits: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Limits that are other in this run, besides `seams.OTHER_LIMITS`."""
+    """Overrides of `protocol.limits` for this run, in addition to the simulator's defaults."""
 
 
 @dataclass(slots=True)
 class Result:
-    """What came of a run."""
-
     virtual_seconds: float
     violations: list[Violation]
     trace: list[str]
@@ -79,32 +74,28 @@ class Result:
 
 
 class SimCluster:
-    """Everything in one world.
+    """One Raft group. It shares the world of `beside`, if given. `prefix` names its hosts."""
 
-    Args:
-        seed: Decides everything.
-        plan: What there is.
-    """
-
-    def __init__(self, seed: str, plan: Plan) -> None:
+    def __init__(
+        self, seed: str, plan: SimPlan, beside: "SimCluster | None" = None, prefix: str = ""
+    ) -> None:
         self.plan = plan
-        self.world = World(seed)
-        self.random = self.world.chance("nemesis")
-        self.network = SimNetwork(self.world)
+        self.world: World = beside.world if beside else World(seed)
+        self.random = self.world.rng(f"{prefix}nemesis")
+        self.network: SimNetwork = beside.network if beside else SimNetwork(self.world)
         self.history = History(lambda: self.world.now_ms)
         self.observer = Observer(self.world, plan.wall_error_ms)
         self.known = KnownTasks()
         self.model = TaskOptionClients()
-        self.keepers = Bookkeepers(self._keeps_answers, self._on_lie)
-        self.followed: list[Followed] = []
-        """What subscribers to events were told."""
+        self.keepers = Bookkeepers(self._stores_responses, self._on_wrong_response)
+        self.received_events: list[ReceivedEvents] = []
         self.wall_error_ms = plan.wall_error_ms
         self.violations: list[Violation] = []
         self._ends_early = False
-        self.files_of: dict[str, ProcessFiles] = {}
-        names = tuple(f"n{number + 1}" for number in range(plan.nodes))
+        self.files_of: dict[str, ProcessFiles] = beside.files_of if beside else {}
+        names = tuple(f"{prefix}n{number + 1}" for number in range(plan.nodes))
         self.nodes = [self._node(name, names) for name in names]
-        """The members, as the operator wants them; only they are started when faults end."""
+        """The members that the operator intends to have. Only these are restarted by `heal`."""
         self.clients = self._clients(names)
         self.drainer = self._client("drainer", names, drainer(plan.load))
         self.nemesis = self._nemesis()
@@ -117,19 +108,19 @@ class SimCluster:
         return node
 
     def new_node(self, name: str) -> SimNode:
-        """Set up another machine, with a node that knows the members and waits to be added."""
+        """Create a host with a node that waits to be added to the cluster."""
         node = self._node(name, (*(each.node_id for each in self.nodes), name))
         node.is_joining = True
-        self._tell_clients(name)
+        self._add_client_address(name)
         return node
 
     def twin_of(self, node: SimNode) -> SimNode:
-        """Set up another machine whose node has the same id, and an empty disk."""
+        """Create a host with the same node id as `node` and an empty disk."""
         name = f"{node.name}x"
-        self._tell_clients(name)
+        self._add_client_address(name)
         return self._node(name, node.members, node.node_id)
 
-    def _tell_clients(self, name: str) -> None:
+    def _add_client_address(self, name: str) -> None:
         for client in [*self.clients, self.drainer]:
             client.addresses.append(f"{name}:{NATIVE_PORT}")
 
@@ -165,52 +156,49 @@ class SimCluster:
         machine.on_bug = self._on_bug
         return machine
 
-    def _nemesis(self) -> Process:
-        clock = Clock(self.world, "nemesis", drift=0.0)
+    def _nemesis(self) -> SimProcess:
+        clock = SimClock(self.world, "nemesis", drift=0.0)
         return new_process(self.world, "nemesis", clock, HostNetwork(self.network, "nemesis"))
 
-    def _on_bug(self, who: str, text: str) -> None:
-        self.violations.append(Violation("bug", f"{who}: {text}"))
+    def _on_bug(self, name: str, text: str) -> None:
+        self.violations.append(Violation("bug", f"{name}: {text}"))
 
     def _on_robbed(self, text: str) -> None:
         self.expect(False, "robbed-worker", text)
 
-    def _keeps_answers(self) -> bool:
-        """Tell whether any node has applied an entry of a version with marks."""
+    def _stores_responses(self) -> bool:
+        """Return whether any node has applied an entry version that has idempotency keys."""
         machines = [node.replica.machine for node in self.nodes if node.replica is not None]
-        return any(each.entry_version >= ENTRY_VERSION_THAT_REMEMBERS for each in machines)
+        return any(each.entry_version >= ENTRY_VERSION_WITH_IDEMPOTENCY for each in machines)
 
-    def _on_lie(self, text: str) -> None:
+    def _on_wrong_response(self, text: str) -> None:
         self.expect(False, "other-answer", text)
 
     def expect(self, holds: bool, rule: str, text: str) -> None:
-        """Demand something that only this run's scenario knows of."""
+        """Record a violation of a scenario-specific rule unless `holds` is true."""
         if not holds:
             self.world.note(f"violated: {rule}")
             self.violations.append(Violation(rule, text))
 
-    # ------------------------------------------------------------ a run
-
     def run(self, scenario: "Scenario", *, first_only: bool = False) -> None:
-        """Let a scenario play, heal, drain, and check what was seen.
-
-        Args:
-            scenario: What happens.
-            first_only: Whether to end as soon as a promise is seen to be broken.
-        """
+        """Run a scenario, heal, drain and check. `first_only` stops at the first violation."""
         self._ends_early = first_only
         for node in self.nodes:
             node.start()
         for client in self.clients:
             client.start(self.plan.load.call_timeout)
-        self._play(scenario)
+        self.play(lambda: scenario(self), self._is_decided)
         if self._is_decided():
             self.violations += self.observer.violations
             return
         self.heal()
         healed_at = self.world.now
         self._finish_load(healed_at)
-        self._converge()
+        self.converge()
+        self.check(healed_at)
+
+    def check(self, healed_at: float) -> None:
+        """Apply all checks to a run that has converged. This kills a node."""
         self.violations += check_recovered(self.random.choice(self.nodes))
         bounds = Bounds(
             wall_error_ms=self.wall_error_ms,
@@ -221,12 +209,12 @@ class SimCluster:
             other_queues=frozenset(OPTION_QUEUES) | self.keepers.queues,
         )
         self.violations += self.observer.violations
-        self.violations += self.observer.denials.check(self.observer.facts.events)
+        self.violations += self.observer.denials.check(self.observer.observations.events)
         moves = self.observer.moves_in_order()
         self.violations += islice(check_moves(moves, self.model.tasks), 3)
-        self.violations += islice(check_events(self.followed, self.observer.moves), 3)
+        self.violations += islice(check_events(self.received_events, self.observer.moves), 3)
         try:
-            self.violations += check_all(self.history, self.observer.facts, bounds)
+            self.violations += check_all(self.history, self.observer.observations, bounds)
         except StorageError as error:
             text = f"the final state of a node cannot be read: {error}"
             self.violations.append(Violation("unreadable-state", text))
@@ -234,11 +222,12 @@ class SimCluster:
     def _is_decided(self) -> bool:
         return self._ends_early and bool(self.violations or self.observer.violations)
 
-    def _play(self, scenario: "Scenario") -> None:
+    def play(self, act: Callable[[], Awaitable[None]], is_decided: Callable[[], bool]) -> None:
+        """Run a coroutine in the nemesis process until it ends or `is_decided` holds."""
         played: list[asyncio.Task[None]] = []
 
         async def play() -> None:
-            await scenario(self)
+            await act()
 
         def launch() -> None:
             played.append(self.nemesis.create_task(play(), name="scenario"))
@@ -246,15 +235,14 @@ class SimCluster:
         self.nemesis.call_soon(launch)
         self.world.run(
             10 * self.plan.seconds + 60,
-            lambda: bool(played) and (played[0].done() or self._is_decided()),
+            lambda: bool(played) and (played[0].done() or is_decided()),
         )
-        if self._is_decided():
+        if is_decided():
             return
         assert played and played[0].done(), "the scenario does not end"
         played[0].result()
 
     def heal(self) -> None:
-        """End every fault."""
         self.world.note("healed")
         self.network.heal()
         for node in self.nodes:
@@ -276,46 +264,46 @@ class SimCluster:
         for client in self.clients:
             client.is_stopping = True
         self.drainer.start(self.plan.load.call_timeout)
-        # A wall clock that was ahead holds back delayed tasks until the others have caught up.
+        # A clock that was ahead delays scheduled tasks until the other clocks catch up.
         seconds = DRAIN_SECONDS + self.wall_error_ms / 1_000
         self.world.run(healed_at + seconds, lambda: self.drainer.is_finished)
-        self.observer.facts.is_drained = self.drainer.is_finished
+        self.observer.observations.is_drained = self.drainer.is_finished
         if not self.drainer.is_finished:
             text = f"tasks are left {seconds:g} s after the last fault"
             self.violations.append(Violation("not-drained", text))
 
-    def _converge(self) -> None:
-        """Wait until all nodes have applied the same, and keep their states."""
-        self.world.run(self.world.now + CONVERGE_SECONDS, self._is_level)
-        if not self._is_level():
+    def converge(self) -> None:
+        """Wait until all nodes have applied the same entries, and record their states."""
+        self.world.run(self.world.now + CONVERGE_SECONDS, self._has_converged)
+        if not self._has_converged():
             views = [node.replica.view() for node in self.nodes if node.replica is not None]
-            text = f"nodes are not level {CONVERGE_SECONDS:g} s after the load ended: {views}"
+            text = f"nodes still differ {CONVERGE_SECONDS:g} s after the load ended: {views}"
             self.violations.append(Violation("not-level", text))
-        self.world.run(self.world.now + RECOVERY_SECONDS, self._is_told)
-        if not self._is_told():
-            text = f"a subscriber does not know what happened {RECOVERY_SECONDS:g} s ago"
+        self.world.run(self.world.now + RECOVERY_SECONDS, self._are_subscribers_current)
+        if not self._are_subscribers_current():
+            text = f"a subscriber still lacks an event after {RECOVERY_SECONDS:g} s"
             self.violations.append(Violation("event-late", text))
         for node in self.nodes:
             if node.replica is not None:
-                index = node.replica.parts.engine.applied_index
+                index = node.replica.engine.applied_index
                 try:
-                    self.observer.facts.keep_machine(node.name, index, node.replica.machine)
+                    self.observer.observations.keep_machine(node.name, index, node.replica.machine)
                     self.observer.watches[node.name].keep_log()
                 except StorageError as error:
-                    text = f"what {node.name} has cannot be read: {error}"
+                    text = f"the state of {node.name} cannot be read: {error}"
                     self.violations.append(Violation("unreadable-state", text))
 
-    def _is_told(self) -> bool:
-        """Whether every subscriber that is alive knows the newest event."""
+    def _are_subscribers_current(self) -> bool:
+        """Return whether every live subscriber has received the newest event."""
         processes = [client.process for client in self.clients]
         alive = {process.name for process in processes if process is not None and process.is_alive}
-        latest = {run.who: run for run in self.followed if run.who in alive}
+        latest = {run.subscriber: run for run in self.received_events if run.subscriber in alive}
         newest = max((index for index, moves in self.observer.moves.items() if moves), default=0)
-        return all(run.told[-1].index == newest for run in latest.values() if run.told)
+        return all(run.received[-1].index == newest for run in latest.values() if run.received)
 
-    def _is_level(self) -> bool:
+    def _has_converged(self) -> bool:
         replicas = [node.replica for node in self.nodes]
-        engines = [replica.parts.engine for replica in replicas if replica is not None]
+        engines = [replica.engine for replica in replicas if replica is not None]
         if len(engines) < len(self.nodes):
             return False
         indexes = {engine.applied_index for engine in engines}
@@ -329,16 +317,23 @@ def run_in(
     *,
     first_only: bool = False,
 ) -> T:
-    """Let a scenario play in a new world, and use what came of it before the world ends."""
+    """Run a scenario, and call `use` with the cluster before its world is torn down."""
+    with simulating(cluster, lambda: patches(cluster.observer)):
+        cluster.run(scenario, first_only=first_only)
+        return use(cluster)
+
+
+@contextmanager
+def simulating(cluster: SimCluster, observing: Callable[[], list[Patch]]) -> Generator[None]:
+    """Redirect production code to a cluster's world, and tear that down after the block."""
     gc_was_enabled = gc.isenabled()
-    gc.disable()  # Coroutines of dead processes must end when the world does, not at any moment.
+    gc.disable()  # Coroutines of dead processes must be closed at a deterministic time.
     try:
         with ExitStack() as stack:
             stack.enter_context(replaced(cluster.world, cluster.files_of, cluster.plan.limits))
-            stack.enter_context(patched(patches(cluster.observer)))
+            stack.enter_context(patched(observing()))
             try:
-                cluster.run(scenario, first_only=first_only)
-                return use(cluster)
+                yield
             finally:
                 cluster.world.end()
     finally:
@@ -347,14 +342,13 @@ def run_in(
 
 
 def run_scenario(
-    seed: str, plan: Plan, scenario: "Scenario", *, first_only: bool = False
+    seed: str, plan: SimPlan, scenario: "Scenario", *, first_only: bool = False
 ) -> Result:
-    """Run a scenario in a new world and check it; see `SimCluster.run`."""
-    return run_in(SimCluster(seed, plan), scenario, _result, first_only=first_only)
+    return run_in(SimCluster(seed, plan), scenario, result_of, first_only=first_only)
 
 
-def _result(cluster: SimCluster) -> Result:
-    events = cluster.observer.facts.events
+def result_of(cluster: SimCluster) -> Result:
+    events = cluster.observer.observations.events
     return Result(
         cluster.world.now,
         cluster.violations,

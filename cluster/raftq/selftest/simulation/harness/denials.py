@@ -1,9 +1,8 @@
-"""What nodes say of commands: when a node says "nothing happened", nothing did.
+"""Checks that a command was never applied if a node reported that it had no effect.
 
-Judged where it is said, whoever hears it: a client that tries again and succeeds would hide it.
-Each command that is proposed is followed to its log entry, together with the calls that led to it:
-on the node that the client asked, and on the way to the leader. Lease calls are not followed, they
-share their commands.
+The check is made inside the nodes, because a client's successful retry would hide the error. Each
+proposed command is tracked to its log entry, together with the calls that led to it on the
+receiving node and on the way to the leader. Lease calls share commands, so they are not tracked.
 """
 
 import asyncio
@@ -16,110 +15,99 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 from raftq.consensus.forwarding import Forwarder
 from raftq.consensus.peers.messages import ForwardedCall
 from raftq.consensus.proposer import Proposer
-from raftq.consensus.raft.engine import Engine
+from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Ack, Command, Enqueue, Extend, Fail, Requeue
 from raftq.protocol.errors import NoLeader, NotLeader, NotReady, ShuttingDown
 from raftq.protocol.replies import Reply
 from raftq.selftest.checks import Violation
-from raftq.selftest.facts import AppliedEntry, NodeEvent
+from raftq.selftest.observations import AppliedEntry, NodeEvent
 from raftq.selftest.patching import Patch, original
 from raftq.server.service import Service
 
 RULE: Final = "false-word"
 
 _DENIALS: Final = (NoLeader, NotLeader, NotReady, ShuttingDown)
-"""Errors that say that nothing happened, and never follow from what the machine answered."""
+"""Errors that promise that a command had no effect. The state machine never returns them."""
 
 _CALLS_PER_LIFE: Final = 1_000_000
 
-_FOLLOWED: Final = (Enqueue, Ack, Fail, Requeue, Extend)
+_TRACKED: Final = (Enqueue, Ack, Fail, Requeue, Extend)
 
 Inside: TypeAlias = Any
-"""Production objects, seen from the patches: they reach into private parts on purpose."""
+"""A production object whose private attributes the patches access on purpose."""
 
 _Key: TypeAlias = tuple[int, int]
 """(term, index) of a log entry."""
 
 
-class _Try(NamedTuple):
-    """A call that a node is executing, or has given to another one."""
+class _Attempt(NamedTuple):
+    """A call that a node is executing or has forwarded."""
 
     what: str
     number: int
 
 
-class _Followed(NamedTuple):
+class _TrackedCommand(NamedTuple):
     entry: _Key
     command: Command
     future: "asyncio.Future[Reply]"
-    tries: tuple[_Try, ...]
+    attempts: tuple[_Attempt, ...]
 
 
-_tries: ContextVar[tuple[_Try, ...]] = ContextVar("tries", default=())
-"""The calls in whose course something is proposed."""
+_attempts: ContextVar[tuple[_Attempt, ...]] = ContextVar("tries", default=())
+"""The calls on whose behalf the current code proposes commands."""
 
 
 class DenialTracker:
-    """Follows the commands of one world."""
-
     def __init__(self) -> None:
-        self._followed: list[_Followed] = []
-        self._denied: dict[_Try, str] = {}
-        self._submitted: dict[asyncio.Future[Reply], tuple[Command, tuple[_Try, ...]]] = {}
+        self._commands: list[_TrackedCommand] = []
+        self._denied: dict[_Attempt, str] = {}
+        self._submitted: dict[asyncio.Future[Reply], tuple[Command, tuple[_Attempt, ...]]] = {}
         self._appended: _Key | None = None
         self._calls = 0
         self._forwarders = 0
 
     def check(self, events: Iterable[NodeEvent]) -> list[Violation]:
-        """Return the first false word, once the run is over.
-
-        Args:
-            events: What was seen inside the nodes.
-        """
+        """Return the first false denial of a finished run."""
         applied = {(e.term, e.index) for e in events if isinstance(e, AppliedEntry)}
-        for each in self._followed:
-            word = self._denial(each)
-            if word is not None and each.entry in applied:
+        for each in self._commands:
+            denial = self._denial(each)
+            if denial is not None and each.entry in applied:
                 term, index = each.entry
-                text = f"of a command in entry {index} of term {term}, which was applied: {word}"
+                text = f"a command was applied in entry {index} of term {term}, but {denial}"
                 return [Violation(RULE, f"{text}; {each.command!r:.300}")]
         return []
 
-    def _denial(self, followed: _Followed) -> str | None:
-        """Return by whom and how it was denied that a command had been proposed."""
-        future = followed.future
+    def _denial(self, tracked: _TrackedCommand) -> str | None:
+        """Describe which node denied the command and with which error, if any did."""
+        future = tracked.future
         if future.done() and not future.cancelled():
             error = future.exception()
             if isinstance(error, _DENIALS):
-                return f"its leader said {error.code}: {error}"
-        for each in reversed(followed.tries):
+                return f"its leader returned {error.code}: {error}"
+        for each in reversed(tracked.attempts):
             if each in self._denied:
-                return f"{each.what} said {self._denied[each]}"
+                return f"{each.what} returned {self._denied[each]}"
         return None
 
     @contextmanager
-    def _trying(self, which: _Try) -> Generator[None]:
-        """Note what a node says of a call in the end."""
-        token = _tries.set((*_tries.get(), which))
+    def _tracking(self, which: _Attempt) -> Generator[None]:
+        token = _attempts.set((*_attempts.get(), which))
         try:
             yield
         except _DENIALS as error:
             self._denied[which] = f"{error.code}: {error}"
             raise
         finally:
-            _tries.reset(token)
+            _attempts.reset(token)
 
-    def _note(self, which: _Try, done: "asyncio.Future[Reply]") -> None:
-        """Note what a node said of a call that it had forwarded."""
+    def _note(self, which: _Attempt, done: "asyncio.Future[Reply]") -> None:
         error = None if done.cancelled() else done.exception()
         if isinstance(error, _DENIALS):
             self._denied[which] = f"{error.code}: {error}"
 
-    # ------------------------------------------------------------ patches
-
     def patches(self) -> list[Patch]:
-        """Return the patches that tell what was proposed, and what was said of it."""
         return [*self._leader_patches(), *self._forwarding_patches(), *self._service_patches()]
 
     def _leader_patches(self) -> list[Patch]:
@@ -131,8 +119,8 @@ class DenialTracker:
             proposer: Proposer, command: Command, *rest: object
         ) -> "asyncio.Future[Reply]":
             future = submit(proposer, command, *rest)
-            if isinstance(command, _FOLLOWED):
-                self._submitted[future] = command, _tries.get()
+            if isinstance(command, _TRACKED):
+                self._submitted[future] = command, _attempts.get()
             return future
 
         def sent(proposer: Proposer, batch: list[Inside]) -> None:
@@ -141,8 +129,10 @@ class DenialTracker:
             for item in batch:
                 known = self._submitted.pop(item.future, None)
                 if known is not None and self._appended is not None:
-                    command, tries = known
-                    self._followed.append(_Followed(self._appended, command, item.future, tries))
+                    command, attempts = known
+                    self._commands.append(
+                        _TrackedCommand(self._appended, command, item.future, attempts)
+                    )
 
         def proposed(engine: Engine, entry: bytes, done: object) -> None:
             index = engine.log.last_index + 1
@@ -164,19 +154,19 @@ class DenialTracker:
         def started(forwarder: Inside, *arguments: object) -> None:
             init(forwarder, *arguments)
             self._forwarders += 1
-            # Ids of calls that no other process of the run uses, so that they name a call.
+            # Make call ids unique across all processes of the run.
             forwarder._next_id = self._forwarders * _CALLS_PER_LIFE
 
         def forwarded(forwarder: Inside, *arguments: object) -> "asyncio.Future[Reply]":
-            which = _Try("the node that forwarded it", forwarder._next_id + 1)
+            which = _Attempt("the node that forwarded it", forwarder._next_id + 1)
             future = forward(forwarder, *arguments)
             future.add_done_callback(partial(self._note, which))
             return future
 
         def executed(forwarder: Forwarder, peer: str, message: ForwardedCall) -> None:
-            token = _tries.set((_Try("the node that forwarded it", message.call_id),))
+            token = _attempts.set((_Attempt("the node that forwarded it", message.call_id),))
             execute(forwarder, peer, message)
-            _tries.reset(token)
+            _attempts.reset(token)
 
         return [
             (Forwarder, "__init__", started),
@@ -189,7 +179,7 @@ class DenialTracker:
 
         async def executed(service: Service, call: Call, *rest: object, **named: object) -> Reply:
             self._calls += 1
-            with self._trying(_Try("the node that was asked", self._calls)):
+            with self._tracking(_Attempt("the node that was asked", self._calls)):
                 return await execute(service, call, *rest, **named)
 
         return [(Service, "execute", executed)]

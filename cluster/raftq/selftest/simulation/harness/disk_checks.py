@@ -1,11 +1,11 @@
-"""Checks of a node's files: a new snapshot, and the folder that a stopped node leaves."""
+"""Checks new snapshots, and the data directory that a stopped node leaves behind."""
 
 from collections.abc import Iterator
 from typing import Final
 
 from raftq.consensus.raft.member_list import MemberHistory, encode_list
 from raftq.consensus.replica import RaftReplica
-from raftq.consensus.state_machine.offline import replay_folder
+from raftq.consensus.state_machine.offline import replay_directory
 from raftq.core.machine import Machine
 from raftq.protocol.errors import StorageError
 from raftq.selftest.checks import Violation
@@ -13,32 +13,34 @@ from raftq.selftest.simulation.harness.node import SimNode
 from raftq.storage.snapshots import SnapshotMeta
 
 _SYNC_SECONDS: Final = 1.0
-"""What a node has applied is on its disk within this virtual time."""
+"""Applied entries must be on disk within this virtual time."""
 
 
 def check_recovered(node: SimNode) -> Iterator[Violation]:
-    """Kill a node, and compare what its files lead to with the state that it had."""
+    """Kill a node, and check that replaying its files restores its state."""
     replica = node.replica
     if replica is None or node.disk.has_rotted:
         return
     node.world.run(node.world.now + _SYNC_SECONDS, lambda: _is_on_disk(replica))
-    applied, machine = replica.parts.engine.applied_index, replica.machine
+    applied, machine = replica.engine.applied_index, replica.machine
     node.kill()
     try:
-        state = replay_folder(node.disk.files, node.path, applied)
+        state = replay_directory(node.disk.files, node.path, applied)
     except StorageError as error:
-        yield Violation("unrecovered", f"the folder of {node.name} cannot be replayed: {error}")
+        yield Violation(
+            "unrecovered", f"the data directory of {node.name} cannot be replayed: {error}"
+        )
         return
     found, had = (state.index, *_hashes(state.machine)), (applied, *_hashes(machine))
     if found != had:
-        text = f"the folder of {node.name} leads to {found}, and the node had {had}"
+        text = f"the data directory of {node.name} replays to {found}, not {had}"
         yield Violation("unrecovered", text)
 
 
 def _is_on_disk(replica: RaftReplica) -> bool:
-    log = replica.parts.log
-    # A log that begins with a snapshot has the last two entries of that.
-    return max(log.journal.durable_index, log.first_index + 1) >= replica.parts.engine.applied_index
+    log = replica.log
+    # A log that starts at a snapshot includes that snapshot's last two entries.
+    return max(log.journal.durable_index, log.first_index + 1) >= replica.engine.applied_index
 
 
 def _hashes(machine: Machine) -> tuple[str, str]:
@@ -46,22 +48,20 @@ def _hashes(machine: Machine) -> tuple[str, str]:
 
 
 class SnapshotHistory:
-    """Judges the snapshots of one world."""
-
     def __init__(self) -> None:
         self._members: dict[int, bytes] = {}
-        """The member lists that were committed, by log index, as a snapshot keeps them."""
+        """The committed member lists by log index, encoded as in a snapshot."""
 
     def on_committed(self, members: MemberHistory, index: int) -> None:
-        """Note the list that is in force at a committed index of a leader's log."""
+        """Record the member list that is in effect at a committed index."""
         found = members.at(index)
         self._members[found[0]] = encode_list(*found)
 
     def check(self, before: SnapshotMeta | None, now: SnapshotMeta) -> Iterator[tuple[str, str]]:
-        """Yield (rule, text) for what is wrong with a snapshot.
+        """Yield (rule, message) for each defect of a snapshot.
 
-        It is not older than the one before. It holds the member list that was in force at its last
-        entry: the log before that will be gone, and who starts from it knows no other.
+        A snapshot must not be older than its predecessor. It must contain the member list as of its
+        last entry, because a node that starts from it has no earlier log.
         """
         if before is not None and now.last_index < before.last_index:
             text = f"a snapshot of {before.last_index} was replaced by one of {now.last_index}"

@@ -1,4 +1,4 @@
-"""A simulated machine with one raftq node: the production stack on simulated surroundings."""
+"""A simulated host that runs one node, with the production stack on simulated I/O."""
 
 import asyncio
 from collections.abc import Callable
@@ -6,10 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
 
+from raftq.common.uuid7 import Uuid7
 from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.raft.elector import ElectionTimes
 from raftq.consensus.replica import RaftReplica
-from raftq.consensus.replica_parts import Disk, Environment, ReplicaConfig
+from raftq.consensus.replica_config import Disk, Environment, ReplicaConfig
 from raftq.core.state.effects import Applied
 from raftq.core.state.effects import Event as MovedTasks
 from raftq.node.listeners import Server
@@ -18,10 +19,9 @@ from raftq.node.settings import NodeConfig
 from raftq.node.status import cluster_status
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord, StorageError
-from raftq.protocol.uuid7 import Uuid7
 from raftq.selftest.memory_files import Kept
-from raftq.selftest.simulation.environment.disk import Owner, ProcessFiles, SimDisk, SimOffload
-from raftq.selftest.simulation.environment.event_loop import Clock, Process, new_process
+from raftq.selftest.simulation.environment.disk import DiskUser, ProcessFiles, SimDisk, SimOffload
+from raftq.selftest.simulation.environment.event_loop import SimClock, SimProcess, new_process
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
 from raftq.selftest.simulation.environment.snapshot_child import ForkingStore, SimBackground
 from raftq.selftest.simulation.environment.world import World
@@ -35,6 +35,7 @@ from raftq.storage.data_dir import (
     open_identity,
     store_identity,
 )
+from raftq.storage.divergence_marker import DivergenceMarker
 from raftq.storage.files import temporary_path
 from raftq.storage.journal import Journal
 from raftq.storage.vote import VoteFile
@@ -46,13 +47,11 @@ PEER_PORT: Final = 7621
 _NO_LOCK: Final = -1
 
 _STOP_SECONDS: Final = 2.0
-"""After a failed sync a node has fallen silent within this virtual time."""
+"""After a failed sync, a node must stop within this virtual time."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """How the nodes of a world behave."""
-
     election_timeout: float = 0.4
     heartbeat: float = 0.08
     snapshot_entries: int = 5_000
@@ -61,8 +60,8 @@ class NodeSettings:
     drain_seconds: float = 5.0
 
 
-class Watcher(Protocol):
-    """Told around each entry that a replica applies, and after each of its ticks."""
+class ReplicaWatcher(Protocol):
+    """Callbacks around each applied entry and after each tick of a replica."""
 
     def after_tick(self) -> None: ...
     def before_entry(self) -> None: ...
@@ -70,17 +69,19 @@ class Watcher(Protocol):
 
 
 class ObservedReplica(RaftReplica):
-    """A replica that is watched."""
-
-    watcher: Watcher | None = None
+    watcher: ReplicaWatcher | None = None
 
     def _follow_leadership(self) -> None:
         super()._follow_leadership()
         if self.watcher is not None:
             self.watcher.after_tick()
 
+    def _commit_and_apply(self) -> None:
+        super()._commit_and_apply()
+        if self.watcher is not None:
+            self.watcher.after_tick()
+
     def on_entry(self, index: int, entry: bytes) -> Applied:
-        """Apply a committed entry."""
         watcher = self.watcher
         if watcher is None:
             return super().on_entry(index, entry)
@@ -91,16 +92,10 @@ class ObservedReplica(RaftReplica):
 
 
 class SimNode:
-    """A machine, its disk, and the process that runs on it, if one does.
+    """A host with its disk and, while it is up, its node process.
 
-    Args:
-        world: Where it is.
-        network: How it reaches others.
-        name: Of the node and of its machine.
-        members: All nodes.
-        settings: How it behaves.
-        files_of: Where its files can be found by PySyncObj.
-        node_id: What the node calls itself, if not like its machine.
+    `files_of` is the registry through which PySyncObj finds the node's files. `node_id` defaults to
+    the host's name.
     """
 
     def __init__(
@@ -122,46 +117,40 @@ class SimNode:
         self.disk = SimDisk(world, name)
         self.disk.on_power_cut = self._on_cut
         self.disk.on_failed_sync = self._on_failed_sync
-        self.clock = Clock(world, name, drift=0.02)
-        self.process: Process | None = None
+        self.clock = SimClock(world, name, drift=0.02)
+        self.process: SimProcess | None = None
         self.replica: ObservedReplica | None = None
         self.server: Server | None = None
         self.is_joining = False
-        """Whether it begins as no member, and waits to be added."""
+        """Whether the node starts as a non-member that waits to be added."""
         self.is_wiped = True
-        """Whether the next start finds an empty disk."""
         self.starts = 0
         self.on_started: Callable[[SimNode], None] = lambda _: None
-        """Called when a process has built its replica, before it starts."""
+        """Called when a process has built its replica, before the replica starts."""
         self.on_bug: Callable[[str, str], None] = lambda _node, _text: None
-        """Called with a node and an error that nothing handled."""
+        """Called with the node's name and each unhandled error."""
         self.cut_keeps: Kept | None = None
-        """What the next cut of power keeps; None if a cut only kills the process."""
+        """What survives the next scheduled power cut. None only kills the process."""
         self.failure: BaseException | None = None
-        """What stopped the node, if it stopped itself."""
+        """The error with which the node stopped itself, if any."""
         self._background: SimBackground | None = None
         self._files_of = files_of
         self._stop_requested: asyncio.Event | None = None
 
-    # ------------------------------------------------------------ life
-
     @property
     def is_up(self) -> bool:
-        """Whether a process is running, be it paused."""
+        """Whether a process exists, even if it is paused."""
         return self.process is not None and self.process.is_alive
 
     @property
     def peer_address(self) -> str:
-        """Where its peers reach it."""
         return f"{self.name}:{PEER_PORT}"
 
     @property
     def path(self) -> Path:
-        """The data folder."""
         return Path("/", self.name)
 
     def start(self) -> None:
-        """Switch the machine on, if it is off, and start the process."""
         assert not self.is_up, f"{self.name} runs already"
         self.starts += 1
         self.failure = None
@@ -173,66 +162,65 @@ class SimNode:
         self.world.note(f"{self.name} starts")
         process.call_soon(self._launch, process)
 
-    def _launch(self, process: Process) -> None:
+    def _launch(self, process: SimProcess) -> None:
         task = process.create_task(self._main(process), name=process.name)
         task.add_done_callback(lambda done: self._on_exit(process, done))
 
     def kill(self) -> None:
-        """End the process as SIGKILL does; the page cache stays."""
+        """Kill the process as SIGKILL does. The page cache survives."""
         process = self.process
         if process is None or not process.is_alive:
             return
         self.world.note(f"{self.name} killed")
-        self._end(process, says_goodbye=True)
+        self._end(process, sends_fin=True)
         if self._background is not None:
             self._background.node_was_killed()
 
     def lose_power(self, keep: Kept) -> None:
-        """Switch the machine off: what was not synced may be gone."""
+        """Cut the power. Unsynced data may be lost."""
         process = self.process
         self.world.note(f"{self.name} loses power")
         if self._background is not None:
             self._background.interrupt()
         if process is not None and process.is_alive:
-            self._end(process, says_goodbye=False)
+            self._end(process, sends_fin=False)
         self.network.hosts_up.discard(self.name)
         self.disk.lose_power(keep)
 
     def wipe(self) -> None:
-        """Replace the disk of a machine that is down by an empty one."""
         assert not self.is_up
         self.world.note(f"{self.name} gets an empty disk")
         self.disk.wipe()
         self.is_wiped = True
 
-    def _end(self, process: Process, *, says_goodbye: bool) -> None:
+    def _end(self, process: SimProcess, *, sends_fin: bool) -> None:
         process.kill()
         self.disk.uncut()
-        self.network.process_died(process, says_goodbye=says_goodbye)
+        self.network.process_died(process, sends_fin=sends_fin)
         self.replica = self.server = None
 
     def _on_cut(self) -> None:
-        """The process came to the step at which it was to die."""
+        """Handle the crash that `SimDisk.cut_in` scheduled."""
         keep, self.cut_keeps = self.cut_keeps, None
         if keep is None:
             self.kill()
         else:
             self.lose_power(keep)
 
-    def _on_failed_sync(self, owner: Owner) -> None:
-        """Demand that the node stops; a child that writes a snapshot may fail by itself."""
-        if isinstance(owner, Process):
+    def _on_failed_sync(self, owner: DiskUser) -> None:
+        """Require the node to stop. A failed sync in a snapshot writer does not have to stop it."""
+        if isinstance(owner, SimProcess):
             self.world.after(_STOP_SECONDS, lambda: self._check_silence(owner))
 
-    def _check_silence(self, process: Process) -> None:
+    def _check_silence(self, process: SimProcess) -> None:
         if not process.is_alive or (self.replica is not None and self.replica.failed.done()):
             return
         if process.is_paused:
             self._on_failed_sync(process)
         else:
-            self.on_bug(self.name, "the node goes on after a sync that failed")
+            self.on_bug(self.name, "the node keeps running after a failed sync")
 
-    def _on_exit(self, process: Process, task: "asyncio.Task[None]") -> None:
+    def _on_exit(self, process: SimProcess, task: "asyncio.Task[None]") -> None:
         if not process.is_alive:
             return
         error = None if task.cancelled() else task.exception()
@@ -241,21 +229,19 @@ class SimNode:
         is_damage = isinstance(error, CorruptRecord) and not self.disk.has_rotted
         if error is not None and (is_damage or not isinstance(error, StorageError)):
             self.on_bug(self.name, f"the node stopped: {type(error).__name__}: {error}")
-        self._end(process, says_goodbye=True)
+        self._end(process, sends_fin=True)
 
     def request_stop(self) -> None:
         """Send SIGTERM."""
-        self.world.note(f"{self.name} is told to stop")
+        self.world.note(f"{self.name} receives SIGTERM")
         process = self.process
         if process is not None and self._stop_requested is not None:
             process.call_soon(self._stop_requested.set)
 
-    # ------------------------------------------------------------ the process
-
-    async def _main(self, process: Process) -> None:
-        """Be `raftqd`: see `raftq.node.process`."""
+    async def _main(self, process: SimProcess) -> None:
+        """Do what `raftqd` does in production."""
         stop_requested = self._stop_requested = asyncio.Event()
-        chance = self.world.chance(process.name)
+        rng = self.world.rng(process.name)
         config = self._config()
         files = self._files_of[self.name] = ProcessFiles(self.disk, process)
         replica = self._open(process, files, config)
@@ -267,8 +253,8 @@ class SimNode:
             replica,
             lambda: cluster_status(replica),
             watch.is_full,
-            Uuid7(self.clock.wall_ms, chance.getrandbits),
-            chance,
+            Uuid7(self.clock.wall_ms, rng.getrandbits),
+            rng,
             "simulated",
         )
         host = HostNetwork(self.network, self.name)
@@ -306,28 +292,38 @@ class SimNode:
             log_format="json",
         )
 
-    def _open(self, process: Process, files: ProcessFiles, config: NodeConfig) -> ObservedReplica:
+    def _open(
+        self, process: SimProcess, files: ProcessFiles, config: NodeConfig
+    ) -> ObservedReplica:
         """Open what `raftq.consensus.open_replica` opens, on the simulated disk."""
+        marker = DivergenceMarker(files, config.data_dir)
+        marker.check()
         data_dir = self._open_data_dir(files, config.data_dir)
-        store = ForkingStore(files, data_dir.snapshot_folder)
+        store = ForkingStore(files, data_dir.snapshot_directory)
         background = SimBackground(self.disk, process, store, self.settings.snapshot_seconds)
         self._background = background
         segment_bytes = self.settings.segment_bytes
         disk = Disk(
-            Journal.open(files, data_dir.journal_folder, segment_bytes=segment_bytes),
+            Journal.open(
+                files,
+                data_dir.journal_directory,
+                segment_bytes=segment_bytes,
+                padding_bytes=segment_bytes // 4,
+            ),
             VoteFile.open(files, data_dir.vote_path),
             store,
             data_dir,
+            marker,
         )
-        chance = self.world.chance(f"{process.name} replica")
+        rng = self.world.rng(f"{process.name} replica")
         peers = {node: address for node, address in config.cluster.items() if node != self.node_id}
         environment = Environment(
             links=TcpLinks(
-                self.node_id, config.peer, peers, chance, HostNetwork(self.network, self.name)
+                self.node_id, config.peer, peers, rng, HostNetwork(self.network, self.name)
             ),
             clock=process.time,
             wall_ms=self.clock.wall_ms,
-            random=chance,
+            random=rng,
             offload=SimOffload(self.disk, process, files),
             background=background,
         )
@@ -336,7 +332,7 @@ class SimNode:
             self.node_id,
             tuple(config.cluster),
             times,
-            config.facts,
+            config.advertised_addresses,
             self.settings.snapshot_entries,
             addresses=self._addresses(),
         )
@@ -347,11 +343,11 @@ class SimNode:
         return others | {self.node_id: self.peer_address}
 
     def _open_data_dir(self, files: ProcessFiles, path: Path) -> DataDir:
-        """Open the folder as `DataDir.open` does, less the lock and the folders themselves."""
+        """Do what `DataDir.open` does, except for locking and creating directories."""
         if IDENTITY_NAME not in files.names(path):
-            folders = (path, path / JOURNAL_NAME, path / SNAPSHOTS_NAME)
+            directories = (path, path / JOURNAL_NAME, path / SNAPSHOTS_NAME)
             unfinished = temporary_path(path / IDENTITY_NAME).name
-            found = [name for folder in folders for name in files.names(folder)]
+            found = [name for directory in directories for name in files.names(directory)]
             if set(found) - {unfinished}:
                 raise no_identity(path, found[0])
             identity = new_identity(self.node_id, self._addresses(), is_joining=self.is_joining)

@@ -1,4 +1,4 @@
-"""Watches every node each time that it has done something, and keeps facts for the checks."""
+"""Checks invariants after each step of every node, and records events for the later checks."""
 
 from collections.abc import Iterator
 from typing import Any, Final, TypeAlias
@@ -7,18 +7,18 @@ from google_crc32c import value as crc32c
 
 from raftq.consensus.leader_clock import GRACE_MS, LeaderClock
 from raftq.consensus.peers.messages import Memory
-from raftq.consensus.raft.engine import Engine
 from raftq.consensus.raft.raft_log import RaftLog
+from raftq.consensus.syncobj.engine import Engine
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Event as MovedTasks
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import Task
+from raftq.core.tasks.task import TaskRecord
 from raftq.protocol.fields import TaskState
 from raftq.selftest.checks import Violation
 from raftq.selftest.checks.task_model import Move
-from raftq.selftest.facts import (
+from raftq.selftest.observations import (
     AppliedEntry,
-    ClusterFacts,
+    ClusterObservations,
     LeaderSeen,
     LeaseExpired,
     LogSeen,
@@ -30,76 +30,69 @@ from raftq.selftest.simulation.environment.world import WALL_AT_MS, World
 from raftq.selftest.simulation.harness.denials import DenialTracker
 from raftq.selftest.simulation.harness.disk_checks import SnapshotHistory
 from raftq.selftest.simulation.harness.node import ObservedReplica, SimNode
+from raftq.selftest.simulation.harness.scraper import Scraper
 from raftq.storage.snapshots import SnapshotMeta
 
 RIGHT_CLOCKS_MS: Final = 50.0
-"""The most by which wall time is wrong, either way, where a scenario sets no clock wrong."""
+"""The largest allowed error of wall time in a scenario that sets no clock wrong."""
 
 Inside: TypeAlias = Any
-"""Production objects, of which the observer sees private parts on purpose."""
+"""A production object whose private attributes the observer reads on purpose."""
 
 _WORK_MAX: Final = 4_000
-"""Microseconds, as a machine counts them: a turn of the simulation, and the largest single step."""
+"""The state machine's work budget in microseconds: one iteration plus the largest single step."""
 
 _GRACE_MS: Final = GRACE_MS * 0.95
-"""The true time, at least, of a leader's grace period: its clock may run 2 % fast."""
+"""The shortest real duration of a leader's grace period, whose clock may run 2% fast."""
 
 _SEEN_EVERY_SECONDS: Final = 0.25
-"""Terms are recorded at each change; indexes grow all the time and are recorded now and then."""
+"""Every term change is recorded, but indexes only at this interval."""
 
 
 class Observer:
-    """Collects the facts of one world.
-
-    Args:
-        world: What is watched.
-        wall_error_ms: The most by which a machine's wall time may be ahead.
-    """
+    """Observes one simulation. Wall time may be ahead by at most `wall_error_ms`."""
 
     def __init__(self, world: World, wall_error_ms: float) -> None:
         self.world = world
         self.wall_error_ms = wall_error_ms
-        self.facts = ClusterFacts()
+        self.observations = ClusterObservations()
         self.violations: list[Violation] = []
-        """What no record shows."""
+        """Violations that cannot be derived from the recorded events."""
         self.watches: dict[str, NodeWatch] = {}
         self.denials = DenialTracker()
         self.moves: dict[int, list[tuple[TaskState, str, list[bytes]]]] = {}
-        """What became of tasks, by log index; the same on every node."""
+        """Task state changes by log index, which are the same on every node."""
         self._snapshots = SnapshotHistory()
 
     def moves_in_order(self) -> Iterator[Move]:
-        """Yield what became of each task, in the order of the log."""
         for index, moved in sorted(self.moves.items()):
             for state, queue, ids in moved:
                 yield from (Move(index, state, queue, task_id) for task_id in ids)
 
     def on_started(self, node: SimNode) -> None:
-        """Watch a node's new process."""
         assert node.replica is not None
-        self.facts.events.append(NodeStarted(self.world.now_ms, node.name, node.is_wiped))
+        self.observations.events.append(NodeStarted(self.world.now_ms, node.name, node.is_wiped))
         watch = self.watches[node.name] = NodeWatch(self, node, node.replica)
         node.replica.watcher = watch
 
     def on_time_back(self, node: str, before: tuple[int, int], now: tuple[int, int]) -> None:
-        """A machine's lease time or wall time went back."""
+        """Report that a state machine's lease time or wall time went backwards."""
         text = f"lease time and wall time of {node} went from {before} back to {now}"
         self._violate("time-back", text)
 
     def on_time(self, node: str, wall_now_ms: int) -> None:
-        """A machine's wall time was moved: not ahead of what is true, or delays end early."""
+        """Check that wall time is not ahead of real time, which would start tasks early."""
         ahead_ms = wall_now_ms - WALL_AT_MS - self.world.now_ms
         if ahead_ms > self.wall_error_ms:
             text = f"wall time of {node} is {ahead_ms:.0f} ms ahead (at {self.world.now_ms:.1f} ms)"
             self._violate("time-ahead", text)
 
     def on_stamp(self, clock: LeaderClock, wall_at_ms: int) -> None:
-        """A leader stamps an entry: not with a time that was, or a delay that begins with it ends
-        early when wall time is right again."""
+        """Check that a stamp is not in the past, which would shorten delays that start from it."""
         if self.wall_error_ms > RIGHT_CLOCKS_MS:
-            return  # Of two clocks that disagree, the one that is behind counts to begin with.
+            return  # Of two clocks that disagree, the earlier one initially wins.
         if self._is_superseded(clock):
-            return  # It was frozen, and does not know yet; its entries are never committed.
+            return  # It was deposed while frozen, so its entries will never be committed.
         behind_ms = WALL_AT_MS + self.world.now_ms - wall_at_ms
         if behind_ms > RIGHT_CLOCKS_MS:
             text = f"an entry was stamped {behind_ms:.0f} ms behind (at {self.world.now_ms:.1f} ms)"
@@ -107,45 +100,47 @@ class Observer:
 
     def _is_superseded(self, clock: LeaderClock) -> bool:
         replicas = self._replicas()
-        own = next((r.parts.engine for r in replicas if r.parts.clock is clock), None)
-        leaders = [r.parts.engine for r in replicas if r.parts.engine.is_leader]
-        return own is not None and any(leader.term > own.term for leader in leaders)
+        own = next((r.engine for r in replicas if r.clock is clock), None)
+        leaders = [r.engine for r in replicas if r.engine.is_leader]
+        if own is None:
+            return False
+        return not own.is_leader or any(leader.term > own.term for leader in leaders)
 
     def on_clocks(self, node: str, known: int, majority: int) -> None:
-        """A node begins to answer as a leader: not before it knows the clocks of a majority."""
+        """Check that a node that starts serving as the leader knows the clocks of a quorum."""
         if known < majority:
             text = f"{node} leads, and knows {known} of {majority} clocks"
             self._violate("unheard", f"{text} (at {self.world.now_ms:.1f} ms)")
 
     def on_cut(self, log: RaftLog, position: int) -> None:
-        """A node cuts off the end of its log: never entries that its leader has, too."""
-        owner = next((r for r in self._replicas() if r.parts.log is log), None)
+        """Check that a node truncates no entry that its leader also has."""
+        owner = next((r for r in self._replicas() if r.log is log), None)
         if owner is None:
             return
-        term = owner.parts.engine.term
+        term = owner.engine.term
         for other in self._replicas():
-            engine = other.parts.engine
+            engine = other.engine
             if other is owner or not engine.is_leader or engine.term != term:
                 continue
             for entry in log.entries_from(log.first_index + position):
-                theirs = other.parts.log
+                theirs = other.log
                 held = theirs.first_index <= entry.index <= theirs.last_index
                 if held and theirs.term_at(entry.index) == entry.term:
                     self._violate(
                         "matching-cut",
-                        f"{owner.config.node} cut off entry {entry.index} of term {entry.term}, "
+                        f"{owner.config.node} truncated entry {entry.index} of term {entry.term}, "
                         f"which its leader {other.config.node} has, too "
                         f"(at {self.world.now_ms:.1f} ms)",
                     )
                     return
 
     def on_committed(self, leader: ObservedReplica, index: int) -> None:
-        """A leader counts an entry as committed: a majority of the voters has it on its disk.
+        """Check that a quorum has a committed entry on disk.
 
-        The voters are those of the newest list in the leader's log. Who came back with an empty
-        disk had it, for all that is known; who is down, if its log had it when it went.
+        The voters are those of the newest list in the leader's log. A node that returned with an
+        empty disk is assumed to have had the entry, and a stopped node counts by its last log.
         """
-        log = leader.parts.log
+        log = leader.log
         if not log.first_index <= index <= log.last_index:
             return
         self._snapshots.on_committed(log.members, index)
@@ -155,7 +150,7 @@ class Observer:
         lacking = [
             voter
             for voter in voters
-            if self._lacks(voter, members.members[voter].folder, index, term)
+            if self._lacks(voter, members.members[voter].directory, index, term)
         ]
         if 2 * (len(voters) - len(lacking)) <= len(voters):
             self._violate(
@@ -164,14 +159,13 @@ class Observer:
                 f"{', '.join(lacking)} of {', '.join(voters)} lack (at {self.world.now_ms:.1f} ms)",
             )
 
-    def _lacks(self, voter: str, folder: str, index: int, term: int) -> bool:
-        of_folder = (w for w in self.watches.values() if w.is_of(voter, folder))
-        watch = next(of_folder, None)
+    def _lacks(self, voter: str, directory: str, index: int, term: int) -> bool:
+        of_directory = (w for w in self.watches.values() if w.is_of(voter, directory))
+        watch = next(of_directory, None)
         if watch is None:
             return False
-        parts = watch.replica.parts
-        log = parts.log
-        if parts.membership.probation.memory is not Memory.KEPT:
+        log = watch.replica.log
+        if watch.replica.membership.probation.memory is not Memory.KEPT:
             return False
         if index < log.first_index:
             return False  # Its snapshot has it.
@@ -180,8 +174,8 @@ class Observer:
         return watch.is_alive and index > max(log.journal.durable_index, log.first_index + 1)
 
     def on_leading(self, leader: ObservedReplica) -> None:
-        """A node answers as a leader: not before an entry of its own term is committed."""
-        engine, log = leader.parts.engine, leader.parts.log
+        """Check that a leader serves only after an entry of its own term is committed."""
+        engine, log = leader.engine, leader.log
         index = engine.commit_index
         if log.first_index <= index <= log.last_index and log.term_at(index) != engine.term:
             self._violate(
@@ -191,24 +185,18 @@ class Observer:
             )
 
     def on_grace(self, node: str, led_ms: float, aged_ms: int) -> None:
-        """A leader applied an entry: leases do not age while workers find out who leads.
-
-        Args:
-            node: The leader.
-            led_ms: For how long it has led.
-            aged_ms: How far lease time has moved meanwhile.
-        """
+        """Check that leases have not aged (`aged_ms`) early in a leadership (`led_ms`)."""
         if led_ms < _GRACE_MS and aged_ms > 0:
             text = f"{node} let leases age by {aged_ms} ms in the first {led_ms:.0f} ms of its lead"
             self._violate("no-grace", f"{text} (at {self.world.now_ms:.1f} ms)")
 
     def on_snapshot_named(self, before: SnapshotMeta | None, now: SnapshotMeta | None) -> None:
-        """A snapshot file took the place of the current one."""
+        """Check a snapshot file that has replaced the current one."""
         for rule, text in () if now is None else self._snapshots.check(before, now):
             self._violate(rule, f"{text} (at {self.world.now_ms:.1f} ms)")
 
     def on_list_proposed(self, engine: Engine) -> None:
-        """A leader appends a member list: not before an entry of its own term is committed."""
+        """Check that a leader appends a list only after an entry of its own term is committed."""
         if engine.is_leader and engine.read_index is None:
             text = f"a list was appended in term {engine.term}, of which nothing was committed"
             self._violate("hasty-list", f"{text} (at {self.world.now_ms:.1f} ms)")
@@ -217,59 +205,61 @@ class Observer:
         return [watch.replica for watch in self.watches.values() if watch.is_alive]
 
     def _violate(self, rule: str, text: str) -> None:
-        """Keep a violation, the first one of its rule."""
+        """Record the first violation of each rule."""
         if not any(violation.rule == rule for violation in self.violations):
             self.world.note(f"violated: {rule}")
             self.violations.append(Violation(rule, text))
 
     def on_work(self, table: Table) -> None:
-        """A machine could let others go on: not after much more than one turn of the loop holds."""
+        """Check that a state machine yields before it far exceeds one iteration's budget."""
         if table.work > _WORK_MAX:
-            text = f"a machine worked for {table.work} µs in one turn of the loop"
+            text = f"a state machine worked for {table.work} µs in one event-loop iteration"
             self._violate("long-turn", f"{text} (at {self.world.now_ms:.1f} ms)")
 
-    def on_expired(self, task: Task) -> None:
-        """A machine lets a lease run out."""
+    def on_expired(self, task: TaskRecord) -> None:
+        """Record that a lease expired."""
         process = self.world.current
         if process is not None:
             node = process.name.partition(".")[0]
-            self.facts.events.append(LeaseExpired(self.world.now_ms, node, task.id, task.token))
+            self.observations.events.append(
+                LeaseExpired(self.world.now_ms, node, task.id, task.token)
+            )
 
 
 class NodeWatch:
-    """What was last seen of one process of a node; implements `node.Watcher`."""
+    """The last observed state of one node process. Implements `node.Watcher`."""
 
     def __init__(self, observer: Observer, node: SimNode, replica: ObservedReplica) -> None:
         self._observer = observer
         self._world = observer.world
-        self._events = observer.facts.events
+        self._events = observer.observations.events
         self._node = node.name
         self._process = node.process
         self.replica = replica
         self._machine: Machine = replica.machine
+        self._scraper = Scraper(observer.world, node, replica)
         self._term = -1
         self._leads: int | None = None
         self._seen_at = -1.0
         self._times = (0, 0)
         self._committed = 0
         self._led_since: tuple[float, int] | None = None
-        """(true time, lease time) when it began to answer as a leader."""
+        """The real time and the lease time at which it started serving as the leader."""
 
-    def is_of(self, voter: str, folder: str) -> bool:
-        """Tell whether it is the member that a list names."""
-        return self.replica.config.node == voter and folder in ("", self.replica.folder_id)
+    def is_of(self, voter: str, directory: str) -> bool:
+        """Return whether this process is the member with that id and data directory."""
+        return self.replica.config.node == voter and directory in ("", self.replica.directory_id)
 
     @property
     def is_alive(self) -> bool:
-        """Whether the process is running, and has not fallen silent."""
         process = self._process
         return process is not None and process.is_alive and not self.replica.failed.done()
 
     def after_tick(self) -> None:
-        """Notice what the last tick changed."""
+        """Record what the last tick changed."""
         if self.replica.failed.done():
-            return  # It fell silent; what it had not made durable it has told nobody.
-        engine = self.replica.parts.engine
+            return  # It has halted, and has sent nothing that was not durable.
+        engine = self.replica.engine
         term = engine.term
         self._notice_snapshot()
         leads = term if engine.is_leader else None
@@ -280,6 +270,7 @@ class NodeWatch:
                 self._events.append(LeaderSeen(self._world.now_ms, self._node, term))
                 self._keep_log(leads)
         self._notice_lead()
+        self._scraper.scrape_if_due()
         committed = engine.commit_index
         if leads is not None and committed > self._committed:
             self._observer.on_committed(self.replica, committed)
@@ -303,18 +294,15 @@ class NodeWatch:
         elif self._led_since is None:
             self._led_since = self._world.now_ms, self.replica.machine.lease_now_ms
             self._observer.on_leading(self.replica)
-            clock: Inside = self.replica.parts.clock
-            self._observer.on_clocks(self._node, 1 + len(clock._heard), clock._majority())
+            clock: Inside = self.replica.clock
+            self._observer.on_clocks(self._node, 1 + len(clock._readings), clock._majority())
 
     def before_entry(self) -> None:
-        """Notice a snapshot that came before the next entry."""
         self._notice_snapshot()
 
     def after_entry(self, index: int, entry: bytes, moves: list[MovedTasks]) -> None:
-        """Record an applied entry."""
         self._observer.moves.setdefault(index, [each[:3] for each in moves])
-        parts = self.replica.parts
-        log = parts.log
+        log = self.replica.log
         held = log.first_index <= index <= log.last_index
         machine = self.replica.machine
         times = (machine.lease_now_ms, machine.wall_now_ms)
@@ -334,26 +322,25 @@ class NodeWatch:
                 log.term_at(index) if held else 0,
                 crc32c(entry),
                 machine.state_hash,
-                parts.engine.term,
+                self.replica.engine.term,
             )
         )
 
     def keep_log(self) -> None:
-        """Record the log as it is."""
         self._keep_log(self._leads)
 
     def _notice_snapshot(self) -> None:
         machine = self.replica.machine
         if machine is not self._machine:
             self._machine = machine
-            index = self.replica.parts.engine.applied_index
+            index = self.replica.engine.applied_index
             self._world.note(f"{self._node} loads a snapshot of index {index}")
             self._events.append(
                 SnapshotInstalled(self._world.now_ms, self._node, index, machine.state_hash)
             )
 
     def _keep_log(self, leads_term: int | None) -> None:
-        log = self.replica.parts.log
+        log = self.replica.log
         entries = list(log.entries_from(log.first_index))
         self._events.append(
             LogSeen(

@@ -1,16 +1,16 @@
-"""Patches that tell the observer what no interface shows: expired leases, logs that are cut off."""
+"""Patches that report internal events to the observer, such as expired leases and truncations."""
 
 from collections.abc import Callable
 from pathlib import Path
 from typing import cast
 
 from raftq.consensus.leader_clock import LeaderClock
-from raftq.consensus.raft.engine import Engine
 from raftq.consensus.raft.member_list import MemberList
 from raftq.consensus.raft.raft_log import RaftLog
+from raftq.consensus.syncobj.engine import Engine
 from raftq.core.commands import settle as settle_module
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import Task
+from raftq.core.tasks.task import TaskRecord
 from raftq.protocol.errors import CorruptRecord
 from raftq.selftest.patching import Patch, original
 from raftq.selftest.simulation.harness.observer import Observer
@@ -25,9 +25,7 @@ def _meta_of(store: SnapshotStore) -> SnapshotMeta | None:
 
 
 def patches(observer: Observer) -> list[Patch]:
-    """Return the patches that tell an observer of what no seam shows: leases that run out, and
-    ends of logs that are cut off."""
-    run_out = cast(Callable[[Table, Task], None], original(settle_module, "run_out"))
+    run_out = cast(Callable[[Table, TaskRecord], None], original(settle_module, "run_out"))
     may_pause = cast(Callable[[Table], None], original(Table, "may_pause"))
     make_current = cast(
         Callable[[SnapshotStore, Path], None], original(SnapshotStore, "_make_current")
@@ -37,9 +35,9 @@ def patches(observer: Observer) -> list[Patch]:
         original(Engine, "propose_members"),
     )
     stamp = cast(Callable[[LeaderClock], tuple[int, int]], original(LeaderClock, "stamp"))
-    delete = cast(Callable[[RaftLog, int], None], original(RaftLog, "deleteEntriesFrom"))
+    delete = cast(Callable[[RaftLog, int], None], original(RaftLog, "truncate_from"))
 
-    def watched_run_out(table: Table, task: Task) -> None:
+    def watched_run_out(table: Table, task: TaskRecord) -> None:
         observer.on_expired(task)
         run_out(table, task)
 
@@ -52,9 +50,9 @@ def patches(observer: Observer) -> list[Patch]:
         observer.on_stamp(clock, stamped[1])
         return stamped
 
-    def watched_delete(log: RaftLog, position: int) -> None:
-        observer.on_cut(log, position)
-        delete(log, position)
+    def watched_delete(log: RaftLog, index: int) -> None:
+        observer.on_cut(log, index - log.first_index)
+        delete(log, index)
 
     def watched_make_current(store: SnapshotStore, path: Path) -> None:
         before = _meta_of(store)
@@ -70,7 +68,7 @@ def patches(observer: Observer) -> list[Patch]:
         (settle_module, "run_out", watched_run_out),
         (Table, "may_pause", watched_pause),
         (LeaderClock, "stamp", watched_stamp),
-        (RaftLog, "deleteEntriesFrom", watched_delete),
+        (RaftLog, "truncate_from", watched_delete),
         (Engine, "propose_members", watched_propose),
         (SnapshotStore, "_make_current", watched_make_current),
     ]

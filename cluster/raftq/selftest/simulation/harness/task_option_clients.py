@@ -1,7 +1,7 @@
-"""Clients that use every option of a task: keys, joins, delays, expiry, two steps, follow-ups.
+"""Clients that use every task option: keys, joins, delays, expiry, confirmation, follow-ups.
 
-Their calls are no part of the history, whose checks know plain tasks only; what becomes of their
-tasks is judged by `raftq.selftest.checks.task_model`, from what the machines did.
+Their calls are not in the history, whose checks cover only plain tasks. Instead,
+`checks.task_model` validates the state transitions of their tasks.
 """
 
 import asyncio
@@ -31,16 +31,11 @@ class _Made(NamedTuple):
 
 
 class TaskOptionClients:
-    """Programs that share what they know of their tasks."""
-
     def __init__(self) -> None:
         self.tasks = ModelTasks()
         self._recent: deque[_Made] = deque(maxlen=60)
 
-    # ------------------------------------------------------------ producers
-
     def producer(self) -> Callable[[ClientContext], Awaitable[None]]:
-        """Return a program that sets the limits, and then enqueues, confirms and cancels."""
 
         async def run(context: ClientContext) -> None:
             await self._set_limits(context)
@@ -68,7 +63,7 @@ class TaskOptionClients:
         tasks = [self._new(context) for _ in range(context.random.randint(1, 4))]
         if len(tasks) > 2:
             tasks[-1] = self._join(context, tasks[:-1])
-        for _ in range(3):  # The same tasks again, when nobody knows.
+        for _ in range(3):  # Retry with the same ids after an unknown outcome.
             try:
                 await context.client.enqueue_many(queue, tasks)
             except OutcomeUnknown:
@@ -77,7 +72,6 @@ class TaskOptionClients:
                 return
 
     def _new(self, context: ClientContext) -> NewTask:
-        """Make a task with some options, and keep what it was asked for."""
         random = context.random
         is_prepared = random.random() < 0.2
         options = TaskOptions(
@@ -88,12 +82,12 @@ class TaskOptionClients:
             confirm_within_ms=400 if is_prepared else 0,
             check_queue=_CHECKS if is_prepared and random.random() < 0.5 else None,
         )
-        return self._told(context, options, random.choice((0, 0, 50, 400)))
+        return self._register(context, options, random.choice((0, 0, 50, 400)))
 
     def _join(self, context: ClientContext, members: list[NewTask]) -> NewTask:
-        return self._told(context, TaskOptions(depends_on=[task.id for task in members]), 0)
+        return self._register(context, TaskOptions(depends_on=[task.id for task in members]), 0)
 
-    def _told(self, context: ClientContext, options: TaskOptions, delay_ms: int) -> NewTask:
+    def _register(self, context: ClientContext, options: TaskOptions, delay_ms: int) -> NewTask:
         task_id = context.client.new_id()
         self.tasks.options[task_id] = options
         self._recent.append(_Made(task_id, options))
@@ -101,7 +95,7 @@ class TaskOptionClients:
         return NewTask(task_id, b"model", priority, delay_ms, _ATTEMPTS_MAX, 0, options)
 
     async def _decide(self, context: ClientContext) -> None:
-        """Confirm most prepared tasks, and cancel any task, waiting or not."""
+        """Confirm most prepared tasks, and cancel some tasks in any state."""
         chosen = context.random.choice(list(self._recent)) if self._recent else None
         if (
             chosen is not None
@@ -113,10 +107,8 @@ class TaskOptionClients:
         elif chosen is not None and context.random.random() < 0.3:
             await context.client.cancel_many([chosen.id])
 
-    # ------------------------------------------------------------ workers
-
     def worker(self) -> Callable[[ClientContext], Awaitable[None]]:
-        """Return a program that leases tasks, and ends, fails, returns or forgets them."""
+        """Return a program that leases tasks and acks, fails, requeues or abandons them."""
 
         async def run(context: ClientContext) -> None:
             while not context.is_stopping():
@@ -144,6 +136,6 @@ class TaskOptionClients:
                 await client.fail(lease.token, "it did not work")
             elif fate < 0.92:
                 await client.requeue(lease.token, delay=random.choice((0.0, 0.1)))
-            elif fate < 0.96:  # As if it had been frozen: another may have the task by now.
+            elif fate < 0.96:  # Act like a frozen worker whose lease has expired.
                 await asyncio.sleep(1.2)
                 await client.ack(lease.token, b"late")

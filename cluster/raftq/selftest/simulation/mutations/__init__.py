@@ -1,8 +1,7 @@
-"""Every safeguard that can be switched off, by name, and those whose absence cannot show.
+"""Mutations that each disable one safeguard, to prove that the checks detect its absence.
 
-A mutation patches production code from the outside for the length of a run: production code knows
-nothing of it. Each must be caught by the checks; one that is not tells of a check that cannot fail,
-of a scenario that is missing, or of a rule that is not needed.
+A mutation patches production code from the outside for one run. A surviving mutation indicates a
+check that cannot fail, a missing scenario or an unnecessary safeguard.
 """
 
 from collections.abc import Generator
@@ -11,10 +10,17 @@ from typing import Final
 
 from raftq.selftest.patching import WatchedPatches, patched
 from raftq.selftest.simulation.mutations import (
+    clock_steps,
+    divergence,
     durability,
+    durable_work,
     elections,
+    exhausted_limits,
+    groups,
     membership,
     payloads,
+    prefetch,
+    reads,
     replication,
     schedules,
     service,
@@ -28,6 +34,7 @@ __all__ = ["MUTATIONS", "UNSEEN", "Mutation", "mutated"]
 MUTATIONS: Final[dict[str, Mutation]] = {
     **replication.MUTATIONS,
     **elections.MUTATIONS,
+    **clock_steps.MUTATIONS,
     **durability.MUTATIONS,
     **payloads.MUTATIONS,
     **service.MUTATIONS,
@@ -35,12 +42,18 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     **task_model.MUTATIONS,
     **membership.MUTATIONS,
     **topics.MUTATIONS,
+    **reads.MUTATIONS,
+    **divergence.MUTATIONS,
+    **exhausted_limits.MUTATIONS,
+    **prefetch.MUTATIONS,
+    **durable_work.MUTATIONS,
+    **groups.MUTATIONS,
 }
 
 
 @contextmanager
 def mutated(name: str | None) -> Generator[WatchedPatches]:
-    """Switch a safeguard off for the length of a block; none if the name is None."""
+    """Apply a mutation during the block. None applies no mutation."""
     watched = WatchedPatches([] if name is None else MUTATIONS[name].patches())
     with patched(watched.patches):
         yield watched
@@ -48,7 +61,7 @@ def mutated(name: str | None) -> Generator[WatchedPatches]:
 
 UNSEEN: Final[dict[str, str]] = {
     "waiters-promises": "a lease that finds nothing costs a log entry and changes nothing",
-    "give-back": "a lease whose caller has gone runs out by itself; giving it back is only sooner",
+    "give-back": "a lease whose caller has gone expires anyway; requeueing it is only faster",
     "boot-silence": "votes are durable and reads ask a quorum, so a node that votes at once after "
     "its start disturbs, at worst",
     "pickle": "nothing is unpickled; hostile bytes are tried at the peer port's own tests",
@@ -56,4 +69,4 @@ UNSEEN: Final[dict[str, str]] = {
     "32-bit-journal": "PySyncObj's journal is not used",
     "code-versions": "PySyncObj's code versions are not used",
 }
-"""Rules and flaws without a mutation, and why."""
+"""Safeguards that have no mutation, with the reason."""

@@ -1,13 +1,13 @@
-"""Mutations of the disk: each sync, the vote file, and what is done about damage."""
+"""Mutations of fsyncs, the vote file, and the handling of damaged files."""
 
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final, cast
 
 from raftq.consensus.raft import raft_log as raft_log_module
-from raftq.consensus.raft.engine import Engine
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.consensus.state_machine.snapshotter import Snapshotter
+from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol.errors import StorageError
 from raftq.selftest.patching import Patch, original
 from raftq.selftest.simulation.environment.disk import SimDisk
@@ -28,7 +28,7 @@ from raftq.storage.vote import VoteFile
 
 
 def _lying(lies: Callable[[Path], bool]) -> Callable[[], list[Patch]]:
-    """Return the patches of a disk whose syncs of some paths do nothing."""
+    """Return patches that make the fsyncs of some paths do nothing."""
     return lambda: [(SimDisk, "lies_about", staticmethod(lies))]
 
 
@@ -43,7 +43,7 @@ def _log_reconcile() -> list[Patch]:
     reconcile = cast("Callable[[Inside, SnapshotMeta], None]", original(RaftLog, "_reconcile"))
 
     def clear(self: Inside, snapshot: SnapshotMeta) -> None:
-        """Do as PySyncObj: what does not begin with the snapshot is thrown away."""
+        """Discard a log that does not start at the snapshot, as PySyncObj would."""
         if self.journal.first_index != snapshot.previous_index:
             self.journal.reset()
         reconcile(self, snapshot)
@@ -66,7 +66,7 @@ def _sync_failure() -> list[Patch]:
 
 def _snapshot_cancel() -> list[Patch]:
     def cancel(self: Inside) -> None:
-        """Let the child go on."""
+        """Let the child keep running."""
 
     def is_newer(self: Inside, meta: SnapshotMeta) -> bool:
         return False
@@ -116,7 +116,7 @@ def _page_cache() -> list[Patch]:
 
 
 def _without(*, snapshot: bool) -> list[Patch]:
-    """Return the patches of a node that misses nothing in its folder."""
+    """Return patches that keep a node from noticing missing files."""
 
     def check(*_arguments: object, **_options: object) -> list[str]:
         return []
@@ -125,19 +125,19 @@ def _without(*, snapshot: bool) -> list[Patch]:
         return Extent()
 
     def begin(_journal: object) -> None:
-        """Take the log wherever it begins."""
+        """Accept a log that starts at any index."""
 
     patches: list[Patch] = [(data_dir_module, "check_required_files", check)]
     if snapshot:
-        return [*patches, (raft_log_module, "_check_beginning", begin)]
+        return [*patches, (raft_log_module, "_check_first_index", begin)]
     return [*patches, (recovery_module, "read_extent", extent)]
 
 
 def _journal_reserve() -> list[Patch]:
     def spare(_files: object, _path: Path, _size: int) -> None:
-        """Let everything have the last bytes."""
+        """Reserve no space for the journal."""
 
-    return [(module, "spare_reserve", spare) for module in (files_module, received_module)]
+    return [(module, "check_journal_reserve", spare) for module in (files_module, received_module)]
 
 
 def _received_failure() -> list[Patch]:
@@ -190,7 +190,9 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ("lagging-power", *_POWER),
     ),
     "page-cache": Mutation(
-        "what can be read at a start is taken for durable", _page_cache, ("lost-pages", "bad-disks")
+        "data that is readable at startup is assumed to be durable",
+        _page_cache,
+        ("lost-pages", "bad-disks"),
     ),
     "missing-snapshot": Mutation(
         "a node starts without its snapshot",
@@ -217,7 +219,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ("lagging", "crashes", "mixed"),
     ),
     "sync-failure": Mutation(
-        "a failed sync is tried again, and believed", _sync_failure, ("failed-sync",)
+        "a failed sync is retried and trusted", _sync_failure, ("failed-sync",)
     ),
     "snapshot-cancel": Mutation(
         "an older snapshot may be renamed over a received one",
@@ -225,14 +227,14 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ("slow-snapshots",),
     ),
     "snapshot-before-cut": Mutation(
-        "the log is cut before the snapshot is durable",
+        "the log is compacted before the snapshot is durable",
         _snapshot_before_cut,
         ("lagging", "crashes", "mixed"),
     ),
     "snapshot-damage": Mutation(
-        "a damaged snapshot is ignored, and the node goes on empty", _snapshot_damage, ("bit-rot",)
+        "a damaged snapshot is ignored, and the node starts empty", _snapshot_damage, ("bit-rot",)
     ),
-    "checksums": Mutation("damaged records are believed", _checksums, ("bit-rot", "blackout")),
+    "checksums": Mutation("damaged records are trusted", _checksums, ("bit-rot", "blackout")),
     "torn-end": Mutation(
         "damage to the newest segment is taken for a torn end", _torn_end, ("rot-in-majority",)
     ),

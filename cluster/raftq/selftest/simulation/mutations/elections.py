@@ -8,11 +8,11 @@ from raftq.consensus import leader_clock as leader_clock_module
 from raftq.consensus import steady_clock as steady_clock_module
 from raftq.consensus.health import NodeHealth
 from raftq.consensus.leader_clock import LeaderClock
-from raftq.consensus.peers.messages import RaftMessage, TermNote
+from raftq.consensus.peers.messages import RaftMessage, StaleTermResponse
 from raftq.consensus.raft.elector import Elector
-from raftq.consensus.raft.engine import Engine
 from raftq.consensus.raft.message_guard import Guard
 from raftq.consensus.raft.pending_reads import PendingReads
+from raftq.consensus.syncobj.engine import Engine
 from raftq.core.commands import clock as clock_module
 from raftq.protocol import limits
 from raftq.selftest.patching import Patch, original
@@ -22,9 +22,9 @@ from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
 def _pre_vote() -> list[Patch]:
     def campaign(self: Inside, now: float) -> None:
         self._deadline = now + self._pause()
-        self._raft.start_election()
+        self._raft.campaign()
 
-    return [(Elector, "_ask_for_pre_votes", campaign), *_stickiness()]
+    return [(Elector, "_start_pre_vote", campaign), *_stickiness()]
 
 
 def _stickiness() -> list[Patch]:
@@ -34,14 +34,14 @@ def _stickiness() -> list[Patch]:
     return [(Elector, "_follows_living_leader", follows)]
 
 
-def _term_note() -> list[Patch]:
+def _stale_term_response() -> list[Patch]:
     on_message = cast("Callable[[Inside, str, object], None]", original(Elector, "on_message"))
 
-    def deaf(self: Inside, peer: str, message: object) -> None:
-        if not isinstance(message, TermNote):
+    def ignoring(self: Inside, peer: str, message: object) -> None:
+        if not isinstance(message, StaleTermResponse):
             on_message(self, peer, message)
 
-    return [(Elector, "on_message", deaf)]
+    return [(Elector, "on_message", ignoring)]
 
 
 def _step_down() -> list[Patch]:
@@ -69,14 +69,14 @@ def _read_round() -> list[Patch]:
 
     def confirm_at_once(self: Inside, done: object) -> None:
         confirm(self, done)
-        self._finish_reads()
+        self.finish_reads()
 
     return [(PendingReads, "add", any_round), (Elector, "confirm_read", confirm_at_once)]
 
 
 def _read_own_term() -> list[Patch]:
     def any_term(self: Inside) -> int:
-        return int(self._raft.raftLastApplied)
+        return int(self.applied_index)
 
     return [(Engine, "read_index", property(any_term))]
 
@@ -110,10 +110,10 @@ def _votes_once() -> list[Patch]:
     def none_seen(self: Inside) -> set[tuple[int, str]]:
         return set()
 
-    def forget(self: Inside, seen: object) -> None:
-        """Keep nothing."""
+    def discard(self: Inside, seen: object) -> None:
+        pass
 
-    return [(Guard, "_votes_seen", property(none_seen, forget))]
+    return [(Guard, "_votes_seen", property(none_seen, discard))]
 
 
 def _cluster_time() -> list[Patch]:
@@ -132,26 +132,26 @@ def _clock_quorum() -> list[Patch]:
 
 
 def _clock_round_trip() -> list[Patch]:
-    heard = cast("Callable[..., None]", original(LeaderClock, "heard"))
+    record_clock = cast("Callable[..., None]", original(LeaderClock, "record_clock"))
 
     def on_arrival(self: Inside, voter: str, wall_at_ms: int, _round_trip_ms: float) -> None:
-        self._heard.pop(voter, None)
-        heard(self, voter, wall_at_ms, 0.0)
+        self._readings.pop(voter, None)
+        record_clock(self, voter, wall_at_ms, 0.0)
 
-    return [(LeaderClock, "heard", on_arrival)]
+    return [(LeaderClock, "record_clock", on_arrival)]
 
 
 def _carried_time() -> list[Patch]:
     def applied(self: Inside, wall_now_ms: int) -> None:
-        """Forget what was reached, so that the median alone counts."""
+        """Ignore the applied time, so that only the median counts."""
 
     return [(LeaderClock, "applied", applied)]
 
 
 def _lease_backlog() -> list[Patch]:
     def stamp(self: Inside) -> tuple[int, int]:
-        """Leave what the entry cannot carry to the next one."""
-        self.look()
+        """Carry over to the next entry what this one cannot hold."""
+        self.tick()
         carried_ms = min(int(self._pending_ms), limits.LEASE_TIME_STEP_MAX_MS)
         self._pending_ms -= carried_ms
         return carried_ms, self.wall_ms
@@ -159,27 +159,29 @@ def _lease_backlog() -> list[Patch]:
     return [(LeaderClock, "stamp", stamp)]
 
 
-def _begins_some_day() -> list[Patch]:
-    def could_begin(_self: Inside, _applied_index: int) -> bool:
+def _takeover_timeout() -> list[Patch]:
+    def is_making_progress(_self: Inside, _applied_index: int) -> bool:
         return True
 
-    return [(NodeHealth, "could_begin", could_begin)]
+    return [(NodeHealth, "is_making_progress", is_making_progress)]
 
 
 MUTATIONS: Final[dict[str, Mutation]] = {
     "pre-vote": Mutation(
-        "a node campaigns without asking, and is heard by nodes that follow a leader",
+        "a node campaigns without a pre-vote, and nodes that have a leader vote for it",
         _pre_vote,
         ("rejoin",),
     ),
     "stickiness": Mutation(
-        "candidates are heard while the leader is alive", _stickiness, ("rejoin",)
+        "candidates get votes while the leader is alive", _stickiness, ("rejoin",)
     ),
     "term-note": Mutation(
-        "a deposed leader is not told of the newer term", _term_note, ("left-behind",)
+        "a deposed leader ignores the notice of a newer term",
+        _stale_term_response,
+        ("left-behind",),
     ),
     "step-down": Mutation(
-        "a leader without a majority believes in itself for 30 s", _step_down, ("deposed",)
+        "a leader without a quorum keeps leading for 30 s", _step_down, ("deposed",)
     ),
     "read-barrier": Mutation(
         "a leader answers reads without asking its quorum",
@@ -197,18 +199,18 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ("takeovers",),
     ),
     "transfer-tag": Mutation(
-        "an election that the leader asked for is refused like any other",
+        "an election that the leader asked for is rejected like any other",
         _transfer_tag,
         ("transfer",),
     ),
     "lease-step-cap": Mutation(
-        "the time in which a leader stood still ages leases", _lease_step, ("short-freezes",)
+        "leases age while the leader is stalled", _lease_step, ("short-freezes",)
     ),
     "grace-period": Mutation(
         "leases age from the first moment of a leadership", _grace, ("steady",)
     ),
     "lease-backlog": Mutation(
-        "lease time of long silence ages the leases that are granted after it",
+        "lease time from a long idle period ages the leases that are granted after it",
         _lease_backlog,
         ("silence",),
     ),
@@ -216,7 +218,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a voter that answers twice counts twice",
         _votes_once,
         ("crashes",),
-        not_shown_because="a peer votes once in a term, and TCP doubles nothing",
+        not_shown_because="a peer votes once in a term, and TCP does not duplicate messages",
         shown_by="tests/unit/consensus/test_guard.py::test_a_voter_is_counted_once_in_a_term",
     ),
     "cluster-time": Mutation(
@@ -231,20 +233,20 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ("slow-links",),
     ),
     "carried-time": Mutation(
-        "wall time stands still while the median is behind what was reached",
+        "wall time stops while the median is behind the time already reached",
         _carried_time,
         ("two-clocks", "clock-steps"),
     ),
     "hung-disk": Mutation(
-        "a leader whose disk hangs leads on",
-        lambda: [(NodeHealth, "may_promise", property(lambda _: True))],
+        "a leader whose disk is stalled keeps leading",
+        lambda: [(NodeHealth, "can_persist", property(lambda _: True))],
         ("hung-disk",),
     ),
     "begin-to-lead": Mutation(
-        "an elected node that cannot begin to lead stays elected",
-        _begins_some_day,
+        "an elected node that cannot start serving remains the leader",
+        _takeover_timeout,
         ("unable",),
     ),
-    "clock-jump": Mutation("a clock that jumps is believed", _clock_jump, ("time-server",)),
+    "clock-jump": Mutation("a clock that jumps is trusted", _clock_jump, ("time-server",)),
     "wall-clock-max": Mutation("wall time may go back", _wall_max, ("clock-steps", "crashes")),
 }

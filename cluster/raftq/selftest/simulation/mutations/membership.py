@@ -7,16 +7,16 @@ from typing import Final, cast
 from raftq.consensus.leadership import Leadership
 from raftq.consensus.members import handshake as handshake_module
 from raftq.consensus.members import membership as membership_module
-from raftq.consensus.members.data_folders import DataFolders
+from raftq.consensus.members.data_directories import DataDirectories
 from raftq.consensus.members.handshake import Handshake
 from raftq.consensus.members.member_changes import MemberChanges
 from raftq.consensus.members.membership import Membership
-from raftq.consensus.members.probation import Probation, Trust
+from raftq.consensus.members.probation import PeerProbations, Probation
 from raftq.consensus.members.removal_notices import RemovalNotices
 from raftq.consensus.peers.messages import Memory, NotMember
-from raftq.consensus.raft.engine import Engine
 from raftq.consensus.raft.member_list import MemberHistory, MemberList, encode_list
 from raftq.consensus.raft.quorum import Quorum, quorum_of
+from raftq.consensus.syncobj.engine import Engine
 from raftq.selftest.patching import Patch, original
 from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
 
@@ -30,10 +30,10 @@ def _one_at_a_time() -> list[Patch]:
 
 def _own_term_first() -> list[Patch]:
     def may_change(self: Inside) -> bool:
-        return bool(self.parts.engine.is_leader and self.parts.membership.is_settled)
+        return bool(self._engine.is_leader and self._membership.is_settled)
 
     def leads(self: Inside) -> bool:
-        return bool(self.parts.engine.is_leader)
+        return bool(self._engine.is_leader)
 
     return [
         (Leadership, "may_change_members", may_change),
@@ -48,9 +48,9 @@ def _learners_count() -> list[Patch]:
         return replace(quorum, counted=(*quorum.counted, *learners))
 
     def never(self: Inside) -> None:
-        """Leave learners what they are, so that they count for long."""
+        """Never promote learners, so that they keep counting as learners."""
 
-    return [(membership_module, "quorum_of", generous), (MemberChanges, "look", never)]
+    return [(membership_module, "quorum_of", generous), (MemberChanges, "tick", never)]
 
 
 def _list_in_log() -> list[Patch]:
@@ -81,43 +81,50 @@ def _probation() -> list[Patch]:
     return [
         (Probation, "memory", property(kept)),
         (Probation, "may_campaign", property(lambda _: True)),
-        (Trust, "untrusted", property(trusted)),
+        (PeerProbations, "untrusted", property(trusted)),
     ]
 
 
 def _farewell() -> list[Patch]:
-    def deaf(self: Inside, peer: str, message: object) -> None:
-        """Go on."""
+    def ignore(self: Inside, peer: str, message: object) -> None:
+        """Ignore the notice."""
 
-    def everybody(self: Inside, hello: object) -> None:
+    def accept_all(self: Inside, hello: object) -> None:
         return None
 
     def keep_guests(self: Inside, index: int, linked: object) -> None:
-        """End no link."""
+        """Close no link."""
 
     return [
-        (Membership, "_on_not_member", deaf),
-        (Handshake, "refuse", everybody),
-        (Membership, "_part_with_guests", keep_guests),
+        (Membership, "_on_not_member", ignore),
+        (Handshake, "check_hello", accept_all),
+        (Membership, "_disconnect_guests", keep_guests),
     ]
 
 
-def _any_folder() -> list[Patch]:
-    def listed(_members: Inside, _node: str, _folder: str) -> bool:
+def _any_directory() -> list[Patch]:
+    def listed(_members: Inside, _node: str, _directory: str) -> bool:
         return True
 
     def never_another(_self: Inside, _peer: str, _members: Inside) -> bool:
         return False
 
-    def nobody(self: Inside, members: Inside) -> tuple[str, ...]:
+    def no_others(self: Inside, members: Inside) -> tuple[str, ...]:
         return ()
 
     return [
         (membership_module, "is_listed", listed),
         (handshake_module, "is_listed", listed),
-        (DataFolders, "others", nobody),
-        (DataFolders, "is_another", never_another),
+        (DataDirectories, "others", no_others),
+        (DataDirectories, "is_another", never_another),
     ]
+
+
+def _replaced_directories() -> list[Patch]:
+    def never(_self: Inside, _node: str, _directory: str) -> bool:
+        return False
+
+    return [(MemberList, "is_replaced", never)]
 
 
 def _any_dismissal() -> list[Patch]:
@@ -126,7 +133,7 @@ def _any_dismissal() -> list[Patch]:
     ) -> bool:
         return message.members_index > index
 
-    return [(RemovalNotices, "hear", believe)]
+    return [(RemovalNotices, "record", believe)]
 
 
 def _snapshot_members() -> list[Patch]:
@@ -139,7 +146,12 @@ def _snapshot_members() -> list[Patch]:
 
 MUTATIONS: Final[dict[str, Mutation]] = {
     "one-folder": Mutation(
-        "whoever goes by a member's id counts as that member", _any_folder, ("twins",)
+        "any process with a member's id counts as that member", _any_directory, ("twins",)
+    ),
+    "replaced-directories": Mutation(
+        "a directory that was replaced on probation counts as a new one",
+        _replaced_directories,
+        ("replaced-on-probation",),
     ),
     "dismissal": Mutation(
         "a node believes any follower that it was removed", _any_dismissal, ("readded",), 5
@@ -156,7 +168,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a learner's answers count like a voter's", _learners_count, ("learners-word",)
     ),
     "list-in-log": Mutation(
-        "a member list is in force when it is applied, not when it is in the log",
+        "a member list takes effect when it is applied, not when it is in the log",
         _list_in_log,
         ("membership",),
     ),
@@ -164,7 +176,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a node that comes back with an empty disk votes at once", _probation, ("forgetful",)
     ),
     "farewell": Mutation(
-        "a removed node is not told, and is listened to", _farewell, ("membership",)
+        "a removed node is neither notified nor rejected", _farewell, ("membership",)
     ),
     "snapshot-members": Mutation(
         "a snapshot keeps an old list of the members", _snapshot_members, ("membership",)

@@ -1,4 +1,4 @@
-"""What a mutation is: one safeguard taken out of production code, from the outside."""
+"""The definition of a mutation, which removes one safeguard from production code."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -7,20 +7,21 @@ from typing import Any, TypeAlias
 from raftq.selftest.patching import Patch
 
 Inside: TypeAlias = Any
-"""Production objects, seen from a mutation: it reaches into private parts on purpose."""
+"""A production object whose private attributes a mutation accesses on purpose."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """A safeguard that can be switched off.
+    """A safeguard that can be disabled.
 
-    Args:
-        summary: What is missing then.
-        patches: Makes the patches, when the mutation begins.
-        scenarios: Where its absence shows, the best first.
-        nodes: The size of cluster that shows it best.
-        not_shown_because: Why no run can show it; such a one is not among `all`.
-        shown_by: The unit test that fails then instead, as pytest names it.
+    Attributes:
+        summary: The resulting bug.
+        patches: Creates the patches when the mutation is applied.
+        scenarios: The scenarios that reveal the bug, best first.
+        nodes: The cluster size that reveals it best.
+        not_shown_because: Why no simulation can reveal it. `--mutate all` then skips it.
+        shown_by: The pytest id of the unit test that catches it instead.
+        rule: The rule that must catch it, if it exists to prove a particular one.
     """
 
     summary: str
@@ -29,3 +30,4 @@ class Mutation:
     nodes: int = 3
     not_shown_because: str = ""
     shown_by: str = ""
+    rule: str = ""

@@ -1,4 +1,4 @@
-"""Mutations of where payloads are, and of what proves them."""
+"""Mutations of payload lookup and payload checksums."""
 
 from typing import Final, cast
 
@@ -13,8 +13,8 @@ from raftq.storage.record import HEAD_BYTES, Record, read_head, read_record
 
 
 def _checksums() -> list[Patch]:
-    def believed(data: bytes, offset: int, seed: int) -> Record | None:
-        """Return the record whatever its body's checksum says."""
+    def unverified(data: bytes, offset: int, seed: int) -> Record | None:
+        """Return the record without verifying its body's checksum."""
         record = read_record(data, offset, seed)
         if record is not None or len(data) < HEAD_BYTES:
             return record
@@ -31,7 +31,7 @@ def _checksums() -> list[Patch]:
             found = self._in_snapshot(sequence)
         elif found is None:
             found = self._entries.find(sequence, task_id, None)
-        return found or b""  # Damage may be in the id by which it is looked for.
+        return found or b""  # The damage may be in the id that is looked up.
 
     def find(self: Inside, sequence: int, task_id: bytes, _crc: object) -> bytes | None:
         index = next(
@@ -52,7 +52,7 @@ def _checksums() -> list[Patch]:
         )
 
     return [
-        (entry_module, "read_record", believed),
+        (entry_module, "read_record", unverified),
         (PayloadStore, "payload", payload),
         (EntryPayloads, "find", find),
         (Machine, "_with_payload", with_payload),
@@ -61,7 +61,7 @@ def _checksums() -> list[Patch]:
 
 def _change_over() -> list[Patch]:
     def change_to(self: Inside, snapshot: Inside, last_sequence: int) -> None:
-        """Go on with the snapshot before."""
+        """Keep using the previous snapshot."""
         snapshot.close()
 
     return [(PayloadStore, "change_to", change_to)]
@@ -71,7 +71,7 @@ def _too_early() -> list[Patch]:
     take_over = original(Snapshotter, "_take_over")
 
     def early(self: Inside, meta: Inside) -> object:
-        """Take for granted that every task of this moment is in the snapshot."""
+        """Assume that the snapshot contains every task that exists now."""
         self._last_sequence = self._state.machine.last_sequence
         return cast("Inside", take_over)(self, meta)
 
@@ -86,7 +86,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "the log is cut while payloads are still read from it", _change_over, ("backlog", "lagging")
     ),
     "payload-boundary": Mutation(
-        "tasks that were enqueued while a snapshot was written are looked for in it",
+        "tasks that were enqueued while a snapshot was written are looked up in it",
         _too_early,
         ("backlog", "lagging"),
     ),

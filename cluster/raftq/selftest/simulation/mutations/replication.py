@@ -8,20 +8,20 @@ from pysyncobj import SyncObjConf
 from raftq.consensus.message_router import MessageRouter
 from raftq.consensus.peers.messages import (
     AppendEntries,
-    NextIndex,
+    AppendEntriesResponse,
     RaftMessage,
     SnapshotPart,
 )
 from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.raft import append_rule as append_rule_module
-from raftq.consensus.raft import engine as engine_module
 from raftq.consensus.raft import message_guard as guard_module
 from raftq.consensus.raft.append_rule import Acknowledge, Decision, Deliver, LogView
 from raftq.consensus.raft.durable_acks import DurableAcks
 from raftq.consensus.raft.message_guard import Guard
-from raftq.consensus.raft.pysyncobj_messages import to_pysyncobj
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.consensus.raft.snapshot_stream import SnapshotReceiver, SnapshotSender
+from raftq.consensus.syncobj import engine as engine_module
+from raftq.consensus.syncobj.messages import to_pysyncobj
 from raftq.selftest.patching import Patch, original
 from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
 from raftq.storage.snapshots import SnapshotStore
@@ -31,39 +31,40 @@ def _append_filter() -> list[Patch]:
     def decide(message: AppendEntries, _log: LogView, _commit_index: int) -> Decision:
         return Deliver(message)
 
-    delete = cast("Callable[[Inside, int], None]", original(RaftLog, "deleteEntriesFrom"))
+    delete = cast("Callable[[Inside, int], None]", original(RaftLog, "truncate_from"))
 
-    def delete_from(self: Inside, position: int) -> None:
-        """Cut off committed entries, too."""
-        self._commit_index = min(self._commit_index, self.first_index + position - 1)
-        delete(self, position)
+    def delete_from(self: Inside, index: int) -> None:
+        """Truncate committed entries too."""
+        self._commit_index = min(self._commit_index, index - 1)
+        delete(self, index)
 
     return [
         (guard_module, "decide", decide),
-        (RaftLog, "deleteEntriesFrom", delete_from),
+        (RaftLog, "truncate_from", delete_from),
         *_pipeline(),
     ]
 
 
 def _pipeline() -> list[Patch]:
-    def count_ack(self: Inside, peer: str, ack: NextIndex) -> None:
+    def count_ack(self: Inside, peer: str, ack: AppendEntriesResponse) -> None:
         self._raft.deliver(peer, ack)
         if ack.success:
-            self.matched[peer] = max(self.matched.get(peer, 0), ack.next_index - 1)
+            progress = self._progress[peer]
+            progress.match_index = max(progress.match_index, ack.next_index - 1)
 
     return [(Guard, "_count_ack", count_ack)]
 
 
 def _append_hint() -> list[Patch]:
     def ask_again(self: Inside, peer: str, message: AppendEntries, next_index: int) -> None:
-        self._raft.heartbeat(peer, message.term, 0)
+        self._raft.follow_leader(peer, message.term, 0)
         self._reply(peer, next_index, success=False, reset=True)
 
     def one_step(previous: int, log: LogView, _commit_index: int) -> int:
         return min(previous, log.last_index + 1)
 
     return [
-        (Guard, "_ask_again", ask_again),
+        (Guard, "_reject_append", ask_again),
         (append_rule_module, "_start_of_conflict", one_step),
     ]
 
@@ -75,27 +76,27 @@ def _commit_clamp() -> list[Patch]:
         append(self, peer, message)
         decision = append_rule_module.decide(message, self._log, self._raft.commit_index)
         if isinstance(decision, Acknowledge):
-            self._raft.heartbeat(peer, message.term, message.commit_index)
+            self._raft.follow_leader(peer, message.term, message.commit_index)
 
     return [(Guard, "_append", unclamped)]
 
 
 def _ack_term() -> list[Patch]:
-    def ack(self: Inside, peer: str, message: NextIndex) -> None:
-        if self._raft.is_leader and not self._gate.incoming(peer, message):
-            self._raft.touch(peer)
+    def ack(self: Inside, peer: str, message: AppendEntriesResponse) -> None:
+        if self._raft.is_leader and not self._durable_acks.incoming(peer, message):
+            self._raft.record_contact(peer)
 
     on_durable = cast("Callable[[Inside, int], None]", original(DurableAcks, "on_durable"))
 
     def any_term(self: Inside, current_term: int) -> None:
         for peer, parked in self._incoming.items():
             self._incoming[peer] = [
-                NextIndex(current_term, each.next_index, each.success, each.reset)
+                AppendEntriesResponse(current_term, each.next_index, each.success, each.reset)
                 for each in parked
             ]
         self._outgoing = [
             held._replace(
-                message=NextIndex(
+                message=AppendEntriesResponse(
                     current_term, held.message.next_index, held.message.success, held.message.reset
                 )
             )
@@ -107,14 +108,14 @@ def _ack_term() -> list[Patch]:
 
 
 def _follower_gate() -> list[Patch]:
-    def outgoing(self: Inside, peer: str, message: NextIndex) -> None:
+    def outgoing(self: Inside, peer: str, message: AppendEntriesResponse) -> None:
         self._send(peer, message)
 
     return [(DurableAcks, "outgoing", outgoing)]
 
 
 def _leader_gate() -> list[Patch]:
-    def incoming(self: Inside, peer: str, message: NextIndex) -> bool:
+    def incoming(self: Inside, peer: str, message: AppendEntriesResponse) -> bool:
         self._count(peer, message)
         return True
 
@@ -157,7 +158,7 @@ def _snapshot_stream() -> list[Patch]:
         return True
 
     def verify(self: Inside, path: object) -> None:
-        """Take any file."""
+        """Accept any file."""
 
     return [
         (SnapshotSender, "part", part),
@@ -207,12 +208,12 @@ def _connection_epoch() -> list[Patch]:
 
 MUTATIONS: Final[dict[str, Mutation]] = {
     "append-filter": Mutation(
-        "a follower cuts off entries that match, and an ack rewinds what was sent",
+        "a follower truncates matching entries, and an ack rewinds what was sent",
         _append_filter,
         ("crashes", "partitions", "mixed"),
     ),
     "append-hint": Mutation(
-        "a follower forgets which entry it asked for, and steps back one entry at a time",
+        "a follower does not keep its conflict hint, and steps back one entry at a time",
         _append_hint,
         ("wrong-tail", "divergence"),
     ),
@@ -223,10 +224,10 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "ack-term": Mutation("an ack counts in any term", _ack_term, ("stale-acks",), nodes=5),
     "follower-gate": Mutation(
-        "a follower acknowledges before its disk", _follower_gate, ("blackout", "power-loss")
+        "a follower acknowledges before its fsync", _follower_gate, ("blackout", "power-loss")
     ),
     "leader-gate": Mutation(
-        "a leader counts itself before its disk", _leader_gate, ("blackout", "power-loss")
+        "a leader counts itself before its fsync", _leader_gate, ("blackout", "power-loss")
     ),
     "snapshot-commit": Mutation(
         "a snapshot's parts move the commit index",
@@ -237,8 +238,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "an older snapshot is installed",
         _snapshot_not_needed,
         ("lagging", "mixed"),
-        not_shown_because="a leader offers a snapshot of its term only to who lacks it, and parts "
-        "of an older term are refused before",
+        not_shown_because="a leader offers a snapshot of its term only to nodes that lack it, "
+        "and parts of an older term are rejected earlier",
         shown_by="tests/unit/consensus/test_guard.py::"
         "test_a_snapshot_older_than_what_is_committed_is_not_installed",
     ),
@@ -246,8 +247,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "parts of snapshots have no identity, no offset and no checksum",
         _snapshot_stream,
         ("lagging", "mixed"),
-        not_shown_because="a stream begins anew with each connection, which loses no part of it, "
-        "and parts of an older term are refused before",
+        not_shown_because="a stream restarts with each connection, which loses no part of it, "
+        "and parts of an older term are rejected earlier",
         shown_by="tests/unit/consensus/test_snapshot_stream.py::"
         "test_a_missing_part_ends_the_stream",
     ),

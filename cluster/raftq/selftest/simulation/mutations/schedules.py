@@ -9,16 +9,16 @@ from raftq.protocol.options import Schedule
 from raftq.selftest.patching import Patch, original, patched
 from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
 from raftq.server.schedules import firing as firing_module
-from raftq.server.schedules.ticks import Judged
+from raftq.server.schedules.ticks import TickDecision
 
 
 def _tick_match() -> list[Patch]:
     def fire_check(self: Inside, command: FireSchedule) -> ScheduleEntry | None:
-        """Return the schedule of that name, whatever it waits for."""
+        """Return the schedule without checking which tick is next."""
         return self._entries.get(command.name) if command.next_at_ms else None
 
     def propose_again(self: Inside) -> None:
-        """Propose what is due, though it may be on its way."""
+        """Propose due ticks even if they are already in flight."""
         self.proposed = 0
         original_fire(self)
 
@@ -34,16 +34,16 @@ def _schedule_dump() -> list[Patch]:
 
 
 def _fresh_missed() -> list[Patch]:
-    judge: Inside = original(firing_module, "judge")
+    decide_ticks: Inside = original(firing_module, "decide_ticks")
 
-    def newest_only(*given: Inside) -> list[Judged]:
-        """Let only the newest tick run, as if the others were of no use any more."""
-        judged: list[Judged] = judge(*given)
+    def newest_only(*given: Inside) -> list[TickDecision]:
+        """Fire only the newest of several missed ticks."""
+        judged: list[TickDecision] = decide_ticks(*given)
         last = judged[-1]
         first = judged[0].tick_at_ms
-        return [Judged(first, last.next_at_ms, last.runs, len(judged) - 1)]
+        return [TickDecision(first, last.next_at_ms, last.runs, len(judged) - 1)]
 
-    return [(firing_module, "judge", newest_only)]
+    return [(firing_module, "decide_ticks", newest_only)]
 
 
 def _replay_index() -> list[Patch]:
@@ -54,7 +54,7 @@ def _replay_index() -> list[Patch]:
         return bool(set_schedule(self, name, schedule, at_ms, 0))
 
     def replay_anywhere(*given: Inside) -> None:
-        """Apply an entry as if nobody knew where in the log it stands."""
+        """Apply an entry without its log index."""
         with patched([(Schedules, "set", set_anywhere)]):
             replay(*given)
 
@@ -66,13 +66,13 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a tick is fired whether the schedule waits for it or not", _tick_match, ("schedules",)
     ),
     "tick-chain": Mutation(
-        "of ticks that came while nobody led only one is fired", _fresh_missed, ("schedules",)
+        "only one of the ticks missed without a leader fires", _fresh_missed, ("schedules",)
     ),
     "schedules-dump": Mutation(
         "snapshots leave schedules out", _schedule_dump, ("schedules", "lagging")
     ),
     "replay-index": Mutation(
-        "what a stopped node left is replayed without the entries' indexes",
+        "a stopped node's log is replayed without the entries' indexes",
         _replay_index,
         ("schedules",),
     ),

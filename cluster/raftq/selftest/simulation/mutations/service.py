@@ -1,4 +1,4 @@
-"""Mutations of the queue machine, of calls on the nodes, and of the client's retries."""
+"""Mutations of the state machine, the nodes' request handling and the client's retries."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, cast
@@ -14,7 +14,7 @@ from raftq.core.commands import lease as lease_module
 from raftq.core.commands import settle as settle_module
 from raftq.core.commands import task_end as completion_module
 from raftq.core.state.effects import Applied
-from raftq.core.state.remembered_answers import FirstAnswers, LeaseRequests
+from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
 from raftq.protocol.calls import Call, LeaseCall
 from raftq.protocol.commands import Command, Enqueue, Requeue
 from raftq.protocol.errors import NoLeader
@@ -87,9 +87,9 @@ def _late_callers() -> list[Patch]:
 
 
 def _client_ids() -> list[Patch]:
-    attempt = cast("Callable[..., object]", original(ClusterTransport, "_try"))
+    attempt = cast("Callable[..., object]", original(ClusterTransport, "_attempt"))
 
-    def anew(self: Inside, address: object, call: Call, *rest: object) -> object:
+    def with_new_ids(self: Inside, address: object, call: Call, *rest: object) -> object:
         if isinstance(call, Enqueue):
             tasks = [
                 NewTask(
@@ -104,7 +104,7 @@ def _client_ids() -> list[Patch]:
             call = Enqueue(call.queue, tasks)
         return attempt(self, address, call, *rest)
 
-    return [(ClusterTransport, "_try", anew)]
+    return [(ClusterTransport, "_attempt", with_new_ids)]
 
 
 def _enqueue_once() -> list[Patch]:
@@ -122,9 +122,9 @@ def _enqueue_once() -> list[Patch]:
 
 
 def _retry_memory() -> list[Patch]:
-    """Let forgotten tasks leave nothing, as entries of version 2 do."""
-    version = cast("int", original(completion_module, "ENTRY_VERSION_THAT_REMEMBERS"))
-    return [(completion_module, "ENTRY_VERSION_THAT_REMEMBERS", version + 1_000)]
+    """Evict tasks without a tombstone, as entries of version 2 do."""
+    version = cast("int", original(completion_module, "ENTRY_VERSION_WITH_IDEMPOTENCY"))
+    return [(completion_module, "ENTRY_VERSION_WITH_IDEMPOTENCY", version + 1_000)]
 
 
 def _lease_once() -> list[Patch]:
@@ -138,7 +138,7 @@ def _first_answers() -> list[Patch]:
     def recall(self: Inside, key: bytes) -> bytes | None:
         return None
 
-    return [(FirstAnswers, "recall", recall)]
+    return [(StoredResponses, "recall", recall)]
 
 
 def _fencing() -> list[Patch]:
@@ -159,7 +159,7 @@ def _fencing() -> list[Patch]:
 
 
 def _apply_shell() -> list[Patch]:
-    """Let a handler have a bug, and nothing be around it."""
+    """Add a bug to a handler, and remove the exception shield around it."""
     execute = cast("Callable[[Inside, Command], CommandReply]", original(execute_module, "execute"))
 
     def faulty(table: Inside, command: Command) -> CommandReply:
@@ -208,22 +208,22 @@ def _determinism() -> list[Patch]:
 
 MUTATIONS: Final[dict[str, Mutation]] = {
     "lost-leadership": Mutation(
-        "what was in flight when leadership was lost is said to have failed",
+        "commands in flight at a loss of leadership are reported as failed",
         _lost_leadership,
         ("no-majority", "partitions", "mixed"),
     ),
     "commit-timeout": Mutation(
-        "what was not committed in time is said to have failed",
+        "commands that are not committed in time are reported as failed",
         _commit_timeout,
         ("no-majority", "partitions", "mixed"),
     ),
     "lost-link": Mutation(
-        "what was forwarded when the link broke is said to have failed",
+        "forwarded commands are reported as failed when the link breaks",
         _lost_link,
         ("one-door",),
     ),
     "client-outcome": Mutation(
-        "the client says that a call failed whose earlier try may have succeeded",
+        "the client reports a failure although an earlier attempt may have succeeded",
         _client_outcome,
         ("no-majority", "partitions", "mixed"),
     ),
@@ -233,34 +233,34 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ("takeovers",),
     ),
     "client-ids": Mutation(
-        "the client repeats a call with new ids", _client_ids, ("crashes", "mixed")
+        "the client retries a call with new ids", _client_ids, ("crashes", "mixed")
     ),
     "enqueue-once": Mutation(
         "an id that was enqueued before makes a new task", _enqueue_once, ("crashes",)
     ),
     "retry-memory": Mutation(
-        "nothing is left of a finished task whose result was given up",
+        "a task whose outcome is evicted leaves no tombstone",
         _retry_memory,
         ("large-results", "mixed"),
     ),
     "lease-once": Mutation(
-        "a repeated lease call grants other leases", _lease_once, ("crashes", "mixed")
+        "a retried lease call grants other leases", _lease_once, ("crashes", "mixed")
     ),
     "first-answers": Mutation(
-        "a call that is repeated is done again, or refused because it was done",
+        "a retried call is executed again, or rejected because it was executed",
         _first_answers,
         ("flapping",),
     ),
     "fencing": Mutation("the token of a lost lease is accepted", _fencing, ("freezes",)),
     "apply-shell": Mutation(
-        "a bug in a command's handler leaves the machine", _apply_shell, ("calm",)
+        "a bug in a command's handler escapes from the state machine", _apply_shell, ("calm",)
     ),
     "empty-answers": Mutation(
-        "a deposed leader says that nothing waits",
+        "a deposed leader reports an empty queue",
         _empty_answers,
         ("lonely",),
-        not_shown_because="the check of empty answers rests while an earlier call may be alive, "
-        "and a deposed leader steps down before that is over",
+        not_shown_because="empty responses are not checked while an earlier call may be in flight, "
+        "and a deposed leader steps down during that time",
         shown_by="tests/unit/server/test_service.py::"
         "test_an_empty_lease_answer_is_confirmed_by_a_quorum",
     ),

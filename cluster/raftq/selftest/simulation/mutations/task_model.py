@@ -1,11 +1,11 @@
-"""Mutations of the rules about tasks with options, and of events."""
+"""Mutations of task options and of event delivery."""
 
 from collections.abc import Awaitable, Callable
 from typing import Final, cast
 
 from msgspec.structs import replace
 
-from raftq.client.event_subscriptions import Follower
+from raftq.client.event_subscriptions import SubscriptionManager
 from raftq.core.commands import readiness as readiness_module
 from raftq.core.state.limit_keys import LimitKeys
 from raftq.core.state.order_keys import OrderKeys
@@ -16,7 +16,7 @@ from raftq.selftest.patching import Patch, original
 from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
 
 
-def _order_key() -> list[Patch]:
+def without_order_keys() -> list[Patch]:
     enter = cast("Callable[[OrderKeys, str, int], bool]", original(OrderKeys, "enter"))
 
     def always(self: OrderKeys, key: str, sequence: int) -> bool:
@@ -46,26 +46,28 @@ def _without_gate(ignored: Blocked) -> list[Patch]:
 
 
 def _event_resume() -> list[Patch]:
-    link = cast("Callable[..., Awaitable[object]]", original(Follower, "link"))
+    link = cast("Callable[..., Awaitable[object]]", original(SubscriptionManager, "link"))
 
     async def link_from_now(
-        self: Follower, address: Inside, timeout: float, asked: Subscribe
+        self: SubscriptionManager, address: Inside, timeout: float, asked: Subscribe
     ) -> object:
         return await link(
             self, address, timeout, replace(asked, after_index=None, after_number=None)
         )
 
-    return [(Follower, "link", link_from_now)]
+    return [(SubscriptionManager, "link", link_from_now)]
 
 
-def _long_turns() -> list[Patch]:
+def _never_yield() -> list[Patch]:
     def never(self: Table) -> None: ...
 
     return [(Table, "may_pause", never)]
 
 
 MUTATIONS: Final[dict[str, Mutation]] = {
-    "order-key": Mutation("tasks of an order key run together", _order_key, ("task-model",)),
+    "order-key": Mutation(
+        "tasks of an order key run together", without_order_keys, ("task-model",)
+    ),
     "limit-key": Mutation("limit keys admit every task", _limit_key, ("task-model",)),
     "parents-gate": Mutation(
         "a join waits for none of its parents",
@@ -78,12 +80,12 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ("task-model",),
     ),
     "short-turns": Mutation(
-        "an entry is applied in one turn of the loop, however long it takes",
-        _long_turns,
+        "an entry is applied in one event-loop iteration, however long it takes",
+        _never_yield,
         ("heavy",),
     ),
     "event-resume": Mutation(
-        "a subscriber whose node is gone goes on with what comes next at another",
+        "a subscriber that switches nodes skips the events in between",
         _event_resume,
         ("events",),
     ),

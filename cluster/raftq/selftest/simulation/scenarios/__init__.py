@@ -1,7 +1,7 @@
-"""What is done to a cluster, by name: each scenario is a coroutine in virtual time.
+"""The fault scenarios by name. Each is a coroutine that runs in virtual time.
 
-A scenario only makes things worse; the run ends every fault by itself afterwards and demands
-progress. To add one, write a coroutine that the seed drives, and name it in `SCENARIOS`.
+A scenario only injects faults. The run then heals them all and requires progress. To add a
+scenario, write a coroutine that takes its randomness from the cluster, and list it in `SCENARIOS`.
 """
 
 from collections.abc import Awaitable, Callable
@@ -9,15 +9,23 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftq.protocol.fields import Consistency
-from raftq.selftest.simulation.harness.cluster import Plan, SimCluster
+from raftq.selftest.simulation.harness.cluster import Result, SimCluster, SimPlan, run_scenario
 from raftq.selftest.simulation.harness.node import NodeSettings
 from raftq.selftest.simulation.scenarios import (
+    batches,
     catching_up,
     clocks,
+    debounce,
     disks,
+    diverged_state,
+    durable_steps,
+    exhausted_limits,
+    groups,
     leadership,
     membership,
+    prefetch,
     random_faults,
+    resuming,
     schedules,
     stale_acks,
     topics,
@@ -30,22 +38,19 @@ Act = Callable[[SimCluster], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A named way to suffer.
-
-    Args:
-        summary: One line for people.
-        act: What happens.
-        plan: What the run is made of; the number of nodes may be changed.
-    """
+    """A fault scenario with its default plan. The runner may override the number of nodes."""
 
     summary: str
     act: Act
-    plan: Plan = field(default_factory=Plan)
+    plan: SimPlan = field(default_factory=SimPlan)
+
+    def run(self, seed: str, nodes: int, *, first_only: bool = False) -> Result:
+        return run_scenario(seed, replace(self.plan, nodes=nodes), self.act, first_only=first_only)
 
 
 _BUSY_LOG: Final = NodeSettings(snapshot_entries=60, segment_bytes=6_000, snapshot_seconds=0.08)
 _SMALL_LOG: Final = NodeSettings(snapshot_entries=250, segment_bytes=16_000)
-_PLAN: Final = Plan(settings=_SMALL_LOG)
+_PLAN: Final = SimPlan(settings=_SMALL_LOG)
 _READERS: Final = replace(
     _PLAN, load=Load(workers=4, readers=4, levels=(Consistency.LINEARIZABLE,), pause=0.03)
 )
@@ -54,9 +59,10 @@ _CLOCKS: Final = replace(_PLAN, load=Load(delay_max=8.0), wall_error_ms=clocks.W
 _BACKLOG: Final = Load(producers=6, workers=1, runners=0, readers=1, pause=0.03)
 _LARGE_RESULTS: Final = Load(large_results=0.3)
 _CALM: Final = Load(producers=1, workers=1, runners=0, readers=0)
+_DURABLE: Final = SimPlan(seconds=5.0, settings=_BUSY_LOG, load=_CALM)
 _IDLE: Final = replace(_PLAN, load=Load(producers=1, workers=0, runners=0, pause=0.5))
 
-SCENARIOS: Final[dict[str, Scenario]] = {
+SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "calm": Scenario("nothing happens", random_faults.calm, replace(_PLAN, seconds=3.0)),
     "crashes": Scenario(
         "processes are killed in the middle of writes", random_faults.crashes, _PLAN
@@ -69,7 +75,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         replace(_PLAN, load=Load(keepers=1)),
     ),
     "flapping": Scenario(
-        "connections break all the time, with answers on their way",
+        "connections break all the time, with responses in flight",
         random_faults.flapping,
         replace(_PLAN, load=Load(workers=1, readers=0, keepers=3)),
     ),
@@ -79,13 +85,18 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     "twins": Scenario(
         "a node is replaced under its id, and the old one comes back", membership.twins, _PLAN
     ),
+    "replaced-on-probation": Scenario(
+        "a directory is replaced while it is on probation, and returns",
+        membership.replaced_on_probation,
+        replace(_PLAN, load=_CALM),
+    ),
     "readded": Scenario(
         "a removed node is added again, and a follower lags",
         membership.readded,
         replace(_PLAN, nodes=5),
     ),
     "transfer": Scenario("a leader hands over", membership.transfer, replace(_PLAN, load=_CALM)),
-    "unable": Scenario("an elected node cannot begin to lead", membership.unable, _PLAN),
+    "unable": Scenario("an elected node cannot start leading", membership.unable, _PLAN),
     "stranger": Scenario(
         "a node of another cluster goes by a member's id", membership.stranger, _PLAN
     ),
@@ -93,7 +104,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     "lagging": Scenario(
         "followers need snapshots, nodes die meanwhile",
         random_faults.lagging,
-        Plan(settings=_BUSY_LOG),
+        SimPlan(settings=_BUSY_LOG),
     ),
     "rolling-restart": Scenario(
         "every node is stopped and started", random_faults.rolling_restart, _PLAN
@@ -104,23 +115,26 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     "time-server": Scenario(
         "all wall clocks jump a day ahead, and back", clocks.wrong_time_server, _CLOCKS
     ),
+    "corrected-clocks": Scenario(
+        "all wall clocks start a day behind, and are corrected", clocks.corrected_clocks, _CLOCKS
+    ),
     "two-clocks": Scenario(
         "one of the two nodes that are left has a clock that is behind",
         clocks.two_clocks,
         replace(_CLOCKS, wall_error_ms=clocks.TWO_RESTARTS_MS),
     ),
     "slow-links": Scenario(
-        "clocks are heard late, and on time again",
+        "clock readings arrive late, then on time again",
         clocks.slow_links,
         replace(_PLAN, load=Load(delay_max=0.8)),
     ),
     "unheard": Scenario(
-        "a leader with a wrong clock loses its connections before it hears another",
-        clocks.unheard,
+        "a leader with a wrong clock is disconnected before it receives another clock",
+        clocks.isolated_clock,
         _CLOCKS,
     ),
     "silence": Scenario(
-        "all clients stand still for long",
+        "all clients freeze for a long time",
         clocks.silence,
         replace(_PLAN, limits={"LEASE_TIME_STEP_MAX_MS": 400}),
     ),
@@ -135,21 +149,21 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         replace(_PLAN, load=_LARGE_RESULTS, limits={"RESULT_BYTES_KEPT_MAX": 5_000}),
     ),
     "freezes": Scenario(
-        "nodes and workers stand still", random_faults.freezes, replace(_PLAN, load=Load(lease=1.0))
+        "nodes and workers freeze", random_faults.freezes, replace(_PLAN, load=Load(lease=1.0))
     ),
     "new-disk": Scenario("a follower comes back with an empty disk", membership.new_disk, _PLAN),
     "mixed": Scenario(
         "everything at once",
         random_faults.mixed,
-        Plan(
+        SimPlan(
             settings=replace(_BUSY_LOG, snapshot_entries=120),
             load=replace(_LARGE_RESULTS, large_results=0.1),
         ),
     ),
-    "rejoin": Scenario("a follower comes back and disturbs nobody", leadership.rejoin, _IDLE),
+    "rejoin": Scenario("a follower rejoins without causing an election", leadership.rejoin, _IDLE),
     "deposed": Scenario("a leader is cut off from the others", leadership.deposed, _READERS),
     "lonely": Scenario(
-        "the same, and one worker asks a deposed leader",
+        "as deposed, and one worker polls a deposed leader",
         leadership.deposed,
         replace(
             _PLAN,
@@ -159,7 +173,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     "slow-snapshots": Scenario(
         "followers need snapshots while they write their own",
         random_faults.lagging,
-        Plan(settings=replace(_BUSY_LOG, snapshot_seconds=0.6)),
+        SimPlan(settings=replace(_BUSY_LOG, snapshot_seconds=0.6)),
     ),
     "steady": Scenario(
         "workers that extend in time keep their leases",
@@ -168,14 +182,14 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     ),
     "usurpers": Scenario("voters lose power after they voted", leadership.usurpers, _PLAN),
     "divergence": Scenario(
-        "a leader comes back with a long wrong tail",
+        "a leader comes back with a long divergent log",
         catching_up.divergence,
-        Plan(settings=_BUSY_LOG),
+        SimPlan(settings=_BUSY_LOG),
     ),
     "wrong-tail": Scenario(
-        "the same, and entries are all there",
+        "as divergence, without log compaction",
         catching_up.divergence,
-        Plan(settings=replace(_SMALL_LOG, snapshot_entries=5_000)),
+        SimPlan(settings=replace(_SMALL_LOG, snapshot_entries=5_000)),
     ),
     "stale-acks": Scenario(
         "acks of one term arrive in another", stale_acks.on_a_living_link, _LIGHT
@@ -188,10 +202,10 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     "lagging-power": Scenario(
         "followers lose power while they get snapshots",
         catching_up.lagging_power,
-        Plan(settings=_BUSY_LOG),
+        SimPlan(settings=_BUSY_LOG),
     ),
     "short-freezes": Scenario(
-        "the leader stands still for a moment",
+        "the leader freezes briefly",
         leadership.short_freezes,
         replace(_PLAN, load=Load(patient=3, patient_lease=0.45)),
     ),
@@ -204,11 +218,11 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     "received-power": Scenario(
         "a follower loses power as soon as it has got a snapshot",
         catching_up.received_power,
-        Plan(settings=_BUSY_LOG),
+        SimPlan(settings=_BUSY_LOG),
     ),
     "one-door": Scenario(
-        "what one follower forwarded is cut off from its answers",
-        leadership.one_door,
+        "a follower loses the responses to the calls that it forwarded",
+        leadership.single_gateway,
         replace(_PLAN, load=Load(call_timeout=0.9)),
     ),
     "left-behind": Scenario(
@@ -218,19 +232,19 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         "a sync fails, the node starts again, then the power goes", disks.lost_pages, _PLAN
     ),
     "missing-files": Scenario(
-        "a follower comes back without a part of its folder",
+        "a follower comes back with files missing",
         disks.missing_files,
-        Plan(settings=_BUSY_LOG),
+        SimPlan(settings=_BUSY_LOG),
     ),
     "no-room": Scenario(
-        "a follower has no room for the snapshot that it needs",
-        disks.no_room,
-        Plan(settings=replace(_BUSY_LOG, snapshot_entries=250)),
+        "a follower has no free space for the snapshot that it needs",
+        disks.no_space,
+        SimPlan(settings=replace(_BUSY_LOG, snapshot_entries=250)),
     ),
     "received-error": Scenario(
         "the disk fails under a received snapshot",
         disks.received_error,
-        Plan(settings=_BUSY_LOG),
+        SimPlan(settings=_BUSY_LOG),
     ),
     "failed-sync": Scenario("a sync fails, then the power goes", disks.failed_sync, _PLAN),
     "rot-in-majority": Scenario(
@@ -239,7 +253,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     "membership": Scenario(
         "nodes are added, removed, replaced and emptied",
         membership.membership,
-        Plan(seconds=8.0, settings=replace(_BUSY_LOG, snapshot_entries=120)),
+        SimPlan(seconds=8.0, settings=replace(_BUSY_LOG, snapshot_entries=120)),
     ),
     "task-model": Scenario(
         "tasks with every option, while leaders die", workloads.task_model, _PLAN
@@ -247,38 +261,69 @@ SCENARIOS: Final[dict[str, Scenario]] = {
     "topics": Scenario(
         "topics, values and queues that expire, while nodes die",
         topics.topics,
-        Plan(settings=_BUSY_LOG, load=_CALM),
+        SimPlan(settings=_BUSY_LOG, load=_CALM),
     ),
+    "diverged-state": Scenario(
+        "the state of the leader or a follower diverges",
+        diverged_state.diverged,
+        replace(_PLAN, load=_CALM),
+    ),
+    "disputed-state": Scenario(
+        "the states of two nodes differ while the others are down",
+        diverged_state.disputed,
+        SimPlan(settings=_BUSY_LOG, load=_CALM),
+    ),
+    "exhausted-limits": Scenario(
+        "stored responses and task names reach their limits, while nodes die",
+        exhausted_limits.exhausted_limits,
+        SimPlan(seconds=4.0, settings=_BUSY_LOG, load=_CALM, limits=exhausted_limits.LIMITS),
+    ),
+    "prefetch": Scenario(
+        "workers prefetch and crash, while nodes die",
+        prefetch.prefetch,
+        SimPlan(settings=_BUSY_LOG, load=_CALM),
+    ),
+    "resuming": Scenario(
+        "tasks of workflows die and are retried, while nodes die", resuming.resuming, _DURABLE
+    ),
+    "durable-steps": Scenario(
+        "tasks record steps and wait for signals, while workers stall and nodes die",
+        durable_steps.durable_steps,
+        _DURABLE,
+    ),
+    "debounce": Scenario(
+        "debounced calls arrive during runs, while nodes die", debounce.debounce, _DURABLE
+    ),
+    "batches": Scenario("batches have bad items, while nodes die", batches.batches, _DURABLE),
     "heavy": Scenario(
-        "calls that are much work, while leaders die",
+        "expensive requests, while leaders die",
         workloads.heavy,
-        # The checks do not see these callers, whose errors would push out the outcomes of others.
-        Plan(seconds=4.0, limits={"RESULT_BYTES_KEPT_MAX": 10_000_000}),
+        # The errors of these unrecorded clients would otherwise evict other tasks' outcomes.
+        SimPlan(seconds=4.0, limits={"RESULT_BYTES_KEPT_MAX": 10_000_000}),
     ),
-    "events": Scenario(
-        "subscribers follow events, while nodes that tell them die", workloads.events, _PLAN
-    ),
+    "events": Scenario("subscribers follow events, while their nodes die", workloads.events, _PLAN),
     "schedules": Scenario(
-        "something happens to the leader at most ticks of schedules",
+        "the leader suffers a fault at most schedule ticks",
         schedules.schedules,
         replace(_PLAN, seconds=8.0),
     ),
     "forgetful": Scenario(
-        "a follower comes back empty while the leader is down", membership.forgetful, _PLAN
+        "a follower comes back empty while the leader is down", membership.wiped_follower, _PLAN
     ),
-    "hasty": Scenario("two members are removed at once", membership.hasty, _PLAN),
+    "hasty": Scenario("two members are removed at once", membership.concurrent_removals, _PLAN),
     "learners-word": Scenario(
-        "a leader is cut off with a learner", membership.learners_word, _READERS
+        "a leader is cut off with a learner", membership.learners_in_quorum, _READERS
     ),
     "backlog": Scenario(
         "many tasks wait, while processes are killed",
         workloads.backlog,
-        Plan(seconds=4.0, settings=_BUSY_LOG, load=_BACKLOG),
+        SimPlan(seconds=4.0, settings=_BUSY_LOG, load=_BACKLOG),
     ),
     "rot-in-use": Scenario(
         "bits change in payloads that a running node is asked for",
         disks.rot_in_use,
-        Plan(settings=_SMALL_LOG, load=_BACKLOG),
+        SimPlan(settings=_SMALL_LOG, load=_BACKLOG),
     ),
     "bit-rot": Scenario("a bit changes while a node is down", disks.bit_rot, _PLAN),
+    **groups.SCENARIOS,
 }

@@ -1,4 +1,4 @@
-"""Scenarios about followers that catch up: with snapshots, or with a wrong end of their log."""
+"""Scenarios in which followers catch up from a snapshot or from a divergent log."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
 
 
 async def lagging_power(cluster: SimCluster) -> None:
-    """Followers that need snapshots lose power while they get them, then everybody does."""
+    """A follower, or the whole cluster, loses power during a snapshot transfer."""
     await asyncio.sleep(0.8)
     end = cluster.world.now + cluster.plan.seconds
     while cluster.world.now < end:
@@ -35,14 +35,13 @@ async def lagging_power(cluster: SimCluster) -> None:
 
 
 async def divergence(cluster: SimCluster) -> None:
-    """A leader goes on alone, with its clients; then it comes back with a long wrong tail, and is
-    sent entries, or a snapshot, by another one."""
+    """A partitioned leader builds a long divergent log, which another leader must overwrite."""
     await asyncio.sleep(0.8)
     for _ in range(3):
         leader = await the_leader(cluster)
         if leader is None:
             return
-        cluster.world.note(f"{leader.name} goes on alone")
+        cluster.world.note(f"{leader.name} is partitioned")
         rest = others(cluster, leader)
         separate(cluster, [leader], rest)
         await asyncio.sleep(cluster.random.uniform(0.2, 0.7))
@@ -52,7 +51,7 @@ async def divergence(cluster: SimCluster) -> None:
         leader.start()
         second = await the_leader(cluster)
         if second is not None and second is not leader and cluster.random.random() < 0.7:
-            # The next leader begins to offer entries from its own end, far beyond the wrong tail.
+            # The next leader starts probing from its own last index, far past the divergence.
             await asyncio.sleep(cluster.random.uniform(0.2, 0.6))
             second.kill()
             second.start()
@@ -62,8 +61,7 @@ async def divergence(cluster: SimCluster) -> None:
 
 
 async def received_power(cluster: SimCluster) -> None:
-    """A follower loses power at the moment at which it has loaded a snapshot from its leader, and
-    keeps only what was synced: it comes back with that snapshot."""
+    """A follower loses power right after it installs a snapshot, which must be durable."""
     await asyncio.sleep(0.8)
     for _ in range(3):
         leader = await the_leader(cluster)
@@ -81,7 +79,7 @@ async def received_power(cluster: SimCluster) -> None:
 
 
 async def _loads_a_snapshot(cluster: SimCluster, node: SimNode) -> bool:
-    """Wait until a node's machine is replaced by the one of a snapshot."""
+    """Wait until a snapshot replaces the node's state machine."""
     deadline = cluster.world.now + 2.0
     first = None
     while cluster.world.now < deadline:

@@ -1,4 +1,4 @@
-"""Scenarios about time: a wall clock that is wrong, two that disagree, and long silence."""
+"""Scenarios about time: wrong wall clocks, clocks that disagree, and long idle periods."""
 
 import asyncio
 from itertools import permutations
@@ -15,12 +15,12 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
 )
 
 WALL_ERROR_MS: Final = 2_500.0
-"""The most by which the cluster's wall time may be wrong here. It is far less than the wrong clock
-is: the median leaves that one out. It falls behind by the time in which nothing was committed, if
-a restarted node leads next and knows only its own clock and the wrong one."""
+"""The tolerated error of the cluster's wall time. It is far less than the wrong clock's error,
+which the median excludes. Wall time can still fall behind by the period without commits, if a
+restarted node becomes leader and knows only its own clock and the wrong one."""
 
 TWO_RESTARTS_MS: Final = 4_000.0
-"""The same, when that happens twice before a third clock is heard."""
+"""The tolerated error if that happens twice before a third clock is received."""
 
 _DAY_MS: Final = 86_400_000.0
 
@@ -30,8 +30,7 @@ _NEAR_MS: Final = 8_000.0
 
 
 async def clock_steps(cluster: SimCluster) -> None:
-    """One wall clock jumps, by seconds or minutes, and leaders change: no lease may suffer, no
-    delay may end early, and none may be held up."""
+    """One wall clock jumps while leaders change. Leases and delays must be unaffected."""
     end = cluster.world.now + cluster.plan.seconds
     wrong = cluster.random.choice(cluster.nodes)
     while cluster.world.now < end:
@@ -48,8 +47,7 @@ async def clock_steps(cluster: SimCluster) -> None:
 
 
 async def wrong_time_server(cluster: SimCluster) -> None:
-    """All wall clocks are a day ahead for some seconds, while the lead changes: wall time does not
-    follow them."""
+    """All wall clocks jump a day ahead during a leader change. Wall time must not follow."""
     await asyncio.sleep(1.5)
     for step_ms in (_DAY_MS, -_DAY_MS):
         for node in cluster.nodes:
@@ -62,9 +60,32 @@ async def wrong_time_server(cluster: SimCluster) -> None:
         await asyncio.sleep(1.5)
 
 
+async def corrected_clocks(cluster: SimCluster) -> None:
+    """All clocks start a day behind and are then corrected.
+
+    Wall time follows them when the nodes restart, together or one by one. No delay may end early.
+    """
+    for node in cluster.nodes:
+        node.kill()
+        node.clock.wall_error_ms -= _DAY_MS
+        node.start()
+    await asyncio.sleep(1.5)
+    for node in cluster.nodes:
+        node.clock.wall_error_ms += _DAY_MS
+    await asyncio.sleep(1.0)
+    together = cluster.random.random() < 0.5
+    for nodes in [cluster.nodes] if together else [[node] for node in cluster.nodes]:
+        for node in nodes:
+            node.kill()
+            node.start()
+        await asyncio.sleep(1.0)
+
+
 async def slow_links(cluster: SimCluster) -> None:
-    """A leader dies, and the next one hears the only other clock over a slow link, for a while: a
-    clock that is heard late holds no wall time back, so that no delay ends early afterwards."""
+    """A new leader receives the only other clock over a slow link.
+
+    The late readings must not hold wall time back, or delays would end early afterwards.
+    """
     await asyncio.sleep(1.0)
     for _ in range(4):
         leader = await the_leader(cluster)
@@ -80,8 +101,10 @@ async def slow_links(cluster: SimCluster) -> None:
 
 
 async def two_clocks(cluster: SimCluster) -> None:
-    """Of three nodes one is down and one has a clock that is behind, while the lead changes: wall
-    time goes on by what was reached, and no delay ends early once the third clock is heard."""
+    """Leaders change while one of three nodes is down and another's clock is behind.
+
+    Wall time continues from its last value, and no delay ends early when the third node returns.
+    """
     await asyncio.sleep(1.0)
     wrong, down, *right = cluster.random.sample(cluster.nodes, len(cluster.nodes))
     down.kill()
@@ -102,9 +125,11 @@ async def two_clocks(cluster: SimCluster) -> None:
     await asyncio.sleep(1.0)
 
 
-async def unheard(cluster: SimCluster) -> None:
-    """A wall clock is far ahead, and whoever comes to lead loses its connections before anybody has
-    told it a clock: its own counts for nothing."""
+async def isolated_clock(cluster: SimCluster) -> None:
+    """One clock is far ahead, and each new leader is disconnected before it receives another.
+
+    A leader must not trust its own clock alone.
+    """
     await asyncio.sleep(1.0)
     wrong = cluster.random.choice(cluster.nodes)
     wrong.clock.wall_error_ms = _FAR_MS
@@ -114,7 +139,7 @@ async def unheard(cluster: SimCluster) -> None:
         if leader is None:
             return
         leader.kill()
-        new = await _begins_to_lead(others(cluster, leader))
+        new = await _newly_elected(others(cluster, leader))
         if new is not None:
             await asyncio.sleep(cluster.random.uniform(0.0, 0.002))
             for node in others(cluster, new):
@@ -124,11 +149,11 @@ async def unheard(cluster: SimCluster) -> None:
         await asyncio.sleep(0.7)
 
 
-async def _begins_to_lead(nodes: list[SimNode]) -> SimNode | None:
-    """Wait until one of these has won an election of which nothing is committed yet."""
+async def _newly_elected(nodes: list[SimNode]) -> SimNode | None:
+    """Wait until a node has won an election but has committed nothing in its term."""
     for _ in range(5_000):
         for node in nodes:
-            engine = node.replica.parts.engine if node.replica is not None else None
+            engine = node.replica.engine if node.replica is not None else None
             if engine is not None and engine.is_leader and engine.read_index is None:
                 return node
         await asyncio.sleep(0.0002)
@@ -136,8 +161,10 @@ async def _begins_to_lead(nodes: list[SimNode]) -> SimNode | None:
 
 
 async def silence(cluster: SimCluster) -> None:
-    """All clients stand still for longer than one entry can carry lease time, then come back: what
-    passed meanwhile ages no lease that is granted afterwards."""
+    """All clients freeze for longer than one entry can advance lease time.
+
+    The idle time must not count against leases that are granted afterwards.
+    """
     await asyncio.sleep(3.0)
     for _ in range(3):
         for client in cluster.clients:

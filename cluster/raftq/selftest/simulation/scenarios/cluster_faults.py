@@ -1,4 +1,4 @@
-"""The faults that scenarios are made of, and what they wait for."""
+"""The faults and waiting helpers from which scenarios are built."""
 
 import asyncio
 from pathlib import Path
@@ -13,12 +13,11 @@ from raftq.selftest.simulation.harness.node import SimNode
 
 
 async def pause(cluster: SimCluster, mean: float) -> None:
-    """Let a random time pass."""
     await asyncio.sleep(cluster.random.expovariate(1 / mean))
 
 
 def some_up(cluster: SimCluster) -> SimNode | None:
-    """Return a node that runs, more often the leader than another."""
+    """Return a random running node, with a bias towards the leader."""
     up = [node for node in cluster.nodes if node.is_up]
     leading = [node for node in up if node.replica is not None and node.replica.is_leader]
     if leading and cluster.random.random() < 0.5:
@@ -27,17 +26,16 @@ def some_up(cluster: SimCluster) -> SimNode | None:
 
 
 def kept(random: Random) -> Kept:
-    """Return what a loss of power keeps."""
+    """Choose randomly what survives a power loss."""
     return random.choice((Keep.NOTHING, Keep.EVERYTHING, random, random))
 
 
 def minority(cluster: SimCluster) -> int:
-    """Return how many nodes may be down while a majority is up."""
     return (len(cluster.nodes) - 1) // 2
 
 
 async def crash(cluster: SimCluster, node: SimNode, *, power: bool) -> None:
-    """Kill a node's process, or cut its power; now, or between two steps of its next writes."""
+    """Kill a node or cut its power, either now or in the middle of its next writes."""
     random = cluster.random
     keep = kept(random) if power else None
     if random.random() < 0.5:
@@ -54,27 +52,27 @@ async def crash(cluster: SimCluster, node: SimNode, *, power: bool) -> None:
 
 
 async def bring_back(cluster: SimCluster, node: SimNode, mean: float) -> None:
-    """Start a node after a while, unless somebody did."""
+    """Start a node after a random delay, unless it is already running."""
     await pause(cluster, mean)
     if not node.is_up:
         node.start()
 
 
-def remembers(node: SimNode) -> bool:
-    """Tell whether a node votes and remembers what it promised."""
+def is_trusted_voter(node: SimNode) -> bool:
+    """Return whether a node is a voter that is not on probation."""
     if node.replica is None:
         return False
-    membership = node.replica.parts.membership
+    membership = node.replica.membership
     return membership.quorum.is_voter and membership.probation.memory is Memory.KEPT
 
 
-def may_forget(cluster: SimCluster, node: SimNode) -> bool:
-    """Tell whether a majority keeps its disks if this node's is lost now."""
-    return all(remembers(each) for each in cluster.nodes if each is not node)
+def may_lose_disk(cluster: SimCluster, node: SimNode) -> bool:
+    """Return whether a majority would keep its data if this node lost its disk now."""
+    return all(is_trusted_voter(each) for each in cluster.nodes if each is not node)
 
 
 async def fail_sync(cluster: SimCluster, node: SimNode) -> None:
-    """Let a sync fail; the node stops, and is started again on the same kernel."""
+    """Make a sync fail, and restart the node without clearing its page cache."""
     cluster.world.note(f"{node.name} a sync fails")
     node.disk.syncs_to_fail = 1
     await asyncio.sleep(cluster.random.uniform(0.05, 0.4))
@@ -83,15 +81,14 @@ async def fail_sync(cluster: SimCluster, node: SimNode) -> None:
 
 
 async def lose_files(cluster: SimCluster, node: SimNode) -> None:
-    """Remove a part of a node's folder, if the others keep theirs, and start it."""
-    if may_forget(cluster, node):
+    """Remove some of a node's files, if that is safe, and restart it."""
+    if may_lose_disk(cluster, node):
         node.kill()
         remove_some(cluster, node)
         await start_or_rebuild(cluster, node)
 
 
 def remove_some(cluster: SimCluster, node: SimNode) -> None:
-    """Remove files of one kind from the folder of a node that is down."""
     files, path = node.disk.files, node.path
     journal, snapshots = path / "journal", path / "snapshots"
     segments = [journal / name for name in files.names(journal) if name.endswith(".segment")]
@@ -113,7 +110,7 @@ def remove_some(cluster: SimCluster, node: SimNode) -> None:
 
 
 async def start_or_rebuild(cluster: SimCluster, node: SimNode) -> None:
-    """Start a node; if it refuses its folder, give it an empty one, as the manual says."""
+    """Start a node. If it rejects its data directory, wipe it as the manual instructs."""
     node.start()
     for _ in range(10):
         await asyncio.sleep(0.1)
@@ -128,22 +125,22 @@ async def start_or_rebuild(cluster: SimCluster, node: SimNode) -> None:
 
 
 def lacks_entries(node: SimNode) -> bool:
-    """Tell whether a node runs whose log begins behind what its machine knows."""
+    """Return whether a running node has a gap between its state machine and its log."""
     if node.replica is None:
         return False
-    engine = node.replica.parts.engine
+    engine = node.replica.engine
     return engine.applied_index + 1 < engine.log.first_index
 
 
 async def starve(cluster: SimCluster, node: SimNode) -> None:
-    """Start a node that needs a snapshot on a disk that has hardly room for one."""
+    """Start a node that needs a snapshot on a disk with barely enough space for one."""
     if node.is_up:
         node.kill()
     await asyncio.sleep(cluster.random.uniform(0.5, 1.5))
     files = node.disk.files
-    room = limits.JOURNAL_RESERVE_BYTES + cluster.random.randint(0, 20_000)
-    cluster.world.note(f"{node.name} has room for {room} bytes")
-    files.capacity_bytes = files.used_bytes() + room
+    free_bytes = limits.JOURNAL_RESERVE_BYTES + cluster.random.randint(0, 20_000)
+    cluster.world.note(f"{node.name} has {free_bytes} bytes free")
+    files.capacity_bytes = files.used_bytes() + free_bytes
     if not node.is_up:
         node.start()
     await pause(cluster, 0.8)
@@ -152,7 +149,7 @@ async def starve(cluster: SimCluster, node: SimNode) -> None:
 
 
 def partition(cluster: SimCluster) -> None:
-    """Cut the network: one way between two, around one node, or into two halves."""
+    """Partition the network in one direction, around one node, or into two groups."""
     random, network = cluster.random, cluster.network
     names = [node.name for node in cluster.nodes]
     random.shuffle(names)
@@ -170,7 +167,7 @@ def partition(cluster: SimCluster) -> None:
 
 
 def break_some(cluster: SimCluster) -> None:
-    """Break the connections between two nodes: for both, or first for one of them."""
+    """Break the connections between two nodes, for both at once or for one side first."""
     random = cluster.random
     first, second = random.sample([node.name for node in cluster.nodes], 2)
     if random.random() < 0.5:
@@ -178,18 +175,18 @@ def break_some(cluster: SimCluster) -> None:
         cluster.network.break_connections(first, second)
     else:
         lag = random.uniform(0.05, 1.5)
-        cluster.world.note(f"{first} loses its connections, {second} hears them for {lag:.2f} s")
+        cluster.world.note(
+            f"{first} loses its connections, {second} still receives for {lag:.2f} s"
+        )
         cluster.network.break_one_side(first, second, lag)
 
 
 def slow_some(cluster: SimCluster) -> None:
-    """Make one direction of a link slow."""
     first, second = cluster.random.sample([node.name for node in cluster.nodes], 2)
     cluster.network.slow[first, second] = cluster.random.choice((0.02, 0.1, 0.3))
 
 
 async def freeze(cluster: SimCluster, seconds: float) -> None:
-    """Pause a node or a client for a while."""
     random = cluster.random
     victims = [node.process for node in cluster.nodes if node.is_up]
     victims += [c.process for c in cluster.clients if c.process and c.process.is_alive]
@@ -199,7 +196,7 @@ async def freeze(cluster: SimCluster, seconds: float) -> None:
         victim = node.process if node is not None else victim
     if victim is not None:
         cluster.world.note(f"{victim.name} is frozen for {seconds:.2f} s")
-        if random.random() < 0.5:  # Between two steps of a turn, not between two turns.
+        if random.random() < 0.5:  # Stall in the middle of an event-loop iteration.
             victim.stall_in(random.randint(1, 40), seconds)
             await asyncio.sleep(seconds)
             return
@@ -209,20 +206,19 @@ async def freeze(cluster: SimCluster, seconds: float) -> None:
 
 
 def vary_disks(cluster: SimCluster) -> None:
-    """Make some disks slow, so that much is not synced when the power goes."""
+    """Slow some disks down, so that a power loss finds much unsynced data."""
     for node in cluster.nodes:
         node.disk.slowness = cluster.random.choice((1.0, 1.0, 30.0, 100.0))
 
 
 def kill_a_client(cluster: SimCluster) -> None:
-    """Kill a client in the middle of whatever it does, and start it anew."""
     client = cluster.random.choice(cluster.clients)
     client.kill()
     client.start(cluster.plan.load.call_timeout)
 
 
 async def the_leader(cluster: SimCluster, seconds: float = 5.0) -> SimNode | None:
-    """Return the node that leads, once one does."""
+    """Wait for a leader, and return the one with the highest term."""
     deadline = cluster.world.now + seconds
     while cluster.world.now < deadline:
         leading = [n for n in cluster.nodes if n.replica is not None and n.replica.is_leader]
@@ -233,12 +229,10 @@ async def the_leader(cluster: SimCluster, seconds: float = 5.0) -> SimNode | Non
 
 
 def term_of(node: SimNode) -> int:
-    """Return the term that a node is in; 0 if it is down."""
-    return node.replica.parts.engine.term if node.replica is not None else 0
+    return node.replica.engine.term if node.replica is not None else 0
 
 
 def separate(cluster: SimCluster, ours: list[SimNode], theirs: list[SimNode]) -> None:
-    """Let nothing pass between two sides."""
     for first in ours:
         for second in theirs:
             cluster.network.block(first.name, second.name)
@@ -253,21 +247,20 @@ def others(cluster: SimCluster, node: SimNode) -> list[SimNode]:
 
 
 async def settled(cluster: SimCluster) -> None:
-    """Wait until every node is nearly level with the leader."""
+    """Wait until all nodes have applied nearly the same entries."""
     for _ in range(50):
-        indexes = [n.replica.parts.engine.applied_index for n in cluster.nodes if n.replica]
+        indexes = [n.replica.engine.applied_index for n in cluster.nodes if n.replica]
         if len(indexes) == len(cluster.nodes) and max(indexes) - min(indexes) < 10:
             return
         await asyncio.sleep(0.05)
 
 
 async def caught_up(cluster: SimCluster, node: SimNode) -> None:
-    """Wait until a node says that it is ready, and counts again if it had forgotten: until then no
-    other one may."""
+    """Wait until a node is ready and off probation, so that another may lose its disk."""
     deadline = cluster.world.now + 20.0
     while cluster.world.now < deadline:
         await asyncio.sleep(0.1)
         if node.replica is None or node.replica.view().not_ready_reason is not None:
             continue
-        if remembers(node):
+        if is_trusted_voter(node):
             return

@@ -1,4 +1,4 @@
-"""Scenarios about disks: failed syncs, damage, missing files, no room."""
+"""Scenarios about disks: failed syncs, corruption, missing files and lack of space."""
 
 import asyncio
 from pathlib import Path
@@ -10,9 +10,9 @@ from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
     caught_up,
-    may_forget,
+    is_trusted_voter,
+    may_lose_disk,
     others,
-    remembers,
     remove_some,
     separate,
     settled,
@@ -24,13 +24,13 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
 _HANG_SECONDS: Final = 6.0
 
 _SUCCESSION_SECONDS: Final = 2.0
-"""In which another node leads and commits, after a leader has given way."""
+"""After a leader steps down, its successor must commit within this time."""
 
 _BITS: Final = 6
 
 
 async def hung_disk(cluster: SimCluster) -> None:
-    """A leader's syncs neither end nor fail, while its process lives on."""
+    """The leader's syncs hang while its process keeps running."""
     await asyncio.sleep(1.0)
     timeout = cluster.plan.settings.election_timeout
     for _ in range(2):
@@ -40,11 +40,11 @@ async def hung_disk(cluster: SimCluster) -> None:
         replica = leader.replica
         cluster.world.note(f"{leader.name} disk: hangs")
         leader.disk.hang(_HANG_SECONDS)
-        await asyncio.sleep(2 * timeout + 0.1)  # Its first sync begins a little later.
-        text = f"{leader.name} leads on, though its disk has not answered for two timeouts"
+        await asyncio.sleep(2 * timeout + 0.1)  # Its first sync starts slightly later.
+        text = f"{leader.name} still leads although its disk has hung for two timeouts"
         cluster.expect(not replica.is_leader, "stubborn", text)
         reason = replica.view().not_ready_reason or "ready"
-        text = f"{leader.name} says of its hanging disk: {reason}"
+        text = f"{leader.name} does not report its hung disk: {reason}"
         cluster.expect("disk" in reason, "unsaid", text)
         before = _committed(cluster)
         await asyncio.sleep(_SUCCESSION_SECONDS)
@@ -59,8 +59,10 @@ def _committed(cluster: SimCluster) -> int:
 
 
 async def lost_pages(cluster: SimCluster) -> None:
-    """A sync fails, and the node starts again on the same kernel, which still reads what was lost.
-    Then the power goes: nobody may have been promised that."""
+    """A sync fails, and the node restarts while the lost pages are still in the page cache.
+
+    Then the power fails. The node must not have acknowledged anything in those pages.
+    """
     await asyncio.sleep(0.8)
     for _ in range(4):
         node = cluster.random.choice(cluster.nodes)
@@ -78,21 +80,22 @@ async def lost_pages(cluster: SimCluster) -> None:
 
 
 async def missing_files(cluster: SimCluster) -> None:
-    """A follower comes back without a part of its folder, while the leader is down and the rest is
-    behind: what both acknowledged is on the leader's disk alone, so nobody may lead until it is
-    back."""
+    """A follower loses files while the leader is down and the other nodes lag.
+
+    Some committed entries are then only on the leader's disk, so no other node may be elected.
+    """
     await asyncio.sleep(1.5)
     for _ in range(2):
         leader = await the_leader(cluster)
         if leader is None:
             return
-        node, *behind = others(cluster, leader)
-        if not may_forget(cluster, node):
-            return  # Another one would be too many: the last one has not caught up.
-        behind = behind[: len(cluster.nodes) // 2]
-        separate(cluster, behind, [each for each in cluster.nodes if each not in behind])
+        node, *lagging = others(cluster, leader)
+        if not may_lose_disk(cluster, node):
+            return  # The previous victim has not caught up yet.
+        lagging = lagging[: len(cluster.nodes) // 2]
+        separate(cluster, lagging, [each for each in cluster.nodes if each not in lagging])
         await asyncio.sleep(cluster.random.uniform(0.3, 1.0))
-        down = [each for each in cluster.nodes if each not in behind]
+        down = [each for each in cluster.nodes if each not in lagging]
         for each in down:
             each.lose_power(Keep.EVERYTHING)
         remove_some(cluster, node)
@@ -103,32 +106,34 @@ async def missing_files(cluster: SimCluster) -> None:
             if not each.is_up:
                 each.start()
         await caught_up(cluster, node)
-        await asyncio.sleep(1.0)  # So that it is trusted again.
+        await asyncio.sleep(1.0)  # Let its probation end.
 
 
-async def no_room(cluster: SimCluster) -> None:
-    """A follower without a snapshot needs one, and has just room for its bytes; then the leader
-    dies. The follower must still vote, and catch up when there is room, without a new start."""
+async def no_space(cluster: SimCluster) -> None:
+    """A follower needs a snapshot that barely fits on its disk, and then the leader dies.
+
+    The follower must still vote, and must catch up without a restart once there is space.
+    """
     leader = await the_leader(cluster)
     if leader is None:
         return
     node = others(cluster, leader)[0]
-    while not remembers(node):
+    while not is_trusted_voter(node):
         await asyncio.sleep(0.001)
     node.kill()
-    while leader.replica is not None and leader.replica.parts.log.first_index == 1:
-        await asyncio.sleep(0.01)  # Until its log is cut.
+    while leader.replica is not None and leader.replica.log.first_index == 1:
+        await asyncio.sleep(0.01)  # Wait for log compaction.
     files, snapshots = leader.disk.files, leader.path / "snapshots"
     size = max(len(files.read(snapshots / name)) for name in files.names(snapshots))
-    room = size + cluster.random.randint(0, 3_000)
-    cluster.world.note(f"{node.name} has room for {room} bytes")
-    node.disk.files.capacity_bytes = node.disk.files.used_bytes() + room
+    free_bytes = size + cluster.random.randint(0, 3_000)
+    cluster.world.note(f"{node.name} has {free_bytes} bytes free")
+    node.disk.files.capacity_bytes = node.disk.files.used_bytes() + free_bytes
     node.start()
     await asyncio.sleep(0.6)
     leader.kill()
     is_elected = await _elected(cluster, 2.5)
     cluster.expect(node.is_up, "starved", f"{node.name} stopped: {node.failure}")
-    cluster.expect(is_elected, "starved", f"nobody was elected without {leader.name}")
+    cluster.expect(is_elected, "starved", f"no leader was elected without {leader.name}")
     node.disk.files.capacity_bytes = None
     await asyncio.sleep(0.5)
     for each in cluster.nodes:
@@ -138,18 +143,18 @@ async def no_room(cluster: SimCluster) -> None:
 
 
 async def _elected(cluster: SimCluster, seconds: float) -> bool:
-    """Wait until a node wins an election; it may give way again, as nobody can follow it yet."""
+    """Wait until a node wins an election, even if it then steps down for lack of followers."""
     deadline = cluster.world.now + seconds
     while cluster.world.now < deadline:
         await asyncio.sleep(0.01)
         replicas = [each.replica for each in cluster.nodes if each.replica is not None]
-        if any(replica.parts.engine.is_leader for replica in replicas):
+        if any(replica.engine.is_leader for replica in replicas):
             return True
     return False
 
 
 async def received_error(cluster: SimCluster) -> None:
-    """The disk fails while a received snapshot is made durable: the node stops."""
+    """The sync of a received snapshot fails, and the node must stop."""
     await asyncio.sleep(0.8)
     for _ in range(3):
         leader = await the_leader(cluster)
@@ -170,8 +175,7 @@ async def received_error(cluster: SimCluster) -> None:
 
 
 async def failed_sync(cluster: SimCluster) -> None:
-    """A sync fails, and a little later the power goes: what was not synced is acknowledged by
-    nobody, and no node goes on as if it had been."""
+    """A sync fails and the power follows. Unsynced data must never have been acknowledged."""
     await asyncio.sleep(0.8)
     for _ in range(4):
         node = cluster.random.choice(cluster.nodes)
@@ -186,8 +190,10 @@ async def failed_sync(cluster: SimCluster) -> None:
 
 
 async def rot_in_the_majority(cluster: SimCluster) -> None:
-    """The newest entries are on a leader and on a follower whose disk rots; the leader goes away.
-    The follower must not take the damage for the torn end of a write, and lead without them."""
+    """The newest entries exist only on the leader, which dies, and on a corrupted follower.
+
+    The follower must not mistake the corruption for a torn write and be elected without them.
+    """
     await asyncio.sleep(1.0)
     for _ in range(2):
         leader = await the_leader(cluster)
@@ -197,7 +203,7 @@ async def rot_in_the_majority(cluster: SimCluster) -> None:
         rotten, *absent = others(cluster, leader)
         separate(cluster, absent, [leader, rotten])
         await asyncio.sleep(cluster.random.uniform(0.3, 0.6))
-        for node in absent:  # Nothing that was sent to them arrives any more.
+        for node in absent:  # Drop everything that is in flight to them.
             for other in (leader, rotten):
                 cluster.network.break_connections(node.name, other.name)
                 cluster.network.give_up(node.name, other.name)
@@ -218,8 +224,7 @@ async def rot_in_the_majority(cluster: SimCluster) -> None:
 
 
 async def bit_rot(cluster: SimCluster) -> None:
-    """A bit that was synced changes while a node is down: the node notices and stays down, until
-    the operator gives it an empty disk; or the bit did not matter."""
+    """A synced bit flips while a node is down. If it matters, the node must reject its data."""
     await asyncio.sleep(1.2)
     for _ in range(3):
         leader = await the_leader(cluster)
@@ -239,19 +244,21 @@ async def bit_rot(cluster: SimCluster) -> None:
 
 
 def flip(cluster: SimCluster, node: SimNode) -> None:
-    """Change a bit of a file of a node."""
     files = node.disk.files
-    folders = [(node.path, 1), (node.path / "journal", 4), (node.path / "snapshots", 4)]
-    paths = [folder / name for folder, weight in folders for name in files.names(folder) * weight]
+    directories = [(node.path, 1), (node.path / "journal", 4), (node.path / "snapshots", 4)]
+    paths = [
+        directory / name
+        for directory, weight in directories
+        for name in files.names(directory) * weight
+    ]
     path = cluster.random.choice([path for path in paths if files.read(path)])
     _flip(cluster, node, path, 0)
 
 
 def rot_newest(cluster: SimCluster, node: SimNode) -> None:
-    """Change a bit in the second half of a node's newest segment."""
-    folder = node.path / "journal"
-    names = [name for name in node.disk.files.names(folder) if name.endswith(".segment")]
-    newest = folder / names[-1]
+    directory = node.path / "journal"
+    names = [name for name in node.disk.files.names(directory) if name.endswith(".segment")]
+    newest = directory / names[-1]
     _flip(cluster, node, newest, len(node.disk.files.read(newest)) // 2)
 
 
@@ -262,10 +269,10 @@ def _flip(cluster: SimCluster, node: SimNode, path: Path, start: int) -> None:
 
 
 async def rot_in_use(cluster: SimCluster) -> None:
-    """Bits that were synced change while a node runs, in payloads that it will be asked for.
+    """Bits flip in payloads that a running node will deliver.
 
-    It may stop at any moment, and does so rather than deliver one of them. A node that has met
-    none is started again, which reads everything; who stops gets an empty disk.
+    The node must stop rather than deliver a corrupt payload. If it has not noticed the damage, a
+    restart makes it read everything. A node that stops gets an empty disk.
     """
     await asyncio.sleep(1.2)
     for _ in range(3):
@@ -289,10 +296,10 @@ async def rot_in_use(cluster: SimCluster) -> None:
 
 
 def _rot(cluster: SimCluster, node: SimNode) -> None:
-    """Change a bit of a snapshot or of a log, somewhere behind its beginning, if there is one."""
+    """Flip a bit after the header of a snapshot or log file, if there is one."""
     files, random = node.disk.files, cluster.random
-    folders = (node.path / "journal", node.path / "snapshots")
-    paths = [folder / name for folder in folders for name in files.names(folder)]
+    directories = (node.path / "journal", node.path / "snapshots")
+    paths = [directory / name for directory in directories for name in files.names(directory)]
     paths = [path for path in paths if len(files.read(path)) > 200]
     if not paths:
         return

@@ -1,4 +1,4 @@
-"""Scenarios about leaders: cut off, replaced, frozen, or elected by few."""
+"""Scenarios in which leaders are partitioned, replaced, frozen or elected by a bare majority."""
 
 import asyncio
 from typing import Final
@@ -14,12 +14,11 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
 )
 
 _LOYAL: Final = ("reader1", "reader2", "reader3", "worker1", "worker2")
-"""Clients that stay with a leader that is cut off."""
+"""The clients that stay connected to a partitioned leader."""
 
 
 async def rejoin(cluster: SimCluster) -> None:
-    """A follower that was out of reach comes back, or hears nothing while it can speak: the leader
-    that the majority follows stays."""
+    """A follower rejoins after a full or one-way partition, and must not depose the leader."""
     await asyncio.sleep(1.0)
     for _ in range(3):
         leader = await the_leader(cluster)
@@ -42,8 +41,10 @@ async def rejoin(cluster: SimCluster) -> None:
 
 
 async def deposed(cluster: SimCluster) -> None:
-    """A leader is cut off from the others, not from its clients: it steps down, and until then it
-    answers nothing that is not true any more."""
+    """A leader is partitioned from its peers but not from its clients.
+
+    It must step down, and must not serve stale reads before that.
+    """
     await asyncio.sleep(1.0)
     for _ in range(3):
         leader = await the_leader(cluster)
@@ -53,7 +54,8 @@ async def deposed(cluster: SimCluster) -> None:
         cluster.world.note(f"{leader.name} is cut off")
         separate(cluster, [leader], others(cluster, leader))
         if cluster.random.random() < 0.7:
-            for other in others(cluster, leader):  # They know at once, the leader does not.
+            # The followers notice at once, but the leader does not.
+            for other in others(cluster, leader):
                 cluster.network.give_up(other.name, leader.name)
         for client in cluster.clients:
             if client.name not in _LOYAL:
@@ -71,7 +73,7 @@ async def deposed(cluster: SimCluster) -> None:
 
 
 async def steady(cluster: SimCluster) -> None:
-    """Workers that extend in time keep their leases while leaders are killed or stand still."""
+    """Workers that extend in time keep their leases while leaders are killed or frozen."""
     await asyncio.sleep(1.5)
     end = cluster.world.now + cluster.plan.seconds
     while cluster.world.now < end:
@@ -90,8 +92,7 @@ async def steady(cluster: SimCluster) -> None:
 
 
 async def short_freezes(cluster: SimCluster) -> None:
-    """The leader stands still, too short for an election: the time that it missed ages no lease
-    whose extension waits at its door."""
+    """The leader freezes too briefly for an election. Leases with pending extensions survive."""
     await asyncio.sleep(3.2)
     for _ in range(5):
         leader = await the_leader(cluster)
@@ -103,8 +104,7 @@ async def short_freezes(cluster: SimCluster) -> None:
 
 
 async def takeovers(cluster: SimCluster) -> None:
-    """Leaders die while disks are slow, so that the next one leads long before it has committed
-    anything: until then it may not answer reads."""
+    """Leaders die while disks are slow. A new leader must not serve reads before it commits."""
     await asyncio.sleep(0.8)
     for _ in range(4):
         for node in cluster.nodes:
@@ -114,7 +114,7 @@ async def takeovers(cluster: SimCluster) -> None:
         if leader is None:
             return
         for client in cluster.random.sample(cluster.clients, 4):
-            client.kill()  # Its calls are under way, and their answers find nobody.
+            client.kill()  # Its pending responses will have no recipient.
             client.start(cluster.plan.load.call_timeout)
             await asyncio.sleep(0.06)
         leader.kill()
@@ -124,19 +124,19 @@ async def takeovers(cluster: SimCluster) -> None:
 
 
 async def no_majority(cluster: SimCluster) -> None:
-    """No node reaches another for longer than calls last: what was under way may have happened."""
+    """All nodes are partitioned for longer than a call's timeout, so outcomes are unknown."""
     await asyncio.sleep(0.8)
     for _ in range(3):
         leader = await the_leader(cluster)
         for client in cluster.clients[::2]:
-            if leader is not None:  # These reach the leader only through another node.
+            if leader is not None:  # These clients reach the leader only through another node.
                 cluster.network.block(client.name, leader.name)
                 cluster.network.break_connections(client.name, leader.name)
         for node in cluster.nodes:
             node.disk.slowness = cluster.random.choice((1.0, 60.0))
         await asyncio.sleep(1.5)
         leader = await the_leader(cluster)
-        if leader is not None:  # Entries reach the others, and their acks do not come back.
+        if leader is not None:  # Entries reach the followers, but their acks are lost.
             for other in others(cluster, leader):
                 cluster.network.block(other.name, leader.name)
             await asyncio.sleep(cluster.random.uniform(0.02, 0.1))
@@ -154,8 +154,10 @@ async def no_majority(cluster: SimCluster) -> None:
 
 
 async def left_behind(cluster: SimCluster) -> None:
-    """A candidate raises its term and is cut off before anybody votes; the leader goes on in the
-    older term, and must learn of the newer one to have the candidate back."""
+    """A candidate increments its term and is partitioned before it gets any vote.
+
+    The leader continues in the older term, and must adopt the newer one when the candidate returns.
+    """
     await asyncio.sleep(1.0)
     for _ in range(3):
         leader = await the_leader(cluster)
@@ -178,14 +180,14 @@ async def left_behind(cluster: SimCluster) -> None:
 
 
 async def usurpers(cluster: SimCluster) -> None:
-    """A voter loses power right after it voted, and is asked by another candidate of that term."""
+    """A voter loses power right after voting, and then meets another candidate of that term."""
     await asyncio.sleep(1.0)
     for _ in range(3):
         leader = await the_leader(cluster)
         if leader is None:
             return
         rival, *rest = others(cluster, leader)
-        # The rival hears of nothing; the others elect one of theirs in the next term.
+        # The rival is isolated while the others elect a leader in the next term.
         separate(cluster, [rival], [leader, *rest])
         leader.kill()
         leader.start()
@@ -195,7 +197,7 @@ async def usurpers(cluster: SimCluster) -> None:
         while winner is None and cluster.world.now < deadline:
             await asyncio.sleep(0.001)
             for node in (leader, *rest):
-                if node.replica is not None and node.replica.parts.engine.is_leader:
+                if node.replica is not None and node.replica.engine.is_leader:
                     winner = node if term_of(node) > voters[node.name] or winner else winner
         if winner is not None:
             cluster.world.note(f"{winner.name} has won; its voters lose power")
@@ -210,27 +212,29 @@ async def usurpers(cluster: SimCluster) -> None:
         await asyncio.sleep(1.0)
 
 
-async def one_door(cluster: SimCluster) -> None:
-    """All clients reach the leader through one follower. The leader commits what was forwarded, but
-    its replies do not arrive; then the follower is cut off from the others, and no client meets a
-    leader again before its deadline: what was forwarded may have happened."""
+async def single_gateway(cluster: SimCluster) -> None:
+    """All clients go through one follower, which loses the leader's responses.
+
+    The follower is then partitioned until the clients' deadlines have passed. The forwarded calls
+    were committed, so their outcome must be reported as unknown.
+    """
     await asyncio.sleep(0.8)
     for _ in range(3):
         leader = await the_leader(cluster)
         if leader is None:
             return
-        door = others(cluster, leader)[0]
-        cluster.world.note(f"{door.name} is the only door")
+        gateway = others(cluster, leader)[0]
+        cluster.world.note(f"{gateway.name} is the only node that clients reach")
         for client in cluster.clients:
-            for node in others(cluster, door):
+            for node in others(cluster, gateway):
                 cluster.network.block(client.name, node.name)
                 cluster.network.break_connections(client.name, node.name)
         await asyncio.sleep(1.5)
-        cluster.network.block(leader.name, door.name)
+        cluster.network.block(leader.name, gateway.name)
         await asyncio.sleep(cluster.random.uniform(0.05, 0.2))
-        for node in others(cluster, door):
-            cluster.network.give_up(door.name, node.name)
-        separate(cluster, [door], others(cluster, door))
+        for node in others(cluster, gateway):
+            cluster.network.give_up(gateway.name, node.name)
+        separate(cluster, [gateway], others(cluster, gateway))
         await asyncio.sleep(2.0)
         cluster.network.heal()
         await asyncio.sleep(1.0)

@@ -1,8 +1,10 @@
-"""Scenarios in which members come, go, forget, or share an id."""
+"""Scenarios in which members join, leave, lose their disks or share an id."""
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
+from raftq.protocol.errors import RemovedFromCluster
 from raftq.selftest.memory_files import Keep
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
@@ -12,11 +14,11 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
     caught_up,
     crash,
     freeze,
+    is_trusted_voter,
     minority,
     others,
     partition,
     pause,
-    remembers,
     separate,
     slow_some,
     some_up,
@@ -26,16 +28,16 @@ from raftq.selftest.simulation.scenarios.operator import Operator
 
 
 async def membership(cluster: SimCluster) -> None:
-    """Nodes are added, removed, replaced and emptied, and everything else goes wrong meanwhile."""
+    """Nodes are added, removed, replaced and wiped during random faults."""
     await asyncio.sleep(0.8)
     operator = Operator(cluster)
     end = cluster.world.now + cluster.plan.seconds
-    trouble = asyncio.create_task(_trouble(cluster, end))
+    faults = asyncio.create_task(_inject_faults(cluster, end))
     while cluster.world.now < end:
         at_once = 2 if cluster.random.random() < 0.3 else 1
         await asyncio.gather(*(_change(cluster, operator) for _ in range(at_once)))
         await pause(cluster, 0.2)
-    await trouble
+    await faults
     await operator.settle()
 
 
@@ -53,8 +55,8 @@ async def _change(cluster: SimCluster, operator: Operator) -> None:
     await cluster.random.choice(changes)()
 
 
-async def _trouble(cluster: SimCluster, end: float) -> None:
-    """Kill, cut, freeze and slow down, until an instant."""
+async def _inject_faults(cluster: SimCluster, end: float) -> None:
+    """Inject random process and network faults until `end`."""
     random = cluster.random
     returning: list[asyncio.Task[None]] = []
     while cluster.world.now < end:
@@ -86,38 +88,38 @@ async def _bring_back(cluster: SimCluster, node: SimNode) -> None:
         await bring_back(cluster, node, 0.4)
 
 
-async def forgetful(cluster: SimCluster) -> None:
-    """A follower comes back with an empty disk while the leader is down and the rest is behind.
+async def wiped_follower(cluster: SimCluster) -> None:
+    """A follower restarts with an empty disk while the leader is down and the others lag.
 
-    What leader and follower acknowledged is on the leader's disk alone: nobody may lead until it
-    is back.
+    Some committed entries are then only on the leader's disk, so no other node may be elected.
     """
     await asyncio.sleep(1.0)
     for _ in range(2):
         leader = await the_leader(cluster)
         if leader is None:
             return
-        forgets, *behind = others(cluster, leader)
+        wiped, *behind = others(cluster, leader)
         behind = behind[: len(cluster.nodes) // 2]
-        kept = [node for node in cluster.nodes if node not in (leader, forgets, *behind)]
-        separate(cluster, behind, [leader, forgets, *kept])
+        kept = [node for node in cluster.nodes if node not in (leader, wiped, *behind)]
+        separate(cluster, behind, [leader, wiped, *kept])
         await asyncio.sleep(cluster.random.uniform(0.3, 1.0))
-        for node in (forgets, leader, *kept):
+        for node in (wiped, leader, *kept):
             node.lose_power(Keep.EVERYTHING)
-        forgets.wipe()
+        wiped.wipe()
         cluster.network.heal()
-        forgets.start()
+        wiped.start()
         await asyncio.sleep(cluster.random.uniform(1.5, 3.0))
         for node in (leader, *kept):
             node.start()
         await asyncio.sleep(cluster.random.uniform(1.0, 2.0))
+        await caught_up(cluster, wiped)  # Losing a second disk before then would lose a majority.
 
 
 async def new_disk(cluster: SimCluster) -> None:
-    """A follower's disk is replaced by an empty one, as the operator's page allows it.
+    """A follower's disk is replaced under the conditions that the manual requires.
 
-    All others run and are level, and nothing else happens until the node has caught up: a node
-    that forgot its vote and its log may not be needed for a majority meanwhile.
+    All other nodes are up to date, and no other fault occurs until the node has caught up. A node
+    that lost its vote and log must not be needed for a majority.
     """
     await asyncio.sleep(1.5)
     for _ in range(max(1, int(cluster.plan.seconds / 4))):
@@ -133,37 +135,35 @@ async def new_disk(cluster: SimCluster) -> None:
 
 
 async def crashes_once(cluster: SimCluster) -> None:
-    """Kill the leader, if there is one."""
     for node in cluster.nodes:
         if node.replica is not None and node.replica.is_leader:
             node.kill()
             await bring_back(cluster, node, 0.5)
 
 
-def deafen(cluster: SimCluster, speaker: SimNode, deaf: list[SimNode]) -> None:
-    """Let some nodes hear nothing of one, though their connections stay."""
-    for node in deaf:
-        cluster.network.block(speaker.name, node.name)
+def block_messages(cluster: SimCluster, sender: SimNode, unreachable: list[SimNode]) -> None:
+    """Block the messages from one node to some others, without closing the connections."""
+    for node in unreachable:
+        cluster.network.block(sender.name, node.name)
 
 
-async def hasty(cluster: SimCluster) -> None:
-    """Two nodes are removed at once by a leader that only one follower hears."""
+async def concurrent_removals(cluster: SimCluster) -> None:
+    """A leader that reaches only one follower tries to remove several nodes at once."""
     await asyncio.sleep(1.0)
     operator = Operator(cluster)
     leader = await the_leader(cluster)
     if leader is None:
         return
-    hears, *deaf = others(cluster, leader)
-    deafen(cluster, leader, deaf)
-    deafen(cluster, hears, deaf)
-    asks = [asyncio.create_task(operator.remove(node)) for node in deaf[:-1]]
+    reachable, *unreachable = others(cluster, leader)
+    block_messages(cluster, leader, unreachable)
+    block_messages(cluster, reachable, unreachable)
+    asks = [asyncio.create_task(operator.remove(node)) for node in unreachable[:-1]]
     await asyncio.sleep(0.5)
-    await _take_over(cluster, [leader, hears], asks)
+    await _take_over(cluster, [leader, reachable], asks)
 
 
-async def learners_word(cluster: SimCluster) -> None:
-    """A leader is cut off with two nodes that were just added: while they learn, their word must
-    not count, neither for an entry nor for a read."""
+async def learners_in_quorum(cluster: SimCluster) -> None:
+    """A leader is partitioned with two learners, which must not count for commits or reads."""
     await asyncio.sleep(0.8)
     operator = Operator(cluster)
     added = [node for node in (await operator.grow(), await operator.grow()) if node is not None]
@@ -178,8 +178,7 @@ async def learners_word(cluster: SimCluster) -> None:
 
 
 async def twins(cluster: SimCluster) -> None:
-    """A follower is cut off and replaced under its id; then the old one comes back, and meets only
-    those who hear of it for the first time."""
+    """A partitioned follower is replaced under its id, and returns to nodes that lag."""
     await asyncio.sleep(1.0)
     leader = await the_leader(cluster)
     if leader is None:
@@ -193,9 +192,9 @@ async def twins(cluster: SimCluster) -> None:
     cluster.nodes[cluster.nodes.index(old)] = twin
     twin.start()
     deadline = cluster.world.now + 12.0
-    while not remembers(twin) and cluster.world.now < deadline:
+    while not is_trusted_voter(twin) and cluster.world.now < deadline:
         await asyncio.sleep(0.05)
-    cluster.expect(remembers(twin), "not-settled", f"{twin.name} did not get its place")
+    cluster.expect(is_trusted_voter(twin), "not-settled", f"{twin.name} did not become a voter")
     separate(cluster, late, [leader, twin])
     await asyncio.sleep(1.0)
     for node in (leader, twin):
@@ -205,13 +204,58 @@ async def twins(cluster: SimCluster) -> None:
     for node in (leader, twin):
         node.start()
     await asyncio.sleep(3.0)
-    text = f"{old.name} runs on, though another data folder has its place"
+    # The old node needs the leader's notice, and may dial the leader only every 5.5 seconds.
+    await _until(cluster, lambda: not old.is_up)
+    text = f"{old.name} still runs although it was replaced"
     cluster.expect(not old.is_up, "not-retired", text)
 
 
+async def replaced_on_probation(cluster: SimCluster) -> None:
+    await asyncio.sleep(1.0)
+    leader = await the_leader(cluster)
+    if leader is None:
+        return
+    old = others(cluster, leader)[0]
+    old.kill()
+    old.wipe()
+    old.start()
+    waits_for_list = cluster.random.random() < 0.5
+
+    def is_known() -> bool:
+        if leader.replica is None or old.replica is None:
+            return False
+        if waits_for_list:
+            return leader.replica.members.members[old.node_id].directory == old.replica.directory_id
+        return leader.replica.membership.handshake.talks_to(old.node_id, old.replica.directory_id)
+
+    await _until(cluster, is_known)
+    suspended = old.process
+    assert suspended is not None
+    suspended.pause()
+    cluster.network.hosts_up.discard(old.name)
+    for node in others(cluster, old):
+        cluster.network.give_up(node.name, old.name)
+    twin = cluster.twin_of(old)
+    cluster.nodes[cluster.nodes.index(old)] = twin
+    twin.start()
+    await _until(cluster, lambda: is_trusted_voter(twin))
+    twin.kill()
+    cluster.network.hosts_up.add(old.name)
+    suspended.resume()
+    await _until(cluster, lambda: not old.is_up or is_trusted_voter(old))
+    text = f"{old.name} was replaced on probation, and still runs"
+    cluster.expect(isinstance(old.failure, RemovedFromCluster), "not-retired", text)
+    old.kill()
+
+
+async def _until(cluster: SimCluster, holds: Callable[[], bool]) -> None:
+    deadline = cluster.world.now + 12.0
+    while not holds() and cluster.world.now < deadline:
+        await asyncio.sleep(0.001)
+
+
 async def stranger(cluster: SimCluster) -> None:
-    """A node of a cluster that is being set up has an id and an address of this one; the member
-    whose id it has is restarted meanwhile."""
+    """A node of another cluster uses a member's id while that member restarts."""
     await asyncio.sleep(1.0)
     leader = await the_leader(cluster)
     if leader is None:
@@ -234,12 +278,12 @@ def _is_ready(node: SimNode) -> bool:
 
 
 async def readded(cluster: SimCluster) -> None:
-    """A node is removed and added again, and first meets a follower that knows only the former."""
+    """A node is removed and added again, then meets a follower that knows only of the removal."""
     await asyncio.sleep(1.0)
     operator = Operator(cluster)
     leader = await the_leader(cluster)
     if leader is None or len(cluster.nodes) < 5:
-        return  # The others must be a majority without the two.
+        return  # The other nodes must form a majority without these two.
     node, lagging, *rest = others(cluster, leader)
     node.kill()
     await operator.remove(node)
@@ -256,33 +300,33 @@ async def readded(cluster: SimCluster) -> None:
 
 
 async def transfer(cluster: SimCluster) -> None:
-    """The leader hands over: a follower is elected at once, though the others hear the leader."""
+    """A leadership transfer elects the target at once, although the leader is still alive."""
     await asyncio.sleep(1.0)
     leader = await the_leader(cluster)
     if leader is None:
         return
-    node, operator, begun = others(cluster, leader)[0], Operator(cluster), cluster.world.now
+    node, operator, started_at = others(cluster, leader)[0], Operator(cluster), cluster.world.now
     await operator.ask(
         f"transfer to {node.name}",
         lambda found, until: found.transfer_leadership(until, node.node_id),
         seconds=1.0,
     )
-    seconds = cluster.world.now - begun
-    is_led = node.replica is not None and node.replica.parts.engine.is_leader
+    seconds = cluster.world.now - started_at
+    is_led = node.replica is not None and node.replica.engine.is_leader
     text = f"{leader.name} tried for {seconds:.2f} s to hand over to {node.name}"
     is_quick = seconds < cluster.plan.settings.election_timeout
     cluster.expect(is_led and is_quick, "not-transferred", text)
 
 
 async def unable(cluster: SimCluster) -> None:
-    """A node is elected that can never begin to lead, whatever the reason."""
+    """A node wins an election but can never start leading."""
     await asyncio.sleep(1.0)
     leader = await the_leader(cluster)
     if leader is None or leader.process is None:
         return
     node = others(cluster, leader)[0]
-    replica: Any = node.replica  # Its private parts are replaced.
-    replica.leadership._may_begin = lambda: False
+    replica: Any = node.replica  # The scenario replaces a private method.
+    replica.leadership._may_start_serving = lambda: False
     operator = Operator(cluster)
     await operator.ask(
         f"transfer to {node.name}",
@@ -292,7 +336,7 @@ async def unable(cluster: SimCluster) -> None:
     await asyncio.sleep(8 * cluster.plan.settings.election_timeout)
     leader = await the_leader(cluster)
     is_led = leader is not None and leader is not node
-    cluster.expect(is_led, "stubborn", f"nobody can lead beside {node.name}, which cannot begin")
+    cluster.expect(is_led, "stubborn", f"{node.name} cannot lead, and blocks the others")
     node.kill()
     node.start()
 
@@ -300,7 +344,7 @@ async def unable(cluster: SimCluster) -> None:
 async def _take_over(
     cluster: SimCluster, gone: list[SimNode], asks: "list[asyncio.Task[bool | None]]"
 ) -> None:
-    """Let some nodes die, and see whether the others elect a leader without them."""
+    """Kill some nodes, so that the others may elect a leader without them."""
     for node in gone:
         node.kill()
     cluster.network.heal()
@@ -313,7 +357,7 @@ async def _take_over(
 
 
 def _is_member(cluster: SimCluster, node: SimNode) -> bool:
-    """Tell whether the newest list names a node."""
+    """Return whether the newest member list contains a node."""
     replicas = [each.replica for each in cluster.nodes if each.replica is not None]
     newest = max(replicas, key=lambda replica: replica.view().commit_index)
     return node.node_id in newest.members.members

@@ -1,8 +1,8 @@
-"""The operator of a simulated cluster: adds, removes, replaces and empties nodes, also at once.
+"""A simulated operator who adds, removes, replaces and wipes nodes.
 
-An operator is as careless as the promises allow: asks again when an answer was lost, starts two
-changes at once, lets removed nodes run, and changes members in the middle of every other fault. But
-an empty disk or a dead node is dealt with before the next one: a majority keeps its disks.
+The operator is as careless as the guarantees allow. It retries after lost responses, starts two
+changes at once, leaves removed nodes running, and changes membership during other faults. But it
+finishes one repair before it starts the next, so a majority always keeps its data.
 """
 
 import asyncio
@@ -12,12 +12,12 @@ from typing import Final
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.replica import RaftReplica
 from raftq.protocol.errors import Conflict, RaftqError, RemovedFromCluster
-from raftq.selftest.simulation.environment.event_loop import Process
+from raftq.selftest.simulation.environment.event_loop import SimProcess
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
-from raftq.selftest.simulation.scenarios.cluster_faults import may_forget, remembers
+from raftq.selftest.simulation.scenarios.cluster_faults import is_trusted_voter, may_lose_disk
 
-Request = Callable[[RaftReplica, float], Awaitable[object]]
+LeaderRequest = Callable[[RaftReplica, float], Awaitable[object]]
 
 MEMBERS_MIN: Final = 3
 
@@ -26,30 +26,20 @@ MEMBERS_MAX: Final = 6
 _TRY_SECONDS: Final = 1.5
 
 SETTLE_SECONDS: Final = 20.0
-"""Once faults have ended, the members are what the operator wants within this virtual time."""
+"""After the last fault, the membership must be as requested within this virtual time."""
 
 
 class Operator:
-    """Changes the members of one cluster.
-
-    Args:
-        cluster: The cluster; its `nodes` follow what is done.
-    """
+    """Changes the membership of a cluster, and keeps `cluster.nodes` up to date."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._number = len(cluster.nodes)
         self._repairs = asyncio.Lock()
         self.retired: list[SimNode] = []
-        """Nodes that were removed, and may still run."""
-        self._rivals: list[tuple[SimNode, SimNode]] = []
-        """(old, twin), where the old one was on probation: as good as empty, it may take the place
-        of the twin in its turn."""
-
-    # ------------------------------------------------------------ what can be done
+        """Removed nodes, which may still be running."""
 
     async def grow(self) -> SimNode | None:
-        """Start another node and add it."""
         cluster = self._cluster
         if len(cluster.nodes) >= MEMBERS_MAX:
             return None
@@ -61,22 +51,21 @@ class Operator:
         return node
 
     async def add(self, node: SimNode) -> bool | None:
-        """Add a node."""
         return await self.ask(
             f"add {node.name}",
             lambda replica, until: replica.add_member(node.node_id, node.peer_address, until),
         )
 
     async def shrink(self) -> None:
-        """Remove any node, perhaps the leader; it goes on running until it is told."""
+        """Remove a random node, possibly the leader, and leave it running."""
         cluster = self._cluster
         if len(cluster.nodes) > MEMBERS_MIN:
             await self.retire(cluster.random.choice(cluster.nodes))
 
     async def retire(self, node: SimNode) -> None:
-        """Remove a node, and forget it once the cluster has."""
+        """Remove a node, and restore it to `cluster.nodes` if the cluster rejects that."""
         if node not in self._cluster.nodes:
-            return  # Another change did it.
+            return  # A concurrent change has already removed it.
         self._cluster.nodes.remove(node)
         self.retired.append(node)
         if await self.remove(node) is False and node in self.retired:
@@ -84,14 +73,12 @@ class Operator:
             self._cluster.nodes.append(node)
 
     async def remove(self, node: SimNode) -> bool | None:
-        """Remove a node."""
         return await self.ask(
             f"remove {node.name}",
             lambda replica, until: replica.remove_member(node.node_id, until),
         )
 
     async def transfer(self) -> None:
-        """Hand leadership to any node, or to whom the leader likes."""
         ids = [node.node_id for node in self._cluster.nodes]
         chosen = self._cluster.random.choice([None, *ids])
         await self.ask(
@@ -100,28 +87,27 @@ class Operator:
         )
 
     async def empty_disk(self) -> None:
-        """Replace the disk of a node by an empty one, and start it under the same id."""
         cluster = self._cluster
         async with self._repairs:
             node = cluster.random.choice(cluster.nodes)
-            if len(cluster.nodes) < MEMBERS_MIN or not may_forget(cluster, node):
+            if len(cluster.nodes) < MEMBERS_MIN or not may_lose_disk(cluster, node):
                 return
             node.kill()
             node.wipe()
             node.is_joining = False
             node.start()
-            await self._until(lambda: remembers(node) or node not in cluster.nodes, 8.0)
+            await self._until(lambda: is_trusted_voter(node) or node not in cluster.nodes, 8.0)
 
     async def supplant(self) -> None:
-        """Give up a node that cannot be reached, start another one under its id on an empty disk,
-        and let the old one come back later."""
+        """Suspend a node, start another with its id and an empty disk, then resume the old one."""
         cluster = self._cluster
         async with self._repairs:
             old = cluster.random.choice(cluster.nodes)
             if (
                 len(cluster.nodes) < MEMBERS_MIN
-                or not may_forget(cluster, old)
+                or not may_lose_disk(cluster, old)
                 or old.process is None
+                or not self._is_listed(old)  # It is not a member yet.
             ):
                 return
             cluster.world.note(f"{old.name} is suspended, and replaced under its id")
@@ -134,51 +120,42 @@ class Operator:
             cluster.nodes[cluster.nodes.index(old)] = twin
             self.retired.append(old)
             twin.start()
-            await self._until(lambda: remembers(twin) or twin not in cluster.nodes, 12.0)
+            await self._until(lambda: is_trusted_voter(twin) or twin not in cluster.nodes, 12.0)
             if twin in cluster.nodes and not self._is_listed(twin):
-                cluster.world.note(f"{twin.name} did not get its place")
+                cluster.world.note(f"{twin.name} did not become a voter")
                 twin.kill()
                 cluster.nodes[cluster.nodes.index(twin)] = old
                 self.retired.remove(old)
-            elif old.replica and old.replica.parts.membership.probation.memory is not Memory.KEPT:
-                self._rivals.append((old, twin))
             cluster.network.hosts_up.add(old.name)
             suspended.resume()
 
     def _is_listed(self, node: SimNode) -> bool:
-        """Tell whether somebody's list names a node's data folder."""
+        """Return whether any member list contains this node's data directory."""
         replicas = [each.replica for each in self._cluster.nodes if each.replica is not None]
         listed = [replica.members.members.get(node.node_id) for replica in replicas]
-        folder = None if node.replica is None else node.replica.folder_id
-        return any(member is not None and member.folder == folder for member in listed)
+        directory = None if node.replica is None else node.replica.directory_id
+        return any(member is not None and member.directory == directory for member in listed)
 
     async def replace(self) -> None:
-        """Let a node die for ever, add another one, and remove the dead one."""
+        """Kill a node, add a new one, and remove the dead one."""
         cluster = self._cluster
         async with self._repairs:
             dead = cluster.random.choice(cluster.nodes)
-            if len(cluster.nodes) <= MEMBERS_MIN - 1 or not may_forget(cluster, dead):
+            if len(cluster.nodes) <= MEMBERS_MIN - 1 or not may_lose_disk(cluster, dead):
                 return
             dead.kill()
             await self.grow()
             await self.retire(dead)
             if dead in self.retired and cluster.random.random() < 0.5 and not dead.is_up:
-                dead.start()  # Somebody switches it on again: it must hear that it is out.
-
-    # ------------------------------------------------------------ the end
+                dead.start()  # It must discover that it was removed.
 
     async def settle(self) -> None:
-        """Demand that the members become what was asked for, and that who was removed stops."""
+        """Require that the membership becomes as requested, and that removed nodes stop."""
         cluster = self._cluster
-        for old, twin in self._rivals:
-            if twin in cluster.nodes and self._is_listed(old) and remembers(old):
-                cluster.world.note(f"{old.name} has its place again")
-                cluster.nodes[cluster.nodes.index(twin)] = old
-                self.retired[self.retired.index(old)] = twin
         cluster.heal()
         for node in list(self.retired):
             if any(node.node_id == each.node_id for each in cluster.nodes):
-                continue  # Another one took its place.
+                continue  # Another node has taken over its id.
             if await self.remove(node) is False:
                 cluster.expect(False, "not-settled", f"{node.name} cannot be removed")
         for node in cluster.nodes:
@@ -187,7 +164,7 @@ class Operator:
         wanted = {node.node_id for node in cluster.nodes}
 
         def is_settled() -> bool:
-            lists = [each.replica.parts.membership for each in cluster.nodes if each.replica]
+            lists = [each.replica.membership for each in cluster.nodes if each.replica]
             return len(lists) == len(wanted) and all(
                 set(each.current.voters) == wanted
                 and each.is_settled
@@ -197,32 +174,31 @@ class Operator:
 
         await self._until(is_settled, SETTLE_SECONDS)
         cluster.expect(is_settled(), "not-settled", f"the voters are not {sorted(wanted)}")
-        await self._until(lambda: not any(map(self._is_met, self.retired)), SETTLE_SECONDS)
+        await self._until(lambda: not any(map(self._is_connected, self.retired)), SETTLE_SECONDS)
         for node in self.retired:
             text = f"members still talk to {node.name}, which was removed"
-            cluster.expect(not self._is_met(node), "not-retired", text)
+            cluster.expect(not self._is_connected(node), "not-retired", text)
             node.kill()
 
-    def _is_met(self, node: SimNode) -> bool:
-        """Tell whether a removed node runs on although it meets members, who should have told it.
+    def _is_connected(self, node: SimNode) -> bool:
+        """Return whether a removed node still runs although it is connected to a member.
 
-        One that was never told that it was added goes on waiting for that. The members are asked:
-        it may believe for ever in a connection of which a machine without power said nothing, since
-        the kernel's probes of idle connections are not modelled.
+        A node that never learned that it was added keeps waiting. The members' view is used,
+        because TCP keepalive is not simulated and the node may keep a half-open connection forever.
         """
         if node.replica is None or isinstance(node.failure, RemovedFromCluster):
             return False
         members = [each.replica for each in self._cluster.nodes if each.replica is not None]
-        folder = node.replica.folder_id
-        handshakes = [each.parts.membership.handshake for each in members]
-        is_linked = any(each.talks_to(node.node_id, folder) for each in handshakes)
-        return is_linked or node.replica.parts.engine.is_leader
+        directory = node.replica.directory_id
+        handshakes = [each.membership.handshake for each in members]
+        is_linked = any(each.talks_to(node.node_id, directory) for each in handshakes)
+        return is_linked or node.replica.engine.is_leader
 
-    # ------------------------------------------------------------ asking
+    async def ask(self, what: str, request: LeaderRequest, seconds: float = 10.0) -> bool | None:
+        """Send a request to the leader with retries.
 
-    async def ask(self, what: str, request: Request, seconds: float = 10.0) -> bool | None:
-        """Ask who leads, again and again; True when it is done, False when it was refused, None
-        when nobody knows."""
+        Returns True on success, False if it was rejected, and None if the outcome is unknown.
+        """
         cluster = self._cluster
         deadline = cluster.world.now + seconds
         while cluster.world.now < deadline:
@@ -238,18 +214,18 @@ class Operator:
                 cluster.world.note(f"operator: {what}: {outcome.message}")
                 return False
             await asyncio.sleep(0.05)
-        cluster.world.note(f"operator: {what}: nobody knows")
+        cluster.world.note(f"operator: {what}: outcome unknown")
         return None
 
     def _leader(self) -> SimNode | None:
-        """Return who leads, in the newest term; it may be one that is being removed."""
+        """Return the leader with the highest term, which may be a node that is being removed."""
         nodes = [*self._cluster.nodes, *self.retired]
         leading = [(n.replica.view().term, n.name, n) for n in nodes if n.replica is not None]
         leading = [each for each in leading if each[2].replica and each[2].replica.is_leader]
         return max(leading)[2] if leading else None
 
     async def _ask_once(
-        self, process: Process, replica: RaftReplica, request: Request
+        self, process: SimProcess, replica: RaftReplica, request: LeaderRequest
     ) -> bool | RaftqError:
         outcome: list[bool | RaftqError] = []
 

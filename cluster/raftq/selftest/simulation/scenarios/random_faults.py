@@ -1,7 +1,4 @@
-"""Faults of one kind, or of every kind, at random moments.
-
-Scenarios made for one rule, with arranged faults, are in the other files.
-"""
+"""Scenarios that inject faults at random times. Other modules have the scripted scenarios."""
 
 import asyncio
 from typing import Final
@@ -32,11 +29,9 @@ _MIXED: Final = {
     **dict.fromkeys(("sync", "missing", "starve"), 1),
     "heal": 4,
 }
-"""Faults of `mixed`, with their weights."""
 
 
 async def calm(cluster: SimCluster) -> None:
-    """Nothing happens."""
     await asyncio.sleep(cluster.plan.seconds)
 
 
@@ -58,7 +53,6 @@ async def crashes(cluster: SimCluster) -> None:
 
 
 async def power_loss(cluster: SimCluster) -> None:
-    """A minority loses power, again and again."""
     end = cluster.world.now + cluster.plan.seconds
     await pause(cluster, 1.0)
     returning: list[asyncio.Task[None]] = []
@@ -74,7 +68,7 @@ async def power_loss(cluster: SimCluster) -> None:
 
 
 async def blackout(cluster: SimCluster) -> None:
-    """The whole cluster loses power at once, and each node comes back when it likes."""
+    """The whole cluster loses power at once, and the nodes return at random times."""
     for _ in range(max(1, int(cluster.plan.seconds / 2.5))):
         vary_disks(cluster)
         await asyncio.sleep(cluster.random.uniform(0.8, 2.0))
@@ -88,7 +82,6 @@ async def blackout(cluster: SimCluster) -> None:
 
 
 async def partitions(cluster: SimCluster) -> None:
-    """The network is cut in every way, connections break, old ones still deliver."""
     end = cluster.world.now + cluster.plan.seconds
     await pause(cluster, 0.8)
     while cluster.world.now < end:
@@ -107,7 +100,7 @@ async def partitions(cluster: SimCluster) -> None:
 
 
 async def flapping(cluster: SimCluster) -> None:
-    """Links between nodes, and to clients, break again and again: calls are done, answers lost."""
+    """Connections between nodes break constantly, so responses to executed calls are lost."""
     end = cluster.world.now + cluster.plan.seconds
     await pause(cluster, 0.5)
     while cluster.world.now < end:
@@ -116,8 +109,7 @@ async def flapping(cluster: SimCluster) -> None:
 
 
 async def bad_disks(cluster: SimCluster) -> None:
-    """Disks are slow, full, or fail, or files go missing: a node that fails to sync stops, and its
-    machine reboots, or it does not."""
+    """Disks are slow, hung, full or failing, or lose files. Stopped nodes may also reboot."""
     end = cluster.world.now + cluster.plan.seconds
     await pause(cluster, 0.8)
     while cluster.world.now < end:
@@ -184,16 +176,15 @@ async def lagging(cluster: SimCluster) -> None:
 
 
 async def rolling_restart(cluster: SimCluster) -> None:
-    """Every node is stopped with SIGTERM, one after another, and started again."""
     await asyncio.sleep(1.0)
     for node in list(cluster.nodes):
         if node.is_up:
             node.request_stop()
-            begun = cluster.world.now
+            started_at = cluster.world.now
             deadline = cluster.world.now + cluster.plan.settings.drain_seconds + 2.0
             while node.is_up and cluster.world.now < deadline:
                 await asyncio.sleep(0.05)
-            seconds = cluster.world.now - begun
+            seconds = cluster.world.now - started_at
             text = f"{node.name} took {seconds:.1f} s to hand over and to stop"
             cluster.expect(seconds < _STOP_SECONDS, "slow-stop", text)
             if node.is_up:
@@ -204,7 +195,7 @@ async def rolling_restart(cluster: SimCluster) -> None:
 
 
 async def freezes(cluster: SimCluster) -> None:
-    """Nodes and workers are frozen, for longer than elections and leases take."""
+    """Nodes and clients freeze for longer than election timeouts and leases."""
     end = cluster.world.now + cluster.plan.seconds
     await pause(cluster, 0.5)
     frozen: list[asyncio.Task[None]] = []
@@ -218,7 +209,6 @@ async def freezes(cluster: SimCluster) -> None:
 
 
 async def mixed(cluster: SimCluster) -> None:
-    """Everything at once, in any order."""
     end = cluster.world.now + cluster.plan.seconds
     await pause(cluster, 0.6)
     running: list[asyncio.Task[None]] = []

@@ -1,4 +1,4 @@
-"""Schedules, while leaders die, freeze and are cut off in the very moment of a tick."""
+"""Schedules fire while leaders die, freeze or are partitioned at the time of a tick."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -22,13 +22,13 @@ from raftq.selftest.simulation.scenarios.cluster_faults import (
 from raftq.selftest.workload import ClientContext
 
 _EVERY_SECONDS: Final = {"ticks-steady": 1.0, "ticks-odd": 1.7}
-"""Schedule, and queue of the same name → the time between two ticks."""
+"""The interval of each schedule, whose queue has the same name."""
 
 _SET_AGAIN_SECONDS: Final = 1.2
 
 
 async def schedules(cluster: SimCluster) -> None:
-    """Each tick fires once, though at most ticks something happens to the leader."""
+    """Each tick fires exactly once, although the leader suffers a fault at most ticks."""
     _start_owner(cluster)
     end = cluster.world.now + cluster.plan.seconds
     returning: list[asyncio.Task[None]] = []
@@ -40,14 +40,13 @@ async def schedules(cluster: SimCluster) -> None:
         await _until_about_a_tick(cluster, leader)
         down = sum(not each.is_up for each in cluster.nodes)
         if leader.is_up and down < minority(cluster):
-            returning += await _strike(cluster, leader)
+            returning += await _inject_fault(cluster, leader)
         await pause(cluster, 0.3)
         vary_disks(cluster)
     await asyncio.gather(*returning)
 
 
 def _start_owner(cluster: SimCluster) -> None:
-    """Start the program that sets the schedules."""
     names = tuple(node.name for node in cluster.nodes)
     owner = ClientMachine(cluster.world, cluster.network, cluster.history, "owner", names, _own())
     owner.on_bug = cluster.nodes[0].on_bug
@@ -56,10 +55,7 @@ def _start_owner(cluster: SimCluster) -> None:
 
 
 def _own() -> Callable[[ClientContext], Awaitable[None]]:
-    """Return a program that sets the schedules again and again, each time with another payload.
-
-    Times and names stay, so that all ticks must come as if they had been set once.
-    """
+    """Return a program that keeps updating the schedules' payloads, which must not affect ticks."""
 
     async def run(context: ClientContext) -> None:
         number = 0
@@ -76,7 +72,7 @@ def _own() -> Callable[[ClientContext], Awaitable[None]]:
 
 
 async def _until_about_a_tick(cluster: SimCluster, leader: SimNode) -> None:
-    """Wait until shortly before, at or after the next tick: while it is proposed, or written."""
+    """Sleep until about the next tick, when it is being proposed or written."""
     replica = leader.replica
     next_at_ms = None if replica is None else replica.machine.next_schedule_at_ms()
     if replica is None or next_at_ms is None:
@@ -86,9 +82,9 @@ async def _until_about_a_tick(cluster: SimCluster, leader: SimNode) -> None:
     await asyncio.sleep(max(seconds, 0.0))
 
 
-async def _strike(cluster: SimCluster, leader: SimNode) -> list[asyncio.Task[None]]:
-    """Do something to the leader; return what brings it back, if that takes time."""
-    event = cluster.random.choice(("kill", "power", "cut", "freeze", "stop", "nobody"))
+async def _inject_fault(cluster: SimCluster, leader: SimNode) -> list[asyncio.Task[None]]:
+    """Inject a fault into the leader, and return any tasks that will restart it."""
+    event = cluster.random.choice(("kill", "power", "cut", "freeze", "stop", "split"))
     cluster.world.note(f"{leader.name} at a tick: {event}")
     if event == "cut":
         for other in others(cluster, leader):
@@ -98,11 +94,11 @@ async def _strike(cluster: SimCluster, leader: SimNode) -> list[asyncio.Task[Non
         cluster.network.heal()
     elif event == "freeze" and leader.process is not None:
         process = leader.process
-        # Not longer: a leader that hears no clock for a second after its election may be behind.
+        # Stay below a second: a new leader without clock readings for that long may fall behind.
         process.pause()
         await asyncio.sleep(cluster.random.uniform(0.1, 0.9))
         process.resume()
-    elif event == "nobody":
+    elif event == "split":
         for first, second in permutations(cluster.nodes, 2):
             cluster.network.block(first.name, second.name)
         await asyncio.sleep(cluster.random.uniform(1.5, 3.0))
@@ -120,7 +116,7 @@ async def _strike(cluster: SimCluster, leader: SimNode) -> list[asyncio.Task[Non
 
 
 async def _restart(cluster: SimCluster, node: SimNode) -> None:
-    """Start a node again once it has stopped, unless another fault ended it before."""
+    """Restart a node once it has stopped, unless another fault has already restarted it."""
     starts = node.starts
     while node.is_up and node.starts == starts:
         await asyncio.sleep(0.05)

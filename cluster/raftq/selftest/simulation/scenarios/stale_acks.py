@@ -1,9 +1,9 @@
-"""A scenario for acks that arrive in another term than they were given in; it needs five nodes.
+"""A scripted five-node scenario in which an ack from an earlier term arrives late.
 
-Arranged, because chance does not get there: a follower acknowledges entries of a leader that is cut
-off from all others; both lose these entries to the next leader; then the first leads again, with a
-shorter log, and hears the old ack. If it counted, an entry would be committed with two copies of
-five, and the other three elect a leader without it.
+Random faults do not reach this state. A follower acknowledges entries from a leader that is
+partitioned from the rest, and the next leader overwrites those entries on both. The first leader is
+then elected again, with a shorter log, and receives the old ack. If it counted that ack, it would
+commit an entry with two of five copies, and the other three could elect a leader without it.
 """
 
 import asyncio
@@ -15,12 +15,12 @@ from raftq.selftest.simulation.scenarios.cluster_faults import others, separate,
 
 
 async def on_a_living_link(cluster: SimCluster) -> None:
-    """The old ack waits in the network, on the connection that is in use."""
+    """The old ack is delayed on the current connection."""
     await _repeat(cluster, breaks=False)
 
 
 async def on_an_old_link(cluster: SimCluster) -> None:
-    """The old ack is on a connection that its sender has given up and replaced."""
+    """The old ack is delayed on a connection that its sender has replaced."""
     await _repeat(cluster, breaks=True)
 
 
@@ -42,10 +42,11 @@ async def _repeat(cluster: SimCluster, *, breaks: bool) -> None:
 
 
 async def _try(cluster: SimCluster, leader: SimNode, *, breaks: bool) -> str:
-    """Go through the steps; return the step that could not be done, or "the end"."""
+    """Run the steps, and return the one that was not reached, or "the end"."""
     network = cluster.network
     follower, middle, near, far = others(cluster, leader)
-    if breaks:  # The node with the greater name dials; this one is to connect again.
+    # The node with the greater name dials, and the follower must be the one to reconnect.
+    if breaks:
         middle, near, far, follower = sorted(others(cluster, leader), key=lambda node: node.name)
         if follower.name < leader.name:
             leader.kill()
@@ -53,16 +54,16 @@ async def _try(cluster: SimCluster, leader: SimNode, *, breaks: bool) -> str:
     rest = [middle, near, far]
     first_term = term_of(leader)
     base = _last(leader)
-    # The leader reaches one follower only, and does not hear it.
+    # The leader reaches only one follower, whose responses are blocked.
     network.block(follower.name, leader.name)
     separate(cluster, [leader, follower], rest)
     if not await _until(cluster, 0.7, lambda: _last(follower) >= base + 6):
         return "entries on two nodes"
     acked = _last(follower)
     for client in cluster.clients:
-        client.pause()  # Until the old ack arrives, the logs may hardly grow.
+        client.pause()  # The logs must barely grow until the old ack arrives.
     network.block(leader.name, follower.name)
-    # The rest elects one of them, which replaces those entries on both.
+    # The others elect a leader, which overwrites those entries on both nodes.
     if not await _until(cluster, 3.0, lambda: any(_leads(node) for node in rest)):
         return "another leader"
     middle = next(node for node in rest if _leads(node))
@@ -87,7 +88,7 @@ async def _try(cluster: SimCluster, leader: SimNode, *, breaks: bool) -> str:
     middle.kill()
     separate(cluster, [follower], [node for node in cluster.nodes if node is not follower])
     if breaks:
-        network.unblock(follower.name, leader.name)  # Only what is old waits there.
+        network.unblock(follower.name, leader.name)  # Only old messages are waiting on this link.
     separate(cluster, [near], [far])
     if not await _until(cluster, 3.0, lambda: _leads(leader)) or term_of(leader) <= first_term:
         return "the first leader again"
@@ -95,7 +96,7 @@ async def _try(cluster: SimCluster, leader: SimNode, *, breaks: bool) -> str:
         return "an index that was acknowledged"
     for client in cluster.clients:
         client.resume()
-    # It has one real follower, and hears the old ack.
+    # The leader has one real follower, and receives the old ack.
     separate(cluster, [leader, near], [far])
     network.release() if breaks else network.unblock(follower.name, leader.name)
     await asyncio.sleep(0.3)
@@ -118,16 +119,16 @@ async def _until(cluster: SimCluster, seconds: float, holds: Callable[[], bool])
 
 
 def _last(node: SimNode) -> int:
-    return 0 if node.replica is None else node.replica.parts.log.last_index
+    return 0 if node.replica is None else node.replica.log.last_index
 
 
 def _last_term(node: SimNode) -> int:
-    return 0 if node.replica is None else node.replica.parts.log.last_term
+    return 0 if node.replica is None else node.replica.log.last_term
 
 
 def _leads(node: SimNode) -> bool:
-    return node.replica is not None and node.replica.parts.engine.is_leader
+    return node.replica is not None and node.replica.engine.is_leader
 
 
 def _is_linked(node: SimNode, other: SimNode) -> bool:
-    return node.replica is not None and node.replica.parts.links.reachable()[other.name]
+    return node.replica is not None and node.replica.links.reachable()[other.name]

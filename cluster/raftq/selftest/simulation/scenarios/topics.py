@@ -1,27 +1,33 @@
-"""Topics, values and queues that expire, while nodes die.
+"""Topics, the key-value store and queue expiry, while nodes die.
 
-Each client has its own, and so knows what it must be told; after an error it takes new ones.
+Each client uses its own names, so it knows the correct responses. It picks new names after an
+error.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftq.protocol.errors import OutcomeUnknown, UnavailableError
+from raftq.protocol.errors import Conflict, OutcomeUnknown, UnavailableError
+from raftq.protocol.options import WorkerDescription
 from raftq.protocol.versions import ENTRY_VERSION_WITH_TOPICS
 from raftq.selftest.simulation.harness.cluster import SimCluster
-from raftq.selftest.simulation.scenarios.workloads import hurt_nodes, start_unrecorded
+from raftq.selftest.simulation.scenarios.workloads import inject_node_faults, start_unrecorded
 from raftq.selftest.workload import ClientContext
 
 _UNUSED_SECONDS: Final = 1.0
+_ANNOUNCE_SECONDS: Final = 3.0
+_LISTED_SECONDS: Final = 8.0
+"""Less than the time for which a leader lists a worker, to allow for clock drift."""
 
 
 async def topics(cluster: SimCluster) -> None:
-    """Each listener gets each task once, each addition counts once, no used queue ends."""
-    programs = enumerate((_publish, _publish, _count, _count, _expire))
+    """Each binding gets each task once, each increment counts once, and no used queue expires."""
+    programs = enumerate((_publish, _publish, _count, _count, _expire, _serve_without_polling))
     start_unrecorded(cluster, {f"topical{n}": partial(_repeat, cluster, x) for n, x in programs})
-    await hurt_nodes(cluster)
+    await inject_node_faults(cluster)
 
 
 async def _repeat(
@@ -51,13 +57,13 @@ async def _publish(cluster: SimCluster, context: ClientContext, queue: str) -> N
         topic, names = context.random.choice((("a.b", ["all", "few"]), ("a", ["all"])))
         payload = context.random.randbytes(40)
         copies = await client.publish(f"{queue}.{topic}", payload)
-        told = [each.name for each in copies if each.created]
-        cluster.expect(told == names, "listeners", f"{queue}.{topic} went to {told}, not {names}")
+        found = [each.name for each in copies if each.created]
+        cluster.expect(found == names, "listeners", f"{queue}.{topic} went to {found}, not {names}")
         wanted |= {each.id: payload for each in copies}
         await context.pause(0.05)
     leases = await client.lease(queue, worker=queue, count=100, lease=600)
-    found = {each.task_id: each.payload for each in leases}
-    cluster.expect(found == wanted, "copies", f"{queue} has other tasks than were published")
+    leased = {each.task_id: each.payload for each in leases}
+    cluster.expect(leased == wanted, "copies", f"{queue} has other tasks than were published")
 
 
 async def _count(cluster: SimCluster, context: ClientContext, key: str) -> None:
@@ -72,6 +78,26 @@ async def _count(cluster: SimCluster, context: ClientContext, key: str) -> None:
         await context.pause(0.03)
 
 
+async def _serve_without_polling(cluster: SimCluster, context: ClientContext, queue: str) -> None:
+    """Act as a busy worker, whose queue must neither expire nor be deleted under any leader."""
+    client, about = context.client, WorkerDescription(queues=[queue])
+    announced_at = cluster.world.now
+    await client.announce_worker(queue, about)
+    await client.set_queue(queue, expires_unused=_UNUSED_SECONDS)
+    await client.bind(queue, queue)
+    while not context.is_stopping():
+        await asyncio.sleep(_ANNOUNCE_SECONDS)
+        with suppress(Conflict, UnavailableError):
+            await client.delete_queue(queue, timeout=0.5)
+        is_bound = any(each.queue == queue for each in await client.bindings())
+        sent_at = cluster.world.now
+        await client.announce_worker(queue, about)
+        if cluster.world.now - announced_at > _LISTED_SECONDS:
+            return  # This worker was cut off, so the cluster may have considered it dead.
+        cluster.expect(is_bound, "queue-expiry", f"{queue} was deleted while a worker served it")
+        announced_at = sent_at
+
+
 async def _expire(cluster: SimCluster, context: ClientContext, queue: str) -> None:
     client, used_at = context.client, cluster.world.now
     await client.set_queue(queue, expires_unused=_UNUSED_SECONDS)
@@ -84,7 +110,7 @@ async def _expire(cluster: SimCluster, context: ClientContext, queue: str) -> No
         is_there = (await client.task(task.id)).finished_at_ms is None
         is_used = is_used and cluster.world.now - used_at < 0.9 * _UNUSED_SECONDS
         if not is_there:
-            cluster.expect(not is_used, "queue-expiry", f"{queue} ended while it was used")
+            cluster.expect(not is_used, "queue-expiry", f"{queue} expired while it was used")
             return
         used_at = began_at if began_at < leaves_at else used_at
         await asyncio.sleep(0.1)

@@ -1,12 +1,19 @@
-"""Scenarios with unusual load while leaders die: every option, large calls, subscribers."""
+"""Scenarios with unusual load while leaders die: task options, large requests, subscribers."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-from raftq.protocol.errors import EventsLost, RaftqError
-from raftq.selftest.checks.events import Followed
+from raftq.protocol.errors import (
+    EventsLost,
+    ForgottenTask,
+    OutcomeUnknown,
+    RaftqError,
+    UnavailableError,
+)
+from raftq.protocol.versions import ENTRY_VERSION_6
+from raftq.selftest.checks.events import ReceivedEvents
 from raftq.selftest.history import History
 from raftq.selftest.simulation.harness.client_machine import ClientMachine
 from raftq.selftest.simulation.harness.cluster import SimCluster
@@ -39,13 +46,13 @@ _CALL_SECONDS: Final = 3.0
 
 
 async def task_model(cluster: SimCluster) -> None:
-    """Leaders die, freeze and lose connections in the middle of joins, limits and orders."""
+    """Nodes fail while clients use joins, limit keys and order keys."""
     _start_clients(cluster)
-    await hurt_nodes(cluster)
+    await inject_node_faults(cluster)
 
 
-async def hurt_nodes(cluster: SimCluster) -> None:
-    """Kill and freeze nodes, and break connections, for the length of the run."""
+async def inject_node_faults(cluster: SimCluster) -> None:
+    """Kill and freeze nodes and break connections for the duration of the run."""
     end = cluster.world.now + cluster.plan.seconds
     await asyncio.sleep(1.5)
     returning: list[asyncio.Task[None]] = []
@@ -71,7 +78,7 @@ def _start_clients(cluster: SimCluster) -> None:
 
 
 def start_unrecorded(cluster: SimCluster, programs: Mapping[str, Program]) -> None:
-    """Start programs by their clients' names; their calls are in no history that is checked."""
+    """Start clients whose calls are not in the checked history."""
     names = tuple(node.name for node in cluster.nodes)
     unrecorded = History()
     for name, program in programs.items():
@@ -81,26 +88,47 @@ def start_unrecorded(cluster: SimCluster, programs: Mapping[str, Program]) -> No
         client.start(cluster.plan.load.call_timeout)
 
 
+def repeated(cluster: SimCluster, program: Program) -> Program:
+    """Return a program that runs another again and again, once all nodes support durable work."""
+
+    async def run(context: ClientContext) -> None:
+        while not context.is_stopping():
+            await context.pause(0.02)
+            machines = [node.replica.machine for node in cluster.nodes if node.replica]
+            if min([each.entry_version for each in machines], default=0) >= ENTRY_VERSION_6:
+                with suppress(UnavailableError, OutcomeUnknown, ForgottenTask):
+                    await program(context)
+
+    return run
+
+
+def own_queue(cluster: SimCluster) -> str:
+    """Return the name of a new queue, which the checks of the recorded history ignore."""
+    name = f"own-{len(cluster.keepers.queues)}"
+    cluster.keepers.queues.add(name)
+    return name
+
+
 async def events(cluster: SimCluster) -> None:
-    """Tasks with every option move, and subscribers follow from node to node."""
+    """Subscribers follow the events of `task_model` while their nodes fail."""
     numbers = range(1, _SUBSCRIBERS + 1)
-    program = _follow(cluster.followed)
+    program = _follow(cluster.received_events)
     start_unrecorded(cluster, {f"subscriber{number}": program for number in numbers})
     await task_model(cluster)
 
 
-def _follow(runs: list[Followed]) -> Program:
-    """Return a program that follows the events of all queues, and notes what it is told."""
+def _follow(runs: list[ReceivedEvents]) -> Program:
+    """Return a program that records the events of all queues."""
 
     async def run(context: ClientContext) -> None:
-        while True:  # Also while the cluster is drained, to the last event.
-            followed = Followed(context.name)
+        while True:  # Keep running during the drain, to receive the last event.
+            followed = ReceivedEvents(context.name)
             runs.append(followed)
             events = context.client.events()
             while True:
                 try:
                     async for event in events:
-                        followed.told.append(event)
+                        followed.received.append(event)
                 except EventsLost:
                     break
                 except RaftqError:
@@ -110,7 +138,7 @@ def _follow(runs: list[Followed]) -> Program:
 
 
 async def heavy(cluster: SimCluster) -> None:
-    """Everybody does what is much work; two leaders die of something else."""
+    """Clients send expensive requests while nodes crash."""
     start_unrecorded(cluster, {"heavy1": _work, "heavy2": _work})
     await asyncio.sleep(1.0)
     end = cluster.world.now + cluster.plan.seconds
@@ -127,7 +155,7 @@ async def _work(context: ClientContext) -> None:
         _enqueue_plain,
         _enqueue_with_keys,
         _join,
-        _let_run_out,
+        _abandon_leases,
         _list,
         _purge,
     )
@@ -135,7 +163,7 @@ async def _work(context: ClientContext) -> None:
         with suppress(RaftqError):
             await context.random.choice(acts)(context)
         await context.pause(0.2)
-    for _ in range(10):  # What is left would never be done.
+    for _ in range(10):  # No worker would process the remaining tasks.
         with suppress(RaftqError):
             await _purge(context)
             return
@@ -161,7 +189,7 @@ async def _join(context: ClientContext) -> None:
     await client.cancel_many(ids, timeout=_CALL_SECONDS)
 
 
-async def _let_run_out(context: ClientContext) -> None:
+async def _abandon_leases(context: ClientContext) -> None:
     await context.client.lease(_QUEUE, worker=context.name, count=_TASKS, lease=0.3)
 
 
@@ -175,7 +203,7 @@ async def _purge(context: ClientContext) -> None:
 
 
 async def backlog(cluster: SimCluster) -> None:
-    """Far more tasks wait than the caches hold; processes are killed while they are worked off."""
+    """Nodes are killed while far more tasks are waiting than the caches hold."""
     end = cluster.world.now + cluster.plan.seconds
     while cluster.world.now < end:
         await asyncio.sleep(cluster.random.uniform(0.6, 1.4))

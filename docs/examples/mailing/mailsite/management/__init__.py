@@ -1,1 +1,1 @@
-"""Commands of the site."""
+"""The site's management package."""

@@ -1,26 +1,28 @@
-"""What workers import: `raftq worker raftq.selftest.chaos.workers.tasks:app`."""
+"""The App under test: `raftq worker raftq.selftest.chaos.workers.tasks:app`."""
 
 import os
 import sys
 
 from raftq.selftest.chaos.workers.tasks import (
+    durable,
     fatal,
     misbehaving,
     results,
     subprocesses,
     well_behaved,
 )
+from raftq.selftest.chaos.workers.tasks.attempt_log import DIRECTORY_VARIABLE, worker_directory
 from raftq.selftest.chaos.workers.tasks.registry import TASKS, app, show_threads
-from raftq.selftest.chaos.workers.tasks.run_log import FOLDER_VARIABLE, worker_folder
 
 __all__ = ["BROKEN", "TASKS", "app"]
 
 BROKEN = "broken"
-"""While a worker's folder has a file of this name, its child processes cannot import the App."""
+"""While a file with this name is in a worker's directory, its children cannot import the App."""
 
-del results, subprocesses, misbehaving, well_behaved, fatal  # Imported for what they declare.
+# These are imported to register their tasks.
+del results, subprocesses, misbehaving, well_behaved, fatal, durable
 
-if FOLDER_VARIABLE in os.environ:
+if DIRECTORY_VARIABLE in os.environ:
     show_threads()
-    if "raftq.worker.executors.child" in sys.orig_argv and (worker_folder() / BROKEN).exists():
+    if "raftq.worker.executors.child" in sys.orig_argv and (worker_directory() / BROKEN).exists():
         raise ImportError("a library is missing")

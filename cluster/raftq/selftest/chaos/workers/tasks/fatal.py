@@ -1,4 +1,4 @@
-"""Tasks that harm the whole worker process, which no worker can prevent: a fault enqueues them."""
+"""Tasks that break the whole worker process. No worker can prevent that, so they are faults."""
 
 import os
 import time
@@ -13,13 +13,12 @@ _LOST: Final = "lease ran out"
 
 @chaos_task("end-worker", ["thread"], dies_of=_LOST, crashes_max=1)
 def end_worker(_text: str) -> None:
-    """End the worker process without a word."""
     os._exit(3)
 
 
 @chaos_task("hang", ["thread"], dies_of=AT_LIMIT)
 def hang(_text: str) -> None:
-    """Ignore every request to end: only the end of the process helps."""
+    """Ignore every interruption, so that only killing the process helps."""
     while True:
         try:
             time.sleep(60)
@@ -29,6 +28,6 @@ def hang(_text: str) -> None:
 
 @chaos_task("block", ["async"], dies_of=AT_LIMIT)
 async def block(_text: str) -> None:
-    """Block the loop of all async tasks."""
+    """Block the event loop that all async tasks share."""
     while True:
         time.sleep(0.01)

@@ -1,4 +1,4 @@
-"""Tasks that misbehave in their own place; no other task may notice."""
+"""Tasks that misbehave in their own slot. No other task may be affected."""
 
 import asyncio
 import os
@@ -14,7 +14,6 @@ _LINES: Final = 200
 
 @chaos_task("log", dies_of=AT_LIMIT)
 def log(_text: str) -> None:
-    """Log thousands of lines a second until it is stopped."""
     while True:
         _log_some()
         time.sleep(0.002)
@@ -22,7 +21,6 @@ def log(_text: str) -> None:
 
 @chaos_task("log", ["async"], dies_of=AT_LIMIT)
 async def log_async(_text: str) -> None:
-    """Do what `log` does."""
     while True:
         _log_some()
         await asyncio.sleep(0.002)
@@ -36,13 +34,11 @@ def _log_some() -> None:
 
 @chaos_task("exit", dies_of="SystemExit: enough")
 def exit_politely(_text: str) -> None:
-    """End the program, as a script would."""
     sys.exit("enough")
 
 
 @chaos_task("exit", ["async"], dies_of="SystemExit: enough")
 async def exit_in_part(_text: str) -> None:
-    """End the program in one of several parts."""
     await asyncio.gather(*(_exit_if(number == 1) for number in range(3)))
 
 
@@ -51,21 +47,18 @@ async def _exit_if(wanted: bool) -> None:
         sys.exit("enough")
 
 
-@chaos_task("exit-at-once", ["process"], dies_of="ended with code 3|lease ran out", crashes_max=1)
+@chaos_task("exit-at-once", ["process"], dies_of="(code|status) 3|lease ran out", crashes_max=1)
 def exit_at_once(_text: str) -> None:
-    """End the child process without a word."""
     os._exit(3)
 
 
 @chaos_task("sleep", dies_of=AT_LIMIT)
 def sleep(_text: str) -> None:
-    """Sleep past the limit."""
     time.sleep(1.5)
 
 
 @chaos_task("ignore", ["process"], dies_of=AT_LIMIT)
 def ignore(_text: str) -> None:
-    """Ignore every request to end."""
     while True:
         try:
             time.sleep(60)
@@ -75,7 +68,6 @@ def ignore(_text: str) -> None:
 
 @chaos_task("extend", timeout="1s")
 def extend(text: str) -> str:
-    """Ask for more time in time, and take it."""
     current().extend("3s")
     time.sleep(1.3)
     return text
@@ -83,7 +75,6 @@ def extend(text: str) -> str:
 
 @chaos_task("extend", ["async"], timeout="1s")
 async def extend_async(text: str) -> str:
-    """Do what `extend` does."""
     current().extend("3s")
     await asyncio.sleep(1.3)
     return text
@@ -91,7 +82,7 @@ async def extend_async(text: str) -> str:
 
 @chaos_task("extend-late", ["process"], dies_of=AT_LIMIT)
 def extend_late(_text: str) -> None:
-    """Ask for more time after the limit, and hang."""
+    """Request an extension after the time limit, then hang."""
     try:
         time.sleep(60)
     finally:
@@ -102,5 +93,4 @@ def extend_late(_text: str) -> None:
 
 @chaos_task("grow")
 def grow(text: str) -> str:
-    """Use 100 MiB for a moment."""
     return text if len(bytearray(os.urandom(1024)) * 1024 * 100) else ""

@@ -1,4 +1,4 @@
-"""The App that the workers run, and how each of its tasks must end."""
+"""The App that the workers run, and the expected outcome of each task."""
 
 import faulthandler
 import signal
@@ -7,48 +7,48 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, Unpack
 
-from raftq.selftest.chaos.workers.tasks.run_log import Journal
+from raftq.app.tasks.options import DeclarationOptions, Execution
+from raftq.selftest.chaos.workers.tasks.attempt_log import AttemptLogHook
 from raftq.worker import App, Task
-from raftq.worker.tasks.options import Execution, TaskOptions
 
 F = TypeVar("F", bound=Callable[[str], Any])
 
-AT_LIMIT: Final = r"TimeLimitExceeded: the run was stopped at its time limit"
-"""With what a task is dead that never ends by itself."""
+AT_LIMIT: Final = r"TimeLimitExceeded: the (run|attempt) was stopped at its time limit"
+"""The expected error of a task that never returns."""
 
 IN_BOTH: Final[Sequence[Execution]] = ("thread", "process")
 
-app: Final = App(hooks=[Journal()])
+app: Final = App(hooks=[AttemptLogHook()])
 
 
 @dataclass(frozen=True, slots=True)
 class ChaosTask:
-    """A task and its true end. Each takes a text, and returns it if it is done."""
+    """A task and its expected outcome. Each task takes a string, and returns it on success."""
 
     task: Task[[str], str]
     dies_of: str | None
-    """A pattern of the reason with which it must be dead; None if it must be done."""
+    """A pattern for the error with which it must be dead, or None if it must succeed."""
 
 
 TASKS: Final[dict[str, list[ChaosTask]]] = {}
-"""By name, one for each kind of execution."""
+"""Maps a name to one task for each kind of execution."""
 
 
 def chaos_task(
     called: str,
     kinds: Sequence[Execution] = IN_BOTH,
     dies_of: str | None = None,
-    **options: Unpack[TaskOptions],
+    **options: Unpack[DeclarationOptions],
 ) -> Callable[[F], F]:
-    """Make a function a task for each kind of execution.
+    """Register a function as one task for each kind of execution.
 
-    What must die has one attempt, so that its first failure tells; what must be done has more, so
-    that a fault of its worker cannot take them all.
+    A task that must die gets one attempt, so that its first failure is final. A task that must
+    succeed gets several, so that a fault in its worker cannot use them all up.
     """
 
     def declare(function: F) -> F:
         for kind in kinds:
-            told: TaskOptions = {
+            merged: DeclarationOptions = {
                 "name": f"{called}-{kind}",
                 "execution": kind,
                 "queue": "chaos",
@@ -56,14 +56,14 @@ def chaos_task(
                 "attempts_max": 1 if dies_of else 3,
                 "crashes_max": 100,
             }
-            told.update(options)
-            TASKS.setdefault(called, []).append(ChaosTask(app.declare(function, told), dies_of))
+            merged.update(options)
+            TASKS.setdefault(called, []).append(ChaosTask(app.declare(function, merged), dies_of))
         return function
 
     return declare
 
 
 def show_threads() -> None:
-    """Have a worker process write where its threads are when it gets SIGUSR1."""
+    """Make a worker process dump its thread stacks on SIGUSR1."""
     if any("raftq.worker." in argument for argument in sys.orig_argv):
         faulthandler.register(signal.SIGUSR1, all_threads=True)

@@ -1,4 +1,4 @@
-"""Tasks whose trouble is what they wait for, raise or return."""
+"""Tasks that wait for other tasks, raise unusual exceptions or return large results."""
 
 import asyncio
 from collections.abc import Callable
@@ -13,43 +13,36 @@ _quick: Final = app.tasks[f"{QUICK}-async"]
 
 @chaos_task("wait", dies_of=AT_LIMIT)
 def wait(text: str) -> object:
-    """Wait for a task that does not begin."""
     return _quick.options(delay="1h").enqueue(text).result()
 
 
 @chaos_task("wait", ["async"], dies_of=AT_LIMIT)
 async def wait_async(text: str) -> object:
-    """Do what `wait` does."""
     return await (await _quick.options(delay="1h").aenqueue(text)).aresult()
 
 
 @chaos_task("ask", timeout="10s")
 def ask(text: str) -> Any:
-    """Wait for a quick task."""
     return _quick.enqueue(text).result()
 
 
 @chaos_task("ask", ["async"], timeout="10s")
 async def ask_async(text: str) -> Any:
-    """Do what `ask` does."""
     return await (await _quick.aenqueue(text)).aresult()
 
 
 @chaos_task("return-much")
 def return_much(text: str) -> str:
-    """Return nearly as much as is kept; the checker knows it by its end."""
+    """Return a result just below the size limit. The checker compares its suffix."""
     return text.rjust(limits.RESULT_BYTES_MAX - 100)
 
 
 @chaos_task("return-too-much", dies_of="at most [0-9]+ are kept")
 def return_too_much(text: str) -> str:
-    """Return more than is kept."""
     return text * limits.RESULT_BYTES_MAX
 
 
 class Unprintable(Exception):
-    """An exception that fails when it is shown."""
-
     def __str__(self) -> str:
         raise RuntimeError("no text")
 
@@ -63,7 +56,7 @@ _ODD: Final[dict[str, tuple[Callable[[], BaseException], str]]] = {
     "group": (lambda: ExceptionGroup("two", [OSError(), ValueError()]), "ExceptionGroup: two"),
     "long": (lambda: ValueError("\ud800" + "x" * 1_000_000), "ValueError: .xxx"),
 }
-"""Exceptions that are unlike others, and the reason that must be recorded."""
+"""Unusual exceptions, and the error that must be recorded for each."""
 
 
 def _declare_odd(name: str, make: Callable[[], BaseException], reason: str) -> None:

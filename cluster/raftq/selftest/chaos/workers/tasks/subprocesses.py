@@ -1,4 +1,4 @@
-"""Tasks that start processes of their own, and end them."""
+"""Tasks that start and stop their own processes."""
 
 import asyncio
 import multiprocessing
@@ -19,7 +19,6 @@ _kept: Final[deque[multiprocessing.pool.Pool]] = deque(maxlen=2)
 
 @chaos_task("helpers")
 def helpers(text: str) -> str:
-    """Fork two helpers and terminate them."""
     started = [multiprocessing.Process(target=time.sleep, args=(_LONG_SECONDS,)) for _ in range(2)]
     for each in started:
         each.start()
@@ -31,7 +30,7 @@ def helpers(text: str) -> str:
 
 @chaos_task("pool")
 def pool(text: str) -> str:
-    """Leave a pool whose work takes too long, which terminates it."""
+    """Exit a pool's `with` block while it is busy, which terminates its processes."""
     try:
         with multiprocessing.Pool(2) as workers:
             workers.map_async(time.sleep, [_LONG_SECONDS] * 2).get(timeout=0.2)
@@ -42,21 +41,18 @@ def pool(text: str) -> str:
 
 @chaos_task("executor")
 def executor(text: str) -> str:
-    """Have a process of an executor compute something."""
     with ProcessPoolExecutor(1) as workers:
         return workers.submit(str, text).result()
 
 
 @chaos_task("open-pool")
 def open_pool(text: str) -> str:
-    """Leave a pool open."""
     _kept.append(multiprocessing.Pool(1))
     return text
 
 
 @chaos_task("program")
 def program(text: str) -> str:
-    """Start a program and terminate it."""
     started = subprocess.Popen(["sleep", str(_LONG_SECONDS)])
     started.terminate()
     assert started.wait() == -signal.SIGTERM
@@ -65,7 +61,6 @@ def program(text: str) -> str:
 
 @chaos_task("program", ["async"])
 async def program_async(text: str) -> str:
-    """Do what `program` does."""
     started = await asyncio.create_subprocess_exec("sleep", str(_LONG_SECONDS))
     started.terminate()
     assert await started.wait() == -signal.SIGTERM

@@ -1,4 +1,4 @@
-"""`manage.py enqueue_forgotten`: what a crash between commit and enqueue left behind."""
+"""Enqueue the tasks that were lost when a process died between its commit and its enqueue."""
 
 from datetime import timedelta
 from typing import Any
@@ -9,18 +9,18 @@ from django.utils.timezone import now
 from mailsite.models import Order
 from mailsite.tasks import app, confirm
 
-OLD = timedelta(minutes=1)
-"""By then an order has been confirmed, if its task was enqueued and nothing is amiss."""
+OVERDUE = timedelta(minutes=1)
+"""An order is normally confirmed within this time."""
 BATCH = 500
 
 
 class Command(BaseCommand):
-    """Run it every few minutes, by cron or a timer."""
+    """Run this command every few minutes, for example from cron."""
 
-    help = "Enqueue the confirmation of orders that nobody has confirmed."
+    help = "Enqueue a confirmation for each overdue order."
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Enqueue; of an order whose task is there already, nothing changes."""
-        late = Order.objects.filter(is_confirmed=False, ordered_at__lt=now() - OLD)[:BATCH]
+        """Enqueue with the orders' ids, so that existing tasks are not duplicated."""
+        late = Order.objects.filter(is_confirmed=False, ordered_at__lt=now() - OVERDUE)[:BATCH]
         jobs = app.enqueue_many([confirm.options(id=each.id).draft(each.id) for each in late])
         self.stdout.write(f"{sum(bool(job.created) for job in jobs)} enqueued")

@@ -1,0 +1,1 @@
+"""The App: a program's tasks, schedules and topics."""

@@ -1,0 +1,426 @@
+"""The App, which is the entry point for declaring and enqueueing tasks."""
+
+import builtins
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
+from functools import cached_property, partial
+from types import MappingProxyType
+from typing import Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
+
+from raftq.app.application.backoff import pause_ms
+from raftq.app.application.builtin_tasks import join, when_failed
+from raftq.app.application.declarations import Declarations, shared
+from raftq.app.application.discovery import TaskModules
+from raftq.app.application.registry import is_interactive_redefinition
+from raftq.app.application.schedules import (
+    DeclaredSchedule,
+    ScheduleDecorator,
+    sync_schedules,
+    timing,
+)
+from raftq.app.application.topics import Topic, sync_bindings
+from raftq.app.errors import InvalidTask, TimeLimitExceeded
+from raftq.app.hooks import Hook
+from raftq.app.jobs.connections import ClusterConnection
+from raftq.app.jobs.job import Completing, Job, agather, gather
+from raftq.app.serialization import envelope
+from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
+from raftq.app.serialization.stored_results import decode_untyped
+from raftq.app.tasks.drafts import Draft, around_sending, enqueue_drafts
+from raftq.app.tasks.flows import JOIN, WHEN_FAILED, Chain, Flow, Group, Single
+from raftq.app.tasks.spreading import Spreading, spread_queues
+from raftq.app.tasks.task import SyncTask, Task
+from raftq.app.testing.session import Testing
+from raftq.app.testing.without_cluster import WithoutCluster
+from raftq.client.arguments.error_messages import either
+from raftq.client.arguments.ids import AnyId, task_uuid
+from raftq.client.arguments.rates import BackoffText, backoff_of
+from raftq.client.arguments.task_options import TaskKeywords
+from raftq.client.arguments.times import Duration
+from raftq.client.methods.settings import MissedName, OverlapName
+from raftq.protocol.options import Backoff
+
+P = ParamSpec("P")
+R = TypeVar("R")
+DEFAULT_BACKOFF: Final = Backoff()
+"""One second after the first failure, then doubling up to ten minutes."""
+_BUILTIN_EXCEPTIONS: Final = tuple(
+    kind
+    for kind in vars(builtins).values()
+    if isinstance(kind, type) and issubclass(kind, Exception)
+)
+
+
+class App(Declarations, ClusterConnection):
+    """A set of tasks and the connection to the cluster that stores them.
+
+    An App connects on first use. Threads, event loops, forked processes and signal handlers can
+    share it. Its connections are closed at exit and at the end of `asyncio.run`. If you stop an
+    event loop in another way, call `await app.aclose()` first.
+
+    Example:
+        >>> app = App("127.0.0.1:7601")
+        >>> @app.task
+        ... def add(x: int, y: int) -> int:
+        ...     return x + y
+        >>> with app.testing() as testing:
+        ...     job = add.enqueue(1, 2)
+        ...     _ = testing.run_pending()
+        ...     job.result()
+        3
+
+    Args:
+        addresses: The addresses of one or more nodes, or a cluster URL. This is not a name: an App
+            has none. Defaults to `RAFTQ_ADDRESSES` at first use, or else to a local cluster.
+        token: The API token. Defaults to `RAFTQ_TOKEN` or `RAFTQ_TOKEN_FILE`.
+        tls_ca: The CA certificate file for TLS. Defaults to `RAFTQ_TLS_CA`.
+        serializer: Encodes arguments and results. Defaults to MessagePack.
+        hooks: Called around every enqueue and every attempt. See `Hook`.
+        remote_exceptions: The exception classes that `TaskFailed.cause` may recreate, in addition
+            to Python's built-in ones and `TimeLimitExceeded`.
+        timeout: The time limit of a request. Defaults to 10 seconds.
+        connect_timeout: The time limit if no node is reachable, not counting DNS lookups. Defaults
+            to 3 seconds.
+        backoff: The delay before retries of tasks that have no backoff of their own. Defaults to
+            one second, doubling up to ten minutes. None uses the queue's setting.
+        version: A release or commit that `raftq worker list` shows. Empty by default.
+        spread: The queues whose tasks may go to any Raft group of the installation. They give up
+            order across groups and everything that needs a key. None by default.
+    """
+
+    def __init__(
+        self,
+        addresses: str | Sequence[str] | None = None,
+        *,
+        token: str | None = None,
+        tls_ca: str | os.PathLike[str] | None = None,
+        serializer: Serializer | None = None,
+        hooks: Sequence[Hook] = (),
+        remote_exceptions: Iterable[type[Exception]] = (),
+        timeout: Duration = 10.0,
+        connect_timeout: Duration = 3.0,
+        backoff: BackoffText | None = DEFAULT_BACKOFF,
+        version: str | None = None,
+        spread: Iterable[str] = (),
+    ) -> None:
+        Declarations.__init__(self, serializer or MsgpackSerializer())
+        ClusterConnection.__init__(self, addresses, token, tls_ca, timeout, connect_timeout)
+        self.version: Final = str(version or "")
+        self.hooks: Final = tuple(hooks)
+        self.remote_exceptions: Final = (
+            *remote_exceptions,
+            TimeLimitExceeded,
+            *_BUILTIN_EXCEPTIONS,
+        )
+        self.backoff: Final = None if backoff is None else backoff_of(backoff)
+        self._schedules: dict[str, DeclaredSchedule] = {}
+        self.schedules: Final[Mapping[str, DeclaredSchedule]] = MappingProxyType(self._schedules)
+        self.discovery_rules: Final[list[TaskModules]] = []
+        self.spread: Final = spread_queues(spread)
+        """The names of the spread queues."""
+        self._spreading = Spreading(self.spread, lambda: self.access) if self.spread else None
+        self._registry.spreading = self._spreading
+        shared.join(self, self._registry)
+        for hook in self.hooks:
+            if hasattr(hook, "attach"):  # A hook does not have to subclass `Hook`.
+                hook.attach(self)
+
+    @property
+    def owner(self) -> "App":
+        return self
+
+    @property
+    def spreading(self) -> Spreading | None:
+        """Places the tasks of the spread queues. This is internal."""
+        return self._spreading
+
+    def autodiscover(self, packages: Iterable[str] | None = None, module: str = "tasks") -> None:
+        """Make workers import the task module of each package that has one.
+
+        Args:
+            packages: The package names. Defaults to Django's installed apps.
+            module: The name of the module in each package. Defaults to "tasks".
+        """
+        self.discovery_rules.append(
+            TaskModules(None if packages is None else tuple(packages), module)
+        )
+
+    def resolve_task(self, packed: envelope.Envelope) -> Task[..., Any]:
+        return self._builtin_tasks.get(packed.name) or self._registry.resolve_task(packed)
+
+    @property
+    def builtin_tasks(self) -> Mapping[str, Task[..., Any]]:
+        """The internal tasks that workflows use, by name."""
+        return self._builtin_tasks
+
+    @cached_property
+    def _builtin_tasks(self) -> Mapping[str, Task[..., Any]]:
+        plain = MsgpackSerializer()
+        return {
+            JOIN: SyncTask(self, join, {"name": JOIN}, self.serializer),
+            WHEN_FAILED: SyncTask(self, when_failed, {"name": WHEN_FAILED}, plain),
+        }
+
+    # ------------------------------------------------------------ schedules
+
+    def schedule(
+        self,
+        cron: str | None = None,
+        *,
+        every: Duration | None = None,
+        timezone: str = "UTC",
+        missed: MissedName = "one",
+        overlap: OverlapName = "allow",
+        jitter: Duration = 0,
+        name: str | None = None,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] = MappingProxyType({}),
+        tz: str | None = None,
+        catch_up: MissedName | None = None,
+    ) -> ScheduleDecorator:
+        """Enqueue a task periodically. Write this decorator above `@app.task`.
+
+        Workers register the schedules when they start. The cluster then enqueues one task per tick,
+        however many workers there are. The task's own options apply, except `delay`.
+
+        Changing the task or its arguments keeps the pending tick; new timing starts with its first
+        future tick. With `overlap="replace"`, the previous task continues if the new one is
+        rejected, for example because its unique key is taken. The encoded arguments may have 64
+        KiB.
+
+        Example:
+            >>> @app.schedule(every="5m")
+            ... @app.task
+            ... def clean_up() -> None: ...
+            >>> app.sync_schedules()
+            ['clean_up']
+            >>> testing.advance("5m")
+            >>> [run.name for run in testing.run_pending()]
+            ['clean_up']
+
+        Args:
+            cron: A cron expression such as "0 9 * * 1-5". Pass either this or `every`.
+            every: The interval between ticks.
+            timezone: The IANA time zone of `cron`. Defaults to "UTC".
+            missed: How many ticks to catch up after an outage: "skip", "one" (default) or "all".
+            overlap: What to do if the previous tick's task has not finished: "allow" (default),
+                "skip" or "replace".
+            jitter: The maximum extra delay of each task. Defaults to 0.
+            name: The schedule's name in the cluster. Defaults to the task's name.
+            args: The task's positional arguments on every tick.
+            kwargs: The task's keyword arguments on every tick.
+            tz: An alias of `timezone`.
+            catch_up: An alias of `missed`.
+
+        Raises:
+            InvalidTask: An argument is invalid, or another schedule has the same name.
+        """
+        timezone = either("timezone", timezone, "tz", tz, "UTC")
+        missed = either("missed", missed, "catch_up", catch_up, "one")
+        when = timing(cron, every, timezone, missed, overlap, jitter)
+        return ScheduleDecorator(self.add_schedule, name, when, args, kwargs)
+
+    def add_schedule(self, declared: DeclaredSchedule) -> None:
+        """Register a schedule. `schedule` is the decorator form."""
+        other = self._schedules.get(declared.name)
+        if other is not None and not is_interactive_redefinition(other.task, declared.task):
+            raise InvalidTask(
+                f"two schedules are named {declared.name!r}; rename one, for example with "
+                "@app.schedule(…, name='…')"
+            )
+        self._schedules[declared.name] = declared
+
+    def sync_schedules(self) -> list[str]:
+        """Send the schedules to the cluster as a worker does, and return the changed ones' names.
+
+        Raises:
+            InvalidRequest: The cluster rejected a schedule.
+        """
+        declared = list(self.schedules.values())
+        return self.access.run(lambda client: sync_schedules(client, declared))
+
+    async def async_schedules(self) -> list[str]:
+        """Async version of `sync_schedules`."""
+        return await sync_schedules(await self.access.client(), list(self.schedules.values()))
+
+    # ------------------------------------------------------------ topics
+
+    def topic(self, topic: str, /, **options: Unpack[TaskKeywords]) -> Topic:
+        """Return a topic that publishes with `options`, which override those of its listeners."""
+        return Topic(self, topic, options)
+
+    def publish(self, topic: str, /, *args: object, **kwargs: object) -> list[Job[object]]:
+        """Enqueue a call of every task, in any App, that listens to `topic`, and return the jobs.
+
+        The other arguments are passed to the listeners. Either all calls are enqueued or none.
+
+        The payload is stored once, but counts towards the quota of each queue. A `Secret` argument
+        is masked in listings only if this App also declares the listener. Unique and order keys get
+        a suffix for each listener, as in "43@queue/task"; limit and fair keys do not. With
+        `confirm_within`, each copy must be confirmed separately.
+
+        Example:
+            >>> @app.task(on="order.*")
+            ... def audit(order_id: int) -> int:
+            ...     return order_id
+            >>> jobs = app.publish("order.paid", 7)
+            >>> _ = testing.run_pending()
+            >>> app.gather(jobs)
+            [7]
+        """
+        return self.topic(topic).publish(*args, **kwargs)
+
+    async def apublish(self, topic: str, /, *args: object, **kwargs: object) -> list[Job[object]]:
+        """Async version of `publish`."""
+        return await self.topic(topic).apublish(*args, **kwargs)
+
+    def sync_bindings(self) -> None:
+        """Bind the listening tasks to their topics, as a worker does when it starts."""
+        self.access.run(lambda client: sync_bindings(client, self.tasks))
+
+    # ------------------------------------------------------------ workflows
+
+    @overload
+    def chain(self, last: Single[R], /) -> Chain[R]: ...
+    @overload
+    def chain(self, first: Flow[Any], last: Single[R], /) -> Chain[R]: ...
+    @overload
+    def chain(self, first: Flow[Any], second: Flow[Any], last: Single[R], /) -> Chain[R]: ...
+    @overload
+    def chain(
+        self, first: Flow[Any], second: Flow[Any], third: Flow[Any], last: Single[R], /
+    ) -> Chain[R]: ...
+    @overload
+    def chain(
+        self,
+        first: Flow[Any],
+        second: Flow[Any],
+        third: Flow[Any],
+        fourth: Flow[Any],
+        fifth: Flow[Any],
+        /,
+        *more: Flow[Any],
+    ) -> Chain[Any]: ...
+    @overload
+    def chain(self, work: Iterable[Flow[Any]], /) -> Chain[Any]: ...
+    def chain(self, *work: Any) -> Chain[Any]:
+        """Return a workflow that runs its parts in order. `a.s() | b.s()` is a shorthand.
+
+        Each step receives the previous result as its first argument; after a group, that is the
+        list of results. If a step does not succeed, the later steps are cancelled unless their
+        `on_parent_failure` option specifies otherwise.
+
+        Example:
+            >>> job = app.chain(add.s(1, 2), add.s(10)).enqueue()
+            >>> _ = testing.run_pending()
+            >>> job.result()
+            13
+
+        Args:
+            work: Steps (`task.s(…)`), groups and chains, as separate arguments or as one list.
+
+        Raises:
+            InvalidRequest: A part is not a workflow, or the chain is empty or ends with a group.
+        """
+        if len(work) == 1 and isinstance(work[0], Iterable):
+            return Chain(list(cast("Iterable[Flow[Any]]", work[0])))
+        return Chain(work)
+
+    def group(self, members: Iterable[Single[R]] | Single[R] = (), *more: Single[R]) -> Group[R]:
+        """Return a workflow whose members run in parallel.
+
+        Enqueueing a group returns a list of jobs. `group.join(step)` passes the list of results to
+        a final step. A group may be empty.
+
+        Example:
+            >>> jobs = app.group(add.s(1, 2), add.s(3, 4)).enqueue()
+            >>> _ = testing.run_pending()
+            >>> app.gather(jobs)
+            [3, 7]
+
+        Args:
+            members: An iterable of steps and chains, or the first of them.
+            more: The other members, if they are passed as separate arguments.
+
+        Raises:
+            InvalidRequest: A member is not a step or chain, or there are too many for one request.
+        """
+        first = members if isinstance(members, Iterable) else [members]
+        return Group([*first, *more], self)
+
+    # ------------------------------------------------------------ enqueueing and results
+
+    def enqueue_many(self, drafts: Sequence[Draft[R]]) -> list[Job[R]]:
+        """Enqueue drafts atomically and return their jobs in the same order.
+
+        All drafts are sent in one request, even if they are for different queues.
+
+        Example:
+            >>> len(app.enqueue_many([add.draft(n, n) for n in range(3)]))
+            3
+
+        Raises:
+            PayloadTooLarge: The drafts exceed the size limit of one request.
+            OutcomeUnknown: They may have been enqueued. It is safe to retry with the same drafts.
+        """
+        with around_sending(self, *(draft.queue for draft in drafts)):
+            return self.access.run(lambda client: enqueue_drafts(client, drafts, self._spreading))
+
+    async def aenqueue_many(self, drafts: Sequence[Draft[R]]) -> list[Job[R]]:
+        """Async version of `enqueue_many`."""
+        with around_sending(self, *(draft.queue for draft in drafts)):
+            return await enqueue_drafts(await self.access.client(), drafts, self._spreading)
+
+    def job(self, id: AnyId) -> Job[object]:
+        """Return the job for a task id. Use `task.job(id)` to decode the result by its type."""
+        return Job(self, task_uuid(id), self._decode_any)
+
+    def gather(self, jobs: Iterable[Job[R]], timeout: Duration | None = None) -> list[R]:
+        """Wait up to `timeout` (unlimited by default) for all jobs, and return their results in
+        order.
+
+        This raises the same errors as `Job.result`. The first failure is raised immediately, and
+        the other tasks keep running.
+        """
+        return gather(self.access, jobs, timeout)
+
+    async def agather(self, jobs: Iterable[Job[R]], timeout: Duration | None = None) -> list[R]:
+        """Async version of `gather`."""
+        return await agather(self.access, jobs, timeout)
+
+    def as_completed(
+        self, jobs: Iterable[Job[R]], timeout: Duration | None = None
+    ) -> Completing[R]:
+        """Yield jobs as they finish, successfully or not. Iterate with `for` or `async for`.
+
+        Raises:
+            ResultTimeout: Some jobs did not finish within `timeout`, which is unlimited by default.
+        """
+        return Completing(self.access, jobs, timeout)
+
+    def pause_ms(self, attempt: int) -> int | None:
+        """Return the App's backoff after a failed attempt, or None to use the queue's setting."""
+        return None if self.backoff is None else pause_ms(self.backoff, attempt)
+
+    @cached_property
+    def _decode_any(self) -> Callable[[bytes | None], object]:
+        return partial(decode_untyped, self.serializer)
+
+    # ------------------------------------------------------------ testing
+
+    def testing(self, start: datetime | None = None) -> Testing:
+        """Return a context manager in which this App uses an in-memory cluster. See `Testing`.
+
+        Args:
+            start: The initial wall time, with a time zone. Defaults to the current time.
+        """
+        return Testing(self, start)
+
+    def run_without_cluster(self) -> None:
+        """Run tasks in this process from now on, one at a time, for a development server.
+
+        No cluster or worker is needed. Tasks are kept in memory and are lost when the process
+        exits. Call this once at startup.
+        """
+        WithoutCluster(self).start()

@@ -1,0 +1,285 @@
+"""The `@app.task`, `@app.batch` and `@shared_task` decorators."""
+
+import inspect
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
+from weakref import WeakValueDictionary, ref
+
+from raftq.app.application.registry import Registry
+from raftq.app.serialization import envelope
+from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
+from raftq.app.tasks.batch import AsyncBatchTask, Batching, SyncBatchTask
+from raftq.app.tasks.options import TASK_OPTIONS, DeclarationOptions, checked_options
+from raftq.app.tasks.task import AsyncTask, Invocation, SyncTask, Task
+from raftq.client.arguments.times import Duration
+from raftq.protocol.errors import InvalidRequest
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+class Declarations:
+    """A set of declared tasks with a default serializer."""
+
+    def __init__(self, serializer: Serializer) -> None:
+        self.serializer: Final = serializer
+        self._registry: Final = Registry()
+        self.tasks: Final[Mapping[str, Task[..., Any]]] = self._registry
+        """The tasks by name. Tasks that share a name are listed as `module.name`."""
+
+    @property
+    def owner(self) -> "Declarations":
+        """The App through which these tasks are enqueued."""
+        raise NotImplementedError
+
+    @overload
+    # An async def also matches the second overload, but the first match wins.
+    def task(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> AsyncTask[P, R]: ...
+    @overload
+    def task(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
+    @overload
+    def task(
+        self, function: None = None, /, **options: Unpack[DeclarationOptions]
+    ) -> "TaskDecorator": ...
+    def task(
+        self, function: Callable[..., Any] | None = None, /, **options: Any
+    ) -> "Task[..., Any] | TaskDecorator":
+        """Register a function as a task.
+
+        Calling the task runs it locally. Call `enqueue` to run it on a worker. Arguments and
+        results are validated and decoded according to the function's annotations.
+
+        Put other decorators below this one. If one of them supplies the function's first arguments,
+        such as a database session, callers omit those arguments.
+
+        A duration is a number of seconds, a `timedelta` or a string such as "30s". A key is a
+        format string over the arguments, such as "user-{user_id}", or a function of the arguments
+        that returns a string or None. Options without a stated default are unset.
+
+        Example:
+            >>> @app.task(queue="mail", max_attempts=3, timeout="30s")
+            ... def send(address: str) -> str:
+            ...     return f"sent to {address}"
+            >>> job = send.enqueue("a@example.org")
+            >>> _ = testing.run_pending()
+            >>> job.result()
+            'sent to a@example.org'
+
+        Args:
+            name: The task's name in payloads. Defaults to the function's name.
+            queue: The queue to enqueue on. Defaults to "default".
+            priority: From 0 (first) to 9. Defaults to 5.
+            max_attempts: Failed attempts before the task is dead. Defaults to the queue's setting.
+                `attempts_max` is an alias.
+            max_crashes: Crashed attempts before the task is dead. Defaults to the queue's setting.
+                `crashes_max` is an alias.
+            backoff: The delay before a retry: `backoff(…)`, or a first delay that then doubles.
+                Defaults to the App's backoff.
+            retry_for: Retry only after these exceptions. Defaults to all exceptions.
+            fail_on: Never retry after these exceptions.
+            timeout: The time limit of each attempt. Unlimited by default.
+            delay: The earliest start, measured from the enqueue.
+            expires: The latest start, measured from the enqueue.
+            execution: "async", "thread" or "process". The default, "auto", selects "async" for an
+                `async def` and "thread" for a `def`.
+            concurrency: The maximum number of simultaneous attempts in the whole cluster.
+            rate: The maximum rate of starts in the whole cluster, such as "10/s".
+            unique_key: At most one unfinished task has this key.
+            on_conflict: What to do if the unique key is taken: "reject" (default), "existing"
+                (return the other task's job) or "replace".
+            unique_for: How long the unique key stays taken, even if the task finishes earlier.
+            debounce: A call waits this long, and a newer call with the same key replaces it. Runs
+                of one key never overlap, and a replaced call gets the result of the newer one.
+            debounce_key: The calls that replace each other. Defaults to those with equal arguments.
+            debounce_max: The latest start, measured from the oldest of the replaced calls. Defaults
+                to ten times `debounce`.
+            order_key: Tasks with this key run one at a time, in order.
+            limit_key: Tasks with this key share a limit. See `Client.set_limit`. Defaults to the
+                task's name if `concurrency` or `rate` is set.
+            fair_key: Tasks of one priority are leased fairly by this key, for example by tenant.
+            on_parent_failure: What to do if a parent does not succeed: "cancel" (default), "run" or
+                "wait".
+            result_ttl: How long the outcome is kept. Defaults to the queue's setting.
+            keep_logs: Keep the log lines of successful attempts in the history too. By default,
+                only those of failed attempts are kept.
+            confirm_within: Block the task until `job.confirm()`, which is due within this time.
+            check_queue: The queue for tasks that were not confirmed in time. See `Task.check`.
+            spread: False keeps the task in the home group although its queue is spread.
+            on: Topic patterns, such as "orders.*", to listen to. See `App.publish`.
+            serializer: Encodes arguments and results. Defaults to the App's serializer.
+
+        Raises:
+            InvalidTask: A value is invalid, or another task has the same name.
+            InvalidRequest: An option is unknown, or was passed together with its alias.
+        """
+        declaring = TaskDecorator(self, checked_options(options, TASK_OPTIONS, "@app.task"))
+        return declaring if function is None else declaring(function)
+
+    def batch(
+        self, *, size: int = 100, wait: Duration = "200ms", **options: Unpack[DeclarationOptions]
+    ) -> "BatchDecorator":
+        """Register a function of a list as a task that is enqueued one item at a time.
+
+        The function returns one result per item in the same order, or None if it has no results.
+        An exception in that list fails its item alone. If the function raises, the worker calls it
+        again on halves of the batch to find the bad items, so it must tolerate repeated items.
+
+        Each item is a task with its own id, retries and result, and waits in the cluster while its
+        batch fills. `current().batch` has the ids of the items.
+
+        Example:
+            >>> @app.batch(size=100, wait="200ms")
+            ... def measure(texts: list[str]) -> list[int | Exception]:
+            ...     return [len(text) or DoNotRetry("empty") for text in texts]
+            >>> jobs = [measure.enqueue("one"), measure.enqueue("three")]
+            >>> _ = testing.run_pending()
+            >>> app.gather(jobs)
+            [3, 5]
+
+        Args:
+            size: The maximum number of items in a call, from 1 to 1,000. Defaults to 100.
+            wait: How long the oldest item waits for a full batch, up to 5 minutes. Defaults to
+                200 ms.
+            options: The options of `App.task`. They apply to each item, except that `timeout`
+                limits one call. In a key, the item is named `item`. `queue` defaults to the task's
+                name, and no other task may be declared for that queue.
+
+        Raises:
+            InvalidTask: A value is invalid, the function does not take a list, or another task has
+                the same name or queue.
+            InvalidRequest: An option is unknown, or was passed together with its alias.
+        """
+        checked = checked_options(options, TASK_OPTIONS, "@app.batch")
+        return BatchDecorator(self, checked, Batching.of(size, wait))
+
+    def declare(
+        self,
+        function: Callable[..., Any],
+        options: DeclarationOptions,
+        batching: Batching | None = None,
+    ) -> Task[..., Any]:
+        """Register a function as a task. `task` and `batch` are the decorator forms."""
+        options = checked_options(options, TASK_OPTIONS, "a task")
+        task: Task[..., Any]
+        if batching is not None:
+            is_async = inspect.iscoroutinefunction(function)
+            kind = AsyncBatchTask[Any, Any] if is_async else SyncBatchTask[Any, Any]
+            task = kind(self, function, options, self.serializer, batching)
+        elif inspect.iscoroutinefunction(function):
+            task = AsyncTask(self, function, options, self.serializer)
+        else:
+            task = SyncTask(self, function, options, self.serializer)
+        self._registry.add(task)
+        return task
+
+    def read(self, payload: bytes, queue: str | None = None) -> Invocation:
+        """Decode a payload that was leased from `queue`.
+
+        Raises:
+            UnreadablePayload: An App did not write the payload.
+            UnknownTaskName: This App has no such task.
+            InvalidArguments: The arguments do not match the task's function.
+        """
+        return self.read_packed(envelope.unpack(payload), queue)
+
+    def read_packed(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
+        return self.resolve_task(packed).read(packed, queue)
+
+    def resolve_task(self, packed: envelope.Envelope) -> Task[..., Any]:
+        """Return the task that an envelope addresses, or raise UnknownTaskName."""
+        return self._registry.resolve_task(packed)
+
+    def meant(self, packed: envelope.Envelope) -> Task[..., Any]:
+        """The released name of `resolve_task`."""
+        return self.resolve_task(packed)
+
+    def named(self, name: str) -> Task[..., Any]:
+        """Return the only task with this name, or raise UnknownTaskName."""
+        return self._registry.named(name)
+
+
+class TaskDecorator:
+    def __init__(self, declarations: Declarations, options: DeclarationOptions) -> None:
+        self._declarations = declarations
+        self._options = options
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> AsyncTask[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
+    def __call__(self, function: Callable[..., Any], /) -> Task[..., Any]:
+        return self._declarations.declare(function, self._options)
+
+
+class BatchDecorator:
+    def __init__(
+        self, declarations: Declarations, options: DeclarationOptions, batching: Batching
+    ) -> None:
+        self._declarations = declarations
+        self._options = options
+        self._batching = batching
+
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, None]], /
+    ) -> AsyncBatchTask[T, None]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, Sequence[R | Exception]]], /
+    ) -> AsyncBatchTask[T, R]: ...
+    @overload
+    def __call__(self, function: Callable[[list[T]], None], /) -> SyncBatchTask[T, None]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Sequence[R | Exception]], /
+    ) -> SyncBatchTask[T, R]: ...
+    def __call__(self, function: Callable[..., Any], /) -> Task[..., Any]:
+        return self._declarations.declare(function, self._options, self._batching)
+
+
+class SharedTasks(Declarations):
+    """Tasks that libraries declare without knowing the program's App. Every App includes them."""
+
+    def __init__(self) -> None:
+        super().__init__(MsgpackSerializer())
+        self._app: Callable[[], Declarations | None] = lambda: None
+        self._registries: WeakValueDictionary[int, Registry] = WeakValueDictionary()
+
+    @property
+    def owner(self) -> "Declarations":
+        """The most recently created App."""
+        app = self._app()
+        if app is None:
+            raise InvalidRequest(
+                "a shared task needs an App, but none has been created; import the module that "
+                "creates it (in Django, from the __init__.py next to the settings)"
+            )
+        return app
+
+    def declare(
+        self,
+        function: Callable[..., Any],
+        options: DeclarationOptions,
+        batching: Batching | None = None,
+    ) -> Task[..., Any]:
+        task = super().declare(function, options, batching)
+        for each in list(self._registries.values()):
+            each.add(task)
+        return task
+
+    def join(self, app: Declarations, registry: Registry) -> None:
+        """Add all current and future shared tasks to an App's registry."""
+        self._app = ref(app)
+        self._registries[id(registry)] = registry
+        for task in self.tasks.values():
+            registry.add(task)
+
+
+shared: Final = SharedTasks()
+shared_task: Final = shared.task
+"""Like `@app.task`, for a package that has no App. The task is added to every App."""

@@ -1,0 +1,118 @@
+"""Publishing calls to topics, and binding the tasks that listen to them.
+
+All listeners share one payload, which holds the topic's name and the arguments as JSON-like values.
+Each copy carries its listener's name, and each listener decodes the arguments by its own
+annotations.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Protocol
+from uuid import UUID
+
+from msgspec import Raw, structs
+
+from raftq.app.jobs.connections import Connections
+from raftq.app.jobs.job import Job
+from raftq.app.serialization.serializer import MsgpackSerializer
+from raftq.app.tasks.drafts import Producer, around_sending
+from raftq.app.tasks.enqueue_hooks import Outgoing
+from raftq.app.tasks.task import Task
+from raftq.client import AsyncClient, Binding, TaskKeywords, TaskOptions
+from raftq.client.arguments.ids import AnyId
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.topics import matches
+from raftq.protocol.wire import envelope
+
+Tasks = Mapping[str, Task[..., Any]]
+
+
+class Publisher(Producer, Protocol):
+    """The part of an App that a topic needs."""
+
+    @property
+    def tasks(self) -> Tasks: ...
+
+    def job(self, id: AnyId) -> Job[object]: ...
+
+
+class Topic:
+    """A topic together with the options for publishing on it. `App.topic` returns one."""
+
+    def __init__(self, app: Publisher, name: str, options: TaskKeywords) -> None:
+        self._app = app
+        self._name = name
+        self._options = options
+
+    def publish(self, /, *args: object, **kwargs: object) -> list[Job[object]]:
+        """Atomically enqueue a call of every listener, and return the jobs."""
+        with around_sending(self._app, self._name):
+            payload = self._payload(args, kwargs)
+            return self._app.access.run(lambda client: self._send(client, payload))
+
+    async def apublish(self, /, *args: object, **kwargs: object) -> list[Job[object]]:
+        """Async version of `publish`."""
+        with around_sending(self._app, self._name):
+            return await self._send(await self._app.access.client(), self._payload(args, kwargs))
+
+    async def _send(self, client: AsyncClient, payload: bytes) -> list[Job[object]]:
+        if type(self._app.access) is not Connections:  # In memory, no worker creates the bindings.
+            await sync_bindings(client, self._app.tasks)
+        copies = await client.publish(self._name, payload, **self._options)
+        return [self._app.job(each.id) for each in copies]
+
+    def _payload(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
+        outgoing = Outgoing(UUID(int=0), self._name, self._name)
+        for hook in self._app.hooks:
+            hook.enqueuing(outgoing)
+        secret: dict[int | str, None] = {}
+        for task in self._app.tasks.values():
+            if any(matches(pattern, self._name) for pattern in task.patterns):
+                task.arguments.named(args, kwargs)
+                secret |= dict.fromkeys(task.arguments.secret_places(args, kwargs))
+        encode = MsgpackSerializer().encode
+        try:
+            stored = [Raw(encode(each)) for each in args]
+            named = {key: Raw(encode(each)) for key, each in kwargs.items()}
+        except (TypeError, ValueError) as error:
+            raise InvalidRequest(
+                f"an argument for {self._name!r} cannot be sent: {error}"
+            ) from None
+        extras = envelope.Extras(
+            outgoing.headers,
+            has_backoff="backoff" in self._options,
+            secret=list(secret),
+            is_json=True,
+        )
+        return envelope.packed(
+            envelope.Envelope(envelope.VERSION, self._name, stored, named, extras)
+        )
+
+
+async def sync_bindings(
+    client: AsyncClient, tasks: Tasks, timeout: float | None = None
+) -> list[Binding]:
+    """Bind the listening tasks, and return the bindings that they appear to have left behind."""
+    declared = {each.key: each for each in declared_bindings(tasks)}
+    if not declared:
+        return []
+    present = {each.key: each for each in await client.bindings(timeout=timeout)}
+    for key, binding in declared.items():
+        if present.pop(key, None) != binding:
+            await client.put_binding(binding, timeout=timeout)
+    queues = {task.queue for task in tasks.values()}
+    return [
+        each
+        for each in present.values()
+        if each.name and (each.queue in queues or each.name in tasks)
+    ]
+
+
+def declared_bindings(tasks: Tasks) -> Iterable[Binding]:
+    """Yield the bindings that the tasks declare with `on=`."""
+    for name, task in tasks.items():
+        policy = task.policy
+        for pattern in task.patterns:
+            options = structs.replace(policy.fixed or TaskOptions(), name=name)
+            yield Binding(
+                task.queue, pattern, policy.priority, policy.delay_ms, policy.attempts_max, options
+            )

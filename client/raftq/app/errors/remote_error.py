@@ -1,0 +1,126 @@
+"""Convert an exception to the text that is stored with a failed attempt, and back.
+
+The text is meant for people (`raftq status` prints it). It has the exception's type, its message
+and the traceback in Python's format. Nothing in it is ever imported or executed.
+"""
+
+import re
+import traceback
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from types import TracebackType
+from typing import Final
+
+from raftq.protocol import limits
+
+_TRACEBACK: Final = "Traceback (most recent call last):\n"
+_HEADLINE: Final = r"(?:  \+ Exception Group )?Traceback \(most recent call last\):"
+_SEPARATOR: Final = re.compile(rf"\n\n(?={_HEADLINE}\n)")
+"""A blank line followed by the first line of a traceback."""
+_LOOKALIKE: Final = re.compile(rf"\n{{2,}}(?={_HEADLINE}(?:\n|\Z))")
+"""A part of a message that could be mistaken for the separator."""
+_MESSAGE_CHARACTERS_MAX: Final = limits.ERROR_TEXT_CHARACTERS_MAX // 4
+_HEAD: Final = re.compile(r"([^\W\d]\w*(?:\.(?:[^\W\d]\w*|<locals>))*)(?:: |\Z)")
+
+
+@dataclass(frozen=True, slots=True)
+class RemoteError:
+    """The error of a failed attempt."""
+
+    type: str
+    """The exception's qualified class name, or "" for other errors such as an expired lease."""
+    message: str
+    traceback: str = ""
+
+    @classmethod
+    def of(cls, error: BaseException) -> "RemoteError":
+        return cls(type_name(type(error)), _message_of(error), _traceback_of(error))
+
+    def masked(self, mask: Callable[[str], str]) -> "RemoteError":
+        """Return this error with `mask` applied to its message and its traceback.
+
+        The headline of the traceback is kept, because `parse` needs it.
+        """
+        headline = re.match(_HEADLINE, self.traceback)
+        kept = headline.end() if headline else 0
+        frames = self.traceback[:kept] + mask(self.traceback[kept:])
+        return RemoteError(self.type, mask(self.message), frames)
+
+    @property
+    def text(self) -> str:
+        """The text to store, which has a bounded length and is valid Unicode."""
+        message = _LOOKALIKE.sub("\n", self.message)  # The separator ends the message.
+        head = _shortened(f"{self.type}: {message}", _MESSAGE_CHARACTERS_MAX)
+        if self.traceback:
+            available = limits.ERROR_TEXT_CHARACTERS_MAX - len(head) - 2
+            head = f"{head}\n\n{_newest_frames(self.traceback, available)}"
+        return head.encode(errors="replace").decode()
+
+    @classmethod
+    def parse(cls, text: str) -> "RemoteError":
+        """Parse a stored error text. Every string is accepted."""
+        head, *frames = _SEPARATOR.split(text, maxsplit=1)
+        match = _HEAD.match(head)
+        if match is None:
+            return cls("", text)
+        return cls(match[1], head[match.end() :], *frames)
+
+
+def type_name(kind: type[BaseException]) -> str:
+    if kind.__module__ == "builtins":
+        return kind.__qualname__
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def local_exception(error: RemoteError, known: Iterable[type[Exception]]) -> Exception | None:
+    """Recreate an exception if its class is in `known` and accepts a message.
+
+    The class is found by comparing names, never by importing the name in the text.
+    """
+    for kind in known:
+        if type_name(kind) == error.type:
+            try:
+                return kind(error.message)
+            except Exception:
+                return None  # Its constructor needs other arguments.
+    return None
+
+
+def _message_of(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:
+        return "(its text cannot be shown)"
+
+
+def _traceback_of(error: BaseException) -> str:
+    """Return the traceback from the task's function on, or "" if raftq itself raised the error."""
+    frames = error.__traceback__
+    while frames is not None and _is_raftq_frame(frames):
+        frames = frames.tb_next
+    if frames is None:
+        return ""
+    try:
+        return "".join(traceback.format_exception(type(error), error, frames))
+    except Exception:
+        return ""  # An exception in the chain cannot be formatted.
+
+
+def _is_raftq_frame(frames: TracebackType) -> bool:
+    return str(frames.tb_frame.f_globals.get("__name__", "")).startswith(
+        ("raftq.app.", "raftq.worker.")
+    )
+
+
+def _shortened(text: str, characters_max: int) -> str:
+    if len(text) <= characters_max:
+        return text
+    return text[: characters_max - 1] + "…"
+
+
+def _newest_frames(text: str, characters_max: int) -> str:
+    """Shorten a traceback by dropping its oldest frames, which are the least informative."""
+    if len(text) <= characters_max:
+        return text
+    head = _TRACEBACK + "  …\n"
+    return head + text[len(text) - (characters_max - len(head)) :]

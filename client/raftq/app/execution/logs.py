@@ -1,0 +1,138 @@
+"""Logging for worker processes, based on the standard library and formatted by structlog.
+
+The output is JSON lines unless stderr is a terminal. Every line that is logged during an attempt
+carries the task's ids and has its secret arguments masked. The worker never logs arguments,
+payloads or results.
+"""
+
+import logging
+import os
+import sys
+import time
+from collections.abc import MutableMapping
+from functools import partial
+from typing import Any, Final, Literal, TypeAlias
+
+import structlog
+
+from raftq.app.errors import NotRunning
+from raftq.app.execution.log_capture import capture_attempt_logs
+from raftq.app.execution.log_masking import mask_log_records
+from raftq.app.tasks.context import current
+
+Level: TypeAlias = Literal["debug", "info", "warning", "error"]
+Style: TypeAlias = Literal["auto", "json", "text"]
+_Event: TypeAlias = MutableMapping[str, Any]
+_NAME: Final = "raftq-worker"
+_COLOURS: Final = {"warning": "33", "error": "31", "critical": "31"}
+_DIM: Final = "2"
+_MESSAGE_FIELDS: Final = ("error", "reason", "advice")
+_NEVER_MASKED: Final = frozenset(
+    {"_record", "_from_structlog", "exc_info", "level", "ts", "process"}
+    | {"task_id", "task_name", "queue", "attempt", "token"}
+)
+"""Fields that the logging itself adds. A short secret could match them by accident."""
+_OMITTED_FROM_TEXT: Final = ("ts", "token", "message")
+
+
+def configure_logs(level: Level, style: Style, process: str) -> logging.Handler:
+    """Send this process's log to stderr, and return the handler.
+
+    The `auto` style is text on a terminal and JSON otherwise. Every line includes `process`.
+    """
+    is_terminal = sys.stderr.isatty()
+
+    def stamp(_logger: object, _method: str, event: _Event) -> _Event:
+        event["process"] = process
+        return event
+
+    before: list[structlog.typing.Processor] = [
+        structlog.stdlib.add_log_level,
+        structlog.stdlib.ExtraAdder(),
+        structlog.processors.TimeStamper(fmt="iso", utc=True, key="ts"),
+        stamp,
+        _add_run,
+    ]
+    last: list[structlog.typing.Processor]
+    if style == "json" or (style == "auto" and not is_terminal):
+        last = [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
+    else:
+        has_colour = is_terminal and not os.environ.get("NO_COLOR")
+        last = [structlog.processors.format_exc_info, partial(_as_text, has_colour)]
+    formatter = structlog.stdlib.ProcessorFormatter(
+        foreign_pre_chain=before,
+        processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
+    )
+    handler = logging.StreamHandler(sys.stderr)
+    handler.set_name(_NAME)
+    handler.setFormatter(formatter)
+    handler.setLevel(level.upper())
+    mask_log_records()
+    capture_attempt_logs()
+    root = logging.getLogger()
+    root.handlers = [handler]
+    root.setLevel(level.upper())
+    return handler
+
+
+def keep_logs(handler: logging.Handler) -> None:
+    """Keep the worker's log working after the App's module has configured logging.
+
+    `logging.config.dictConfig` disables existing loggers and replaces the root's handlers. An App
+    that configures the `raftq` logger explicitly keeps control of it. `handler` is the result of
+    `configure_logs`.
+    """
+    ours = logging.getLogger("raftq")
+    for name, logger in logging.root.manager.loggerDict.items():
+        if name.partition(".")[0] == ours.name and isinstance(logger, logging.Logger):
+            logger.disabled = False
+    is_configured = bool(ours.handlers) or ours.level != logging.NOTSET
+    if handler not in logging.getLogger().handlers and not is_configured:
+        ours.handlers = [handler]
+        ours.setLevel(handler.level)
+        ours.propagate = False
+
+
+def _as_text(has_colour: bool, _logger: object, _method: str, event: _Event) -> str:
+    """Format the time, message and fields on one line, with any traceback below it."""
+
+    def painted(text: str, colour: str | None) -> str:
+        return f"\x1b[{colour}m{text}\x1b[0m" if has_colour and colour else text
+
+    level, name = event.pop("level"), event.pop("task_name", None)
+    below = str(event.pop("exception", None) or event.pop("stack_info", "")).splitlines()
+    message = str(event.pop("event"))
+    if sentences := [str(event.pop(key)) for key in _MESSAGE_FIELDS if event.get(key)]:
+        message += f": {'; '.join(sentences)}"
+    fields = {"task_name": name, **event}
+    shown = " ".join(
+        f"{key}={value}"
+        for key, value in fields.items()
+        if key not in _OMITTED_FROM_TEXT and str(value) not in ("None", "[]", "{}")
+    )
+    parts = [
+        painted(time.strftime("%T" if has_colour else "%F %T"), _DIM),
+        painted(f"{level:7}", _COLOURS.get(level)),
+        _one_line(message),
+        painted(f" {_one_line(shown)}", _DIM),
+    ]
+    return "\n    ".join([" ".join(parts), *map(_one_line, below)])
+
+
+def _one_line(text: str) -> str:
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+
+
+def _add_run(_logger: object, _method: str, event: _Event) -> _Event:
+    """Add the ids of the current task, if there is one, and mask its secrets in all fields."""
+    try:
+        run = current()
+    except NotRunning:
+        return event
+    if run.secrets:
+        event.update({key: run.secrets.value(event[key]) for key in event.keys() - _NEVER_MASKED})
+    event.setdefault("task_id", str(run.task_id))
+    event.setdefault("task_name", run.name)
+    event.setdefault("attempt", run.attempt)
+    event.setdefault("token", run.token)
+    return event

@@ -1,0 +1,55 @@
+"""Exceptions with which a handler reports an outcome other than a result or an ordinary failure."""
+
+from typing import Final
+
+from raftq.app.errors import RunFailed
+from raftq.protocol.commands import SuspendItem
+
+
+class StillRunning(RunFailed):
+    """The attempt exceeded its time limit, and only the exit of the process can stop it.
+
+    The worker stops and records this failure last. It holds the lease until then, so that no other
+    attempt runs at the same time. With `is_crash` it is recorded as a crash, because another item
+    of its batch may be the cause.
+    """
+
+    def __init__(
+        self, text: str, delay_ms: int | None = None, is_final: bool = False, is_crash: bool = False
+    ) -> None:
+        super().__init__(text, delay_ms, is_final)
+        self.is_crash: Final = is_crash
+
+
+class RunCrashed(Exception):
+    """The process that ran the attempt died. Crashes are counted separately from failures."""
+
+
+class LeaseEnded(Exception):
+    """The handler ended the lease itself, for example by confirming the task. Nothing is
+    recorded."""
+
+
+class ChildStartupFailed(Exception):
+    """No child process can import the App, so the attempt never started. A newer worker may
+    succeed."""
+
+
+class RequeueTask(Exception):
+    """This worker cannot run the task, but another one may. No attempt is used up.
+
+    `is_known` suppresses the log line, because the reason is expected or was already logged.
+    """
+
+    def __init__(self, reason: str, delay_seconds: float = 0.0, is_known: bool = False) -> None:
+        super().__init__(reason)
+        self.delay_seconds: Final = delay_seconds
+        self.is_known: Final = is_known
+
+
+class RunStopped(RequeueTask):
+    """A durable task has unwound, to be suspended or else because its lease has ended."""
+
+    def __init__(self, reason: str, suspension: SuspendItem | None) -> None:
+        super().__init__(reason, is_known=True)
+        self.suspension: Final = suspension

@@ -1,0 +1,49 @@
+"""Passes the results of a task's parents as its first argument."""
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+from raftq.app.serialization import envelope
+from raftq.app.serialization.envelope import Envelope
+from raftq.app.serialization.serializer import Serializer
+from raftq.app.serialization.stored_results import hints_as_tags
+from raftq.client.async_client import AsyncClient
+from raftq.protocol.fields import TaskState
+
+
+async def with_results(
+    client: AsyncClient, task_id: bytes, packed: Envelope, serializer: Serializer
+) -> Envelope:
+    """Return the call with its parents' results inserted as the first argument.
+
+    The result of a parent that did not succeed is None.
+
+    Raises:
+        RaftqError: The results could not be fetched.
+    """
+    takes = packed.extras.takes or 0
+    options = (await client.task(task_id)).options
+    parents = [] if options is None else options.depends_on[: takes or 1]
+    results = await asyncio.gather(*(_result(client, each, serializer) for each in parents))
+    if takes:
+        first = as_list(results, serializer)
+    else:
+        first = results[0] if results else serializer.encode(None)
+    return envelope.with_first(packed, first)
+
+
+async def _result(client: AsyncClient, task_id: bytes, serializer: Serializer) -> bytes:
+    status = await client.task(task_id)
+    if status.state is TaskState.DONE and status.result is not None:
+        return hints_as_tags(serializer, status.result)
+    return serializer.encode(None)
+
+
+def as_list(stored: Sequence[bytes], serializer: Serializer) -> bytes:
+    """Combine serialized values into one serialized list, which the task's annotation then
+    decodes."""
+    if serializer.name == envelope.MSGPACK:
+        return envelope.array(stored)
+    decode = serializer.decoder(Any)
+    return serializer.encode([decode(each) for each in stored])

@@ -1,0 +1,126 @@
+"""Calls a task's function with its hooks, and serializes the result.
+
+Executors call `aperform` on the task loop, and `perform` in a thread or a child process. Any
+exception fails the attempt, except `RunStopped`, with which a durable task ends a run.
+"""
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Coroutine, Generator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+from raftq.app.errors import UnstorableResult
+from raftq.app.execution.outcomes import RunStopped
+from raftq.app.hooks import Hook, entered
+from raftq.app.tasks.context import Context, running_as
+from raftq.app.tasks.step_journal import DurableRun
+from raftq.app.tasks.task import Invocation
+from raftq.client.thread_bridge import wait_for_lock
+
+
+def perform(invocation: Invocation, context: Context) -> bytes | None:
+    """Run a `def` task and return its serialized result.
+
+    Raises:
+        Exception: The function or a hook raised it.
+        UnstorableResult: The result cannot be serialized or is too large.
+        RunStopped: The task must be suspended, or has lost its lease.
+    """
+    run, result = context.run, None
+    with _task_scope(invocation, context):
+        try:
+            if run is not None and run.has_steps:
+                context.journal.load()
+            result = invocation.task.function(*invocation.args, **invocation.kwargs)
+            if result is not None and inspect.isawaitable(result):
+                if not inspect.iscoroutine(result):
+                    problem = "is an awaitable, which is never awaited: make it async def"
+                    raise UnstorableResult(invocation.task.name, problem)
+                result = result_of(result)
+        except BaseException as error:
+            if run is None or run.journal is None or not _is_stopped(run, error):
+                raise
+        else:
+            if run is not None and run.journal is not None:
+                _is_stopped(run, None)
+    if run is not None and run.journal is not None and (stop := run.journal.stop):
+        raise RunStopped(stop.reason, stop.suspension)
+    return None if result is None else invocation.task.encode_result(result)
+
+
+async def aperform(invocation: Invocation, context: Context) -> bytes | None:
+    """The equivalent of `perform` for an `async def` task."""
+    run, result = context.run, None
+    with _task_scope(invocation, context):
+        try:
+            if run is not None and run.has_steps:
+                await context.journal.aload()
+            result = await invocation.task.function(*invocation.args, **invocation.kwargs)
+        except BaseException as error:
+            if run is None or run.journal is None:
+                raise
+            if isinstance(error, Exception):
+                await run.journal.finish_running_steps()
+            if not _is_stopped(run, error):
+                raise
+        else:
+            if run is not None and run.journal is not None:
+                await run.journal.finish_running_steps()
+                _is_stopped(run, None)
+    if run is not None and run.journal is not None and (stop := run.journal.stop):
+        raise RunStopped(stop.reason, stop.suspension)
+    return invocation.task.encode_result(result)
+
+
+def _is_stopped(run: DurableRun, error: BaseException | None) -> bool:
+    """Close a run's journal, and return whether its stop replaces the function's own outcome.
+
+    This is called inside the hooks' contexts, so that they see a suspension as a normal exit.
+    """
+    assert run.journal is not None
+    run.journal.close()
+    run.has_new_steps = run.journal.has_new_steps
+    return run.journal.absorbs(error)
+
+
+def _task_scope(invocation: Invocation, context: Context) -> AbstractContextManager[None]:
+    """Make the context current and enter the hooks."""
+    hooks = (context.app or invocation.task.app).hooks
+    return _with_hooks(hooks, context) if hooks else running_as(context)
+
+
+@contextmanager
+def _with_hooks(hooks: Sequence[Hook], context: Context) -> Generator[None]:
+    with running_as(context), entered(each.running(context) for each in hooks):
+        yield
+
+
+_loops: list[asyncio.AbstractEventLoop] = []
+"""The event loops that run tasks in this process. The newest one is used."""
+
+
+def register_task_loop(loop: asyncio.AbstractEventLoop) -> None:
+    _loops.append(loop)
+
+
+def unregister_task_loop(loop: asyncio.AbstractEventLoop) -> None:
+    _loops.remove(loop)
+
+
+def result_of(coroutine: Coroutine[Any, Any, object]) -> object:
+    """Wait for a coroutine and return its result. Interrupting this thread cancels the
+    coroutine."""
+    if not _loops:
+        return asyncio.run(coroutine)
+    future = asyncio.run_coroutine_threadsafe(coroutine, _loops[-1])
+    finished = threading.Lock()
+    finished.acquire()
+    future.add_done_callback(lambda _: finished.release())
+    try:
+        wait_for_lock(finished)
+    except BaseException:
+        future.cancel()
+        raise
+    return future.result()

@@ -1,0 +1,99 @@
+"""Hooks that run around every enqueue and every attempt: `App(hooks=[…])`."""
+
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    nullcontext,
+)
+from dataclasses import dataclass
+from typing import Any, Literal, TypeAlias
+from uuid import UUID
+
+from raftq.app.tasks.context import Context
+from raftq.app.tasks.enqueue_hooks import Outgoing as Outgoing
+from raftq.app.tasks.enqueue_hooks import entered as entered
+
+Place: TypeAlias = Literal["worker", "child"]
+AnyContext: TypeAlias = AbstractContextManager[object] | AbstractAsyncContextManager[object]
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A failed or crashed attempt that the cluster has recorded."""
+
+    task_id: UUID
+    name: str
+    """The task's name, or "" if an App did not enqueue the task."""
+    queue: str
+    attempt: int
+    reason: str
+    """The exception's type, message and traceback, or how the process died."""
+    is_crash: bool
+    """Whether the process that ran the attempt died."""
+    is_last: bool
+    """Whether this was the last attempt, so that the task is now dead."""
+
+
+class Hook:
+    """The base class of hooks. Override the methods that you need.
+
+    An App calls its hooks in order and exits their context managers in reverse order.
+
+    Example:
+        >>> class AddTenant(Hook):
+        ...     def enqueuing(self, outgoing: Outgoing) -> None:
+        ...         outgoing.headers["tenant"] = "acme"
+        >>> app = App(hooks=[AddTenant()])
+        >>> @app.task
+        ... def tenant() -> str:
+        ...     return current().headers["tenant"]
+        >>> with app.testing() as testing:
+        ...     _ = tenant.enqueue()
+        ...     testing.run_one().result
+        'acme'
+    """
+
+    def attach(self, app: Any) -> None:
+        """Called once when an App is created with this hook."""
+
+    def enqueuing(self, outgoing: Outgoing) -> None:
+        """Called on the caller's thread before a task is sent. It must not block.
+
+        If it raises, nothing is sent and the caller of `enqueue` receives the exception.
+        """
+
+    def sending(self, queue: str | None, count: int) -> AbstractContextManager[object]:
+        """Return a context manager that surrounds the request that sends `count` tasks.
+
+        It is entered in the caller of `enqueue` and also surrounds `enqueuing`, unless the tasks
+        were drafted earlier. It sees exceptions but cannot suppress them. `queue` is None if the
+        tasks go to several queues.
+        """
+        del queue, count
+        return nullcontext()
+
+    def working(self, place: Place) -> AnyContext:
+        """Return a context manager that stays open while a process runs tasks, for pools or models.
+
+        `place` is "worker" in a worker process and "child" in its child processes. An async context
+        manager is entered on the event loop of the `async def` tasks; child processes have no loop
+        and skip it. If it raises, the process exits and is restarted with a growing delay.
+        """
+        del place
+        return nullcontext()
+
+    def running(self, context: Context) -> AbstractContextManager[object]:
+        """Return a context manager that surrounds the task's function, on the same thread.
+
+        For an `async def` task it runs on the event loop, so it must not block. It sees the
+        function's exception but cannot suppress it. An exception of its own fails the attempt.
+        """
+        del context
+        return nullcontext()
+
+    def failed(self, failure: Failure) -> None:
+        """Called after the cluster has recorded a failed or crashed attempt.
+
+        It runs on a separate thread of the worker process and may block. It is not called if the
+        whole worker process dies; the task's events report that case.
+        """

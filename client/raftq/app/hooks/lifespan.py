@@ -1,0 +1,66 @@
+"""Keep the hooks' `working` contexts open while a process runs tasks."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Generator, Sequence
+from concurrent.futures import Future
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
+
+from raftq.app.hooks import Hook
+
+
+@asynccontextmanager
+async def open_in_worker(
+    hooks: Sequence[Hook], loop: asyncio.AbstractEventLoop
+) -> AsyncGenerator[None]:
+    """Enter the hooks' contexts in a worker. `loop` runs its async tasks on another thread."""
+    async with AsyncExitStack() as stack:
+        for hook in hooks:
+            context = hook.working("worker")
+            if isinstance(context, AbstractContextManager):
+                # Use a thread, so that a slow hook does not stall this loop's heartbeats.
+                await asyncio.to_thread(context.__enter__)
+                stack.push_async_callback(asyncio.to_thread, context.__exit__, None, None, None)
+            else:
+                await stack.enter_async_context(_held(context, loop))
+        yield
+
+
+@contextmanager
+def open_in_child(hooks: Sequence[Hook]) -> Generator[None]:
+    """Enter the hooks' synchronous contexts in a child process, which has no event loop."""
+    with ExitStack() as stack:
+        for hook in hooks:
+            context = hook.working("child")
+            if isinstance(context, AbstractContextManager):
+                stack.enter_context(context)
+        yield
+
+
+@asynccontextmanager
+async def _held(
+    context: AbstractAsyncContextManager[object], loop: asyncio.AbstractEventLoop
+) -> AsyncGenerator[None]:
+    """Hold a context open on another loop. Some require one task to both enter and exit them."""
+    entered: Future[None] = Future()
+    end = asyncio.Event()
+
+    async def hold() -> None:
+        async with context:
+            entered.set_result(None)
+            await end.wait()
+
+    holding = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(hold(), loop))
+    await asyncio.wait([asyncio.wrap_future(entered), holding], return_when=asyncio.FIRST_COMPLETED)
+    try:
+        if not holding.done():
+            yield
+    finally:
+        loop.call_soon_threadsafe(end.set)
+        await holding

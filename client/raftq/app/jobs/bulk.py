@@ -1,0 +1,62 @@
+"""Find, read and cancel the tasks of a workflow by id."""
+
+import asyncio
+from collections.abc import Coroutine, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+from uuid import UUID
+
+from raftq.client.async_client import AsyncClient
+from raftq.protocol import limits
+from raftq.protocol.errors import Conflict, UnknownTask
+from raftq.protocol.replies import TaskStatus
+
+T = TypeVar("T")
+_CONCURRENT_REQUESTS: Final = 100
+
+
+async def ids_of_flow(client: AsyncClient, end: UUID) -> list[UUID]:
+    """Return the ids of a task and all its known ancestors, in the order of their enqueue."""
+    found = {end: await client.task(end)}
+    wanted = _parents(found[end])
+    while wanted and len(found) < limits.TASKS_PER_ENQUEUE_MAX:
+        statuses = await _gather_in_batches(_status(client, each) for each in wanted)
+        found |= {UUID(bytes=each.id): each for each in statuses if each is not None}
+        parents = [parent for each in statuses if each is not None for parent in _parents(each)]
+        wanted = [each for each in dict.fromkeys(parents) if each not in found]
+    return sorted(found, key=lambda each: found[each].sequence)
+
+
+async def cancel_all(client: AsyncClient, ids: Sequence[UUID]) -> None:
+    """Cancel unfinished tasks in reverse order, so that no child starts when its parent is
+    cancelled."""
+
+    async def cancel(each: UUID) -> None:
+        with suppress(Conflict, UnknownTask):
+            await client.cancel(each)
+
+    await _gather_in_batches(cancel(each) for each in reversed(ids))
+
+
+async def statuses_of(client: AsyncClient, ids: Sequence[UUID]) -> list[TaskStatus]:
+    return await _gather_in_batches(client.task(each) for each in ids)
+
+
+def _parents(status: TaskStatus) -> list[UUID]:
+    options = status.options
+    return [] if options is None else [UUID(bytes=each) for each in options.depends_on]
+
+
+async def _status(client: AsyncClient, id: UUID) -> TaskStatus | None:
+    with suppress(UnknownTask):
+        return await client.task(id)
+    return None
+
+
+async def _gather_in_batches(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Await calls in batches and return their results in order."""
+    waiting = list(calls)
+    results: list[T] = []
+    for at in range(0, len(waiting), _CONCURRENT_REQUESTS):
+        results += await asyncio.gather(*waiting[at : at + _CONCURRENT_REQUESTS])
+    return results

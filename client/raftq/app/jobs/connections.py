@@ -1,0 +1,308 @@
+"""An App's connections to its cluster, which are opened on first use.
+
+All threads share one blocking client, and each event loop has its own async client. A loop closes
+its client when it shuts down, and the rest are closed at exit. A forked child opens new
+connections, because two processes on one socket would read each other's replies.
+
+An App may be used in a signal handler or a `__del__` method, which can interrupt any code here.
+This module therefore uses no locks: shared state lives in dicts and changes in atomic steps.
+"""
+
+import asyncio
+import logging
+import os
+import re
+import weakref
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from functools import cache
+from typing import Any, Final, Protocol, Self, TypedDict, TypeVar
+
+from raftq.client.arguments.times import Duration
+from raftq.client.async_client import AsyncClient, now_ms
+from raftq.client.blocking_client import Client
+from raftq.client.transport.credentials import DEFAULT_ADDRESSES, url_credentials
+from raftq.client.transport.task_ids import TaskIds
+from raftq.client.transport.urls import parse_url
+from raftq.protocol.errors import InvalidRequest, NoLeader
+
+_log = logging.getLogger(__name__)
+T = TypeVar("T")
+_ALL: Final = "all"
+
+
+class ClusterAccess(Protocol):
+    """How an App reaches a cluster. Tests substitute an in-memory one."""
+
+    @property
+    def is_live(self) -> bool:
+        """Whether tasks run on their own, so that waiting for them makes sense."""
+        ...
+
+    def new_id(self) -> bytes:
+        """Return a new task id. This is thread-safe."""
+        ...
+
+    def run(self, call: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
+        """Call an async function with a client and block until it returns."""
+        ...
+
+    async def client(self) -> AsyncClient:
+        """Return the running event loop's client."""
+        ...
+
+    def leave(self) -> None:
+        """Close the blocking client once the calls of other threads have finished."""
+        ...
+
+    def close(self) -> None:
+        """Close the blocking client immediately. The next use opens a new one."""
+        ...
+
+    async def aclose(self) -> None:
+        """Close the running event loop's client and the blocking client."""
+        ...
+
+
+def shorten_traceback(error: NoLeader, addresses: str | Sequence[str] | None) -> None:
+    """Replace the client's frames, which explain nothing about a missing cluster, with advice."""
+    error.__traceback__ = None
+    # A single word is a valid host name, so the constructor of App cannot reject it.
+    if isinstance(addresses, str) and re.fullmatch(r"(?!localhost$)[\w-]{1,30}", addresses):
+        advice = (
+            f"App({addresses!r}) connects to the host {addresses!r}: the first argument of App is "
+            "the cluster's address, not a name. For a local cluster, write App()."
+        )
+    else:
+        advice = (
+            "Check the addresses in App(…) or RAFTQ_ADDRESSES and that a majority of the nodes is "
+            "running, or start a local cluster with `raftq dev`."
+        )
+    if advice not in getattr(error, "__notes__", ()):
+        error.add_note(advice)
+
+
+class Connections:
+    """The `ClusterAccess` for a real cluster. The arguments create clients on demand."""
+
+    @property
+    def is_live(self) -> bool:
+        return True
+
+    def __init__(
+        self,
+        blocking: Callable[[], Client],
+        asynchronous: Callable[[], AsyncClient],
+        addresses: str | Sequence[str] | None = None,
+    ) -> None:
+        self._addresses: Final = addresses
+        self._make_blocking: Final = blocking
+        self._make_asynchronous: Final = asynchronous
+        self._reset()
+        _all.add(self)
+
+    def _reset(self) -> None:
+        self._shared: dict[str, _SharedClient] = {}
+        """Holds at most one client, under the key `_ALL`."""
+        self._by_loop: dict[asyncio.AbstractEventLoop, _LoopClient] = {}
+        self._ids = TaskIds(now_ms)
+
+    def new_id(self) -> bytes:
+        return self._ids.new()
+
+    def run(self, call: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
+        while True:
+            shared = self._shared.get(_ALL) or self._new_blocking()
+            user = object()
+            shared.users[user] = None
+            try:
+                if not shared.is_released:  # Otherwise it may already be closed.
+                    return shared.client.run(call)
+            except NoLeader as error:
+                shorten_traceback(error, self._addresses)
+                raise
+            finally:
+                del shared.users[user]
+                shared.close_if_unused()
+
+    def _new_blocking(self) -> "_SharedClient":
+        made = _SharedClient(self._make_blocking())
+        shared = self._shared.setdefault(_ALL, made)
+        if shared is not made:  # Another thread or a signal handler won the race.
+            made.client.close()
+        return shared
+
+    async def client(self) -> AsyncClient:
+        loop = asyncio.get_running_loop()
+        found = self._by_loop.get(loop)
+        if found is not None:
+            return found.client
+        self._drop_closed_loops()
+        client = self._make_asynchronous()
+        made = self._by_loop[loop] = _LoopClient(client)
+        # `asyncio.run` finalizes a loop's async generators before it closes the loop. This
+        # generator then closes the client, so that callers do not have to.
+        await anext(made.closing)
+        return client
+
+    def _drop_closed_loops(self) -> None:
+        """Drop the clients of closed loops, which would leak with one loop per request."""
+        for loop in list(self._by_loop):
+            if loop.is_closed():
+                self._by_loop.pop(loop, None)  # Another thread may have removed it.
+
+    def leave(self) -> None:
+        shared = self._shared.pop(_ALL, None)
+        if shared is not None:
+            shared.is_released = True
+            shared.close_if_unused()
+
+    def close(self) -> None:
+        shared = self._shared.pop(_ALL, None)
+        if shared is not None:
+            shared.client.close()
+
+    async def aclose(self) -> None:
+        found = self._by_loop.pop(asyncio.get_running_loop(), None)
+        if found is not None:
+            await found.closing.aclose()
+        if self._shared:
+            await asyncio.to_thread(self.leave)
+
+    def reset_after_fork(self) -> None:
+        """Drop the parent's connections in a forked child, without closing them."""
+        _inherited_clients.append((self._shared, self._by_loop))
+        self._reset()
+
+
+class _SharedClient:
+    """The blocking client that all threads share, and its calls in progress."""
+
+    def __init__(self, client: Client) -> None:
+        self.client: Final = client
+        self.users: dict[object, None] = {}
+        self.is_released = False
+        """Whether the client is closed when its last call finishes."""
+
+    def close_if_unused(self) -> None:
+        """Close a released client that is idle. A call that starts later sees `is_released`."""
+        if self.is_released and not self.users:
+            self.client.close()
+
+
+class _LoopClient:
+    def __init__(self, client: AsyncClient) -> None:
+        self.client: Final = client
+        self.closing: Final = _close_at_end(client)
+
+
+async def _close_at_end(client: AsyncClient) -> AsyncGenerator[None]:
+    try:
+        yield
+    finally:
+        await client.close()
+
+
+_all: Final[weakref.WeakSet[Connections]] = weakref.WeakSet()
+_inherited_clients: Final[list[object]] = []
+"""Clients that a forked child must keep alive, because closing them affects the parent's
+sockets."""
+
+
+def _after_fork() -> None:
+    for connections in list(_all):
+        connections.reset_after_fork()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+@cache
+def _warn_once_that_prefix_is_ignored() -> None:
+    _log.warning("an App ignores the prefix of the cluster URL; only Celery and Dramatiq use it")
+
+
+class ClusterConnection:
+    """The connection settings of an App. See `App` for the arguments."""
+
+    def __init__(
+        self,
+        addresses: str | Sequence[str] | None,
+        token: str | None,
+        tls_ca: str | os.PathLike[str] | None,
+        timeout: Duration,
+        connect_timeout: Duration,
+    ) -> None:
+        self.addresses: Final = addresses
+        self.token: Final = token
+        self.tls_ca: Final = tls_ca
+        self.timeout: Final = timeout
+        self.connect_timeout: Final = connect_timeout
+        self.access: ClusterAccess = Connections(
+            lambda: Client(connect_timeout=connect_timeout, **self._client_arguments("app")),
+            lambda: AsyncClient(connect_timeout=connect_timeout, **self._client_arguments("app")),
+            addresses,
+        )
+
+    def new_client(self, name: str = "app") -> Client:
+        """Return a new blocking client that the caller must close. This fails in testing mode."""
+        return Client(**self._client_arguments(name))
+
+    def new_async_client(self, name: str = "app") -> AsyncClient:
+        """Return a new async client that the caller must close. This fails in testing mode."""
+        return AsyncClient(**self._client_arguments(name))
+
+    def _client_arguments(self, name: str) -> "_ClientArguments":
+        self._check_live()
+        token, tls_ca = self._credentials()
+        return {
+            "addresses": self._addresses(),
+            "timeout": self.timeout,
+            "name": name,
+            "token": token,
+            "tls_ca": tls_ca,
+        }
+
+    def _check_live(self) -> None:
+        if not self.access.is_live:
+            raise InvalidRequest(
+                "this App is in testing mode, where nothing touches the network: leave it before "
+                "starting a worker; testing.client() is a client of the cluster in memory"
+            )
+
+    def _addresses(self) -> str | Sequence[str]:
+        return self.addresses or os.environ.get("RAFTQ_ADDRESSES") or DEFAULT_ADDRESSES
+
+    def _credentials(self) -> tuple[str | None, str | os.PathLike[str] | None]:
+        url = parse_url(self._addresses())
+        if url.prefix:
+            _warn_once_that_prefix_is_ignored()
+        token, tls_ca = url_credentials(url, os.environ)
+        return self.token or token, self.tls_ca or tls_ca
+
+    def close(self) -> None:
+        """Close the blocking client. This is idempotent, and not needed at exit."""
+        self.access.close()
+
+    async def aclose(self) -> None:
+        """Close the running loop's client. This is not needed under `asyncio.run`."""
+        await self.access.aclose()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.access.leave()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self.aclose()
+
+
+class _ClientArguments(TypedDict):
+    addresses: str | Sequence[str]
+    timeout: Duration
+    name: str
+    token: str | None
+    tls_ca: str | os.PathLike[str] | None

@@ -1,0 +1,424 @@
+"""Jobs: the handles with which a program inspects, cancels and waits for enqueued tasks."""
+
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from uuid import UUID
+
+from raftq.app.errors.failed_task import failure_of
+from raftq.app.jobs.bulk import cancel_all, ids_of_flow, statuses_of
+from raftq.app.jobs.connections import ClusterAccess
+from raftq.app.jobs.run_control import waiting_for
+from raftq.app.jobs.waiting import OutcomeWaiter, TaskOutcome, wait_seconds
+from raftq.app.serialization.serializer import Serializer
+from raftq.app.serialization.step_values import encode_signal
+from raftq.app.serialization.stored_results import decode_untyped
+from raftq.client.arguments.times import Duration
+from raftq.client.async_client import AsyncClient
+from raftq.client.direct_calls import Inline
+from raftq.protocol.errors import ForgottenTask, UnknownTask
+from raftq.protocol.fields import FINISHED_STATES, TaskState
+from raftq.protocol.replies import TaskStatus, Why
+from raftq.protocol.steps import StepList
+
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+_SHOWN_MAX: Final = 10
+"""The maximum number of awaited task ids that are reported to the worker."""
+_REPLACEMENTS_MAX: Final = 100
+"""The maximum number of requests that follow replacements. Each one can skip many of them."""
+_EQUIVALENTS: Final = {
+    **dict.fromkeys(("get", "wait", "get_result", "wait_result"), "job.result(timeout=…)"),
+    **dict.fromkeys(("ready", "done"), "job.status().finished_at is not None"),
+    "successful": "job.status().state == 'done'",
+    "failed": "job.status().state == 'dead'",
+    "state": "job.status().state",
+    "revoke": "job.cancel()",
+    "task_id": "job.id",
+}
+"""Maps the result attributes of Celery and others to their raftq equivalents."""
+
+
+class JobOwner(Protocol):
+    """The part of an App that a job needs."""
+
+    @property
+    def access(self) -> ClusterAccess: ...
+
+    @property
+    def serializer(self) -> Serializer: ...
+
+    @property
+    def remote_exceptions(self) -> Iterable[type[Exception]]: ...
+
+    def job(self, id: UUID | str) -> "Job[object]": ...
+
+
+class Job(Generic[R_co]):
+    """A handle on an enqueued task. `enqueue`, `task.job(id)` and `app.job(id)` return one.
+
+    Example:
+        >>> job = add.enqueue(1, 2)
+        >>> print(job.status().state)
+        ready
+        >>> _ = testing.run_pending()
+        >>> add.job(job.id).result(timeout="10s")
+        3
+    """
+
+    def __init__(
+        self,
+        app: JobOwner,
+        id: UUID,
+        decode: Callable[[bytes | None], R_co],
+        created: bool | None = None,
+    ) -> None:
+        self.id: Final = id
+        self.created: Final = created
+        """Whether the enqueue created the task rather than finding it. None for `app.job(id)`."""
+        self.access: Final[ClusterAccess] = app.access
+        """A job from testing mode keeps using the in-memory cluster after the test."""
+        self._remote_exceptions: Final = app.remote_exceptions
+        self._serializer: Final = app.serializer
+        self._decode: Final = decode
+        self._finished: TaskOutcome | None = None
+        self._app: Final = app
+        self.flow_ids: Sequence[UUID] = ()
+        """The tasks of the workflow that this job concludes, if any."""
+        self.is_debounced = False
+        """Whether this job is known to come from a debounced call."""
+
+    def __repr__(self) -> str:
+        return f"<job {self.id}>"
+
+    if not TYPE_CHECKING:  # Type checkers would accept any attribute.
+
+        def __getattr__(self, name: str) -> object:
+            if name not in _EQUIVALENTS:
+                return object.__getattribute__(self, name)
+            raise AttributeError(f"a job has no {name!r}; use `{_EQUIVALENTS[name]}`")
+
+    # ------------------------------------------------------------ state
+
+    def status(self) -> TaskStatus:
+        """Return the task's state, counters and errors.
+
+        The status's `uuid` equals this job's `id`; its `id` is the same value as 16 bytes. A
+        debounced call that was replaced is `cancelled`, and has the newer call in `replaced_by`.
+
+        Raises:
+            UnknownTask: The task does not exist, or its outcome has been evicted.
+        """
+        return self.access.run(self._status)
+
+    async def astatus(self) -> TaskStatus:
+        """Async version of `status`."""
+        return await self._status(await self.access.client())
+
+    async def _status(self, client: AsyncClient) -> TaskStatus:
+        status = await client.task(self.id)
+        is_settled = status.state in FINISHED_STATES and not status.is_resumable
+        self._finished = status if is_settled and status.replaced_by is None else None
+        return status
+
+    def why(self) -> Why:
+        """Return the reasons why the task is not running, starting with the first to resolve."""
+        return self.access.run(lambda client: client.why(self.id))
+
+    async def awhy(self) -> Why:
+        """Async version of `why`."""
+        return await (await self.access.client()).why(self.id)
+
+    def progress(self) -> Any:
+        """Return the last value that the task passed to `current().progress`, or None.
+
+        For a debounced call that was replaced, this is the progress of its replacement.
+        """
+        return self._progress(self.access.run(self._newest_status))
+
+    async def aprogress(self) -> Any:
+        """Async version of `progress`."""
+        return self._progress(await self._newest_status(await self.access.client()))
+
+    async def _newest_status(self, client: AsyncClient) -> TaskStatus:
+        status = await self._status(client)
+        for _ in range(_REPLACEMENTS_MAX):
+            if status.replaced_by is None:
+                break
+            status = await client.task(status.replaced_by)
+        return status
+
+    def _progress(self, status: TaskStatus) -> Any:
+        return decode_untyped(self._serializer, status.progress)
+
+    def steps(self) -> StepList:
+        """Return the steps, unread signals and current wait of an unfinished or dead task."""
+        return self.access.run(lambda client: client.steps(self.id))
+
+    async def asteps(self) -> StepList:
+        """Async version of `steps`."""
+        return await (await self.access.client()).steps(self.id)
+
+    # ------------------------------------------------------------ control
+
+    def signal(self, name: str, value: object = None) -> None:
+        """Send a signal to the task. It is kept until the task's `wait_signal` receives it.
+
+        Args:
+            name: The signal's name.
+            value: Any value that can be an argument, of up to 64 KiB. Defaults to None.
+
+        Raises:
+            Conflict: The task has finished, or has 100 signals that it has not waited for.
+            UnknownTask: The task does not exist.
+            InvalidArguments, PayloadTooLarge: The value cannot be encoded, or is too large.
+        """
+        stored = encode_signal(self._serializer, name, value)
+        self.access.run(lambda client: client.signal(self.id, name, stored))
+
+    async def asignal(self, name: str, value: object = None) -> None:
+        """Async version of `signal`."""
+        stored = encode_signal(self._serializer, name, value)
+        await (await self.access.client()).signal(self.id, name, stored)
+
+    def cancel(self) -> TaskState:
+        """Cancel the task, or its whole workflow if this job came from one. This is idempotent.
+
+        A running attempt is interrupted when its worker next extends the lease. Its result is
+        rejected in any case. Cancelling a debounced call that was replaced has no effect, because
+        other callers depend on its replacement.
+
+        Raises:
+            Conflict: The task is done or expired.
+            UnknownTask: The task does not exist.
+        """
+        return self.access.run(self._cancel)
+
+    async def acancel(self) -> TaskState:
+        """Async version of `cancel`."""
+        return await self._cancel(await self.access.client())
+
+    async def _cancel(self, client: AsyncClient) -> TaskState:
+        await cancel_all(client, [each for each in self.flow_ids if each != self.id])
+        return await client.cancel(self.id)
+
+    def flow(self) -> "Jobs[Any]":
+        """Return the jobs of the workflow that this job concludes, in order.
+
+        For a job from `app.job(id)`, these are the task and its ancestors, except evicted ones.
+        """
+        return self.access.run(self._flow)
+
+    async def aflow(self) -> "Jobs[Any]":
+        """Async version of `flow`."""
+        return await self._flow(await self.access.client())
+
+    async def _flow(self, client: AsyncClient) -> "Jobs[Any]":
+        ids = self.flow_ids or await ids_of_flow(client, self.id)
+        return Jobs(self if each == self.id else self._app.job(each) for each in ids)
+
+    def confirm(self) -> TaskState:
+        """Release a task that was enqueued with `confirm_within`. This is idempotent.
+
+        Raises:
+            Conflict: The task is expired, cancelled or dead.
+            UnknownTask: The task does not exist.
+        """
+        return self.access.run(lambda client: client.confirm(self.id))
+
+    async def aconfirm(self) -> TaskState:
+        """Async version of `confirm`."""
+        return await (await self.access.client()).confirm(self.id)
+
+    # ------------------------------------------------------------ result
+
+    def result(self, timeout: Duration | None = None) -> R_co:
+        """Wait until the task has finished and return its result. The outcome is cached,
+        unless the task was cancelled by a dead ancestor and can still resume.
+
+        For a debounced call that was replaced, this is the outcome of the run that replaced it.
+
+        Args:
+            timeout: How long to wait. Unlimited by default.
+
+        Raises:
+            TaskFailed: The task is dead, cancelled or expired.
+            ResultTimeout: The task did not finish in time. It is not cancelled.
+            UnknownTask: The task does not exist, or its outcome has been evicted.
+            UnreadableResult: The result does not match the task's return annotation.
+            UnavailableError: The cluster did not reply in time.
+        """
+        if self._finished is None:
+            waiter = self._waiter(timeout)
+            with waiting_for([self.id]):
+                self._finished = self.access.run(Inline(waiter.poll_once))
+                if self._finished is None:
+                    if waiter.is_overdue:
+                        raise waiter.timeout_of(self.id, self.access)
+                    self.access.run(lambda client: self._wait(client, waiter))
+        return self._outcome()
+
+    async def aresult(self, timeout: Duration | None = None) -> R_co:
+        """Async version of `result`."""
+        if self._finished is None:
+            with waiting_for([self.id]):
+                await self._wait(await self.access.client(), self._waiter(timeout))
+        return self._outcome()
+
+    def _waiter(self, timeout: Duration | None) -> OutcomeWaiter:
+        return OutcomeWaiter([self.id.bytes], wait_seconds(self.access, timeout))
+
+    async def _wait(self, client: AsyncClient, waiter: OutcomeWaiter) -> None:
+        try:
+            ((_, self._finished),) = await waiter.next(client)
+        except TimeoutError:
+            raise waiter.timeout_of(self.id, self.access) from None
+        finally:
+            await waiter.close()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether this job has cached an outcome. It makes no request; use `status` to poll."""
+        return self._finished is not None
+
+    def with_id(self, id: UUID, flow_ids: Sequence[UUID] = ()) -> "Job[R_co]":
+        """Return the job of another task with the same type of result."""
+        job = Job(self._app, id, self._decode)
+        job.flow_ids, job.is_debounced = flow_ids, self.is_debounced
+        return job
+
+    def end(self, ending: TaskOutcome) -> None:
+        """Cache an outcome that was fetched together with others."""
+        self._finished = ending
+
+    def _outcome(self) -> R_co:
+        """Return the cached result, or raise the cached failure."""
+        match self._finished:
+            case TaskStatus(state=TaskState.DONE, result=result):
+                return self._decode(result)
+            case TaskStatus() as status:
+                if status.is_resumable:  # The next call must see whether the task has resumed.
+                    self._finished = None
+                raise failure_of(status, self._remote_exceptions)
+            case error:
+                was_there = isinstance(error, ForgottenTask)
+                kind = ForgottenTask if was_there else UnknownTask
+                raise kind(
+                    f"task {self.id} finished, and its outcome is not kept any more"
+                    if was_there
+                    else f"the cluster knows no task {self.id}: it was never enqueued, or it "
+                    "finished so long ago that it has been evicted"
+                ) from error
+
+
+class Completing(Generic[R]):
+    """Yields jobs as they finish, for `for` and `async for`. Jobs with a cached outcome come
+    first."""
+
+    def __init__(
+        self, access: ClusterAccess, jobs: Iterable[Job[R]], timeout: Duration | None
+    ) -> None:
+        self._access: Final = access
+        self._ended: list[Job[R]] = []
+        self._open: dict[bytes, list[Job[R]]] = {}
+        for job in jobs:
+            if job.has_ended:
+                self._ended.append(job)
+            else:
+                self._open.setdefault(job.id.bytes, []).append(job)
+        self._waiter: Final = OutcomeWaiter(self._open, wait_seconds(access, timeout))
+
+    def __iter__(self) -> Iterator[Job[R]]:
+        try:
+            while ended := self._ended or self._next_blocking():
+                self._ended = []
+                yield from ended
+        finally:
+            if self._waiter.has_requests:
+                self._access.run(lambda _: self._waiter.close())
+
+    async def __aiter__(self) -> AsyncIterator[Job[R]]:
+        try:
+            while ended := self._ended or await self._anext():
+                self._ended = []
+                for job in ended:
+                    yield job
+        finally:
+            await self._waiter.close()
+
+    def _next_blocking(self) -> list[Job[R]]:
+        with waiting_for(self._shown()):
+            return self._access.run(self._next)
+
+    async def _anext(self) -> list[Job[R]]:
+        with waiting_for(self._shown()):
+            return await self._next(await self._access.client())
+
+    def _shown(self) -> list[UUID]:
+        return [UUID(bytes=each) for each in islice(self._open, _SHOWN_MAX)]
+
+    async def _next(self, client: AsyncClient) -> list[Job[R]]:
+        """Wait for at least one job to finish. Return an empty list once all have been returned."""
+        try:
+            endings = await self._waiter.next(client)
+        except TimeoutError:
+            (job, *_) = self._open[self._waiter.pending[0]]
+            raise self._waiter.timeout_of(job.id, self._access) from None
+        ended: list[Job[R]] = []
+        for task_id, ending in endings:
+            for job in self._open.pop(task_id):
+                job.end(ending)
+                ended.append(job)
+        return ended
+
+
+class Jobs(list[Job[R]]):
+    """A list of jobs to wait for, inspect or cancel together, as in `Jobs(group.enqueue())`."""
+
+    def results(self, timeout: Duration | None = None) -> list[R]:
+        """Wait for all jobs and return their results in order. See `App.gather`."""
+        return gather(self[0].access, self, timeout) if self else []
+
+    async def aresults(self, timeout: Duration | None = None) -> list[R]:
+        """Async version of `results`."""
+        return await agather(self[0].access, self, timeout) if self else []
+
+    def statuses(self) -> list[TaskStatus]:
+        """Return the statuses in order, or raise UnknownTask if an outcome has been evicted."""
+        return self[0].access.run(self._statuses) if self else []
+
+    async def astatuses(self) -> list[TaskStatus]:
+        """Async version of `statuses`."""
+        return await self._statuses(await self[0].access.client()) if self else []
+
+    async def _statuses(self, client: AsyncClient) -> list[TaskStatus]:
+        return await statuses_of(client, [job.id for job in self])
+
+    def cancel(self) -> None:
+        """Cancel all unfinished jobs, each with its workflow."""
+        if self:
+            self[0].access.run(self._cancel)
+
+    async def acancel(self) -> None:
+        """Async version of `cancel`."""
+        if self:
+            await self._cancel(await self[0].access.client())
+
+    async def _cancel(self, client: AsyncClient) -> None:
+        await cancel_all(client, [id for job in self for id in job.flow_ids or [job.id]])
+
+
+def gather(access: ClusterAccess, jobs: Iterable[Job[R]], timeout: Duration | None) -> list[R]:
+    wanted = list(jobs)
+    for job in Completing(access, wanted, timeout):
+        job.result()  # Raise the first failure immediately.
+    return [job.result() for job in wanted]
+
+
+async def agather(
+    access: ClusterAccess, jobs: Iterable[Job[R]], timeout: Duration | None
+) -> list[R]:
+    wanted = list(jobs)
+    async for job in Completing(access, wanted, timeout):
+        await job.aresult()
+    return [await job.aresult() for job in wanted]

@@ -1,0 +1,68 @@
+"""The interface through which a running task reaches its worker."""
+
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final, Protocol
+from uuid import UUID
+
+from raftq.protocol.options import NewTask
+
+
+class RunControl(Protocol):
+    """The mutable state of one attempt, as executors implement it. All members are thread-safe."""
+
+    @property
+    def deadline(self) -> float | None:
+        """The `time.monotonic` time at which the attempt is stopped, or None without a limit."""
+        ...
+
+    @property
+    def is_lost(self) -> bool: ...
+
+    @property
+    def is_cancelled(self) -> bool: ...
+
+    def extend(self, seconds: float) -> None:
+        """Move the deadline to `seconds` from now, without blocking."""
+        ...
+
+    def tell(self, progress: bytes) -> None:
+        """Report progress to the cluster, without blocking."""
+        ...
+
+    def wait_for(self, ids: Sequence[UUID]) -> None:
+        """Report that the attempt waits for these tasks. An empty list reports the end of one
+        wait."""
+        ...
+
+    def follow_up(self, tasks: Sequence[tuple[str, NewTask]]) -> None:
+        """Add (queue, task) pairs to the ack, or raise InvalidRequest if there are too many."""
+        ...
+
+
+class Running(Protocol):
+    """The part of `Context` that a job needs."""
+
+    @property
+    def control(self) -> RunControl: ...
+
+    @property
+    def token(self) -> int: ...
+
+
+current_run: Final[ContextVar[Running | None]] = ContextVar("raftq_run", default=None)
+
+
+@contextmanager
+def waiting_for(ids: Sequence[UUID]) -> Generator[None]:
+    """If a task is running, report to its worker that it is waiting for other tasks."""
+    run = current_run.get()
+    if run is None:
+        yield
+        return
+    run.control.wait_for(ids)
+    try:
+        yield
+    finally:
+        run.control.wait_for(())

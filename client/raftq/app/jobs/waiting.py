@@ -1,0 +1,215 @@
+"""Wait for tasks to finish.
+
+Each task is long-polled, so its outcome arrives as soon as it exists. With many tasks, only a
+window of them is polled at a time, and each only briefly, because the tasks outside the window may
+have finished long ago. A debounced call that was replaced gets the outcome of its replacement.
+"""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+from uuid import UUID
+
+from raftq.app.errors import ResultTimeout
+from raftq.app.jobs.connections import ClusterAccess
+from raftq.client.arguments.times import Duration, seconds
+from raftq.client.async_client import AsyncClient
+from raftq.protocol.errors import UnavailableError, UnknownTask
+from raftq.protocol.fields import FINISHED_STATES, TaskState
+from raftq.protocol.replies import TaskStatus
+
+TaskOutcome: TypeAlias = TaskStatus | UnknownTask
+"""A finished task's status, or the error for a task that the cluster does not know."""
+_WINDOW: Final = 50
+"""The initial number of concurrent polls. A poll is cheapest for the node if the task has already
+finished, which is likely behind a small window when tasks finish in order."""
+_WINDOW_MAX: Final = 800
+"""The limit to which the window grows while polls return unfinished tasks."""
+_WAIT_SECONDS: Final = 20.0
+"""How long a poll waits at the node if all tasks fit into the window."""
+_SHORT_WAIT_SECONDS: Final = 1.0
+"""How long a poll waits if other tasks are queued for the window."""
+_PAUSE_SECONDS: Final = 0.1
+"""The delay after a poll that failed or returned early, which prevents a busy loop."""
+_CALL_SECONDS_MIN: Final = 1.0
+"""The minimum request timeout, so that even a wait of zero seconds gets a reply."""
+_CALL_SECONDS_MAX: Final = 10.0
+
+
+def wait_seconds(access: ClusterAccess, timeout: Duration | None) -> float | None:
+    """Return the timeout in seconds. It is 0 in testing mode, where waiting cannot help."""
+    if not access.is_live:
+        return 0.0
+    return None if timeout is None else seconds(timeout)
+
+
+class OutcomeWaiter:
+    """Waits up to `timeout` seconds (None is unlimited) for tasks. The caller must `close` it."""
+
+    def __init__(self, ids: Iterable[bytes], timeout: float | None) -> None:
+        self._next: Final = deque(dict.fromkeys(ids))
+        """The tasks to poll, least recently polled first."""
+        self._polls: Final[dict[asyncio.Task[_Answer], bytes]] = {}
+        self._window = _WINDOW
+        self._answered: list[asyncio.Task[_Answer]] = []
+        self._is_answered = asyncio.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._states: dict[bytes, TaskState] = {}
+        """The last known state of each unfinished task."""
+        self._replacements: dict[bytes, bytes] = {}
+        """The newest known replacement of each replaced call."""
+        self._deadline = None if timeout is None else time.monotonic() + timeout
+
+    @property
+    def pending(self) -> list[bytes]:
+        return [*self._polls.values(), *self._next]
+
+    @property
+    def has_requests(self) -> bool:
+        return bool(self._polls)
+
+    async def next(self, client: AsyncClient) -> list[tuple[bytes, TaskOutcome]]:
+        """Wait for at least one task to finish. Return an empty list once all have been returned.
+
+        Raises:
+            TimeoutError: No task finished in time.
+            UnavailableError: No task finished in time, and the last poll failed.
+            RequestError: The cluster rejected a poll, for example with `Forbidden`.
+        """
+        self._enter_loop()
+        problem: UnavailableError | None = None
+        while self._polls or self._next:
+            ended: list[tuple[bytes, TaskOutcome]] = []
+            for task_id, answer in await self._next_replies(client):
+                if isinstance(answer, TaskStatus | UnknownTask):
+                    ended.append((task_id, answer))
+                else:
+                    self._next.append(task_id)
+                    self._window = min(2 * self._window, _WINDOW_MAX)
+                    problem = answer
+            if ended:
+                return ended
+            if self.is_overdue:
+                raise problem or TimeoutError
+        return []
+
+    async def _next_replies(self, client: AsyncClient) -> "list[tuple[bytes, _Answer]]":
+        """Fill the window with polls and return the first replies."""
+        if not self._polls and len(self._next) == 1:
+            # Poll inline: an asyncio task would cost 8 of the client's 83 us per round trip. The id
+            # stays in the deque until the reply arrives, in case this wait is cancelled.
+            answer = await self._poll(client, self._next[0], self._remaining(_WAIT_SECONDS))
+            return [(self._next.popleft(), answer)]
+        self._start_polls(client)
+        await self._is_answered.wait()
+        self._is_answered.clear()
+        answered, self._answered = self._answered, []
+        return [(self._polls.pop(task), task.result()) for task in answered]
+
+    def _enter_loop(self) -> None:
+        """Abandon the polls of a previous event loop. An App has a new loop after it was closed."""
+        loop = asyncio.get_running_loop()
+        if self._loop is not loop:
+            self._next.extendleft(self._polls.values())
+            self._polls.clear()
+            self._answered.clear()
+            self._is_answered = asyncio.Event()
+            self._loop = loop
+
+    def _start_polls(self, client: AsyncClient) -> None:
+        count = min(self._window - len(self._polls), len(self._next))
+        is_all = count == len(self._next)
+        for _ in range(count):
+            task_id = self._next.popleft()
+            wait = self._remaining(_WAIT_SECONDS if is_all else _SHORT_WAIT_SECONDS)
+            poll_task = asyncio.create_task(self._poll(client, task_id, wait))
+            self._polls[poll_task] = task_id
+            poll_task.add_done_callback(self._on_reply)
+
+    def _on_reply(self, poll_task: "asyncio.Task[_Answer]") -> None:
+        # A callback is O(1), whereas `asyncio.wait` would scan the whole window for each reply.
+        if poll_task in self._polls:
+            self._answered.append(poll_task)
+            self._is_answered.set()
+
+    def _remaining(self, at_most: float) -> float:
+        if self._deadline is None:
+            return at_most
+        return min(max(self._deadline - time.monotonic(), 0.0), at_most)
+
+    @property
+    def is_overdue(self) -> bool:
+        return self._deadline is not None and time.monotonic() >= self._deadline
+
+    async def poll_once(self, client: AsyncClient) -> TaskOutcome | None:
+        """Poll the only task without needing an event loop, and return its outcome if it has one.
+
+        Raises:
+            UnavailableError, RequestError: See `next`.
+        """
+        answer = await self._ask(client, self._next[0], self._remaining(_WAIT_SECONDS))
+        if not isinstance(answer, UnavailableError):
+            return answer
+        if self.is_overdue:
+            raise answer
+        return None
+
+    async def _poll(self, client: AsyncClient, task_id: bytes, wait: float) -> "_Answer":
+        """Call `_ask`, and pause if it failed or returned early without an outcome."""
+        sent_at = time.monotonic()
+        answer = await self._ask(client, task_id, wait)
+        is_early = answer is None and time.monotonic() < sent_at + wait
+        if is_early or isinstance(answer, UnavailableError):
+            await asyncio.sleep(self._remaining(_PAUSE_SECONDS))
+        return answer
+
+    async def _ask(self, client: AsyncClient, task_id: bytes, wait: float) -> "_Answer":
+        """Return the task's outcome, None if it is unfinished, or the error if the poll failed."""
+        wait_ends_at = time.monotonic() + wait
+        while True:
+            timeout = max(self._remaining(_CALL_SECONDS_MAX), _CALL_SECONDS_MIN)
+            newest = self._replacements.get(task_id, task_id)
+            try:
+                status = await client.result(newest, wait=wait, timeout=timeout)
+            except (UnknownTask, UnavailableError) as error:  # The cluster may recover in time.
+                return error
+            if status.replaced_by is None:
+                break
+            self._replacements[task_id] = status.replaced_by
+            # Even a wait of zero seconds must reach a run that has finished, but calls that are
+            # replaced faster than they can be followed must not prolong it for ever.
+            if time.monotonic() > wait_ends_at + _CALL_SECONDS_MIN:
+                self._states[task_id] = TaskState.SCHEDULED
+                return None
+            wait = max(wait_ends_at - time.monotonic(), 0.0)
+        if status.state in FINISHED_STATES:
+            return status
+        self._states[task_id] = status.state
+        return None
+
+    def timeout_of(self, task_id: UUID, access: ClusterAccess) -> ResultTimeout:
+        state = self._states.get(task_id.bytes) or next(reversed(self._states.values()), None)
+        text = f"task {task_id} did not finish in time; it is {state}"
+        if not access.is_live:
+            text += ", and nothing runs by itself while testing: use run_pending or advance"
+        elif state is TaskState.READY:
+            text += (
+                ", but no worker took it: check that `raftq worker` is running for its queue, "
+                "or call job.why()"
+            )
+        return ResultTimeout(text, task_id, state)
+
+    async def close(self) -> None:
+        """Cancel the polls in progress. This is idempotent."""
+        self._enter_loop()
+        poll_task = list(self._polls)
+        self._polls.clear()
+        for task in poll_task:
+            task.cancel()
+        if poll_task:
+            await asyncio.wait(poll_task)
+
+
+_Answer: TypeAlias = TaskOutcome | UnavailableError | None

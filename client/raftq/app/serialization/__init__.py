@@ -1,0 +1,1 @@
+"""Serialization of task arguments, results and progress values."""

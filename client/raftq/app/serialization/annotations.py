@@ -1,0 +1,110 @@
+"""Inspection of type annotations and of the fields of classes."""
+
+import dataclasses
+import inspect
+import json
+import sys
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from raftq.app.serialization.standard_types import MAPPINGS
+
+_OPEN: Final = (Any, object, list, tuple, set, frozenset, dict, deque, *MAPPINGS)
+"""Types that can hold anything, including containers without type parameters."""
+
+
+def signature_of(function: Callable[..., object], follow_wrapped: bool = True) -> inspect.Signature:
+    """Return a function's signature, even if its annotations cannot be evaluated yet.
+
+    From Python 3.14 on, `inspect.signature` evaluates annotations, which may name classes that are
+    defined later. They are then returned as strings, as with `from __future__ import annotations`.
+    """
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    except Exception:
+        if sys.version_info >= (3, 14):
+            from annotationlib import Format
+
+            return inspect.signature(
+                function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING
+            )
+        raise
+
+
+def is_open(annotation: Any, around: tuple[Any, ...] = ()) -> bool:
+    """Return whether an annotation leaves the type of a value unspecified at any depth.
+
+    `around` holds the enclosing classes, which guards against recursive types.
+    """
+    # Compare by identity, because `Annotated` metadata may not support `==`.
+    if isinstance(annotation, TypeVar) or any(annotation is each for each in _OPEN):
+        return True
+    if any(is_open(part, around) for part in get_args(annotation)):
+        return True
+    kind = get_origin(annotation) or annotation
+    if not isinstance(kind, type) or any(kind is each for each in around):
+        return False
+    return any(is_open(field, (*around, kind)) for field in field_annotations(kind))
+
+
+def is_untyped(annotation: Any) -> bool:
+    """Return whether an annotation is open, ignoring the fields of its classes."""
+    if isinstance(annotation, TypeVar) or any(annotation is each for each in _OPEN):
+        return True
+    return any(map(is_untyped, get_args(annotation)))
+
+
+def field_annotations(kind: type[Any], include_extras: bool = False) -> list[Any]:
+    """Return the annotations of a class's fields, or an empty list if they cannot be resolved."""
+    if is_pydantic_model(kind):
+        fields = kind.model_fields.values()
+        return [each.rebuild_annotation() if include_extras else each.annotation for each in fields]
+    names = field_names(kind)
+    try:
+        if {tuple, dict} & set(kind.__mro__):  # A NamedTuple or a TypedDict.
+            names = list(getattr(kind, "__annotations__", ()))
+        hints = get_type_hints(kind, include_extras=include_extras) if names else {}
+    except Exception:  # A name is undefined. The serializer reports that if it matters.
+        return []
+    return [hints[name] for name in names if name in hints]
+
+
+def shown(annotation: Any) -> str:
+    """Format an annotation for a message."""
+    return annotation.__qualname__ if isinstance(annotation, type) else str(annotation)
+
+
+def is_pydantic_model(kind: type[Any]) -> bool:
+    """Return whether a class is a pydantic model, without importing pydantic."""
+    pydantic = sys.modules.get("pydantic")
+    return pydantic is not None and issubclass(kind, pydantic.BaseModel)
+
+
+def dump_pydantic(model: Any) -> object:
+    dumped: object = model.model_dump(mode="json", by_alias=True, round_trip=True)
+    return dumped
+
+
+def load_pydantic(kind: Any, stored: object) -> object:
+    """Build a model from plain values, or raise ValueError."""
+    # Go through JSON, because strict models accept a string for a datetime only from JSON. The
+    # standard library's encoder also handles non-finite numbers.
+    try:
+        text = json.dumps(stored)
+    except TypeError:  # A dict that was passed for a model can contain bytes or a datetime.
+        text = json.dumps(msgspec.to_builtins(stored))
+    model: object = kind.model_validate_json(text)
+    return model
+
+
+def field_names(kind: type[Any]) -> list[str]:
+    if is_pydantic_model(kind):
+        return list(kind.model_fields)
+    if dataclasses.is_dataclass(kind):
+        return [each.name for each in dataclasses.fields(kind)]
+    if hasattr(kind, "__attrs_attrs__"):
+        return [each.name for each in kind.__attrs_attrs__]
+    return list(kind.__struct_fields__) if issubclass(kind, msgspec.Struct) else []

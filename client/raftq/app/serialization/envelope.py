@@ -1,0 +1,72 @@
+"""Packing and unpacking of an App's payloads. `raftq.protocol.wire.envelope` defines the format."""
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import msgspec
+from msgspec import Raw, structs
+
+from raftq.app.errors import UnreadablePayload
+from raftq.protocol.wire.envelope import MSGPACK as MSGPACK
+from raftq.protocol.wire.envelope import VERSION
+from raftq.protocol.wire.envelope import Envelope as Envelope
+from raftq.protocol.wire.envelope import Extras as Extras
+from raftq.protocol.wire.envelope import packed as packed
+
+_encoder: Final = msgspec.msgpack.Encoder()
+_decoder: Final = msgspec.msgpack.Decoder(Envelope)
+
+
+def pack(name: str, args: Sequence[bytes], kwargs: Mapping[str, bytes], extras: Extras) -> bytes:
+    """Build a payload from a task name and serialized arguments, or raise PayloadTooLarge."""
+    plain = extras.serializer == MSGPACK
+    stored = [_stored(each, plain) for each in args]
+    named = {key: _stored(each, plain) for key, each in kwargs.items()}
+    return packed(Envelope(VERSION, name, stored, named, extras))
+
+
+def with_first(envelope: Envelope, first: bytes) -> Envelope:
+    """Insert the parents' results as the first argument of a call."""
+    secret, edited = (
+        [each + 1 if isinstance(each, int) else each for each in places]
+        for places in (envelope.extras.secret, envelope.extras.edited)
+    )
+    extras = structs.replace(envelope.extras, takes=None, secret=secret, edited=edited)
+    args = [_stored(first, extras.serializer == MSGPACK), *envelope.args]
+    return structs.replace(envelope, args=args, extras=extras)
+
+
+def without_module(payload: bytes) -> bytes:
+    """Return a payload without the name of the function's module."""
+    envelope = unpack(payload)
+    extras = structs.replace(envelope.extras, module=None)
+    return packed(structs.replace(envelope, extras=extras))
+
+
+def array(stored: Sequence[bytes]) -> bytes:
+    """Join MessagePack values into one array."""
+    return _encoder.encode([Raw(each) for each in stored])
+
+
+def unpack(payload: bytes) -> Envelope:
+    """Decode a payload; raise UnreadablePayload if it is not from an App or is too new."""
+    try:
+        envelope = _decoder.decode(payload)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise UnreadablePayload(
+            f"the payload was not written by an App: {error}; does another program use this queue?"
+        ) from None
+    if envelope.version != VERSION:
+        raise UnreadablePayload(
+            f"the payload has version {envelope.version}; this worker reads version {VERSION}"
+        )
+    return envelope
+
+
+def wrapped_argument(raw: Raw) -> bytes:
+    """Return the bytes of an argument that a custom serializer encoded."""
+    return msgspec.msgpack.decode(raw, type=bytes)
+
+
+def _stored(data: bytes, plain: bool) -> Raw:
+    return Raw(data if plain else _encoder.encode(data))

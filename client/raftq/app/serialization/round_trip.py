@@ -1,0 +1,122 @@
+"""Checks whether a value survives serialization, by comparing it with its decoded copy.
+
+Usually `==` settles the question. Otherwise this module searches for the difference, because some
+unequal values are equivalent (NaN, models with private attributes) and because an error must name
+the field that would be lost.
+"""
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from math import isnan
+from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
+
+from raftq.app.serialization.annotations import field_names, is_pydantic_model
+
+KEPT: Final = frozenset({type(None), bool, int, float, str, bytes})
+"""Types whose values always survive serialization unchanged."""
+MISSING: Final = object()
+_SEQUENCES: Final = (list, tuple, set, frozenset)
+_SCALARS: Final = (UUID, Decimal, date, time, timedelta, Enum)
+
+
+def is_kept(value: object) -> bool:
+    """Return whether a value consists only of `KEPT` types, and of lists and dicts of them."""
+    kind = type(value)
+    if kind is list:
+        return _are_kept(cast("list[object]", value))
+    if kind is dict:
+        entries = cast("dict[object, object]", value)
+        return _are_kept(entries) and _are_kept(entries.values())
+    return kind in KEPT
+
+
+def _are_kept(values: Collection[object]) -> bool:
+    # Check all types at once first, because the built-in loop is faster and usually suffices.
+    return KEPT.issuperset(map(type, values)) or all(map(is_kept, values))
+
+
+def are_equal(one: object, other: object) -> bool:
+    try:
+        return bool(one == other)
+    except Exception:  # For some types, such as arrays, the result of `==` has no truth value.
+        return False
+
+
+class ValueChange(NamedTuple):
+    """A difference between a value and its decoded copy."""
+
+    place: str
+    """The path to the difference, such as `.address.lines[0]`. It is empty for the value itself."""
+    given: object
+    read: object
+
+    def without_keys(self) -> "ValueChange":
+        """Return this change without the dict keys in its place, which may be confidential."""
+        return self._replace(place=re.sub(r"(?s)\[.*\]", "[…]", self.place))
+
+    def __str__(self) -> str:
+        given, read = (type(each).__qualname__ for each in (self.given, self.read))
+        if given == read:
+            return (
+                f"would arrive with another {self.place or 'value'}, such as a masked "
+                "secret, the default of an excluded field, or a value that is validated "
+                "twice: send the plain value as a separate argument or field"
+            )
+        if self.read is MISSING:
+            lost = f"without {self.place}"
+        else:
+            of = f"{self.place} of type " if self.place else ""
+            lost = f"as something else, {of}{given} as {read}"
+        return f"would arrive {lost}: annotate it with its full type in the task's function"
+
+
+def changed(given: object, read: object, is_open: bool) -> ValueChange | None:
+    """Return the first difference between a value and its decoded copy, or None.
+
+    `is_open` is whether the annotation leaves the type unspecified. If it does not, a conversion to
+    the annotated type is intended, for example from a string to a UUID or a tuple to a list.
+    """
+    if given is read or are_equal(given, read):
+        return None
+    if type(given) is not type(read):
+        if is_open or not _is_converted(given, read):
+            return ValueChange("", given, read)
+        if not all(isinstance(each, list | tuple) for each in (given, read)):
+            return None
+    if isinstance(given, float) and isinstance(read, float) and isnan(given) and isnan(read):
+        return None
+    parts = list(_parts(given, read))
+    for place, one, other in parts:
+        inner = changed(one, other, is_open)
+        if inner is not None:
+            return inner._replace(place=f"{place}{inner.place}")
+    return None if parts else ValueChange("", given, read)
+
+
+def _is_converted(given: object, read: object) -> bool:
+    if read is None or read is MISSING:
+        return False
+    if type(given) in KEPT or isinstance(given, (dict, *_SCALARS)):
+        return True
+    return isinstance(given, _SEQUENCES) and isinstance(read, _SEQUENCES)
+
+
+def _parts(given: object, read: Any) -> Iterator[tuple[str, object, object]]:
+    """Yield the path and both versions of each part of two values of the same type."""
+    if isinstance(given, Mapping):
+        for key, value in cast("Mapping[object, object]", given).items():
+            yield f"[{key!r}]", value, read.get(key, MISSING)
+    elif isinstance(given, list | tuple):
+        items = cast("Sequence[object]", given)
+        if len(items) == len(read):
+            for index, item in enumerate(items):
+                yield f"[{index}]", item, read[index]
+    else:
+        for name in field_names(type(given)):
+            yield f".{name}", getattr(given, name, MISSING), getattr(read, name, MISSING)
+        if is_pydantic_model(type(given)):
+            yield ".model_extra", getattr(given, "model_extra", None), read.model_extra

@@ -1,0 +1,156 @@
+"""The values of durable steps and of signals, which are typed like the results of tasks."""
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import lru_cache, partial
+from types import SimpleNamespace
+from typing import Any, Final, cast, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from raftq.app.errors import InvalidArguments, InvalidStep, UnreadableResult
+from raftq.app.serialization.annotations import is_open, shown, signature_of
+from raftq.app.serialization.secrets import SecretMask, is_secret
+from raftq.app.serialization.serializer import MsgpackSerializer, Serializer, from_json
+from raftq.app.serialization.stored_results import (
+    decode_tagged,
+    encode_kept,
+    hints_as_tags,
+    log_change,
+)
+from raftq.protocol import limits
+from raftq.protocol.errors import PayloadTooLarge
+from raftq.protocol.steps import SECRET_VALUE_PREFIX
+
+_MSGPACK: Final = MsgpackSerializer()
+_TYPES_CACHED_MAX: Final = 1_024
+
+
+class ValueType:
+    """Encodes and decodes the values of one annotation. None is stored as no bytes."""
+
+    def __init__(self, serializer: Serializer, annotation: Any) -> None:
+        self._serializer = serializer
+        self._annotation = annotation
+        self._reading = serializer.decoder(annotation), is_open(annotation)
+        self._is_secret = is_secret(annotation)
+
+    def encode(self, step: str, value: object, task: str, secrets: SecretMask) -> bytes:
+        """Encode a step's value, and flag it if it must not be displayed. Raise InvalidStep."""
+        if value is None:
+            return b""
+        try:
+            stored, change = encode_kept(
+                self._serializer, value, lambda: self._reading, limits.STEP_BYTES_MAX
+            )
+        except Exception as error:  # A custom serializer may raise anything.
+            kind = type(value).__qualname__
+            raise InvalidStep(
+                f"the value of step {step!r} ({kind}) cannot be stored: {error}"
+            ) from None
+        if change is not None:
+            log_change("step_value_changes", task, change)
+        if self._is_secret or (secrets and secrets.value(value) is not value):
+            return SECRET_VALUE_PREFIX + stored
+        return stored
+
+    def decode(self, stored: bytes, kind: str, name: str) -> Any:
+        """Decode the value of a "step" or "signal", or raise UnreadableResult."""
+        if not stored:
+            return None
+        plain = stored.removeprefix(SECRET_VALUE_PREFIX)
+        try:
+            tagged = hints_as_tags(self._serializer, plain)
+            return decode_tagged(self._serializer, self._reading[0], tagged)
+        except Exception as error:
+            if kind == "signal":  # The CLI and HTTP send JSON, in which bytes and keys are strings.
+                with suppress(Exception):
+                    value = msgspec.msgpack.decode(plain)
+                    return from_json(self._serializer, self._annotation, value)
+            reason = "" if self._is_secret or plain != stored else f": {error}"
+            raise UnreadableResult(
+                f"the value of {kind} {name!r} is not {shown(self._annotation)}{reason}", plain
+            ) from None
+
+
+def step_type(serializer: Serializer, step: str, function: Callable[..., object]) -> ValueType:
+    """Return the type of a step's value by its function's annotation, or raise InvalidStep."""
+    try:
+        return _value_type(serializer, _return_annotation(function))
+    except Exception as error:
+        raise InvalidStep(
+            f"the return annotation of step {step!r} cannot be used: {error}; annotate a type that "
+            "can be a task's result, and import it at run time"
+        ) from None
+
+
+def signal_type(serializer: Serializer, annotation: Any) -> ValueType:
+    """Return the type of a signal's value, or raise InvalidStep."""
+    try:
+        return _value_type(_for_signals(serializer), annotation)
+    except Exception as error:
+        raise InvalidStep(f"a signal cannot be read as {shown(annotation)}: {error}") from None
+
+
+def encode_signal(serializer: Serializer, name: str, value: object) -> bytes:
+    """Encode a signal's value, or raise InvalidArguments or PayloadTooLarge."""
+    if value is None:
+        return b""
+    used = _for_signals(serializer)
+    try:
+        stored, _ = encode_kept(
+            used, value, lambda: (used.decoder(Any), True), limits.SIGNAL_BYTES_MAX
+        )
+    except Exception as error:
+        kind = type(value).__qualname__
+        raise InvalidArguments(
+            f"the value of signal {name!r} ({kind}) cannot be sent: {error}"
+        ) from None
+    if len(stored) > limits.SIGNAL_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"the value of signal {name!r} takes {len(stored)} bytes, and the limit is "
+            f"{limits.SIGNAL_BYTES_MAX}: store it elsewhere and send a reference"
+        )
+    return stored
+
+
+def _for_signals(serializer: Serializer) -> Serializer:
+    """Signals are always MessagePack, because programs without the App send them too."""
+    return serializer if isinstance(serializer, MsgpackSerializer) else _MSGPACK
+
+
+_cached_type: Final = lru_cache(_TYPES_CACHED_MAX)(ValueType)
+
+
+def _value_type(serializer: Any, annotation: Any) -> ValueType:
+    annotation = Any if annotation is object else annotation
+    try:
+        return _cached_type(serializer, annotation)
+    except TypeError:  # One of the two cannot be hashed, or the type is unsupported.
+        return ValueType(serializer, annotation)
+
+
+def _return_annotation(function: Any) -> Any:
+    """Evaluate only the return annotation, because the arguments of a step are never stored."""
+    while isinstance(function, partial) or hasattr(function, "__wrapped__"):
+        is_partial = isinstance(function, partial)
+        wrapper = cast(Any, function)
+        function = wrapper.func if is_partial else inspect.unwrap(wrapper)
+    if isinstance(function, type):
+        return function
+    if not inspect.isroutine(function):
+        function = function.__call__
+    try:
+        annotation = getattr(function, "__annotations__", {}).get("return", Any)
+    except NameError:  # From Python 3.14 on, this evaluates the parameters' annotations too.
+        annotation = signature_of(function).return_annotation
+    if annotation is inspect.Signature.empty:
+        return Any
+    if not isinstance(annotation, type) and annotation is not Any:
+        holder = SimpleNamespace(__annotations__={"return": annotation})
+        names = getattr(function, "__globals__", {})
+        annotation = get_type_hints(holder, names, include_extras=True)["return"]
+    if get_origin(annotation) in (Awaitable, Coroutine):
+        return get_args(annotation)[-1]
+    return annotation

@@ -1,0 +1,99 @@
+"""Plain MessagePack that still records which strings and arrays had another type.
+
+Every MessagePack reader must be able to read a result, so a result contains no extension types. A
+result without an annotation should also keep its tuples, Decimals, UUIDs, dates and times.
+
+MessagePack has several headers for a string or an array, and encoders use the shortest that fits.
+A 32-bit header on a value that a shorter header would fit is therefore free to use as a hint. On an
+array it means a tuple. On a string it means one of `_STRING_TYPES`, whose syntaxes do not overlap.
+Other readers see an ordinary array or string. See docs/decisions/0017-plain-results.md.
+"""
+
+import re
+import struct
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any, Final, cast
+from uuid import UUID
+
+import msgspec
+from msgspec import Raw
+
+from raftq.app.serialization.round_trip import is_kept
+
+_STR_32: Final = 0xDB
+_ARRAY_32: Final = 0xDD
+_HEADER_32: Final = struct.Struct(">BI")
+_HINT: Final = re.compile(rb"[\xdb\xdd]\x00\x00")
+"""The start of a 32-bit header whose length fits 16 bits."""
+_STRING_TYPES: Final = (Decimal, UUID, date, datetime, time, timedelta)
+_ARRAY_HEADER_BYTES: Final = {**dict.fromkeys(range(0x90, 0xA0), 1), 0xDC: 3, _ARRAY_32: 5}
+_MAP_HEADER_BYTES: Final = {**dict.fromkeys(range(0x80, 0x90), 1), 0xDE: 3, 0xDF: 5}
+_split_array: Final = msgspec.msgpack.Decoder(list[Raw]).decode
+
+
+def encode_with_hints(value: object, encode: Callable[[object], bytes]) -> bytes:
+    """Encode a value as `encode` does, but with hints in the headers."""
+    kind = type(value)
+    if kind in _STRING_TYPES and not (isinstance(value, datetime) and value.tzinfo):
+        text: bytes = msgspec.to_builtins(value).encode()
+        return _HEADER_32.pack(_STR_32, len(text)) + text
+    if kind is dict and not is_kept(value):
+        entries = cast("dict[object, object]", value)
+        parts = [encode_with_hints(each, encode) for pair in entries.items() for each in pair]
+        header = encode(dict.fromkeys(range(len(entries))))
+        return header[: _MAP_HEADER_BYTES[header[0]]] + b"".join(parts)
+    if kind in (list, tuple, set, frozenset) and not is_kept(value):
+        parts = [encode_with_hints(each, encode) for each in cast("Collection[object]", value)]
+        if kind is tuple:
+            return _HEADER_32.pack(_ARRAY_32, len(parts)) + b"".join(parts)
+        return encode([Raw(each) for each in parts])
+    return encode(value)
+
+
+def has_hints(stored: bytes) -> bool:
+    """Return whether MessagePack bytes contain a header that is longer than necessary."""
+    if _HINT.search(stored) is None:
+        return False
+    try:  # The same bytes can also occur inside a number or a binary value.
+        return len(msgspec.msgpack.encode(msgspec.msgpack.decode(stored))) < len(stored)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return False  # The caller's own decoder reports invalid bytes.
+
+
+def decode_with_hints(stored: bytes) -> object:
+    """Decode valid MessagePack and restore the hinted types."""
+    if _HINT.search(stored) is None:
+        return msgspec.msgpack.decode(stored)
+    is_hinted = _HINT.match(stored) is not None
+    if stored[0] in _ARRAY_HEADER_BYTES:
+        items = [decode_with_hints(bytes(each)) for each in _split_array(stored)]
+        return tuple(items) if is_hinted else items
+    if stored[0] in _MAP_HEADER_BYTES:
+        parts = [decode_with_hints(bytes(each)) for each in _split_map(stored)]
+        return dict(zip(map(_hashable, parts[::2]), parts[1::2], strict=True))
+    value = msgspec.msgpack.decode(stored)
+    return _parse(value) if is_hinted else value
+
+
+def _split_map(stored: bytes) -> list[Raw]:
+    """Return the keys and values of a map in turn, by reading its body as an array."""
+    header_bytes = _MAP_HEADER_BYTES[stored[0]]
+    pairs = int.from_bytes(stored[1:header_bytes]) if header_bytes > 1 else stored[0] & 0x0F
+    return _split_array(_HEADER_32.pack(_ARRAY_32, 2 * pairs) + stored[header_bytes:])
+
+
+def _hashable(key: object) -> object:
+    """Convert arrays in a key to tuples, as msgspec does."""
+    if isinstance(key, list | tuple):
+        return tuple(map(_hashable, cast("Collection[object]", key)))
+    return key
+
+
+def _parse(text: str) -> object:
+    for kind in cast("tuple[Any, ...]", _STRING_TYPES):
+        with suppress(msgspec.ValidationError):
+            return msgspec.convert(text, kind)
+    return text

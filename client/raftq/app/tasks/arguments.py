@@ -1,0 +1,375 @@
+"""Encode and decode a task's arguments and result according to its annotations.
+
+The producer decodes every argument again before sending it, exactly as the worker will. An argument
+that the worker could not decode, or that would lose data, is therefore rejected by name at the
+enqueue. An argument that only changes its type causes one warning.
+"""
+
+import inspect
+import sys
+import warnings
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any, get_type_hints
+
+import msgspec
+
+from raftq.app.errors import (
+    ArgumentChangedWarning,
+    InvalidArguments,
+    InvalidTask,
+    UnreadableResult,
+    UnstorableResult,
+)
+from raftq.app.serialization.annotations import is_open, is_untyped, shown, signature_of
+from raftq.app.serialization.data_loss import lost_data
+from raftq.app.serialization.round_trip import KEPT, ValueChange, changed
+from raftq.app.serialization.secrets import is_secret
+from raftq.app.serialization.serializer import Serializer, from_json
+from raftq.app.serialization.stored_results import (
+    decode_tagged,
+    encode_kept,
+    hints_as_tags,
+    log_change,
+)
+from raftq.app.tasks.options import CALL_OPTIONS, documented_name
+from raftq.client.arguments.error_messages import translate_option_name
+from raftq.protocol import limits
+from raftq.protocol.wire.envelope import HIDDEN, MSGPACK
+
+
+@dataclass(frozen=True, slots=True)
+class Parameter:
+    name: str
+    annotation: Any
+    decode: Callable[[bytes], object]
+    is_open: bool
+    """Whether the annotation leaves the type open, so that decoding cannot restore it."""
+    is_secret: bool
+    from_json: Callable[[object], object]
+    """Converts a JSON value and raises the same errors as `decode`."""
+
+
+class Arguments:
+    """The parameters of one task's function.
+
+    Annotations are evaluated on first use, because they may refer to classes that are defined
+    later. In all methods, `skipped` is the number of leading arguments that are not known yet (such
+    as a parent's result), and arguments that do not match the function raise InvalidArguments.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., object],
+        task: str,
+        serializer: Serializer,
+        signature: inspect.Signature | None = None,
+    ) -> None:
+        self._function = function
+        self._task = task
+        self._serializer = serializer
+        try:
+            self.signature = signature or signature_of(function)
+        except ValueError as error:
+            raise InvalidTask(f"task {task!r} has no known parameters: {error}") from None
+        kinds = inspect.Parameter
+        named = self.signature.parameters.values()
+        self._positional = [
+            each.name
+            for each in named
+            if each.kind in (kinds.POSITIONAL_ONLY, kinds.POSITIONAL_OR_KEYWORD)
+        ]
+        self._variadic = {each.kind: each.name for each in named}
+        required = [each.name for each in named if _is_required(each)]
+        is_plain = set(required) <= set(self._positional)
+        self._counts = range(len(required), len(self._positional) + 1) if is_plain else range(0)
+        """The numbers of positional arguments that are valid without binding the signature."""
+        self._warned: set[str] = set()
+        """The parameters for which a change of type has been reported."""
+
+    def check(self) -> None:
+        """Evaluate the annotations now, and raise InvalidTask if one is undefined or
+        undecodable."""
+        _ = self._parameters, self._result
+
+    @property
+    def names(self) -> Collection[str]:
+        return self.signature.parameters
+
+    def named(
+        self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
+    ) -> dict[str, object]:
+        """Return the known arguments by name, including defaults."""
+        bound = self._bind([*[None] * skipped, *args], kwargs)
+        bound.apply_defaults()
+        return dict(list(bound.arguments.items())[skipped:])
+
+    def encode(
+        self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
+    ) -> tuple[list[bytes], dict[str, bytes]]:
+        self._check_signature(args, kwargs, skipped)
+        positional = [
+            self._encode_one(self.parameter_at(index), value)
+            for index, value in enumerate(args, skipped)
+        ]
+        named = {
+            name: self._encode_one(self.parameter_named(name), value, name)
+            for name, value in kwargs.items()
+        }
+        return positional, named
+
+    def decode(
+        self,
+        args: Sequence[bytes],
+        kwargs: Mapping[str, bytes],
+        skipped: int = 0,
+        is_json: bool = False,
+        edited: Collection[int | str] = (),
+    ) -> tuple[list[object], dict[str, object]]:
+        """Decode arguments. With `is_json` they are JSON values in MessagePack, for any
+        serializer. So are those at the positions and keywords in `edited`."""
+        self._check_signature(args, kwargs, skipped)
+        positional: list[object] = []
+        named: dict[str, object] = {}
+        for index, stored in enumerate(args, skipped):
+            is_plain = is_json or index - skipped in edited
+            positional.append(self._decode_one(self.parameter_at(index), stored, is_plain))
+        for name in kwargs:
+            is_plain = is_json or name in edited
+            named[name] = self._decode_one(self.parameter_named(name), kwargs[name], is_plain, name)
+        return positional, named
+
+    @cached_property
+    def secret_names(self) -> Collection[str]:
+        return [name for name, each in self._parameters.items() if each.is_secret]
+
+    def secret_places(
+        self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
+    ) -> list[int | str]:
+        """Return the positions and keywords of the secret arguments."""
+        if not self.secret_names:
+            return []
+        return [
+            *(index for index in range(len(args)) if self.parameter_at(index + skipped).is_secret),
+            *(name for name in kwargs if self.parameter_named(name).is_secret),
+        ]
+
+    def secret_defaults(self) -> list[object]:
+        defaults = [self.signature.parameters[name].default for name in self.secret_names]
+        return [each for each in defaults if each is not inspect.Parameter.empty]
+
+    def encode_result(self, value: object) -> bytes | None:
+        """Encode a result, or raise UnstorableResult. None stays None."""
+        if value is None:
+            return None
+        try:
+            stored, change = encode_kept(
+                self._serializer,
+                value,
+                lambda: (self._result.decode, self._result.is_open),
+                limits.RESULT_BYTES_MAX,
+            )
+        except Exception as error:
+            raise UnstorableResult(
+                self._task, f"({_type_name(value)}) cannot be stored: {error}"
+            ) from None
+        if change is not None:
+            log_change("result_changes", self._task, change)
+        return stored
+
+    def decode_result(self, stored: bytes | None) -> object:
+        """Decode a result by the return annotation, or raise UnreadableResult."""
+        if stored is None:
+            return None
+        try:
+            tagged = hints_as_tags(self._serializer, stored)
+            return decode_tagged(self._serializer, self._result.decode, tagged)
+        except Exception as error:
+            # A worker in another language can only send JSON, in which bytes and keys are strings.
+            if self._serializer.name == MSGPACK:
+                with suppress(Exception):
+                    value = msgspec.msgpack.decode(stored)
+                    if msgspec.json.decode(msgspec.json.encode(value)) == value:
+                        return self._result.from_json(value)
+            kind = shown(self._result.annotation)
+            raise UnreadableResult(
+                f"the result of task {self._task!r} is not {kind}: {error}; `raw` has its bytes",
+                stored,
+            ) from None
+
+    # ------------------------------------------------------------ one argument
+
+    def _check_signature(
+        self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int
+    ) -> None:
+        # Skip binding when possible: it is slower than encoding a few small arguments.
+        if kwargs or len(args) + skipped not in self._counts:
+            self._bind([*[None] * skipped, *args] if skipped else args, kwargs)
+
+    def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> inspect.BoundArguments:
+        try:
+            return self.signature.bind(*args, **kwargs)
+        except TypeError as error:
+            problem = f"{error}{self._advice(kwargs)}"
+            raise InvalidArguments(
+                f"task {self._task!r} is {self._task}{self._masked_signature()}: {problem}"
+            ) from None
+
+    def _masked_signature(self) -> inspect.Signature:
+        """Return the signature without the default values of secret parameters."""
+        try:
+            secret = self.secret_names
+        except InvalidTask:  # The annotations may name classes that are not defined yet.
+            secret = self.names
+        parameters = [
+            each.replace(default=HIDDEN)
+            if each.default is not each.empty and each.name in secret
+            else each
+            for each in self.signature.parameters.values()
+        ]
+        return self.signature.replace(parameters=parameters)
+
+    def _advice(self, kwargs: Mapping[str, object]) -> str:
+        """Return a hint if an unknown keyword argument is really an enqueue option."""
+        keywords = [
+            translate_option_name(name) for name in kwargs if name not in self.signature.parameters
+        ]
+        option = next(
+            (keyword for keyword in map(documented_name, keywords) if keyword in CALL_OPTIONS), None
+        )
+        if option is None:
+            return ""
+        return f"; {option!r} is an option: {self._task}.options({option}=…).enqueue(…)"
+
+    def _encode_one(self, parameter: Parameter, value: object, name: str = "") -> bytes:
+        try:
+            stored = self._serializer.encode(value)
+        except Exception as error:
+            raise self._invalid(
+                name or parameter.name,
+                f"({_type_name(value)}) cannot be sent: {error}, or give the App a serializer that "
+                "supports it",
+            ) from None
+        try:
+            read = parameter.decode(stored)
+        except Exception as error:
+            raise self._invalid(
+                name or parameter.name,
+                f"is {_type_name(value)}, not {_expected(parameter, error)}",
+            ) from None
+        if type(value) not in KEPT:
+            change = changed(value, read, parameter.is_open)
+            if change is not None:
+                self._check_change(parameter, name or parameter.name, value, read, change)
+        return stored
+
+    def _check_change(
+        self, parameter: Parameter, name: str, value: object, read: object, change: ValueChange
+    ) -> None:
+        """Reject an argument that loses data or needs an annotation, and warn once about others."""
+        loss = lost_data(value, read, self._serializer.encode)
+        change = loss or change
+        problem = (
+            f"({_type_name(value)}) {change.without_keys() if parameter.is_secret else change}"
+        )
+        if loss is not None or is_untyped(parameter.annotation):
+            raise self._invalid(name, problem)
+        if parameter.name not in self._warned:
+            message = f"argument {name!r} of task {self._task!r} {problem}"
+            warnings.warn(message, ArgumentChangedWarning, stacklevel=_caller_stack_level())
+            self._warned.add(parameter.name)
+
+    def _decode_one(
+        self, parameter: Parameter, stored: bytes, is_json: bool, name: str = ""
+    ) -> object:
+        try:
+            if is_json:
+                return parameter.from_json(msgspec.msgpack.decode(stored))
+            return decode_tagged(self._serializer, parameter.decode, stored)
+        except Exception as error:
+            raise self._invalid(
+                name or parameter.name, f"is not {_expected(parameter, error)}"
+            ) from None
+
+    def _invalid(self, name: str, problem: str) -> InvalidArguments:
+        return InvalidArguments(f"argument {name!r} of task {self._task!r} {problem}", name)
+
+    # ------------------------------------------------------------ annotations
+
+    def parameter_at(self, index: int) -> Parameter:
+        if index < len(self._positional):
+            return self._parameters[self._positional[index]]
+        return self._parameters[self._variadic[inspect.Parameter.VAR_POSITIONAL]]
+
+    def parameter_named(self, name: str) -> Parameter:
+        found = self.signature.parameters.get(name)
+        if found is not None and found.kind in (
+            inspect.Parameter.POSITIONAL_OR_KEYWORD,
+            inspect.Parameter.KEYWORD_ONLY,
+        ):
+            return self._parameters[name]
+        return self._parameters[self._variadic[inspect.Parameter.VAR_KEYWORD]]
+
+    @cached_property
+    def _parameters(self) -> dict[str, Parameter]:
+        return {name: self._parameter(name) for name in self.signature.parameters}
+
+    @cached_property
+    def _result(self) -> Parameter:
+        return self._parameter("return")
+
+    @cached_property
+    def _annotations(self) -> dict[str, Any]:
+        return self._type_hints()
+
+    def _type_hints(self) -> dict[str, Any]:
+        try:
+            return get_type_hints(self._function, include_extras=True)
+        except (NameError, AttributeError, TypeError, SyntaxError) as error:
+            raise InvalidTask(
+                f"the annotations of task {self._task!r} cannot be evaluated: {error}; import "
+                "the types that they use at run time, not only for a type checker"
+            ) from None
+
+    def _parameter(self, name: str) -> Parameter:
+        annotation = self._annotations.get(name, Any)
+        try:
+            decode = self._serializer.decoder(annotation)
+        except Exception as error:
+            what = "the result" if name == "return" else f"argument {name!r}"
+            raise InvalidTask(
+                f"{what} of task {self._task!r} is {shown(annotation)}, which cannot be read: "
+                f"{error}"
+            ) from None
+        return Parameter(
+            name,
+            annotation,
+            decode,
+            is_open(annotation),
+            is_secret(annotation),
+            partial(from_json, self._serializer, annotation),
+        )
+
+
+def _expected(parameter: Parameter, error: Exception) -> str:
+    """Describe the expected type. The decoder's error may quote the value, so secrets omit it."""
+    return shown(parameter.annotation) + ("" if parameter.is_secret else f": {error}")
+
+
+def _caller_stack_level() -> int:
+    """Return the `stacklevel` of the nearest caller outside raftq."""
+    frame, level = sys._getframe(1), 1  # pyright: ignore[reportPrivateUsage]
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("raftq."):
+        frame, level = frame.f_back, level + 1
+    return level
+
+
+def _is_required(parameter: inspect.Parameter) -> bool:
+    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    return parameter.default is inspect.Parameter.empty and parameter.kind not in variadic
+
+
+def _type_name(value: object) -> str:
+    return type(value).__qualname__

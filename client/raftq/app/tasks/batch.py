@@ -1,0 +1,329 @@
+"""Batch tasks, which are enqueued one item at a time and run on a list of items.
+
+In the cluster an item is an ordinary call with one argument. A worker combines the payloads of
+several items into the payload of one *batch call*, which never leaves the worker and its children.
+An executor runs that like any other call, and its result is the encoded outcome of every item.
+"""
+
+import inspect
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from types import UnionType
+from typing import Annotated, Any, Final, Generic, TypeVar, Union, cast, get_args, get_origin
+from uuid import UUID
+
+import msgspec
+from msgspec import Raw, Struct
+
+from raftq.app.errors import InvalidTask, UnstorableResult
+from raftq.app.errors.remote_error import RemoteError
+from raftq.app.serialization import envelope
+from raftq.app.serialization.annotations import shown
+from raftq.app.serialization.secrets import Secret, SecretMask, is_secret
+from raftq.app.serialization.serializer import Serializer
+from raftq.app.tasks.arguments import Arguments
+from raftq.app.tasks.context import BatchItem
+from raftq.app.tasks.decorated_arguments import arguments_of
+from raftq.app.tasks.options import DeclarationOptions
+from raftq.app.tasks.retry_rules import terms
+from raftq.app.tasks.task import Declarer, Invocation, Task
+from raftq.client.arguments.task_options import read_option
+from raftq.client.arguments.times import Duration, in_words, milliseconds
+from raftq.protocol import limits
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.wire.envelope import VERSION
+
+T = TypeVar("T")
+R = TypeVar("R")
+_CALL_FORMAT: Final = "raftq.batch"
+"""The serializer name in the envelope of a batch call."""
+_ITEM: Final = "item"
+_SIGNATURE: Final = inspect.Signature(
+    [inspect.Parameter(_ITEM, inspect.Parameter.POSITIONAL_OR_KEYWORD)]
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Batching:
+    """When a batch is complete."""
+
+    size: int
+    wait_ms: int
+
+    @classmethod
+    def of(cls, size: int, wait: Duration) -> "Batching":
+        """Validate the arguments of `App.batch`, or raise InvalidTask."""
+        try:
+            wait_ms = read_option("wait", wait, milliseconds)
+        except InvalidRequest as error:
+            raise InvalidTask(f"@app.batch: {error}") from None
+        if type(size) is not int or not 1 <= size <= limits.LEASES_PER_CALL_MAX:
+            raise InvalidTask(
+                f"@app.batch: size is {size!r}; it must be a whole number, 1 to "
+                f"{limits.LEASES_PER_CALL_MAX}"
+            )
+        if wait_ms > limits.WAIT_MS_MAX:
+            raise InvalidTask(
+                f"@app.batch: wait is too long: at most {in_words(limits.WAIT_MS_MAX)}"
+            )
+        return cls(size, wait_ms)
+
+
+class LeasedItem(Struct, array_like=True, frozen=True):
+    """One item in the payload of a batch call."""
+
+    payload: bytes
+    task_id: bytes
+    attempt: int
+    token: int
+
+
+class ItemOutcome(Struct, array_like=True, frozen=True):
+    """The encoded result of an item, or the fields of its `RunFailed`."""
+
+    result: bytes | None = None
+    error: str | None = None
+    delay_ms: int | None = None
+    is_final: bool = False
+
+
+class WrongBatchResult(UnstorableResult):
+    """A batch function did not return one result per item, so every item of the call is dead."""
+
+
+class BatchTask(Task[[T], R], Generic[T, R]):
+    """A function of a list whose items are enqueued one at a time. `@app.batch` creates one.
+
+    It has the methods of `Task`, which take one item and return a job with that item's result.
+    """
+
+    def __init__(
+        self,
+        app: Declarer,
+        function: Callable[..., Any],
+        options: DeclarationOptions,
+        serializer: Serializer,
+        batching: Batching,
+    ) -> None:
+        name = options.get("name", getattr(function, "__name__", ""))
+        super().__init__(app, function, {"queue": name, **options}, serializer)
+        self.batching: Final = batching
+        self._of_list: Final = function
+        expires_ms = self.policy.fixed.expires_after_ms if self.policy.fixed else 0
+        if 0 < expires_ms <= batching.wait_ms:
+            raise InvalidTask(
+                f"batch task {name!r}: expires must be longer than wait, or items would expire "
+                "while their batch fills"
+            )
+        self._caller: Final = _Caller(self)
+
+    def __repr__(self) -> str:
+        return f"<batch task {self.name!r} on queue {self.queue!r}>"
+
+    def _make_arguments(self) -> Arguments:
+        try:
+            arguments_of(self.function, self.name, self.serializer).named([[]], {})
+        except InvalidRequest:
+            raise InvalidTask(
+                f"batch task {self.name!r} must take one argument, the list of items"
+            ) from None
+        return _ItemArguments(self.function, self.name, self.serializer, _SIGNATURE)
+
+    def read(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
+        """Decode the call of one item or, in a child process, a batch call."""
+        if packed.extras.serializer != _CALL_FORMAT:
+            return super().read(packed, queue)
+        items = [msgspec.msgpack.decode(each, type=LeasedItem) for each in packed.args]
+        read = super().read
+        invocations = [read(envelope.unpack(each.payload), queue) for each in items]
+        return BatchCall(self, items, invocations).invocation()
+
+    @property
+    def caller(self) -> Task[..., Any]:
+        """The task that executors run for a batch call."""
+        return self._caller
+
+
+class SyncBatchTask(BatchTask[T, R]):
+    def __call__(self, items: list[T], /) -> Sequence[R | Exception]:
+        """Run the function directly on a list, without the cluster."""
+        return cast("Sequence[R | Exception]", self._of_list(items))
+
+
+class AsyncBatchTask(BatchTask[T, R]):
+    def __call__(self, items: list[T], /) -> Coroutine[Any, Any, Sequence[R | Exception]]:
+        """Return the function's coroutine for a list, without using the cluster."""
+        return cast("Coroutine[Any, Any, Sequence[R | Exception]]", self._of_list(items))
+
+
+class BatchCall:
+    """One call of a batch function. `invocations` are the decoded `items`."""
+
+    def __init__(
+        self,
+        task: BatchTask[Any, Any],
+        items: Sequence[LeasedItem],
+        invocations: Sequence[Invocation],
+    ) -> None:
+        self._task = task
+        self._items = items
+        self._invocations = invocations
+        self.secrets: Final = SecretMask.union(each.secrets for each in invocations)
+        self.errors: Final[dict[int, BaseException]] = {}
+        """The exceptions of single items by position, once the call has run in this process."""
+
+    def invocation(self) -> Invocation:
+        """Return what an executor runs. Its result is for `decode_outcomes`."""
+        first, *others = self._invocations
+        shared = {
+            name: value
+            for name, value in first.headers.items()
+            if all(each.headers.get(name) == value for each in others)
+        }
+        batch = [
+            BatchItem(UUID(bytes=item.task_id), item.attempt, item.token, invocation.headers)
+            for item, invocation in zip(self._items, self._invocations, strict=True)
+        ]
+        return Invocation(
+            self._task.caller,
+            [self],
+            {},
+            shared,
+            first.timeout_ms,
+            secrets=self.secrets,
+            batch=batch,
+        )
+
+    def payload(self) -> bytes:
+        """Encode this call for a child process. The size limit of a task does not apply."""
+        items = [Raw(msgspec.msgpack.encode(each)) for each in self._items]
+        extras = envelope.Extras(serializer=_CALL_FORMAT, module=self._task.module)
+        call = envelope.Envelope(VERSION, self._task.name, items, {}, extras)
+        return msgspec.msgpack.encode(call)
+
+    def run(self) -> bytes | Coroutine[Any, Any, bytes]:
+        """Call the function. If that returns a coroutine, so does this."""
+        values = [each.args[0] if each.args else each.kwargs[_ITEM] for each in self._invocations]
+        results = cast("Callable[[list[object]], object]", self._task.function)(values)
+        return self.complete(results) if inspect.iscoroutine(results) else self._encode(results)
+
+    async def complete(self, results: Coroutine[Any, Any, object]) -> bytes:
+        return self._encode(await results)
+
+    def _encode(self, returned: object) -> bytes:
+        count = len(self._items)
+        if returned is None:
+            returned = [None] * count
+        problem = f"is {type(returned).__qualname__}"
+        if isinstance(returned, list | tuple):
+            results = cast("Sequence[object]", returned)
+            if len(results) == count:
+                return msgspec.msgpack.encode([self._outcome(*x) for x in enumerate(results)])
+            problem = f"has {len(results)} values"
+        raise WrongBatchResult(
+            self._task.name,
+            f"{problem} for {count} items; expected a list with one result or exception per item, "
+            "in the same order, or None",
+        )
+
+    def _outcome(self, position: int, result: object) -> ItemOutcome:
+        if not isinstance(result, BaseException):
+            try:
+                return ItemOutcome(self._task.encode_result(result))
+            except UnstorableResult as error:
+                result = error
+        self.errors[position] = result
+        text = RemoteError.of(result).masked(self.secrets.text).text
+        return ItemOutcome(None, text, *terms(result, self._task.retrying))
+
+
+def decode_outcomes(result: bytes | None) -> list[ItemOutcome]:
+    """Decode the result of a batch call."""
+    return msgspec.msgpack.decode(result or b"", type=list[ItemOutcome])
+
+
+def _call(call: BatchCall) -> object:
+    return call.run()
+
+
+async def _acall(call: BatchCall) -> object:
+    return await cast("Coroutine[Any, Any, bytes]", call.run())
+
+
+class _Caller(Task[..., Any]):
+    """Runs a `BatchCall` under the name and with the retry rules of its batch task."""
+
+    def __init__(self, task: BatchTask[Any, Any]) -> None:
+        options: DeclarationOptions = {"name": task.name, "execution": task.execution}
+        options["fail_on"] = task.retrying.fail_on
+        if task.retrying.retry_for is not None:
+            options["retry_for"] = task.retrying.retry_for
+        super().__init__(
+            task.declarer, _acall if task.is_async else _call, options, task.serializer
+        )
+
+    def encode_result(self, value: object) -> bytes | None:
+        return cast(bytes, value)
+
+
+class _ItemArguments(Arguments):
+    """The parameter and the result of one item, derived from the annotations of the lists."""
+
+    @cached_property
+    def _annotations(self) -> dict[str, Any]:
+        hints = self._type_hints()
+        parameters = inspect.signature(self._function).parameters.values()
+        required = [
+            each.name
+            for each in parameters
+            if each.default is each.empty and each.kind <= each.POSITIONAL_OR_KEYWORD
+        ]
+        # A decorator may supply earlier parameters.
+        items = hints.get(required[-1] if required else next(iter(parameters)).name, Any)
+        item = self._element(items, "its parameter")
+        returned = _without(hints.get("return", Any), type(None))
+        result = None if returned is None else self._element(returned, "its result")
+        return {
+            _ITEM: cast(Any, Secret)[item] if is_secret(items) and not is_secret(item) else item,
+            "return": _without(result, BaseException),
+        }
+
+    def _element(self, annotation: Any, what: str) -> Any:
+        while get_origin(annotation) is Annotated:
+            annotation = get_args(annotation)[0]
+        annotation = getattr(annotation, "__value__", annotation)  # A `type` statement.
+        kind = get_origin(annotation) or annotation
+        if kind is Any or kind is object:
+            return Any
+        if not (isinstance(kind, type) and issubclass(list, kind)):
+            raise InvalidTask(
+                f"batch task {self._task!r}: {what} is {shown(annotation)}; expected a list, such "
+                "as list[str]"
+            )
+        return next(iter(get_args(annotation)), Any)
+
+
+def _without(annotation: Any, unwanted: type) -> Any:
+    """Remove a class and its subclasses from a union. Return None if nothing is left."""
+    is_union = get_origin(annotation) in (Union, UnionType)
+    kept = tuple(
+        each
+        for each in (get_args(annotation) if is_union else [annotation])
+        if not (isinstance(each, type) and issubclass(each, unwanted))
+    )
+    return cast(Any, Union)[kept] if kept else None
+
+
+def check_own_queue(task: Task[..., Any], other: Task[..., Any]) -> None:
+    """Raise InvalidTask if one of two tasks is a batch task, and they share a queue."""
+    if task.queue == other.queue and any(isinstance(x, BatchTask) for x in (task, other)):
+        raise InvalidTask(
+            f"tasks {other.name!r} and {task.name!r} both use queue {task.queue!r}, but a batch "
+            "task needs a queue of its own; give one of them another queue"
+        )
+
+
+def batch_queues(tasks: Mapping[str, Task[..., Any]]) -> dict[str, BatchTask[Any, Any]]:
+    """Return the batch tasks by queue."""
+    return {task.queue: task for task in tasks.values() if isinstance(task, BatchTask)}

@@ -1,0 +1,562 @@
+"""`current()`, through which a running task inspects and controls its attempt.
+
+Executors create the context and install it with `running_as` in the asyncio task, thread or child
+process that runs the function.
+"""
+
+import logging
+import threading
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
+from contextvars import Token
+from datetime import datetime
+from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast, overload
+from uuid import UUID
+
+from msgspec import Struct
+
+from raftq.app.errors import InvalidStep, NotRunning
+from raftq.app.jobs.job import Job, agather, gather
+from raftq.app.jobs.run_control import RunControl, Running, current_run
+from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
+from raftq.app.serialization.stored_results import pack_progress
+from raftq.app.tasks import durable_steps, durable_waits
+from raftq.app.tasks.drafts import DraftBatch, Producer
+from raftq.app.tasks.durable_waits import ReceivedSignal
+from raftq.app.tasks.spreading import NOT_SPREAD, Spreading, placed
+from raftq.app.tasks.step_journal import DurableRun, RunningStep, StepJournal, running_step
+from raftq.client.arguments.times import Duration, seconds
+from raftq.client.async_client import AsyncClient
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.placement import spread_group, token_group
+
+J = TypeVar("J")
+P = ParamSpec("P")
+R = TypeVar("R")
+J_co = TypeVar("J_co", covariant=True)
+
+_task_logger: Final = logging.getLogger("raftq.task")
+_creating_journal: Final = threading.Lock()
+
+
+class FollowUp(Protocol[J_co]):
+    """A draft, step, chain or group."""
+
+    def plan(self) -> DraftBatch[J_co]: ...
+
+
+class BatchItem(Struct, frozen=True):
+    """The attempt of one item in a call of a batch function. See `Context.batch`."""
+
+    task_id: UUID
+    attempt: int
+    token: int
+    """The item's fencing token."""
+    headers: Mapping[str, str]
+
+
+class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 us as a dataclass.
+    """One attempt of a task, as its function sees it. `current()` returns it."""
+
+    task_id: UUID
+    name: str
+    queue: str
+    attempt: int
+    """The number of this attempt, from 1. It includes crashed attempts, but not requeued ones.
+    The count restarts after each durable step."""
+    token: int
+    """The fencing token. Pass it to stores that can reject a smaller one."""
+    control: RunControl
+    headers: Mapping[str, str] = {}
+    """The metadata that the producer sent with the arguments, such as a trace context."""
+    app: Any = None
+    """The task's App. It is typed as Any because App is built on this module."""
+    secrets: SecretMask = NO_SECRETS
+    """Masks the secret arguments. Pass a string to `secrets.text` before reporting it."""
+    write_log: Callable[[str], None] | None = None
+    """For the worker's use: adds masked lines to the log that the history keeps."""
+    run: DurableRun | None = None
+    """For the worker's use: holds the durable steps."""
+    batch: Sequence[BatchItem] = ()
+    """In a batch function, the attempt of each item, in order. `task_id`, `attempt` and `token` are
+    then those of the first item, and `headers` are those that all items share."""
+
+    def __repr__(self) -> str:
+        return f"<run of task {self.name!r} {self.task_id}, attempt {self.attempt}>"
+
+    @property
+    def max_attempts(self) -> int:
+        """The number of failed attempts that make the task dead. Crashes do not count.
+
+        The limit can come from the call, the task or the queue, and a lease does not carry it, so
+        reading this makes a blocking request to the cluster.
+        """
+        return self._app.job(self.task_id).status().attempts_max
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the task is dead if this attempt fails. Reading this makes a blocking request."""
+        status = self._app.job(self.task_id).status()
+        return status.failures + 1 >= status.attempts_max
+
+    async def ais_last_attempt(self) -> bool:
+        """Async version of `is_last_attempt`."""
+        status = await self._app.job(self.task_id).astatus()
+        return status.failures + 1 >= status.attempts_max
+
+    @property
+    def deadline(self) -> float | None:
+        """The `time.monotonic` time at which this attempt is stopped, or None without a limit."""
+        return self.control.deadline
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lease was lost. If so, stop: the outcome will not be recorded."""
+        return self.control.is_lost
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the task was cancelled. If so, stop: the outcome will not be recorded.
+
+        The attempt is also interrupted: an `async def` by CancelledError, and other code by a
+        BaseException. A child process that ignores the interruption is killed.
+        """
+        return self.control.is_cancelled
+
+    def extend(self, duration: Duration) -> None:
+        """Move this attempt's time limit to `duration` from now.
+
+        This does not concern the lease, which the worker extends automatically.
+        """
+        self.control.extend(seconds(duration))
+
+    def progress(self, value: object) -> None:
+        """Report progress for `job.progress()`. Any value that can be an argument is allowed.
+
+        The worker sends the latest value immediately, but at most twice per second.
+
+        Raises:
+            PayloadTooLarge: The value exceeds 4 KiB.
+            InvalidArguments: The value cannot be encoded.
+        """
+        self.control.tell(pack_progress(self._app.serializer, self.secrets.value(value), self.name))
+
+    def follow_up(self, work: "FollowUp[J]") -> J:
+        """Enqueue a draft or workflow in the same log entry as this attempt's ack.
+
+        The work is enqueued if and only if the attempt succeeds, even across crashes. If the
+        cluster rejects it, for example because a unique key is taken, the attempt fails.
+
+        A durable task enqueues the follow-ups of its last run, which registers them again as it
+        replays. Inside a step's function, the work is instead enqueued when the step is recorded.
+
+        Returns:
+            The future job, or a list of jobs for a group.
+
+        Raises:
+            InvalidRequest: The attempt has too many follow-ups, or this is a batch function.
+        """
+        self._reject_in_batch("follow_up")
+        plan = self._plan(work)
+        tasks = [(draft.queue, draft.new_task) for draft in plan.drafts]
+        if (step := self._running_step) is None:
+            self.control.follow_up(tasks)
+        else:
+            step.follow_ups += tasks
+        return plan.outcome()
+
+    def _plan(self, work: "FollowUp[J]") -> DraftBatch[J]:
+        """Draft work that is enqueued in the same log entry as this task's ack or step."""
+        spreading: Spreading | None = getattr(self.app, "spreading", None)
+        if spreading is None:
+            return work.plan()
+        group = token_group(self.token)
+        with placed(group if getattr(work, "is_spread", False) else NOT_SPREAD):
+            plan = work.plan()
+        is_spread = spreading.is_spread(self.task_id.bytes, self.queue, self.token)
+        for draft in plan.drafts:
+            draft.place(group)
+            if is_spread:
+                spreading.check_follow_up(self.name, draft.queue, draft.new_task, group)
+        return plan
+
+    def _joinable(self, name: str, jobs: object) -> list[Job[Any]]:
+        """Return the jobs of a join, which must be in this task's Raft group."""
+        wanted = durable_waits.as_jobs(jobs)
+        spreading: Spreading | None = getattr(self.app, "spreading", None)
+        if spreading is not None:
+            is_spread = spreading.is_spread(self.task_id.bytes, self.queue, self.token)
+            for job in wanted:
+                may_be_elsewhere = is_spread or spread_group(job.id.bytes) is not None
+                if may_be_elsewhere and job.id not in self.journal.spawned:
+                    raise InvalidStep(
+                        f"step {name!r} waits for task {job.id}, which may be in another group, "
+                        "because one of the two is spread; start it with spawn"
+                    )
+        return wanted
+
+    # ------------------------------------------------------------ durable steps
+
+    def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a function and record its value. Later runs of this task get the recorded value.
+
+        The value is stored like a result, and is decoded by the function's return annotation, also
+        in the first run. The function runs at least once, because its worker may die before the
+        value is recorded; pass `idempotency_key` to the services that it calls. If the function
+        raises, nothing is recorded.
+
+        Example:
+            >>> @app.task
+            ... def total(price: int) -> int:
+            ...     return current().step("tax", add, price, 7)
+            >>> _ = total.enqueue(100)
+            >>> testing.run_one().result
+            107
+
+        Args:
+            name: The step's name, which must be unique within the task. Up to 128 characters.
+            function: The function. The remaining arguments are passed to it, and are not stored.
+
+        Raises:
+            InvalidStep: The name is used twice, the value cannot be stored, or a limit is exceeded.
+            UnreadableResult: The recorded value does not match the return annotation.
+        """
+        return cast(R, durable_steps.step(self.journal, name, function, args, kwargs))
+
+    @overload
+    async def astep(
+        self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    @overload
+    async def astep(
+        self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    async def astep(
+        self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Async version of `step`. A plain `def` runs in a thread. Steps may run concurrently."""
+        return await durable_steps.astep(self.journal, name, function, args, kwargs)
+
+    @property
+    def idempotency_key(self) -> str:
+        """A UUID for the running step, which is the same whenever that step's function runs.
+
+        It changes only when the task is restarted from an earlier step. Reading it outside a step's
+        function raises InvalidStep.
+        """
+        if (step := self._running_step) is None:
+            raise InvalidStep(
+                "idempotency_key belongs to a step: read current().idempotency_key inside the "
+                "step's function, or use task_id for the whole task"
+            )
+        return step.idempotency_key
+
+    def sleep(self, name: str, duration: Duration | datetime) -> None:
+        """Suspend the task for a duration, or until a datetime with a time zone.
+
+        The function unwinds with `Suspended`, and holds no worker and no lease. It later runs from
+        the top, and this call then returns.
+
+        Example:
+            >>> @app.task
+            ... def remind() -> str:
+            ...     current().sleep("wait", "1d")
+            ...     return "a day later"
+            >>> job = remind.enqueue()
+            >>> print(testing.run_one().state)
+            scheduled
+            >>> testing.advance("1d")
+            >>> testing.run_one().result
+            'a day later'
+
+        Raises:
+            InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
+        """
+        durable_waits.sleep(self.journal, name, duration).end()
+
+    async def asleep(self, name: str, duration: Duration | datetime) -> None:
+        """Async version of `sleep`. It first lets the task's running steps finish."""
+        await durable_waits.sleep(self.journal, name, duration).aend()
+
+    @overload
+    def wait_signal(
+        self,
+        *names: str,
+        timeout: Duration | datetime | None = None,
+        type: type[R],
+        step: str | None = None,
+    ) -> ReceivedSignal[R]: ...
+    @overload
+    def wait_signal(
+        self,
+        *names: str,
+        timeout: Duration | datetime | None = None,
+        type: Any = Any,
+        step: str | None = None,
+    ) -> ReceivedSignal[Any]: ...
+    def wait_signal(
+        self,
+        *names: str,
+        timeout: Duration | datetime | None = None,
+        type: Any = Any,
+        step: str | None = None,
+    ) -> ReceivedSignal[Any]:
+        """Suspend the task until one of the named signals arrives, and return that signal.
+
+        A signal that was sent earlier is kept, and each wait receives one signal, oldest first.
+
+        Example:
+            >>> @app.task
+            ... def review() -> str:
+            ...     answer = current().wait_signal("approved", "rejected", timeout="7d")
+            ...     return f"{answer.name} by {answer.value}"
+            >>> job = review.enqueue()
+            >>> job.signal("approved", "accounting")
+            >>> _ = testing.run_pending()
+            >>> job.result()
+            'approved by accounting'
+
+        Args:
+            names: Up to 16 signal names.
+            timeout: A duration or a datetime. Unlimited by default.
+            type: The type to which the value is decoded. By default it stays as it was sent.
+            step: The name of this wait's step. By default it is made from the signal names, as in
+                "signal:approved|rejected", with "#2" and so on for repeated waits.
+
+        Raises:
+            WaitTimeout: No signal arrived in time.
+            UnreadableResult: The value does not match `type`. The next wait gets the next signal.
+            InvalidStep: A step is running, or a limit is exceeded.
+        """
+        journal = self.journal
+        return durable_waits.received(
+            journal, durable_waits.for_signal(journal, names, step, timeout).end(), type
+        )
+
+    @overload
+    async def await_signal(
+        self,
+        *names: str,
+        timeout: Duration | datetime | None = None,
+        type: type[R],
+        step: str | None = None,
+    ) -> ReceivedSignal[R]: ...
+    @overload
+    async def await_signal(
+        self,
+        *names: str,
+        timeout: Duration | datetime | None = None,
+        type: Any = Any,
+        step: str | None = None,
+    ) -> ReceivedSignal[Any]: ...
+    async def await_signal(
+        self,
+        *names: str,
+        timeout: Duration | datetime | None = None,
+        type: Any = Any,
+        step: str | None = None,
+    ) -> ReceivedSignal[Any]:
+        """Async version of `wait_signal`. It first lets the task's running steps finish."""
+        ended = await durable_waits.for_signal(self.journal, names, step, timeout).aend()
+        return durable_waits.received(self.journal, ended, type)
+
+    def spawn(self, name: str, work: "FollowUp[J]") -> J:
+        """Start child tasks exactly once, as a step. Later runs of this task get the same jobs.
+
+        Example:
+            >>> @app.task
+            ... def sum_of_doubles() -> int:
+            ...     run = current()
+            ...     jobs = run.spawn("start", app.group(add.s(n, n) for n in (1, 2, 3)))
+            ...     return sum(run.join("collect", jobs))
+            >>> job = sum_of_doubles.enqueue()
+            >>> _ = testing.run_pending()
+            >>> job.result()
+            12
+
+        Args:
+            name: The step's name.
+            work: A draft or a workflow of up to 1,000 tasks.
+
+        Returns:
+            The job, or a list of jobs for a group.
+
+        Raises:
+            KeyTaken: Another unfinished task has a child's unique key. Nothing was started.
+            InvalidStep: The name is used twice, or a limit is exceeded.
+        """
+        return durable_steps.spawn(self.journal, name, self._plan(work))
+
+    async def aspawn(self, name: str, work: "FollowUp[J]") -> J:
+        """Async version of `spawn`."""
+        return await durable_steps.aspawn(self.journal, name, self._plan(work))
+
+    @overload
+    def join(self, name: str, jobs: Job[R], *, timeout: Duration | datetime | None = None) -> R: ...
+    @overload
+    def join(
+        self, name: str, jobs: Sequence[Job[R]], *, timeout: Duration | datetime | None = None
+    ) -> list[R]: ...
+    def join(
+        self,
+        name: str,
+        jobs: Job[Any] | Sequence[Job[Any]],
+        *,
+        timeout: Duration | datetime | None = None,
+    ) -> Any:
+        """Suspend the task until jobs have finished, and return their results. See `spawn`.
+
+        Args:
+            name: The step's name.
+            jobs: One job, or a list of jobs for a list of results.
+            timeout: A duration or a datetime. Unlimited by default. It cancels no job.
+
+        Raises:
+            TaskFailed: A job did not succeed. All have finished, and each one's `result()` returns
+                or raises at once.
+            WaitTimeout: The jobs did not finish in time.
+            InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
+        """
+        wanted = self._joinable(name, jobs)
+        if wanted:
+            durable_waits.for_jobs(self.journal, name, wanted, timeout).end()
+            durable_waits.fill_outcomes(self.journal, name, wanted)
+        results = [job.result() for job in wanted]
+        return results[0] if isinstance(jobs, Job) else results
+
+    @overload
+    async def ajoin(
+        self, name: str, jobs: Job[R], *, timeout: Duration | datetime | None = None
+    ) -> R: ...
+    @overload
+    async def ajoin(
+        self, name: str, jobs: Sequence[Job[R]], *, timeout: Duration | datetime | None = None
+    ) -> list[R]: ...
+    async def ajoin(
+        self,
+        name: str,
+        jobs: Job[Any] | Sequence[Job[Any]],
+        *,
+        timeout: Duration | datetime | None = None,
+    ) -> Any:
+        """Async version of `join`. It first lets the task's running steps finish."""
+        wanted = self._joinable(name, jobs)
+        if wanted:
+            await durable_waits.for_jobs(self.journal, name, wanted, timeout).aend()
+            durable_waits.fill_outcomes(self.journal, name, wanted)
+        results = [await job.aresult() for job in wanted]
+        return results[0] if isinstance(jobs, Job) else results
+
+    @property
+    def journal(self) -> StepJournal:
+        """For the worker's use: this run's steps. Plain tasks never create it."""
+        self._reject_in_batch("a durable step", InvalidStep)
+        run = self.run
+        if run is None:
+            raise InvalidStep("durable steps need a task that an App's worker runs on its own")
+        if run.journal is None:
+            made = StepJournal(run, self._app, self.control, self.name, self.secrets)
+            with _creating_journal:  # The task's threads may start their first steps together.
+                run.journal = run.journal or made
+        return run.journal
+
+    @property
+    def _running_step(self) -> RunningStep | None:
+        step = running_step.get()
+        return step if step and self.run and step.journal is self.run.journal else None
+
+    def _reject_in_batch(self, feature: str, kind: type[Exception] = InvalidRequest) -> None:
+        if self.batch:
+            raise kind(
+                f"{feature} cannot be used in the batch function {self.name!r}, because one call "
+                "serves many tasks; use it in an ordinary task, such as the next step of a chain"
+            )
+
+    # ------------------------------------------------------------ parents
+
+    def parents(self) -> list[Job[Any]]:
+        """Return the jobs of this task's parents, in order."""
+        return self._app.access.run(self._parents)
+
+    async def aparents(self) -> list[Job[Any]]:
+        """Async version of `parents`."""
+        return await self._parents(await self._app.access.client())
+
+    def parent_results(self) -> list[Any]:
+        """Return the parents' results in order, or raise TaskFailed if one did not succeed."""
+        return gather(self._app.access, self.parents(), None)
+
+    async def aparent_results(self) -> list[Any]:
+        """Async version of `parent_results`."""
+        return await agather(self._app.access, await self.aparents(), None)
+
+    async def _parents(self, client: AsyncClient) -> list[Job[Any]]:
+        self._reject_in_batch("parents")
+        options = (await client.task(self.task_id)).options
+        ids = [] if options is None else options.depends_on
+        return [self._app.job(UUID(bytes=each)) for each in ids]
+
+    @property
+    def _app(self) -> Producer:
+        if self.app is None:
+            raise NotRunning("this task is not run by an App")
+        app: Producer = self.app
+        return app
+
+    @property
+    def logger(self) -> "logging.LoggerAdapter[logging.Logger]":
+        """A logger whose records carry task_id, task_name, queue, attempt and token."""
+        return _RunLogger(
+            _task_logger,
+            {
+                "task_id": str(self.task_id),
+                "task_name": self.name,
+                "queue": self.queue,
+                "attempt": self.attempt,
+                "token": self.token,
+            },
+        )
+
+
+class _RunLogger(logging.LoggerAdapter[logging.Logger]):
+    """Adds the attempt's fields to the caller's `extra`."""
+
+    def process(
+        self, msg: Any, kwargs: MutableMapping[str, Any]
+    ) -> tuple[Any, MutableMapping[str, Any]]:
+        return msg, {**kwargs, "extra": {**(kwargs.get("extra") or {}), **(self.extra or {})}}
+
+
+def current() -> Context:
+    """Return the context of the running task.
+
+    Example:
+        >>> @app.task(max_attempts=1)
+        ... def report() -> str:
+        ...     run = current()
+        ...     return f"{run.attempt} of {run.max_attempts}, last: {run.is_last_attempt}"
+        >>> _ = report.enqueue()
+        >>> testing.run_one().result
+        '1 of 1, last: True'
+
+    Raises:
+        NotRunning: No task is running, as in a direct call or in a thread that the task started.
+    """
+    context = current_run.get()
+    if context is None:
+        raise NotRunning("no task is running; current() only works in a task that a worker runs")
+    return cast(Context, context)
+
+
+class running_as:  # A class costs half as much as `@contextmanager`.
+    """Make a context current for the duration of a `with` block."""
+
+    __slots__ = ("_before", "_context")
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def __enter__(self) -> None:
+        self._before: Token[Running | None] = current_run.set(self._context)
+
+    def __exit__(self, *_: object) -> None:
+        current_run.reset(self._before)

@@ -1,0 +1,252 @@
+"""Drafts, which are encoded tasks that have not been sent yet, and the code that sends them."""
+
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from types import MappingProxyType
+from typing import Any, Final, Generic, Protocol, TypeVar
+from uuid import UUID
+
+from msgspec import structs
+
+from raftq.app.jobs.job import Job, JobOwner
+from raftq.app.serialization import envelope
+from raftq.app.tasks.enqueue_hooks import EnqueueHook, entered
+from raftq.app.tasks.spreading import Spreading
+from raftq.client.async_client import AsyncClient
+from raftq.client.direct_calls import Inline
+from raftq.client.transport.task_ids import moved_to, take_unsent
+from raftq.protocol.commands import EnqueuePart
+from raftq.protocol.errors import Conflict
+from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.placement import HOME, spread_group
+from raftq.protocol.replies import EnqueuedTask
+
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+_NO_HOOKS: Final = nullcontext()
+_placing: Final = threading.RLock()
+
+
+class Producer(JobOwner, Protocol):
+    """The part of an App that a draft needs."""
+
+    @property
+    def hooks(self) -> Sequence[EnqueueHook]: ...
+
+    @property
+    def spreading(self) -> Spreading | None:
+        """None unless the App has spread queues."""
+        ...
+
+
+class Draft(Generic[R_co]):
+    """A call with a fixed id and payload that has not been enqueued yet. `task.draft` returns one.
+
+    Enqueueing a draft is idempotent, so it is the way to retry after `OutcomeUnknown`.
+
+    Example:
+        >>> draft = add.draft(1, 2)
+        >>> draft.enqueue().created, draft.enqueue().created
+        (True, False)
+    """
+
+    is_movable = False
+    """Whether it is a spread task whose id nobody has seen, so that any group can take it."""
+
+    def __init__(
+        self,
+        app: Producer,
+        queue: str,
+        new_task: NewTask,
+        decode: Callable[[bytes | None], R_co],
+    ) -> None:
+        self.queue: Final = queue
+        self.new_task = new_task
+        self._app: Final = app
+        self._decode: Final = decode
+
+    def __repr__(self) -> str:
+        return f"<draft {self.id} for queue {self.queue!r}>"
+
+    @property
+    def id(self) -> UUID:
+        if self.is_movable:
+            self.place(None)
+        return UUID(bytes=self.new_task.id)
+
+    def place(self, group: int | None) -> None:
+        """Make the id final, and name `group` in it if that is still possible."""
+        with _placing:
+            # A forked process may have a copy of the draft. Its id is then no longer unsent.
+            if self.is_movable and group is not None and take_unsent([self.new_task.id]):
+                moved = moved_to(self.new_task.id, group)
+                self.new_task = structs.replace(self.new_task, id=moved)
+            self.is_movable = False
+
+    def with_options(self, options: TaskOptions) -> "Draft[R_co]":
+        """Return the same call with different protocol options."""
+        self.place(None)
+        new_task = structs.replace(self.new_task, options=options)
+        return Draft(self._app, self.queue, new_task, self._decode)
+
+    def enqueue(self) -> Job[R_co]:
+        """Enqueue the task. When this returns, a quorum has it on disk."""
+        with around_sending(self._app, self.queue):
+            return self.send()
+
+    async def aenqueue(self) -> Job[R_co]:
+        """Async version of `enqueue`."""
+        with around_sending(self._app, self.queue):
+            return await self.asend()
+
+    def send(self) -> Job[R_co]:
+        """Enqueue the task without entering the `sending` hooks, which the caller has done."""
+        if self._app.spreading is not None and spread_group(self.new_task.id) is not None:
+            return self._app.access.run(self._enqueue_spread)
+        return self._app.access.run(Inline(self._enqueue))
+
+    async def asend(self) -> Job[R_co]:
+        """Async version of `send`."""
+        client = await self._app.access.client()
+        if self._app.spreading is not None:
+            return await self._enqueue_spread(client)
+        return await self._enqueue(client)
+
+    async def _enqueue_spread(self, client: AsyncClient) -> Job[R_co]:
+        (job,) = await enqueue_drafts(client, [self], self._app.spreading)
+        return job
+
+    async def _enqueue(self, client: AsyncClient) -> Job[R_co]:
+        try:
+            (made,) = await client.enqueue_many(self.queue, [self.new_task])
+        except Conflict:
+            (made,) = (await send_drafts(client, [self])).values()
+        return self.job(made)
+
+    def job(self, made: EnqueuedTask | None = None) -> Job[R_co]:
+        """Return the job. The cluster's reply, `made`, may name another task with the unique
+        key."""
+        if made is None:
+            job = Job(self._app, self.id, self._decode)
+        else:
+            job = Job(self._app, UUID(bytes=made.id), self._decode, made.created)
+        if (options := self.new_task.options) is not None:
+            job.is_debounced = options.debounce_key is not None
+        return job
+
+    def plan(self) -> "DraftBatch[Job[R_co]]":
+        return DraftBatch([self], lambda made: self.job(made.get(self.new_task.id)))
+
+
+class DraftBatch(Generic[R_co]):
+    """Drafts to send atomically, parents first, and a function from the replies to their jobs."""
+
+    def __init__(
+        self,
+        drafts: Sequence[Draft[Any]],
+        outcome: Callable[[Mapping[bytes, EnqueuedTask]], R_co],
+    ) -> None:
+        self.drafts: Final = drafts
+        self._outcome: Final = outcome
+
+    async def send(self, client: AsyncClient) -> R_co:
+        return self._outcome(await send_drafts(client, self.drafts))
+
+    async def send_tasks(
+        self, client: AsyncClient, timeout: float | None = None
+    ) -> list[EnqueuedTask]:
+        """Send the drafts, and return the response for each of them in order."""
+        made = await send_drafts(client, self.drafts, timeout)
+        return [made[draft.new_task.id] for draft in self.drafts]
+
+    def outcome_of(self, made: Sequence[EnqueuedTask]) -> R_co:
+        ids = [draft.new_task.id for draft in self.drafts]
+        return self._outcome(dict(zip(ids, made, strict=True)))
+
+    def outcome(self, made: Mapping[bytes, EnqueuedTask] = MappingProxyType({})) -> R_co:
+        """Return the jobs. Tasks without a reply in `made` are treated as enqueued."""
+        return self._outcome(made)
+
+
+def around_sending(app: Producer, *queues: str) -> AbstractContextManager[object]:
+    """Enter the hooks' `sending` contexts for a request with one task per item of `queues`."""
+    if not app.hooks:
+        return _NO_HOOKS
+    queue = queues[0] if len(set(queues)) == 1 else None
+    return entered(hook.sending(queue, len(queues)) for hook in app.hooks)
+
+
+async def enqueue_drafts(
+    client: AsyncClient, drafts: Sequence[Draft[R]], spreading: Spreading | None = None
+) -> list[Job[R]]:
+    batch = DraftBatch(drafts, lambda made: [each.job(made[each.new_task.id]) for each in drafts])
+    if spreading is None or not drafts:
+        return await batch.send(client)
+    # The drafts that can still move join the others, so that the call stays atomic if possible.
+    fixed = next((each for each in drafts if not each.is_movable), None)
+    queues = {each.queue for each in drafts}
+    if fixed is None:
+        group = spreading.group_for(client, queues, len(drafts))
+    else:
+        group = spread_group(fixed.new_task.id) or HOME
+        group = group if group == HOME or _takes(client, group, queues) else HOME
+    for each in drafts:
+        each.place(group)
+    (jobs,) = await spreading.send(batch, queues, group, False, client)
+    return jobs
+
+
+def _takes(client: AsyncClient, group: int, queues: set[str]) -> bool:
+    return any(each.number == group for each in client.directory.candidates(queues))
+
+
+async def send_drafts(
+    client: AsyncClient, drafts: Sequence[Draft[Any]], timeout: float | None = None
+) -> dict[bytes, EnqueuedTask]:
+    """Enqueue drafts atomically in one request, and return the replies by task id."""
+    if not drafts:
+        return {}
+    unique = {draft.new_task.id: draft for draft in drafts}
+    parts = in_parts((draft.queue, draft.new_task) for draft in unique.values())
+    try:
+        replies = await _send(client, parts, timeout)
+    except Conflict as conflict:
+        try:
+            replies = await _send(client, [_in_legacy_format(part) for part in parts], timeout)
+        except Conflict:
+            raise conflict from None
+    sent = [task.id for part in parts for task in part.tasks]
+    return dict(zip(sent, replies, strict=True))
+
+
+async def _send(
+    client: AsyncClient, parts: Sequence[EnqueuePart], timeout: float | None
+) -> list[EnqueuedTask]:
+    if len(parts) == 1:
+        return await client.enqueue_many(parts[0].queue, parts[0].tasks, timeout=timeout)
+    return await client.enqueue_parts([(part.queue, part.tasks) for part in parts], timeout=timeout)
+
+
+def _in_legacy_format(part: EnqueuePart) -> EnqueuePart:
+    """Encode tasks as version 0.1.0 did, so that retrying one of its enqueues is no conflict."""
+    tasks = [
+        structs.replace(task, payload=envelope.without_module(task.payload)) for task in part.tasks
+    ]
+    return EnqueuePart(part.queue, tasks)
+
+
+def in_parts(tasks: Iterable[tuple[str, NewTask]]) -> list[EnqueuePart]:
+    """Group tasks by queue into parts that are ordered so that parents precede their children.
+
+    Tasks without parents keep their order within each queue.
+    """
+    depths: dict[bytes, int] = {}
+    parts: dict[tuple[int, str], list[NewTask]] = {}
+    for queue, task in tasks:
+        parents = task.options.depends_on if task.options is not None else ()
+        depth = max((depths[each] + 1 for each in parents if each in depths), default=0)
+        depths[task.id] = depth
+        parts.setdefault((depth, queue), []).append(task)
+    ordered = sorted(parts.items(), key=lambda each: each[0][0])
+    return [EnqueuePart(queue, together) for (_, queue), together in ordered]

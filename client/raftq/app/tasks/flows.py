@@ -1,0 +1,436 @@
+"""Workflows: steps, chains, groups and joins.
+
+A workflow is enqueued atomically in one request. Each of its tasks lists its parents, so the
+cluster advances it without a coordinator. A worker fetches the parents' results when it runs a
+task.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar, Unpack, overload
+from uuid import UUID
+
+import msgspec
+
+from raftq.app.jobs.job import Job
+from raftq.app.tasks.drafts import Draft, DraftBatch, Producer, around_sending
+from raftq.app.tasks.options import CallOptions, Chained, Policy
+from raftq.app.tasks.spreading import NOT_SPREAD, is_far, placed, placed_id
+from raftq.protocol import limits
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.replies import EnqueuedTask
+
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+J_co = TypeVar("J_co", covariant=True)
+JOIN: Final = "raftq.join"
+WHEN_FAILED: Final = "raftq.when_failed"
+"""The names of the internal tasks that every App has."""
+_NO_FINAL_STEP: Final = (
+    "a chain ends with a step, which has one result; add a step that takes the list of the group's "
+    "results, or enqueue the group itself"
+)
+
+
+class FlowProducer(Producer, Protocol):
+    """The part of an App that a workflow needs."""
+
+    @property
+    def builtin_tasks(self) -> Mapping[str, "StepSource[Any]"]: ...
+
+
+class StepSource(Protocol[R_co]):
+    """The part of a task that a step needs."""
+
+    @property
+    def app(self) -> FlowProducer: ...
+    @property
+    def queue(self) -> str: ...
+    @property
+    def task_name(self) -> str: ...
+
+    @property
+    def policy(self) -> Policy: ...
+
+    @property
+    def is_spread(self) -> bool: ...
+    def options(self, **options: Unpack[CallOptions]) -> "StepSource[R_co]": ...
+    def make_draft(
+        self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
+    ) -> Draft[R_co]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Predecessors:
+    """The tasks that precede a part of a workflow."""
+
+    tasks: Sequence[bytes] = ()
+    is_group: bool = False
+    """Whether their results are passed as a list, even if there is only one."""
+    is_empty: bool = False
+    """Whether they are an empty group, whose result is an empty list."""
+
+    def chained(self, takes_results: bool) -> Chained | None:
+        if not self.tasks:
+            return None
+        takes = len(self.tasks) if self.is_group else 0
+        return Chained(self.tasks, takes if takes_results and not self.is_empty else None)
+
+
+@dataclass(frozen=True, slots=True)
+class BuiltFlow:
+    drafts: list[Draft[Any]]
+    """All tasks of the workflow, parents first."""
+    ends: list[Draft[Any]]
+    """The tasks whose results are the workflow's result."""
+
+
+class Flow(ABC, Generic[J_co]):
+    """The base class of workflows. `a | b` chains two of them.
+
+    Example:
+        >>> job = (add.s(1, 2) | add.s(10) | add.s(100)).enqueue()
+        >>> _ = testing.run_pending()
+        >>> job.result()
+        113
+    """
+
+    @property
+    @abstractmethod
+    def app(self) -> FlowProducer: ...
+
+    @property
+    @abstractmethod
+    def is_group(self) -> bool:
+        """Whether the result is a list with one item per member."""
+
+    @abstractmethod
+    def build(self, before: Predecessors) -> BuiltFlow:
+        """Return drafts with new ids that run after the tasks in `before` have finished."""
+
+    @abstractmethod
+    def plan(self) -> DraftBatch[J_co]:
+        """Return drafts with new ids, and the function that creates their jobs."""
+
+    def enqueue(self) -> J_co:
+        """Enqueue the workflow atomically, and return its job, or a list of jobs for a group.
+
+        Raises:
+            InvalidArguments: A step's arguments do not match its task or cannot be encoded.
+            OutcomeUnknown: The workflow may have been enqueued. A retry would create new tasks.
+        """
+        with around_sending(self.app, *self.queues()):
+            if self.app.spreading is not None and self.is_spread:
+                return self.app.spreading.enqueue(self.queues(), self.plan, self._is_far)
+            with placed(NOT_SPREAD):
+                plan = self.plan()
+            return self.app.access.run(plan.send)
+
+    async def aenqueue(self) -> J_co:
+        """Async version of `enqueue`."""
+        with around_sending(self.app, *self.queues()):
+            if self.app.spreading is not None and self.is_spread:
+                return await self.app.spreading.aenqueue(self.queues(), self.plan, self._is_far)
+            with placed(NOT_SPREAD):
+                plan = self.plan()
+            return await plan.send(await self.app.access.client())
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether the workflow may go to any Raft group, because all of its steps may."""
+        sources = self.sources()
+        return bool(sources) and all(each.is_spread for each in sources)
+
+    @property
+    def _is_far(self) -> bool:
+        return any(is_far(each.policy) for each in self.sources())
+
+    def sources(self) -> "list[StepSource[Any]]":
+        """Return the task and the options of each step."""
+        return []
+
+    @abstractmethod
+    def queues(self) -> list[str]:
+        """Return the queue of each task."""
+
+    @overload
+    def __or__(self, other: "Single[R]") -> "Chain[R]": ...
+    @overload
+    def __or__(self, other: "Group[Any]") -> "OpenChain": ...
+    def __or__(self, other: "Flow[Any]") -> "Chain[Any] | OpenChain":
+        return OpenChain(self._parts()) | other
+
+    def _parts(self) -> "Sequence[Flow[Any]]":
+        return [self]
+
+
+class Single(Flow[Job[R_co]]):
+    """A workflow with a single result."""
+
+    @property
+    def is_group(self) -> bool:
+        return False
+
+    def plan(self) -> DraftBatch[Job[R_co]]:
+        built = self.build(Predecessors())
+        (end,) = built.ends
+
+        def job(made: Mapping[bytes, EnqueuedTask]) -> Job[R_co]:
+            found = end.job(made.get(end.new_task.id))
+            found.flow_ids = [draft.id for draft in built.drafts]
+            return found
+
+        return DraftBatch(built.drafts, job)
+
+    def on_success(self, step: "Step[Any]") -> "Single[R_co]":
+        """Return this workflow with a step that receives its result as the first argument.
+
+        The workflow's job still refers to the workflow's own last task, not to `step`.
+        """
+        return WithCallback(self, step, when_failed=False)
+
+    def on_failure(self, step: "Step[Any]") -> "Single[R_co]":
+        """Return this workflow with a step that receives a `FailedTask` if the workflow fails.
+
+        A workflow fails when its last task is dead, cancelled or expired, whichever task caused it.
+        """
+        return WithCallback(self, step, when_failed=True)
+
+
+class Step(Single[R_co]):
+    """One call of a task in a workflow. `task.s(…)` returns one."""
+
+    def __init__(
+        self,
+        source: StepSource[R_co],
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        takes_results: bool = True,
+    ) -> None:
+        self._source: Final = source
+        self._args: Final = args
+        self._kwargs: Final = kwargs
+        self._takes_results: Final = takes_results
+
+    def __repr__(self) -> str:
+        return f"<step {self._source.task_name!r}>"
+
+    def without_results(self) -> "Step[R_co]":
+        """Return a copy of this step that does not receive the preceding results."""
+        return Step(self._source, self._args, self._kwargs, takes_results=False)
+
+    @property
+    def app(self) -> FlowProducer:
+        return self._source.app
+
+    def build(self, before: Predecessors) -> BuiltFlow:
+        args = self._args
+        if before.is_empty and self._takes_results:
+            no_results: list[object] = []
+            args = (no_results, *args)
+        if len(before.tasks) <= limits.PARENTS_MAX:
+            draft = self._draft(args, before.chained(self._takes_results))
+            return BuiltFlow([draft], [draft])
+        takes = 0 if self._takes_results else None
+        draft = self._draft(args, Chained([placed_id(self.app.access.new_id())], takes))
+        return BuiltFlow([*_joins(self.app, draft, before.tasks), draft], [draft])
+
+    def _draft(self, args: tuple[object, ...], chained: Chained | None) -> Draft[R_co]:
+        return self._source.make_draft(args, self._kwargs, chained)
+
+    def draft_for_failure(self) -> Draft[R_co]:
+        """Return a draft whose first argument, the failure, is filled in later."""
+        return self._draft(self._args, Chained((), 0 if self._takes_results else None))
+
+    def queues(self) -> list[str]:
+        return [self._source.queue]
+
+    def sources(self) -> list[StepSource[Any]]:
+        return [self._source]
+
+
+class WithCallback(Single[R_co]):
+    """A workflow with an `on_success` or `on_failure` step."""
+
+    def __init__(self, work: Single[R_co], callback: Step[Any], *, when_failed: bool) -> None:
+        self._work: Final = work
+        _check_parts([callback])
+        self._callback: Final = callback
+        self._when_failed: Final = when_failed
+
+    @property
+    def app(self) -> FlowProducer:
+        return self._work.app
+
+    def build(self, before: Predecessors) -> BuiltFlow:
+        built = self._work.build(before)
+        (end,) = built.ends
+        if self._when_failed:
+            last = _failure_trigger(self.app, end, self._callback.draft_for_failure())
+        else:
+            (last,) = self._callback.build(Predecessors([end.new_task.id])).drafts
+        return BuiltFlow([*built.drafts, last], built.ends)
+
+    def queues(self) -> list[str]:
+        return [*self._work.queues(), *self._callback.queues()]
+
+    def sources(self) -> list[StepSource[Any]]:
+        return [*self._work.sources(), *self._callback.sources()]
+
+
+class Chain(Single[R_co]):
+    """Workflows that run in order, with the result of the last one. See `App.chain`."""
+
+    def __init__(self, work: Sequence[Flow[Any]]) -> None:
+        _check_parts(work)
+        if not work or work[-1].is_group:
+            raise InvalidRequest(_NO_FINAL_STEP)
+        self._work: Final = work
+
+    def __repr__(self) -> str:
+        return f"<chain of {len(self._work)}>"
+
+    def _parts(self) -> Sequence[Flow[Any]]:
+        return self._work
+
+    @property
+    def app(self) -> FlowProducer:
+        return self._work[0].app
+
+    def build(self, before: Predecessors) -> BuiltFlow:
+        drafts: list[Draft[Any]] = []
+        built = BuiltFlow([], [])
+        for each in self._work:
+            built = each.build(before)
+            drafts += built.drafts
+            ends = [end.new_task.id for end in built.ends]
+            before = Predecessors(ends or before.tasks, each.is_group, is_empty=not ends)
+        return BuiltFlow(drafts, built.ends)
+
+    def queues(self) -> list[str]:
+        return [queue for each in self._work for queue in each.queues()]
+
+    def sources(self) -> list[StepSource[Any]]:
+        return [source for each in self._work for source in each.sources()]
+
+
+class OpenChain:
+    """The value of `step | group`, which needs a final step before it can be enqueued."""
+
+    def __init__(self, work: Sequence[Flow[Any]]) -> None:
+        self._work: Final = work
+
+    @overload
+    def __or__(self, other: Single[R]) -> Chain[R]: ...
+    @overload
+    def __or__(self, other: Flow[Any]) -> "Chain[Any] | OpenChain": ...
+    def __or__(self, other: Flow[Any]) -> "Chain[Any] | OpenChain":
+        work = [*self._work, other]
+        return OpenChain(work) if isinstance(other, Group) else Chain(work)
+
+    def enqueue(self) -> NoReturn:
+        raise InvalidRequest(_NO_FINAL_STEP)
+
+    aenqueue = enqueue
+
+
+class Group(Flow[list[Job[R]]]):
+    """Workflows that run in parallel, with a list of results. See `App.group`."""
+
+    def __init__(self, members: Iterable[Single[R]], app: FlowProducer | None = None) -> None:
+        self._members: Final = list(members)
+        self._app: Final = app
+        _check_parts(self._members)
+        if len(self._members) > limits.TASKS_PER_ENQUEUE_MAX:
+            raise InvalidRequest(
+                f"a group of {len(self._members)} is too large; a workflow has at most "
+                f"{limits.TASKS_PER_ENQUEUE_MAX} tasks: split it, or use app.enqueue_many"
+            )
+
+    def __repr__(self) -> str:
+        return f"<group of {len(self._members)}>"
+
+    def join(self, step: Single[R_co]) -> Chain[R_co]:
+        """Return a chain that passes the list of results to `step` once all members are done."""
+        return Chain([self, step])
+
+    @property
+    def app(self) -> FlowProducer:
+        if self._app is not None:
+            return self._app
+        if not self._members:
+            raise InvalidRequest("an empty group needs an App; create it with app.group([])")
+        return self._members[0].app
+
+    @property
+    def is_group(self) -> bool:
+        return True
+
+    def build(self, before: Predecessors) -> BuiltFlow:
+        built = [each.build(before) for each in self._members]
+        return BuiltFlow(
+            [draft for each in built for draft in each.drafts],
+            [end for each in built for end in each.ends],
+        )
+
+    def plan(self) -> DraftBatch[list[Job[R]]]:
+        plans = [each.plan() for each in self._members]
+        drafts = [draft for each in plans for draft in each.drafts]
+        return DraftBatch(drafts, lambda made: [each.outcome(made) for each in plans])
+
+    def queues(self) -> list[str]:
+        return [queue for each in self._members for queue in each.queues()]
+
+    def sources(self) -> list[StepSource[Any]]:
+        return [source for each in self._members for source in each.sources()]
+
+
+def _check_parts(parts: Iterable[object]) -> None:
+    for part in parts:
+        if not isinstance(part, Flow):
+            raise not_a_workflow(part)
+
+
+def not_a_workflow(part: object) -> InvalidRequest:
+    """Return the error for something that was passed in place of a step."""
+    if isinstance(part, OpenChain):
+        return InvalidRequest(_NO_FINAL_STEP)
+    if name := getattr(part, "task_name", None):
+        found = f"the task {name!r}; write {name}.s(…)"
+    elif isinstance(part, Draft):
+        found = "a draft; write task.s(…) instead of task.draft(…)"
+    elif isinstance(part, Job):
+        found = "a job; write task.s(…) instead of task.enqueue(…)"
+    else:
+        found = f"{type(part).__name__}; write task.s(…), or app.group(…) for parallel steps"
+    return InvalidRequest(f"a workflow consists of steps, chains and groups, but got {found}")
+
+
+def _joins(app: FlowProducer, end: Draft[Any], parents: Sequence[bytes]) -> list[Draft[Any]]:
+    """Return the join tasks that let `end` wait for more parents than one task can have.
+
+    The parents are split into batches with one join each. A final join concatenates their results.
+    It receives the placeholder id on which `end` already depends.
+    """
+    assert end.new_task.options is not None
+    policy = end.new_task.options.on_parent_failure
+    (last_id,) = end.new_task.options.depends_on[:1]
+    queue, priority, task = end.queue, end.new_task.priority, app.builtin_tasks[JOIN]
+    part = task.options(queue=queue, priority=priority, on_parent_failure=policy)
+    last = task.options(queue=queue, priority=priority, id=UUID(bytes=last_id))
+    parts: list[Draft[Any]] = []
+    for at in range(0, len(parents), limits.PARENTS_MAX):
+        members = parents[at : at + limits.PARENTS_MAX]
+        parts.append(part.make_draft((), {}, Chained(members, len(members))))
+    ids = [each.new_task.id for each in parts]
+    return [*parts, last.make_draft((), {"is_of_joins": True}, Chained(ids, len(ids)))]
+
+
+def _failure_trigger(app: FlowProducer, end: Draft[Any], callback: Draft[Any]) -> Draft[Any]:
+    """Return the internal task that enqueues `callback` if `end` does not succeed."""
+    new = msgspec.msgpack.encode(callback.new_task)
+    task = app.builtin_tasks[WHEN_FAILED].options(
+        queue=callback.queue, priority=callback.new_task.priority, on_parent_failure="run"
+    )
+    return task.make_draft((callback.queue, new), {}, Chained([end.new_task.id]))

@@ -1,0 +1,60 @@
+"""Keys that are computed from a task's arguments, such as `"user-{user_id}"`."""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from string import Formatter
+from typing import Final, TypeAlias
+
+from raftq.app.errors import InvalidArguments, InvalidTask
+
+KeyOption: TypeAlias = str | Callable[..., str | None] | None
+"""A format string over the arguments, or a function of them that returns the key or None."""
+Named: TypeAlias = Callable[[], Mapping[str, object]]
+"""Returns a call's arguments by name, including defaults."""
+
+
+class KeyRule:
+    """Computes the value of one key option, such as `unique_key`, for each call."""
+
+    def __init__(self, option: str, rule: str | Callable[..., str | None]) -> None:
+        self._option: Final = option
+        self._rule: Final = rule
+
+    def check(self, task: str, parameters: Collection[str], secret: Collection[str] = ()) -> None:
+        """Raise InvalidTask if the format string uses an unknown or secret parameter."""
+        if not isinstance(self._rule, str):
+            return
+        try:
+            fields = [
+                field for _, field, _, _ in Formatter().parse(self._rule) if field is not None
+            ]
+        except ValueError as error:
+            raise InvalidTask(f"task {task!r}: {self._option}: {error}") from None
+        for field in fields:
+            name = field.replace("[", ".").partition(".")[0]
+            if name in secret:
+                raise InvalidTask(
+                    f"task {task!r}: {self._option} names {name!r}, which is secret, and keys are "
+                    "visible; pass a function that derives the key, for example by hashing"
+                )
+            if name not in parameters:
+                raise InvalidTask(
+                    f"task {task!r}: {self._option} names {name!r}, which is not one of its "
+                    f"parameters: {', '.join(parameters)}"
+                )
+
+    def key(self, args: Sequence[object], kwargs: Mapping[str, object], named: Named) -> str | None:
+        """Return the key of a call, or raise InvalidArguments."""
+        try:
+            if isinstance(self._rule, str):
+                return self._rule.format_map(named())
+            return _checked(self._rule(*args, **kwargs))
+        except Exception as error:
+            raise InvalidArguments(
+                f"{self._option} cannot be computed for this call: {type(error).__name__}: {error}"
+            ) from error
+
+
+def _checked(made: object) -> str | None:
+    if made is None or isinstance(made, str):
+        return made
+    raise TypeError(f"the function returned {made!r}; expected a str or None")

@@ -1,0 +1,63 @@
+"""The `concurrency` and `rate` options of a task.
+
+They are stored in the cluster as the limit of a limit key, which defaults to the task's name.
+Workers set these limits when they start, before they lease anything.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, Protocol
+
+from raftq.app.tasks.options import Policy
+from raftq.client.arguments.rates import rate_of
+from raftq.client.async_client import AsyncClient
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.options import KeyLimit
+
+_OPTIONS: Final = ("concurrency", "rate")
+
+
+class LimitedTask(Protocol):
+    @property
+    def limit(self) -> KeyLimit | None: ...
+    @property
+    def policy(self) -> Policy: ...
+
+
+def limit_of(options: Mapping[str, Any]) -> KeyLimit | None:
+    """Return the limit that the options declare, or raise InvalidRequest."""
+    if not any(options.get(name) is not None for name in _OPTIONS):
+        return None
+    key = options.get("limit_key", "")
+    if not isinstance(key, str) or {"{", "}"} & set(key):
+        raise InvalidRequest(
+            "its limit_key depends on the arguments, so concurrency and rate cannot be set here: "
+            "`Client.set_limit` sets them for each key"
+        )
+    concurrency, rate = options.get("concurrency"), options.get("rate")
+    if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
+        raise InvalidRequest(f"concurrency is {concurrency!r}; it must be a number from 1")
+    return KeyLimit(concurrency, None if rate is None else rate_of(rate))
+
+
+def declared_limits(tasks: Iterable[LimitedTask]) -> dict[str, KeyLimit]:
+    """Return the tasks' limits by key, or raise InvalidRequest if two tasks disagree."""
+    found: dict[str, KeyLimit] = {}
+    for task in tasks:
+        if task.limit is None:
+            continue
+        key = str(task.policy.forwarded["limit_key"])
+        if found.setdefault(key, task.limit) != task.limit:
+            raise InvalidRequest(
+                f"two tasks set different limits for the key {key!r}; set it on only one, or "
+                "give them a limit_key each"
+            )
+    return found
+
+
+async def sync_limits(client: AsyncClient, limits: Mapping[str, KeyLimit]) -> list[str]:
+    """Set the limits in the cluster and return the keys whose limit changed."""
+    return [
+        key
+        for key, limit in limits.items()
+        if await client.set_limit(key, concurrency=limit.concurrency, rate=limit.rate)
+    ]

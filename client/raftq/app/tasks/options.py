@@ -1,0 +1,285 @@
+"""The options of `@app.task(…)` and `task.options(…)`, whose docstrings describe them."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Literal, TypeAlias, cast
+
+import msgspec
+from msgspec import structs
+
+from raftq.app.serialization.serializer import Serializer
+from raftq.app.tasks.debounce import DEBOUNCE_OPTIONS, Debouncing
+from raftq.app.tasks.keys import KeyOption, KeyRule, Named
+from raftq.app.tasks.retry_rules import Exceptions
+from raftq.client.arguments.debounce import check_expiry
+from raftq.client.arguments.error_messages import (
+    checked_name,
+    describe_invalid_value,
+    reject_unknown_options,
+)
+from raftq.client.arguments.ids import AnyId, task_ids
+from raftq.client.arguments.rates import RateText
+from raftq.client.arguments.spellings import one_spelling
+from raftq.client.arguments.task_options import (
+    TASK_KEYWORDS,
+    CommonKeywords,
+    above_zero,
+    given_options,
+    read_option,
+    task_options,
+)
+from raftq.client.arguments.times import Duration, Moment, in_words, milliseconds, timestamp_ms
+from raftq.protocol import limits
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.options import TaskOptions as WireOptions
+
+ExecutionKind: TypeAlias = Literal["async", "thread", "process"]
+"""Where a task's function runs: on the worker's event loop, in a thread or in a child process."""
+Execution: TypeAlias = Literal["auto", "async", "thread", "process"]
+
+
+class PolicyOptions(CommonKeywords, total=False):
+    """The options that both `@app.task(…)` and `task.options(…)` accept."""
+
+    queue: str
+    timeout: Duration | None
+    unique_key: KeyOption
+    order_key: KeyOption
+    limit_key: KeyOption
+    fair_key: KeyOption
+    debounce_key: KeyOption
+    confirm_within: Duration
+    spread: bool
+
+
+class DeclarationOptions(PolicyOptions, total=False):
+    """The options of `@app.task(…)`."""
+
+    name: str
+    on: str | Sequence[str]
+    execution: Execution
+    concurrency: int
+    rate: RateText
+    retry_for: Exceptions
+    fail_on: Exceptions
+    serializer: Serializer
+    keep_logs: bool
+    check_queue: str
+
+
+class CallOptions(PolicyOptions, total=False):
+    """The options of `task.options(…)`."""
+
+    id: AnyId | None
+    headers: Mapping[str, str]
+    not_before: Moment | None
+    at: Moment | None
+    expires_at: Moment
+    depends_on: AnyId | Sequence[AnyId]
+
+
+_KEYS: Final = ("unique_key", "order_key", "limit_key", "fair_key")
+_ALIASES: Final = {"attempts_max": "max_attempts", "crashes_max": "max_crashes"}
+"""Maps the released spelling of an option to its documented one."""
+TASK_OPTIONS: Final = frozenset(DeclarationOptions.__annotations__) - _ALIASES.keys()
+CALL_OPTIONS: Final = frozenset(CallOptions.__annotations__) - _ALIASES.keys()
+
+
+@dataclass(frozen=True, slots=True)
+class Chained:
+    """What a workflow adds to one of its tasks."""
+
+    parents: Sequence[bytes] = ()
+    takes: int | None = None
+    """How many parent results the task receives. See `envelope.Extras`."""
+
+    @property
+    def skipped(self) -> int:
+        """The number of leading arguments that parent results fill in later."""
+        return 0 if self.takes is None else 1
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """The validated options of a task, or of one call."""
+
+    queue: str = "default"
+    priority: int = limits.PRIORITY_DEFAULT
+    attempts_max: int = 0
+    delay_ms: int = 0
+    timeout_ms: int | None = None
+    not_before_ms: int = 0
+    forwarded: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    keys: Mapping[str, KeyRule] = field(default_factory=dict[str, KeyRule])
+    """The keys that are computed from the arguments."""
+    parents: Sequence[bytes] = ()
+    fixed: WireOptions | None = None
+    """The protocol options that do not depend on the arguments."""
+    debouncing: Debouncing | None = None
+    may_spread: bool = True
+    """False keeps a task of a spread queue in the home group."""
+
+    @property
+    def rules(self) -> list[KeyRule]:
+        """All keys that are computed from the arguments, including the debounce key."""
+        rule = self.debouncing and self.debouncing.rule
+        return [*self.keys.values(), *([rule] if rule else [])]
+
+    @property
+    def has_backoff(self) -> bool:
+        return self.fixed is not None and self.fixed.backoff is not None
+
+    @property
+    def check_queue(self) -> str | None:
+        return cast("str | None", self.forwarded.get("check_queue"))
+
+    def with_options(self, options: Mapping[str, Any]) -> "Policy":
+        """Return a copy with `options` applied, or raise InvalidRequest."""
+        if not options:
+            return self
+        options = _resolve_aliases(options)
+        changes: dict[str, Any] = {
+            field: read_option(name, options[name], read)
+            for name, (field, read) in _POLICY_FIELDS.items()
+            if name in options
+        }
+        forwarded = {name: options[name] for name in options if name in _FORWARDED}
+        keys = {name: options[name] for name in options if name in _KEYS}
+        changes.update(
+            self._merge_wire_options(forwarded, keys, changes.get("parents", self.parents))
+        )
+        changed = replace(self, **changes)
+        changed.check()
+        debounce = {name: options[name] for name in DEBOUNCE_OPTIONS if name in options}
+        return changed._with_debounce(debounce) if debounce or self.debouncing else changed
+
+    def _with_debounce(self, options: Mapping[str, Any]) -> "Policy":
+        others = [*self.forwarded, *self.keys]
+        values = {
+            "delay": self.delay_ms,
+            "not_before": self.not_before_ms,
+            "depends_on": self.parents,
+        }
+        others += [name for name, value in values.items() if value]
+        declared: Mapping[str, Any] = self.debouncing.options if self.debouncing else {}
+        debouncing = Debouncing.of({**declared, **options}, others)
+        check_expiry(debouncing.times, self.fixed.expires_after_ms if self.fixed else 0)
+        return replace(self, debouncing=debouncing)
+
+    def _merge_wire_options(
+        self, forwarded: Mapping[str, Any], keys: Mapping[str, Any], parents: Sequence[bytes]
+    ) -> dict[str, Any]:
+        """Return the new values of the fields `forwarded`, `keys` and `fixed`."""
+        merged = {**self.forwarded, **forwarded}
+        rules = {name: rule for name, rule in self.keys.items() if name not in keys}
+        for name, key in keys.items():
+            merged.pop(name, None)
+            if isinstance(key, str) and not {"{", "}"} & set(key):
+                merged[name] = key
+            elif isinstance(key, str) or callable(key):
+                rules[name] = KeyRule(name, cast(Any, key))
+            elif key is not None:
+                raise InvalidRequest(f"{name} is {key!r}; it must be a string or a function")
+        keywords = {**merged, "depends_on": parents} if parents else merged
+        fixed = task_options(keywords) if keywords else None
+        return {"forwarded": merged, "keys": rules, "fixed": fixed}
+
+    def wire_options(
+        self,
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        named: Named,
+        chained: Chained | None,
+    ) -> WireOptions | None:
+        """Return the protocol options of one call, or None if it needs none."""
+        if not self.keys and chained is None:
+            return self.fixed
+        changes: dict[str, Any] = {
+            name: rule.key(args, kwargs, named) for name, rule in self.keys.items()
+        }
+        if chained is not None and chained.parents:
+            changes["depends_on"] = [*chained.parents, *self.parents]
+        changes = {name: value for name, value in changes.items() if value is not None}
+        if not changes:
+            return self.fixed
+        return structs.replace(self.fixed or WireOptions(), **changes)
+
+    def check(self) -> None:
+        checked_name("queue", self.queue)
+        _check_range("priority", self.priority, 0, limits.PRIORITY_MAX)
+        _check_range("max_attempts", self.attempts_max, 0, limits.ATTEMPTS_MAX_LIMIT)
+        _check_time("delay", self.delay_ms)
+        _check_time("timeout", self.timeout_ms or 0)
+        if self.check_queue is not None:
+            checked_name("check_queue", self.check_queue)
+            if self.check_queue == self.queue:
+                raise InvalidRequest("check_queue is the task's own queue; it must be another")
+        if self.fixed is not None:
+            _check_options(self.fixed)
+
+
+def _flag(value: object) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidRequest(f"{value!r} is not True or False")
+    return value
+
+
+def _limit_ms(timeout: Duration | None) -> int | None:
+    found: int | None = None if timeout is None else above_zero(milliseconds(timeout))
+    return found
+
+
+_POLICY_FIELDS: Final[Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
+    "queue": ("queue", lambda name: name),
+    "priority": ("priority", lambda number: number),
+    "max_attempts": ("attempts_max", above_zero),
+    "delay": ("delay_ms", milliseconds),
+    "timeout": ("timeout_ms", _limit_ms),
+    "not_before": ("not_before_ms", timestamp_ms),
+    "depends_on": ("parents", task_ids),
+    "spread": ("may_spread", _flag),
+}
+"""Maps an option to its `Policy` field and its parser."""
+_FORWARDED: Final = frozenset(TASK_KEYWORDS).difference(
+    _POLICY_FIELDS, _KEYS, DEBOUNCE_OPTIONS, ("id", "name", "at")
+)
+"""The remaining options, which the client declares and converts to protocol options."""
+
+
+def checked_options(options: Mapping[str, Any], known: Iterable[str], where: str) -> Any:
+    """Reject unknown options, resolve aliases, and drop the options for which None means unset."""
+    resolved = _resolve_aliases(options)
+    reject_unknown_options(resolved, known, where)
+    return given_options(resolved, keeps_none=("timeout", *_KEYS))
+
+
+def _resolve_aliases(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    for alias, name in _ALIASES.items():
+        if alias in options:
+            resolved = dict(options)
+            resolved[name] = one_spelling(name, resolved.get(name), resolved.pop(alias))
+            options = resolved
+    return options
+
+
+def documented_name(option: str) -> str:
+    return _ALIASES.get(option, option)
+
+
+def _check_options(options: WireOptions) -> None:
+    """Raise InvalidRequest if the cluster's validation would reject these options."""
+    try:
+        msgspec.msgpack.decode(msgspec.msgpack.encode(options), type=WireOptions)
+    except (msgspec.MsgspecError, TypeError, OverflowError) as error:
+        message = describe_invalid_value(str(error), options).replace("crashes_max", "max_crashes")
+        raise InvalidRequest(message) from None
+
+
+def _check_range(what: str, value: int, low: int, high: int) -> None:
+    if type(value) is not int or not low <= value <= high:
+        raise InvalidRequest(f"{what} is {value!r}; it must be a whole number, {low} to {high}")
+
+
+def _check_time(what: str, duration_ms: int) -> None:
+    if duration_ms > limits.DELAY_MS_MAX:
+        raise InvalidRequest(f"{what} is too long: at most {in_words(limits.DELAY_MS_MAX)}")

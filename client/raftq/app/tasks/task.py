@@ -1,0 +1,561 @@
+"""Tasks, and the path from a call to a draft that can be sent.
+
+`enqueue` enters the hooks, `make_draft` encodes the arguments and applies the options, and
+`Draft.send` makes the request. On the worker, `Task.read` decodes the payload again.
+"""
+
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
+from uuid import UUID
+
+from msgspec import Struct, structs
+
+from raftq.app.errors import InvalidArguments, InvalidTask, UnreadablePayload, UnstorableResult
+from raftq.app.jobs.connections import shorten_traceback
+from raftq.app.jobs.job import Job
+from raftq.app.serialization import envelope
+from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
+from raftq.app.serialization.serializer import Serializer
+from raftq.app.tasks.arguments import Arguments
+from raftq.app.tasks.context import BatchItem
+from raftq.app.tasks.debounce import Debouncing, default_key
+from raftq.app.tasks.decorated_arguments import arguments_of
+from raftq.app.tasks.drafts import Draft, DraftBatch, Producer, around_sending
+from raftq.app.tasks.enqueue_hooks import Outgoing
+from raftq.app.tasks.flows import Step, not_a_workflow
+from raftq.app.tasks.limits import limit_of
+from raftq.app.tasks.options import (
+    CALL_OPTIONS,
+    CallOptions,
+    Chained,
+    DeclarationOptions,
+    ExecutionKind,
+    Policy,
+    checked_options,
+)
+from raftq.app.tasks.patterns import patterns_of
+from raftq.app.tasks.retry_rules import RetryRules
+from raftq.app.tasks.spreading import is_far
+from raftq.client.arguments import ids
+from raftq.client.arguments.error_messages import checked_name
+from raftq.client.arguments.ids import AnyId, task_uuid
+from raftq.client.arguments.task_options import read_option
+from raftq.protocol import limits
+from raftq.protocol.errors import InvalidRequest, NoLeader
+from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.wire.envelope import MSGPACK, json_value
+
+P = ParamSpec("P")
+R = TypeVar("R")
+B = TypeVar("B", bound=bool | Awaitable[bool])
+
+_MAIN_MODULES: Final = ("__main__", "__mp_main__")
+"""The names of the module that Python was started with."""
+_EQUIVALENTS: Final = {
+    **dict.fromkeys(("delay", "send", "defer"), "{}.enqueue(…)"),
+    **dict.fromkeys(("kiq", "defer_async"), "await {}.aenqueue(…)"),
+    **dict.fromkeys(("apply_async", "send_with_options", "configure"), "{}.options(…).enqueue(…)"),
+    **dict.fromkeys(("signature", "subtask", "message"), "{}.s(…)"),
+    **dict.fromkeys(("apply", "run", "call_local"), "{}(…)"),
+    "retry": "raise raftq.RetryLater(…)",
+    "request": "raftq.current()",
+}
+"""Maps the task attributes of Celery, Dramatiq and others to their raftq equivalents."""
+
+
+class Invocation(Struct, frozen=True):
+    """A task with the arguments that a worker decoded from a payload."""
+
+    task: "Task[..., Any]"
+    args: list[object]
+    kwargs: dict[str, object]
+    headers: Mapping[str, str]
+    timeout_ms: int | None
+    """The attempt's time limit: the call's if it has one, else the task's. None is unlimited."""
+    has_backoff: bool = False
+    """Whether the cluster has a backoff for this call."""
+    skipped: int = 0
+    """The number of leading arguments that parent results have yet to fill in."""
+    is_check: bool = False
+    """Whether this runs the check function of an unconfirmed task."""
+    secrets: SecretMask = NO_SECRETS
+    """Masks the arguments that the function or the producer declared as secret."""
+    batch: Sequence[BatchItem] = ()
+    """The items, if this calls a batch function."""
+
+
+class Declarer(Protocol):
+    """An App, or the set of shared tasks."""
+
+    @property
+    def owner(self) -> Any: ...
+
+
+class Enqueueable(Generic[P, R]):
+    """A task with the options for enqueueing it: a `Task` itself, or `task.options(…)`."""
+
+    def __init__(self, task: "Task[P, R]", policy: Policy, overrides: CallOptions) -> None:
+        self._task = task
+        self._overrides = overrides
+        self.policy: Final = policy
+
+    @property
+    def app(self) -> Any:
+        """The task's App. It is typed as Any because App is built on this module."""
+        return self._task.declarer.owner
+
+    @property
+    def queue(self) -> str:
+        return self.policy.queue
+
+    @property
+    def task_name(self) -> str:
+        return self._task.name
+
+    def options(self, **options: Unpack[CallOptions]) -> "Enqueueable[P, R]":
+        """Return this task with other options for the calls that are enqueued through it.
+
+        This accepts the options of `App.task` that can vary per call, and those below.
+
+        Example:
+            >>> job = add.options(delay="1h", max_attempts=2).enqueue(1, 2)
+            >>> print(job.status().state)
+            scheduled
+
+        Args:
+            id: The task id. Enqueueing an id again returns the existing task. Generated by default.
+            headers: Strings that the task reads as `current().headers`.
+            not_before: The earliest start as a timestamp. `at` is an alias.
+            expires_at: The latest start as a timestamp.
+            depends_on: The jobs or ids of the tasks that must finish first.
+
+        Raises:
+            InvalidRequest: An option is unknown or invalid, or was passed together with its alias.
+        """
+        task = self._task
+        overrides = self._overrides | checked_options(options, CALL_OPTIONS, f"task {task.name!r}")
+        policy = task.policy.with_options(overrides)
+        for rule in policy.rules:
+            rule.check(task.name, task.arguments.names)
+        # A shared task may have no App yet. `make_draft` checks the options again.
+        if (spreading := getattr(task.declarer, "spreading", None)) is not None:
+            spreading.check(task.name, policy)
+        return Enqueueable(task, policy, overrides)
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether a call may go to any Raft group. See `App(spread=…)`."""
+        spreading = self.app.spreading
+        has_id = self._overrides.get("id") is not None
+        return spreading is not None and spreading.covers(self.policy) and not has_id
+
+    def _plan(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> DraftBatch[Job[R]]:
+        return self.make_draft(args, kwargs).plan()
+
+    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """Enqueue a call and return its job. When this returns, a quorum has the task on disk.
+
+        In a `__del__` method that runs on the client's own thread, this cannot wait. It then only
+        starts the request, and returns None.
+
+        Raises:
+            InvalidArguments: The arguments do not match the function or cannot be encoded.
+            PayloadTooLarge: The arguments exceed the size limit of a task.
+            KeyTaken: Another unfinished task has the same unique key.
+            UnavailableError: The task was not enqueued, for example because no node is reachable.
+            OutcomeUnknown: The task may have been enqueued. Use `draft` to retry safely.
+        """
+        app: Producer = self.app
+        try:
+            with around_sending(app, self.queue):
+                if app.spreading is not None and self.is_spread:
+                    plan = partial(self._plan, args, kwargs)
+                    return app.spreading.enqueue([self.queue], plan, is_far(self.policy))
+                return self.make_draft(args, kwargs).send()
+        except NoLeader as error:
+            shorten_traceback(error, self.app.addresses)
+            raise
+
+    async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """Async version of `enqueue`."""
+        app: Producer = self.app
+        try:
+            with around_sending(app, self.queue):
+                if app.spreading is not None and self.is_spread:
+                    plan = partial(self._plan, args, kwargs)
+                    return await app.spreading.aenqueue([self.queue], plan, is_far(self.policy))
+                return await self.make_draft(args, kwargs).asend()
+        except NoLeader as error:
+            shorten_traceback(error, self.app.addresses)
+            raise
+
+    def draft(self, *args: P.args, **kwargs: P.kwargs) -> Draft[R]:
+        """Return a call to enqueue later, on its own or with `App.enqueue_many`."""
+        draft = self.make_draft(args, kwargs)
+        # Hooks have seen the id.
+        draft.is_movable = self.is_spread and not self.app.hooks and not is_far(self.policy)
+        return draft
+
+    def s(self, *args: Any, **kwargs: Any) -> Step[R]:
+        """Return a workflow step. In a chain, the previous result is inserted before `args`."""
+        return Step(self, args, kwargs)
+
+    def make_draft(
+        self,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        chained: Chained | None = None,
+    ) -> Draft[R]:
+        """Choose the id, call the `enqueuing` hooks, encode the arguments and apply the options."""
+        task, policy, overrides = self._task, self.policy, self._overrides
+        app: Producer = task.declarer.owner
+        given = overrides.get("id")
+        task_id = app.access.new_id() if given is None else read_option("id", given, ids.task_id)
+        if app.spreading is not None:
+            app.spreading.check(task.name, policy)
+            if self.is_spread:
+                task_id = app.spreading.new_id(task_id, policy)
+        headers = read_option("headers", overrides.get("headers", {}), dict)
+        if app.hooks:
+            outgoing = Outgoing(UUID(bytes=task_id), task.name, policy.queue, headers)
+            for hook in app.hooks:
+                hook.enqueuing(outgoing)
+            headers = outgoing.headers
+        _check_headers(headers)
+        task.check_keys(policy)
+        payload = task.payload(
+            args,
+            kwargs,
+            headers,
+            (policy.timeout_ms or 0) if "timeout" in overrides else None,
+            takes=None if chained is None else chained.takes,
+            has_backoff="backoff" in overrides,
+        )
+        skipped = 0 if chained is None else chained.skipped
+        named = partial(task.arguments.named, args, kwargs, skipped)
+        new = NewTask(
+            task_id,
+            payload,
+            policy.priority,
+            policy.delay_ms,
+            policy.attempts_max,
+            policy.not_before_ms,
+            policy.wire_options(args, kwargs, named, chained),
+        )
+        if policy.debouncing is not None:
+            new = self._debounced(new, policy.debouncing, args, kwargs, chained)
+        return Draft(app, policy.queue, new, task.decode_result)
+
+    def _debounced(
+        self,
+        new: NewTask,
+        debouncing: Debouncing,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        chained: Chained | None,
+    ) -> NewTask:
+        """Add the debounce options to a call, unless its key function returns None."""
+        task = self._task
+        if chained is not None and (chained.parents or chained.skipped):
+            raise InvalidRequest(
+                f"task {task.name!r} is debounced, so it cannot be a step of a chain; let a step "
+                "enqueue it, for example with current().follow_up"
+            )
+        named = partial(task.arguments.named, args, kwargs)
+        key: str | None
+        if debouncing.rule is None:
+            key = default_key(task.name, [task.module, self.queue], named(), task.serializer)
+        elif (key := debouncing.rule.key(args, kwargs, named)) is None:
+            return new
+        delay_ms, max_ms = debouncing.times
+        options = structs.replace(
+            new.options or TaskOptions(), debounce_key=key, debounce_max_ms=max_ms
+        )
+        return structs.replace(new, delay_ms=delay_ms, options=options)
+
+    if not TYPE_CHECKING:  # Type checkers would accept these mistakes.
+
+        def __or__(self, other: object) -> object:
+            raise not_a_workflow(self)
+
+        def __getattr__(self, name: str) -> object:
+            if name not in _EQUIVALENTS:
+                return object.__getattribute__(self, name)
+            equivalent = _EQUIVALENTS[name].format(self.task_name)
+            raise AttributeError(f"a task has no {name!r}; use `{equivalent}`")
+
+
+class Task(Enqueueable[P, R]):
+    """A function that workers can run. `@app.task` creates one.
+
+    Example:
+        >>> add(1, 2)  # A direct call runs the function here.
+        3
+        >>> job = add.enqueue(1, 2)
+        >>> _ = testing.run_pending()
+        >>> job.result()
+        3
+    """
+
+    name: Final[str]
+    """The name in payloads, without the module."""
+    execution: Final[ExecutionKind]
+    is_async: Final[bool]
+
+    def __init__(
+        self,
+        app: Declarer,
+        function: Callable[P, Any],
+        options: DeclarationOptions,
+        serializer: Serializer,
+    ) -> None:
+        _check_function(function)
+        self.declarer: Final = app
+        self.function: Final = function
+        try:
+            self.name = options.get("name", function.__name__)
+            checked_name("name", self.name)
+            self.home: Final = _importable_module(function)
+            """The module from which other processes import the function."""
+            self.module: Final = None if "name" in options else self.home
+            """The module that payloads carry, or None if the task has an explicit name."""
+            self.limit: Final = limit_of(options)
+            """The declared `concurrency` and `rate`, if any."""
+            if self.limit is not None:
+                options = {"limit_key": self.name, **options}
+            super().__init__(self, Policy().with_options(options), {})
+            self.patterns: Final = patterns_of(options, self.policy)
+        except InvalidRequest as error:
+            raise InvalidTask(f"task {options.get('name', function.__name__)!r}: {error}") from None
+        self.is_async = inspect.iscoroutinefunction(function)
+        self.execution = _execution(self.name, options.get("execution", "auto"), self.is_async)
+        self.retrying: Final = RetryRules.of(options.get("retry_for"), options.get("fail_on", ()))
+        self.keeps_logs: Final = bool(options.get("keep_logs"))
+        self.serializer: Final = options.get("serializer", serializer)
+        self.arguments: Final = self._make_arguments()
+        for rule in self.policy.rules:
+            rule.check(self.name, self.arguments.names)
+        self.checker: Task[P, Any] | None = None
+        """The function that was registered with `check`."""
+        self.__wrapped__ = function  # For `inspect.signature` and `help`.
+        self.__module__, self.__doc__ = function.__module__, function.__doc__
+        self.__name__, self.__qualname__ = function.__name__, function.__qualname__
+
+    def _make_arguments(self) -> Arguments:
+        return arguments_of(self.function, self.name, self.serializer)
+
+    def __repr__(self) -> str:
+        return f"<task {self.name!r} on queue {self.queue!r}>"
+
+    @property
+    def priority(self) -> int:
+        return self.policy.priority
+
+    @property
+    def max_attempts(self) -> int:
+        """The declared limit of failed attempts, or 0 if the queue's setting applies."""
+        return self.policy.attempts_max
+
+    @property
+    def attempts_max(self) -> int:
+        """An alias of `max_attempts`."""
+        return self.policy.attempts_max
+
+    @property
+    def timeout_ms(self) -> int | None:
+        return self.policy.timeout_ms
+
+    def check(self, function: Callable[P, B], /) -> Callable[P, B]:
+        """Register the function that decides about unconfirmed calls: `@task.check`.
+
+        It receives the arguments of a call that was not confirmed in time, and returns whether the
+        producer's own transaction committed. If so, the call is confirmed; otherwise it is
+        cancelled. If the task's delay is edited in the meantime, that delay applies after the
+        confirmation and does not postpone the check.
+        """
+        if self.policy.check_queue is None:
+            raise InvalidTask(f"task {self.name!r} has no check_queue, where its check would run")
+        self.checker = Task(self.declarer, function, {"name": self.name}, self.serializer)
+        return function
+
+    def validate(self) -> None:
+        """Raise InvalidTask for problems that only show once all modules have been imported."""
+        self.arguments.check()
+        self.check_keys(self.policy)
+        if self.checker is not None:
+            self.checker.arguments.check()
+        elif self.policy.check_queue is not None:
+            raise InvalidTask(
+                f"task {self.name!r} has a check_queue and no check: declare one with "
+                f"@{self.__name__}.check"
+            )
+
+    def check_keys(self, policy: Policy) -> None:
+        """Raise InvalidTask if a key would reveal a secret argument."""
+        if (policy.keys or policy.debouncing) and self.arguments.secret_names:
+            for rule in policy.rules:
+                rule.check(self.name, self.arguments.names, self.arguments.secret_names)
+            if policy.debouncing is not None and policy.debouncing.rule is None:
+                raise InvalidTask(
+                    f"task {self.name!r} has a secret argument, so it needs a debounce_key: the "
+                    "default key is a visible hash of all arguments"
+                )
+
+    def job(self, id: AnyId) -> Job[R]:
+        """Return the job for the id of an earlier call of this task."""
+        return Job(self.app, task_uuid(id), self.decode_result)
+
+    def payload(
+        self,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        headers: Mapping[str, str],
+        timeout_ms: int | None = None,
+        *,
+        takes: int | None = None,
+        has_backoff: bool = False,
+    ) -> bytes:
+        """Encode a call. `timeout_ms` overrides the task's time limit, and 0 removes it.
+
+        See `envelope.Extras` for `takes` and `has_backoff`.
+        """
+        skipped = 0 if takes is None else 1
+        positional, named = self.arguments.encode(args, kwargs, skipped)
+        secret = self.arguments.secret_places(args, kwargs, skipped)
+        extras = envelope.Extras(
+            dict(headers), timeout_ms, self.serializer.name, takes, has_backoff, self.module, secret
+        )
+        return envelope.pack(self.name, positional, named, extras)
+
+    def decode_arguments(self, payload: bytes) -> tuple[list[object], dict[str, object]]:
+        """Return the positional and keyword arguments in a payload."""
+        invocation = self.read(envelope.unpack(payload))
+        return invocation.args, invocation.kwargs
+
+    def read(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
+        """Decode a call. If `queue` is the task's check queue, return a call of its check.
+
+        Raises:
+            InvalidTask: The task has no check function.
+            InvalidArguments: The arguments do not match the function.
+            UnreadablePayload: The payload was not written for this task.
+        """
+        extras = packed.extras
+        if extras.is_json:
+            is_mine = packed.name in (self.name, f"{self.module}.{self.name}")
+        else:
+            is_mine = packed.name == self.name and extras.serializer == self.serializer.name
+        if not is_mine:
+            raise UnreadablePayload(
+                f"the payload is for task {packed.name!r} in the format {extras.serializer!r}; "
+                f"this is task {self.name!r}, which reads {self.serializer.name!r}"
+            )
+        skipped = 0 if extras.takes is None else 1
+        read = bytes if extras.serializer == MSGPACK else envelope.wrapped_argument
+        named = {key: read(each) for key, each in packed.kwargs.items()} if packed.kwargs else {}
+        positional = [*map(read, packed.args)]
+        try:
+            args, kwargs = self.arguments.decode(
+                positional, named, skipped, extras.is_json, extras.edited
+            )
+        except InvalidArguments as error:
+            # The decoder may quote an argument that only the producer declared as secret.
+            stored = _values_at(extras.secret, positional, named)
+            mask = SecretMask([json_value(each) for each in stored])
+            raise InvalidArguments(mask.text(error.message), error.argument) from None
+        secrets = NO_SECRETS
+        if extras.secret or self.arguments.secret_names:
+            places = [*extras.secret, *self.arguments.secret_places(args, kwargs, skipped)]
+            values = _values_at(places, args, kwargs)
+            secrets = SecretMask([*values, *self.arguments.secret_defaults()])
+        timeout_ms = (
+            self.policy.timeout_ms if extras.timeout_ms is None else extras.timeout_ms or None
+        )
+        has_backoff = extras.has_backoff or (self.policy.has_backoff and not extras.is_json)
+        is_check = queue is not None and queue == self.policy.check_queue
+        if is_check and self.checker is None:
+            self.validate()
+        task = self.checker if is_check and self.checker is not None else self
+        return Invocation(
+            task, args, kwargs, extras.headers, timeout_ms, has_backoff, skipped, is_check, secrets
+        )
+
+    def encode_result(self, value: object) -> bytes | None:
+        """Encode a result, or raise UnstorableResult. None stays None."""
+        stored = self.arguments.encode_result(value)
+        if stored is not None and len(stored) > limits.RESULT_BYTES_MAX:
+            raise UnstorableResult(
+                self.name,
+                f"takes {len(stored)} bytes; at most {limits.RESULT_BYTES_MAX} are kept: store it "
+                "elsewhere and return a reference",
+            )
+        return stored
+
+    def decode_result(self, stored: bytes | None) -> R:
+        """Decode a result by the return annotation, or raise UnreadableResult."""
+        return cast(R, self.arguments.decode_result(stored))
+
+
+class SyncTask(Task[P, R]):
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run the function directly, without the cluster."""
+        return cast(R, self.function(*args, **kwargs))
+
+
+class AsyncTask(Task[P, R]):
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Return the function's coroutine, without using the cluster."""
+        return cast("Coroutine[Any, Any, R]", self.function(*args, **kwargs))
+
+
+def _values_at(
+    places: Collection[int | str], args: Sequence[R], kwargs: Mapping[str, R]
+) -> list[R]:
+    return [value for place, value in (*enumerate(args), *kwargs.items()) if place in places]
+
+
+def _check_headers(headers: Mapping[Any, Any]) -> None:
+    for name, value in headers.items():
+        if not (isinstance(name, str) and isinstance(value, str)):
+            raise InvalidRequest(f"header {name!r} is {value!r}; names and values must be str")
+
+
+def _check_function(function: Callable[..., object]) -> None:
+    if not inspect.isroutine(function):
+        raise InvalidTask(f"a task must be a function, not {type(function).__qualname__}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidTask(f"{function.__qualname__} yields; a task returns one result")
+
+
+def _execution(name: str, declared: str, is_async: bool) -> ExecutionKind:
+    if declared == "auto":
+        return "async" if is_async else "thread"
+    if declared == "async" and is_async:
+        return "async"
+    if declared == "thread" and not is_async:
+        return "thread"
+    if declared == "process" and not is_async:
+        return "process"
+    if declared not in ("async", "thread", "process"):
+        raise InvalidTask(
+            f"task {name!r}: execution is {declared!r}; expected auto, async, thread or process"
+        )
+    kind = "async def, which runs on the loop" if is_async else "def, which would block the loop"
+    raise InvalidTask(f"task {name!r} cannot have execution={declared!r}: its function is {kind}")
+
+
+def _importable_module(function: Callable[..., object]) -> str | None:
+    """Return the name under which other processes can import the function's module, if any."""
+    module: str | None = function.__module__
+    if module not in _MAIN_MODULES:
+        return module
+    started = sys.modules.get(module)
+    spec = getattr(started, "__spec__", None)
+    if spec is not None:
+        return str(spec.name).removesuffix(".__main__")
+    path = getattr(started, "__file__", None)
+    return None if path is None else Path(path).stem

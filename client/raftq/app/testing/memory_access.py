@@ -1,0 +1,117 @@
+"""Connect an App to an in-memory cluster."""
+
+import os
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from datetime import datetime, timedelta
+from importlib import import_module
+from typing import Any, Final, Protocol, TypeVar, cast
+
+from raftq.app.jobs.connections import ClusterAccess, Connections
+from raftq.app.serialization.envelope import Envelope
+from raftq.app.tasks.task import Invocation, Task
+from raftq.client.async_client import AsyncClient
+from raftq.client.blocking_client import Client
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.options import NewTask
+
+T = TypeVar("T")
+_MODULE: Final = "raftq.testing.memory.cluster"
+
+
+class AppUnderTest(Protocol):
+    """The part of an App that testing mode needs."""
+
+    access: ClusterAccess
+
+    @property
+    def tasks(self) -> Mapping[str, Task[..., Any]]: ...
+    @property
+    def schedules(self) -> Mapping[str, object]: ...
+    def sync_schedules(self) -> list[str]: ...
+    def resolve_task(self, packed: Envelope) -> Task[..., Any]: ...
+    def read(self, payload: bytes, queue: str | None = None) -> Invocation: ...
+    def read_packed(self, packed: Envelope) -> Invocation: ...
+
+
+class MemoryClock(Protocol):
+    """The clock of an in-memory cluster. Only `Testing.advance` moves it."""
+
+    @property
+    def now(self) -> datetime:
+        """Wall time in UTC."""
+        ...
+
+    @property
+    def elapsed(self) -> timedelta:
+        """How far the clock has advanced since the test started."""
+        ...
+
+
+class MemoryCluster(Protocol):
+    """The interface of `raftq.testing.memory.cluster`."""
+
+    @property
+    def clock(self) -> MemoryClock: ...
+
+    @property
+    def enqueued(self) -> Sequence[tuple[str, NewTask]]:
+        """Every (queue, task) pair that was enqueued, in order."""
+        ...
+
+    def ready_queues(self) -> list[str]:
+        """Return the queues that have ready tasks, oldest queue first."""
+        ...
+
+    def advance(self, by_ms: int) -> None:
+        """Advance lease time and wall time equally, firing timers in order."""
+        ...
+
+    def client(self) -> Client: ...
+
+    def async_client(self) -> AsyncClient: ...
+
+    def new_id(self) -> bytes:
+        """Return a new task id. The sequence is the same every time a test runs."""
+        ...
+
+
+def open_cluster(start_at_ms: int) -> MemoryCluster:
+    """Return a new in-memory cluster.
+
+    It is loaded by name, because programs that use an App must not import or depend on the broker.
+    """
+    opener = cast(Callable[[int], MemoryCluster], import_module(_MODULE).open_cluster)
+    return opener(start_at_ms)
+
+
+class MemoryAccess(Connections):
+    """The connections of an App in testing mode."""
+
+    def __init__(self, cluster: MemoryCluster) -> None:
+        super().__init__(cluster.client, cluster.async_client)
+        self._cluster: Final = cluster
+        self._process: Final = os.getpid()
+
+    @property
+    def is_live(self) -> bool:
+        return False
+
+    def new_id(self) -> bytes:
+        self._check_process()
+        return self._cluster.new_id()
+
+    def run(self, call: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
+        self._check_process()
+        return super().run(call)
+
+    async def client(self) -> AsyncClient:
+        self._check_process()
+        return await super().client()
+
+    def _check_process(self) -> None:
+        """Reject a forked child, which would silently enqueue into its own copy of the cluster."""
+        if os.getpid() != self._process:
+            raise InvalidRequest(
+                "this App is in testing mode, and another process cannot reach its in-memory "
+                "cluster; use real nodes (the fixture raftq_cluster)"
+            )

@@ -1,0 +1,431 @@
+"""The `Testing` context manager that `app.testing()` returns."""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from datetime import datetime
+from time import time_ns
+from typing import Any, ClassVar, Final, Self, TypeAlias
+
+from msgspec import structs
+
+from raftq.app.errors import NotRunning
+from raftq.app.execution.parent_results import with_results
+from raftq.app.jobs.connections import ClusterAccess
+from raftq.app.serialization import envelope
+from raftq.app.tasks.batch import batch_queues
+from raftq.app.tasks.context import current
+from raftq.app.tasks.patterns import for_listener
+from raftq.app.tasks.task import Task
+from raftq.app.testing.attempt import InlineAttempt
+from raftq.app.testing.batches import calls_of
+from raftq.app.testing.memory_access import (
+    AppUnderTest,
+    MemoryAccess,
+    MemoryClock,
+    MemoryCluster,
+    open_cluster,
+)
+from raftq.app.testing.records import EnqueuedCall, RunRecord
+from raftq.client.arguments.error_messages import did_you_mean
+from raftq.client.arguments.times import Duration, milliseconds
+from raftq.client.async_client import AsyncClient
+from raftq.client.blocking_client import Client
+from raftq.protocol import limits
+from raftq.protocol.commands import RequeueItem
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.fields import TaskState
+from raftq.protocol.options import NewTask
+from raftq.protocol.replies import LeasedTask
+from raftq.protocol.topics import is_copy
+
+_log = logging.getLogger(__name__)
+_WORKER: Final = "testing"
+_ALIVE_SECONDS: Final = limits.LEASE_MS_MAX / 1_000
+"""The longest lease, so that a running attempt keeps it when the test advances the clock."""
+_DYING_SECONDS: Final = limits.LEASE_MS_DEFAULT / 1_000
+RUNS_MAX: Final = 10_000
+"""The limit of one `run_pending`, which stops tasks that enqueue each other forever."""
+TaskOrName: TypeAlias = Task[..., Any] | str
+
+
+class Testing:
+    """Runs an App on an in-memory cluster whose worker and clock the test controls.
+
+    Use it in `with` or `async with`. Inside the block, the App uses the in-memory cluster on every
+    thread and loop, and never the network. Tasks only run in `run_one` and `run_pending`, and time
+    only passes in `advance`.
+
+    Time limits are not enforced, tasks' `rate` and `concurrency` are not registered, and the
+    `working` and `failed` hooks are not called. Membership requests are rejected. A lease request
+    that waits times out on either the virtual or the real clock.
+
+    Example:
+        >>> app = App()
+        >>> @app.task(backoff="1m")
+        ... def send(address: str) -> None: ...
+        >>> with app.testing() as testing:
+        ...     job = send.enqueue("a@example.org")
+        ...     testing.fail_next(ConnectionError)
+        ...     print(testing.run_one().state)
+        ...     testing.advance("1m")
+        ...     print(testing.run_one().state)
+        scheduled
+        done
+
+    Args:
+        app: The App under test.
+        start: The initial wall time, with a time zone. Defaults to the current time.
+    """
+
+    __test__: ClassVar = False  # Stop pytest from collecting this class.
+
+    def __init__(self, app: AppUnderTest, start: datetime | None = None) -> None:
+        if start is not None and start.tzinfo is None:
+            raise InvalidRequest(f"start is {start}; it needs a time zone, such as tzinfo=UTC")
+        start_ms = time_ns() // 1_000_000 if start is None else int(start.timestamp() * 1_000)
+        self._app: Final = app
+        self.app: Final[Any] = app
+        """The App under test. It is typed as Any because App is built on this module."""
+        self._cluster: Final[MemoryCluster] = open_cluster(start_ms)
+        self._access = MemoryAccess(self._cluster)
+        self._live: ClusterAccess | None = None
+        """The App's real connections, while the test replaces them."""
+        self._runner: asyncio.Runner | None = None
+        self._failures: list[tuple[str | None, BaseException]] = []
+        self._crashes_after_steps = False
+
+    # ------------------------------------------------------------ entering and exiting
+
+    def __enter__(self) -> Self:
+        self._activate()
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._deactivate()
+        if self._runner is not None:
+            self._runner.close()
+        self._access.close()
+
+    async def __aenter__(self) -> Self:
+        self._activate()
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        self._deactivate()
+        if self._runner is not None:
+            await asyncio.to_thread(self._runner.close)
+        await self._access.aclose()
+
+    def _activate(self) -> None:
+        if self._live is not None or not self._app.access.is_live:
+            raise InvalidRequest("this App is in testing mode already; enter it only once")
+        if is_in_worker():
+            raise InvalidRequest("testing mode cannot be entered inside a running task")
+        self._live, self._app.access = self._app.access, self._access
+
+    def _deactivate(self) -> None:
+        if self._live is not None:
+            self._app.access, self._live = self._live, None
+
+    def _check_running(self) -> None:
+        if self._live is None:
+            raise InvalidRequest("testing mode is not active; use it in `with`")
+
+    # ------------------------------------------------------------ time
+
+    @property
+    def clock(self) -> MemoryClock:
+        """The cluster's time: `clock.now` and `clock.elapsed`."""
+        return self._cluster.clock
+
+    def advance(self, duration: Duration) -> None:
+        """Advance the clock, so that scheduled tasks become ready and leases and outcomes expire.
+
+        Each timer fires at its own due time along the way. No task is run.
+        """
+        self._check_running()
+        self._cluster.advance(milliseconds(duration))
+
+    # ------------------------------------------------------------ running
+
+    def run_one(self, *, queue: str | None = None) -> RunRecord | None:
+        """Run the next ready task on this thread and return its record, or None if there is none.
+
+        Arguments and results are serialized as on a worker. An exception from the function is
+        recorded, not raised. An item of a batch task runs as a batch of one.
+
+        Args:
+            queue: Only run a task from this queue. Defaults to all queues.
+
+        Raises:
+            InvalidRequest: The App cannot decode the task, or the task is an `async def` and an
+                event loop is running (use `arun_one`).
+        """
+        lease = self._access.run(lambda client: self._take(client, queue, _ALIVE_SECONDS))
+        return None if lease is None else self._run([lease])[0]
+
+    async def arun_one(self, *, queue: str | None = None) -> RunRecord | None:
+        """Async version of `run_one`. An `async def` runs on this loop, and a `def` in a thread."""
+        lease = await self._take(await self._access.client(), queue, _ALIVE_SECONDS)
+        return None if lease is None else (await self._arun([lease]))[0]
+
+    def run_pending(self, *, queue: str | None = None, fail_fast: bool = True) -> list[RunRecord]:
+        """Run tasks until none is ready, including new tasks and retries, and return the records.
+
+        The ready items of a batch task run together, up to its `size` and regardless of its `wait`.
+        Each item has a record of its own.
+
+        Args:
+            queue: Only run tasks from this queue. Defaults to all queues.
+            fail_fast: Whether to raise an exception that makes a task dead, unless it came from
+                `fail_next`. Defaults to True.
+
+        Raises:
+            InvalidRequest: See `run_one`. It is also raised after 10,000 attempts.
+        """
+        runs = _Runs(fail_fast)
+        while leases := self._access.run(lambda client: self._take_batch(client, queue)):
+            for record in self._run(leases):
+                runs.add(record)
+        return runs.records
+
+    async def arun_pending(
+        self, *, queue: str | None = None, fail_fast: bool = True
+    ) -> list[RunRecord]:
+        """Async version of `run_pending`."""
+        runs = _Runs(fail_fast)
+        while leases := await self._take_batch(await self._access.client(), queue):
+            for record in await self._arun(leases):
+                runs.add(record)
+        return runs.records
+
+    def fail_next(
+        self, error: BaseException | type[BaseException], *, task: TaskOrName | None = None
+    ) -> None:
+        """Make the next attempt raise `error` instead of running. Each call affects one attempt.
+
+        Args:
+            error: An exception or an exception class.
+            task: Only affect an attempt of this task. Defaults to any task.
+        """
+        made = error() if isinstance(error, type) else error
+        self._failures.append((None if task is None else self._name(task), made))
+
+    def crash_after_every_step(self, is_enabled: bool = True) -> None:
+        """From now on, kill the worker whenever a task has recorded a durable step.
+
+        The task counts a crash and is ready again at once, and the clock does not move. Each step
+        is therefore followed by a replay, which exposes side effects outside of steps.
+
+        Args:
+            is_enabled: False ends this. Defaults to True.
+        """
+        self._crashes_after_steps = is_enabled
+
+    def kill_worker(self, *, queue: str | None = None, after_run: bool = False) -> RunRecord:
+        """Simulate a worker that leases the next ready task and dies.
+
+        The clock advances until the lease expires. The task then counts a crash and is ready again,
+        unless it has reached `max_crashes`.
+
+        Args:
+            queue: Only take a task from this queue. Defaults to all queues.
+            after_run: Whether the function runs first, so that only its outcome is lost. Defaults
+                to False.
+
+        Raises:
+            InvalidRequest: No task is ready.
+        """
+        lease = self._access.run(lambda client: self._take(client, queue, _DYING_SECONDS))
+        attempt = self._victim(lease)
+        if after_run:
+            for call in calls_of(self._app, [attempt]):
+                self._perform(call)
+        self._cluster.advance(attempt.lease.lease_ms)
+        return self._access.run(lambda client: self._after_death(client, attempt))
+
+    async def akill_worker(self, *, queue: str | None = None, after_run: bool = False) -> RunRecord:
+        """Async version of `kill_worker`."""
+        client = await self._access.client()
+        attempt = self._victim(await self._take(client, queue, _DYING_SECONDS))
+        if after_run:
+            for call in calls_of(self._app, [attempt]):
+                await call.arun()
+        self._cluster.advance(attempt.lease.lease_ms)
+        return await self._after_death(client, attempt)
+
+    # ------------------------------------------------------------ inspecting
+
+    def enqueued(self, task: TaskOrName | None = None) -> list[EnqueuedCall]:
+        """Return all calls that were enqueued so far, or only those of `task`, in order.
+
+        Raises:
+            InvalidRequest: The App has no such task, or cannot decode an enqueued payload.
+        """
+        name = None if task is None else self._name(task)
+        calls = [
+            EnqueuedCall.of(queue, new, self._app.read_packed(_call_of(new)))
+            for queue, new in self._cluster.enqueued
+        ]
+        return [call for call in calls if name is None or call.name == name]
+
+    def client(self) -> Client:
+        """Return a blocking client of the in-memory cluster. The caller must close it."""
+        return self._cluster.client()
+
+    def async_client(self) -> AsyncClient:
+        """Return an async client of the in-memory cluster. The caller must close it."""
+        return self._cluster.async_client()
+
+    # ------------------------------------------------------------ one attempt
+
+    async def _take(
+        self, client: AsyncClient, queue: str | None, lease_seconds: float
+    ) -> LeasedTask | None:
+        self._check_running()
+        ready = [each for each in self._cluster.ready_queues() if queue in (None, each)]
+        if not ready:
+            return None
+        leases = await client.lease(
+            ready[: limits.QUEUES_PER_LEASE_MAX],
+            worker=_WORKER,
+            lease=lease_seconds,
+            takes_steps=True,
+        )
+        return await self._with_results(client, leases[0]) if leases else None
+
+    async def _take_batch(self, client: AsyncClient, queue: str | None) -> list[LeasedTask]:
+        """Lease the next task and, if its queue belongs to a batch task, the rest of its batch."""
+        first = await self._take(client, queue, _ALIVE_SECONDS)
+        if first is None:
+            return []
+        task = batch_queues(self._app.tasks).get(first.queue)
+        if task is None or task.batching.size == 1:
+            return [first]
+        others = await client.lease(
+            first.queue, worker=_WORKER, count=task.batching.size - 1, lease=_ALIVE_SECONDS
+        )
+        return [first, *[await self._with_results(client, each) for each in others]]
+
+    async def _with_results(self, client: AsyncClient, lease: LeasedTask) -> LeasedTask:
+        """Return the lease with its parents' results filled into the payload."""
+        try:
+            packed = envelope.unpack(lease.payload)
+            if packed.extras.takes is None:
+                packed = await for_listener(client, lease.task_id, packed)
+                return structs.replace(lease, payload=envelope.packed(packed))
+            serializer = self._app.resolve_task(packed).serializer
+        except InvalidRequest:
+            return lease  # Decoding the payload reports this error later.
+        packed = await with_results(client, lease.task_id, packed, serializer)
+        return structs.replace(lease, payload=envelope.packed(packed))
+
+    def _run(self, leases: Sequence[LeasedTask]) -> list[RunRecord]:
+        try:
+            attempts = [self._attempt(lease) for lease in leases]
+            for call in calls_of(self._app, [each for each in attempts if not each.is_forced]):
+                self._perform(call)
+        except BaseException:  # A mistake in the test or an interrupt, not a task failure.
+            self._access.run(lambda client: _requeue(client, leases))
+            raise
+        return [self._access.run(each.record) for each in attempts]
+
+    async def _arun(self, leases: Sequence[LeasedTask]) -> list[RunRecord]:
+        client = await self._access.client()
+        try:
+            attempts = [self._attempt(lease) for lease in leases]
+            for call in calls_of(self._app, [each for each in attempts if not each.is_forced]):
+                await call.arun()
+        except BaseException:
+            await _requeue(client, leases)
+            raise
+        return [await each.record(client) for each in attempts]
+
+    def _attempt(self, lease: LeasedTask) -> InlineAttempt:
+        """Return the attempt for a lease, already failed if `fail_next` applies to it."""
+        attempt = InlineAttempt(self._app, lease)
+        if self._crashes_after_steps:
+            attempt.crash_after_step()
+        for index, (name, error) in enumerate(self._failures):
+            if name in (None, attempt.task.name):
+                del self._failures[index]
+                attempt.fail(error)
+                break
+        return attempt
+
+    def _perform(self, attempt: InlineAttempt) -> None:
+        if self._runner is None:
+            self._runner = asyncio.Runner()
+        if attempt.task.is_async and is_loop_running():
+            raise InvalidRequest(
+                f"task {attempt.task.name!r} is async def and a loop runs here: "
+                "await arun_one, arun_pending or akill_worker"
+            )
+        attempt.run(self._runner)
+
+    def _victim(self, lease: LeasedTask | None) -> InlineAttempt:
+        if lease is None:
+            raise InvalidRequest("no task is due; enqueue one or advance the clock first")
+        attempt = InlineAttempt(self._app, lease)
+        attempt.is_forced = True
+        return attempt
+
+    async def _after_death(self, client: AsyncClient, attempt: InlineAttempt) -> RunRecord:
+        return attempt.recorded((await client.task(attempt.lease.task_id)).state)
+
+    def _name(self, task: TaskOrName) -> str:
+        name = task if isinstance(task, str) else task.name
+        if name not in self._app.tasks:
+            near = did_you_mean(name, self._app.tasks)
+            raise InvalidRequest(f"this App has no task {name!r}{near}")
+        return name
+
+
+class _Runs:
+    def __init__(self, fail_fast: bool) -> None:
+        self._fail_fast = fail_fast
+        self.records: list[RunRecord] = []
+
+    def add(self, record: RunRecord) -> None:
+        """Add a record, and raise if the task is dead or the attempt limit is reached."""
+        self.records.append(record)
+        if record.error is not None:
+            _log.warning(
+                "run_failed",
+                extra={"task": record.name, "attempt": record.attempt, "state": record.state},
+                exc_info=record.error,
+            )
+            if self._fail_fast and record.state is TaskState.DEAD and not record.is_forced:
+                raise record.error
+        if len(self.records) >= RUNS_MAX:
+            raise InvalidRequest(
+                f"{RUNS_MAX} tasks ran and there are more: do they enqueue each other forever? "
+                "run_one runs them one by one"
+            )
+
+
+async def _requeue(client: AsyncClient, leases: Sequence[LeasedTask]) -> None:
+    await client.requeue_many([RequeueItem(lease.token) for lease in leases])
+
+
+def is_in_worker() -> bool:
+    try:
+        current()
+    except NotRunning:
+        return False
+    return True
+
+
+def is_loop_running() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _call_of(new: NewTask) -> envelope.Envelope:
+    packed = envelope.unpack(new.payload)
+    name = is_copy(new.id) and new.options and new.options.name
+    return structs.replace(packed, name=name or packed.name)

@@ -1,0 +1,97 @@
+"""Reports the run time and the exception of each Celery task to the history.
+
+Celery acks a message whatever the outcome, and by default before the task runs. With every pool,
+the outcome arrives at the task's `Request` in the worker's main process, which also has the
+message. No signal has all of this, so each received request gets a subclass that observes it.
+"""
+
+import logging
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+from billiard.einfo import ExceptionWithTraceback
+from celery import signals
+from celery.exceptions import Ignore, Retry, TimeLimitExceeded
+from celery.utils.serialization import UnpickleableExceptionWrapper
+
+from raftq.app.errors.remote_error import RemoteError, type_name
+
+_log = logging.getLogger(__name__)
+_CHAINED: Final = "\nDuring handling of the above exception, another exception occurred:\n"
+
+
+def observe_requests() -> None:
+    """Start observing the requests of this process. A second call has no effect."""
+    signals.task_received.connect(_on_received, weak=False, dispatch_uid=__name__)
+
+
+def _on_received(request: Any, **_: Any) -> None:
+    if hasattr(request.message, "report_run"):  # Otherwise it is from another broker.
+        base = request.__class__
+        if "raftq_subclass" not in vars(base):
+            base.raftq_subclass = _observing(base)
+        request.__class__ = base.raftq_subclass
+
+
+def _observing(base: Any) -> Any:
+    class Request(base):
+        __slots__ = ()
+
+        def reject(self, *args: Any, **kwargs: Any) -> Any:
+            if not self.acknowledged:  # The cluster records this failure and its run time itself.
+                self.message.report_run = None
+            return base.reject(self, *args, **kwargs)
+
+        def on_success(self, outcome: Any, **kwargs: Any) -> Any:
+            returned = base.on_success(self, outcome, **kwargs)  # It may call `on_failure`.
+            has_failed, _, seconds = outcome
+            if not has_failed:
+                _report(self, seconds=seconds)
+            return returned
+
+        def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
+            try:
+                return base.on_failure(self, exc_info, *args, **kwargs)
+            finally:
+                try:
+                    _report(self, _error_text(exc_info))
+                except Exception:  # The exception's own code runs here, and must not stop Celery.
+                    _log.debug("a task's exception could not be reported", exc_info=True)
+
+        def on_timeout(self, soft: bool, timeout: float) -> Any:
+            returned = base.on_timeout(self, soft, timeout)
+            if not soft:
+                _report(self, RemoteError.of(TimeLimitExceeded(timeout)).text)
+            return returned
+
+    return Request
+
+
+def _report(request: Any, error: str = "", seconds: float | None = None) -> None:
+    """Report the first outcome of a request that was acked."""
+    message = request.message
+    if request.acknowledged and (report := message.report_run) is not None:
+        message.report_run = None
+        if seconds is None:
+            seconds = time.time() - request.time_start if request.time_start else 0.0
+        report(seconds, error)
+
+
+def _error_text(exc_info: Any) -> str:
+    error, calls = exc_info.exception, str(exc_info.traceback or "")
+    if isinstance(error, ExceptionWithTraceback):
+        error = error.exc
+    if isinstance(error, Ignore):
+        return ""
+    kind = type_name(exc_info.type)
+    if isinstance(error, Retry) and isinstance(error.exc, BaseException):
+        # Errors are grouped by their last frame, which would be `Task.retry` for all of them.
+        error, calls = error.exc, calls.rpartition(_CHAINED)[0]
+        kind = type_name(type(error))
+    if isinstance(error, UnpickleableExceptionWrapper):
+        kind = f"{error.exc_module}.{error.exc_cls_name}"
+    message = ""
+    with suppress(Exception):
+        message = str(error)
+    return RemoteError(kind, message, calls).text

@@ -1,0 +1,167 @@
+"""`raftq group`: add, list, drain and retire the Raft groups of an installation."""
+
+import sys
+from typing import Annotated, Final
+
+import typer
+
+from raftq.cli import output
+from raftq.cli.group_survey import GroupReport, best_leader, survey_groups
+from raftq.cli.options import Addresses, AsJson, Timeout, connected, group_client
+from raftq.cli.terminal import Toned
+from raftq.client import AsyncClient
+from raftq.client.arguments.times import seconds
+from raftq.protocol.groups import GroupEntry, GroupState
+from raftq.protocol.placement import HOME
+
+app = typer.Typer(help="Add capacity with more Raft groups.", no_args_is_help=True)
+Number = Annotated[int, typer.Argument(metavar="N", min=0, help="The group's number.")]
+_ADVICE: Final = {"outcome_unknown": "the command may be half done; run it again to finish it"}
+_COLUMNS: Final = ("group", "state", "leader", "preferred", "unfinished", "addresses")
+
+
+@app.command()
+def add(
+    addresses: Annotated[
+        str, typer.Argument(help="The native addresses of the new group, separated by commas.")
+    ],
+    force: Annotated[
+        bool, typer.Option("--force", help="Accept the group after it or home was restored.")
+    ] = False,
+    address: Addresses = "",
+    timeout: Timeout = "10s",
+    as_json: AsJson = False,
+) -> None:
+    """Add a running, unused cluster as a group that shares the spread queues.
+
+    Repeat the command to finish an interrupted one, to reopen a draining group, or to update a
+    group's addresses and settings. If groups share hosts, this group and the home group each get a
+    preferred leader, unless they have one.
+    """
+
+    async def body(client: AsyncClient) -> tuple[GroupEntry, dict[int, str]]:
+        entry = await client.add_group(addresses, force=force)
+        reports, chosen = await survey_groups(client, seconds(timeout)), dict[int, str]()
+        for group in reversed([each for each in reports if each.number in (HOME, entry.number)]):
+            if group.table and not group.preferred_leader and (node := best_leader(group, reports)):
+                await client.group(group.number).prefer_leader(node)
+                chosen[group.number] = group.preferred_leader = node
+        return entry, chosen
+
+    advice = _ADVICE | {"no_leader": "start the nodes of both groups, and run the command again"}
+    entry, chosen = connected(address, timeout, body, advice=advice)
+    lines = [f"group {number} prefers {node} as its leader" for number, node in chosen.items()]
+    text = "it takes tasks of spread queues, and running programs find it by themselves"
+    _show(entry, "\n".join([text, *lines]), as_json)
+
+
+@app.command("list")
+def list_groups(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
+    """Show each group's state, leader, preferred leader and unfinished tasks, including dead ones.
+
+    The home group has the number 0. Exits with status 4 if a group does not answer.
+    """
+    reports = connected(address, timeout, lambda client: survey_groups(client, seconds(timeout)))
+    rows = [_fields(each) for each in reports]
+    errors = [each.error for each in reports if each.error]
+    if as_json:
+        output.print_json({"groups": rows})
+    else:
+        output.print_table(_COLUMNS, [_row(each) for each in reports], drop=("addresses",))
+        for each in errors:
+            output.notify(
+                f"raftq: {output.error_sentence(each)}\n  `raftq doctor` checks each node"
+            )
+    if errors:
+        raise typer.Exit(output.exit_code(errors[0]))
+
+
+@app.command()
+def drain(
+    number: Number, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
+) -> None:
+    """Stop sending new tasks to a group. Workers still run the tasks that it has."""
+    entry = connected(address, timeout, lambda client: client.drain_group(number), advice=_ADVICE)
+    text = f"when `raftq group list` shows no unfinished task, run `raftq group retire {number}`"
+    _show(entry, "it takes no tasks" if entry.state is GroupState.RETIRED else text, as_json)
+
+
+@app.command()
+def retire(
+    number: Number,
+    force: Annotated[
+        bool, typer.Option("--force", help="Abandon a lost group and its tasks without asking it.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    address: Addresses = "",
+    timeout: Timeout = "10s",
+    as_json: AsJson = False,
+) -> None:
+    """Close a drained group forever. It must have no unfinished or dead task."""
+    if force and not yes:
+        warning = f"any tasks in group {number} will never run"
+        if not sys.stdin.isatty():
+            output.abort(f"{warning}: pass --yes to confirm")
+        typer.confirm(f"With --force, {warning}. Continue?", abort=True, err=True)
+    advice = _ADVICE | {"no_leader": "start the group's nodes; if it is lost, pass --force"}
+    entry = connected(
+        address, timeout, lambda client: client.retire_group(number, force=force), advice=advice
+    )
+    _show(entry, "stop its nodes once you no longer need its results and history", as_json)
+
+
+@app.command()
+def prefer(
+    number: Number,
+    node: Annotated[str | None, typer.Argument(metavar="[ID]", help="A voter's id.")] = None,
+    none: Annotated[bool, typer.Option("--none", help="Remove the preference.")] = False,
+    address: Addresses = "",
+    timeout: Timeout = "10s",
+    as_json: AsJson = False,
+) -> None:
+    """Name the member that leads a group whenever it has been healthy for a minute."""
+    if none == (node is not None):
+        output.abort("pass either a node's id or --none")
+
+    async def body(client: AsyncClient) -> bool:
+        group = await group_client(client, number, timeout)
+        voters = [each.id for each in (await group.cluster()).nodes if each.is_voter]
+        if node is not None and node not in voters:
+            text = f"{node} is not a voter of group {number}; the voters are {', '.join(voters)}"
+            output.abort(text, code=output.EXIT_NOT_FOUND)
+        return await group.prefer_leader(node)
+
+    is_changed = connected(address, timeout, body)
+    if as_json:
+        output.print_json({"group": number, "preferred_leader": node, "is_changed": is_changed})
+    elif node is None:
+        print(f"group {number} has no preferred leader")
+    else:
+        print(f"group {number} prefers {node}, which leads once it has been healthy for a minute")
+
+
+def _show(entry: GroupEntry, text: str, as_json: bool) -> None:
+    if as_json:
+        fields = {"group": entry.number, "state": entry.state, "cluster_id": entry.cluster_id}
+        output.print_json(fields | {"addresses": entry.addresses})
+    else:
+        print(f"group {entry.number} is {entry.state}; {text}")
+
+
+def _fields(group: GroupReport) -> dict[str, object]:
+    return {
+        "group": group.number,
+        "state": group.state,
+        "leader": group.leader,
+        "preferred_leader": group.preferred_leader,
+        "unfinished": group.unfinished,
+        "addresses": group.addresses,
+        "error": group.error and output.error_sentence(group.error),
+    }
+
+
+def _row(group: GroupReport) -> tuple[object, ...]:
+    state = "home" if group.number == HOME else group.state
+    leader = Toned("no answer", "bad") if group.error else group.leader
+    addresses = ",".join(group.addresses)
+    return group.number, state, leader, group.preferred_leader, group.unfinished, addresses

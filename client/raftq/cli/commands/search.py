@@ -1,0 +1,118 @@
+"""`raftq search`: find finished and unfinished tasks."""
+
+import sys
+from typing import Annotated, Final
+
+import typer
+
+from raftq.cli import output, terminal, times
+from raftq.cli.history_text import ADVICE, report_coverage
+from raftq.cli.options import Addresses, Timeout, connected, option
+from raftq.cli.task_text import error_line, toned
+from raftq.client import AsyncClient
+from raftq.protocol import limits
+from raftq.protocol.history import ShownState, TaskSummary
+
+_LIMIT: Final = 50
+_STATE_WIDTH: Final = max(map(len, ShownState))
+_ONE_LINE_WIDTH_MIN: Final = 120
+
+
+def search(
+    words: Annotated[
+        list[str] | None,
+        typer.Argument(help="Words that must all occur in the call, the keys or the last error."),
+    ] = None,
+    name: Annotated[str | None, option("NAME", "Only tasks with this name.", "--name")] = None,
+    states: Annotated[
+        list[str] | None,
+        option(
+            "STATE",
+            f"Only these states, separated by commas: {', '.join(ShownState)}.",
+            "--state",
+            "-s",
+        ),
+    ] = None,
+    queue: Annotated[str | None, option("NAME", "Only this queue.", "--queue", "-q")] = None,
+    since: Annotated[
+        str | None, option("WHEN", "The earliest time: an age such as 1h, or a timestamp.")
+    ] = None,
+    until: Annotated[str | None, option("WHEN", "The latest time.")] = None,
+    error_group: Annotated[
+        str | None, option("GROUP", "Only this group of `raftq errors`, by the last error.")
+    ] = None,
+    limit: Annotated[
+        int | None,
+        option("N", "Stop after N tasks: 50 by default, all with --json.", "--limit", "-n", min=1),
+    ] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Show all that match.")] = False,
+    address: Addresses = "",
+    timeout: Timeout = "10s",
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print JSON Lines, one for each task.")
+    ] = False,
+) -> None:
+    """Search finished and unfinished tasks, most recently enqueued first.
+
+    Matches are printed as they are found, and Ctrl-C cancels the search. A task's time is when it
+    finished, or else when it was enqueued. A task's id, or its id in Celery or Dramatiq, also works
+    as the only word. If the history is incomplete, a note is printed to stderr.
+    """
+    with output.exit_on_error():
+        earliest, latest = (None if x is None else times.read_past(x) for x in (since, until))
+    wanted = [word.strip() for each in states or () for word in each.split(",")]
+    most = None if everything else limit or (None if as_json else _LIMIT)
+
+    async def body(client: AsyncClient) -> int:
+        count, notices = 0, {""}
+        before: int | None = 0
+        while before is not None:
+            size = limits.TASKS_PER_SWEEP_MAX
+            page = await client.search(
+                " ".join(words or ()),
+                name=name,
+                queue=queue,
+                states=wanted,
+                since=earliest,
+                until=latest,
+                error_group=error_group,
+                before=before,
+                count=size if most is None else min(size, most - count),
+            )
+            if page.coverage.notice not in notices:
+                notices.add(page.coverage.notice)
+                report_coverage(page.coverage)
+            for task in page.tasks:
+                if as_json:
+                    output.print_json(output.json_of(task))
+                else:
+                    print(*_lines(task), sep="\n", flush=True)
+            count, before = count + len(page.tasks), page.next_before
+            if count == most and before is not None:
+                output.notify(f"stopped after {most:,}: --limit N or --all searches further")
+                break
+        return count
+
+    if not connected(address, timeout, body, advice=ADVICE) and not as_json:
+        output.notify("no task matches")
+
+
+def _lines(task: TaskSummary) -> list[str]:
+    """Format a match. Later matches are not known yet, so only fixed widths can be aligned."""
+    width = terminal.width_of(sys.stdout)
+    when = times.short_timestamp(task.finished_at_ms or task.enqueued_at_ms)
+    state = terminal.paint(task.state, toned(task.state).tone, sys.stdout)
+    head = f"{task.uuid}  {when}  "
+    call = f"{task.queue}  {output.safe(task.call)}"
+    error = error_line(task.error) if task.state is not ShownState.DONE else ""
+    padding = " " * (_STATE_WIDTH - len(task.state) + 2)
+    if width is None:
+        return [f"{head}{state}{padding}{call}  {error}".rstrip()]
+    if width >= _ONE_LINE_WIDTH_MIN:
+        lines = [head + state + padding + terminal.cut(call, width - len(head) - _STATE_WIDTH - 2)]
+    else:
+        head = head if len(head) + _STATE_WIDTH <= width else f"{task.uuid}  "
+        lines = [head + state, terminal.cut(f"  {call}", width)]
+    if error:
+        lines.append(terminal.paint(terminal.cut(f"  {error}", width), "dim", sys.stdout))
+    return lines

@@ -1,0 +1,71 @@
+"""The findings of `raftq doctor` that concern how the groups of an installation fit together."""
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from msgspec import structs
+
+from raftq.cli import output
+from raftq.cli.group_survey import GroupReport, best_leader
+from raftq.protocol.errors import RequestError
+from raftq.protocol.groups import GroupState
+from raftq.protocol.replies import Finding
+
+UNAVAILABLE: Final = "group_unavailable"
+
+
+def in_group(finding: Finding, number: int) -> Finding:
+    """Name the group in a finding, and in the `raftq cluster` commands of its advice."""
+    advice = re.sub(r"(`raftq cluster [^`]*)`", rf"\1 --group {number}`", finding.advice)
+    prefix = f"group {number}: "
+    return structs.replace(finding, text=prefix + finding.text.removeprefix(prefix), advice=advice)
+
+
+def installation_findings(reports: Sequence[GroupReport]) -> Iterator[Finding]:
+    for group in reports:
+        for each in (*_entry_findings(group, reports[0]), *_leader_findings(group, reports)):
+            yield in_group(each, group.number)
+
+
+def _entry_findings(group: GroupReport, home: GroupReport) -> Iterator[Finding]:
+    if (entry := group.entry) is None or entry.state is GroupState.RETIRED:
+        return
+    add = f"raftq group add {','.join(entry.addresses)}"
+    retire = f"`raftq group retire {group.number}`"
+    if entry.state is GroupState.JOINING:
+        yield Finding("group_joining", "it has not finished joining", f"`{add}`, or {retire}")
+        return
+    if group.error is not None:
+        code = group.error.code if isinstance(group.error, RequestError) else UNAVAILABLE
+        advice = "its tasks were not checked; start a majority of its nodes"
+        yield Finding(code, output.error_sentence(group.error), advice * (code == UNAVAILABLE))
+    if group.status is None or group.table is None or home.table is None:
+        return
+    if entry.state is GroupState.DRAINING:  # `group add` would open it again.
+        text = f"it is draining, and has {output.counted(group.unfinished or 0, 'task')} left"
+        if group.unfinished is not None:
+            yield Finding("group_draining", text, f"when none is left: {retire}", is_note=True)
+        return
+    if group.status.cluster_id != entry.cluster_id:
+        yield Finding("group_restored", "it was restored from a backup", f"`{add} --force`")
+    elif unlisted := ", ".join(sorted(set(group.addresses) - set(entry.addresses))):
+        yield Finding("group_moved", f"the home group does not list {unlisted}", f"`{add}`")
+    for wanted in home.table.queues:
+        # A missing copy is harmless: the group takes no tasks until a worker has copied it.
+        if (held := group.table.spread(wanted.queue)) and not held.has_values_of(wanted):
+            text = f"the settings of queue {wanted.queue} differ from those of the home group"
+            yield Finding("group_settings", text, f"`{add}` copies them")
+
+
+def _leader_findings(group: GroupReport, reports: Sequence[GroupReport]) -> Iterator[Finding]:
+    preferred, prefer = group.preferred_leader, f"raftq group prefer {group.number}"
+    if group.status and preferred and preferred not in [each.id for each in group.status.nodes]:
+        text = f"its preferred leader {preferred} is not a member"
+        yield Finding("preferred_leader", text, f"`{prefer} --none`", is_note=True)
+    # Only the later of two groups is asked to move.
+    host, better = group.leader_host, best_leader(group, reports)
+    earlier = [x.number for x in reports if x.leader_host == host and x.number < group.number]
+    if host and earlier and better and group.hosts[better] != host:
+        text = f"its leader shares the host {host} with the leader of group {earlier[0]}"
+        yield Finding("leaders_share_host", text, f"`{prefer} {better}`", is_note=True)

@@ -1,0 +1,101 @@
+"""Ask every Raft group of an installation for its state, and work out where leaders should be."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from raftq.client import AsyncClient, Consistency, QueueStatus, RaftqError
+from raftq.common.addresses import parse_address
+from raftq.protocol.fields import TERMINAL_STATES
+from raftq.protocol.groups import GroupEntry, GroupState, GroupTable
+from raftq.protocol.placement import HOME
+from raftq.protocol.replies import ClusterStatus
+
+
+@dataclass(slots=True)
+class GroupReport:
+    """What one group has answered. The parts that it did not answer are None."""
+
+    number: int
+    entry: GroupEntry | None
+    """The home group has no entry."""
+    status: ClusterStatus | None = None
+    table: GroupTable | None = None
+    preferred_leader: str | None = None
+    queues: list[QueueStatus] | None = None
+    error: RaftqError | None = None
+    hosts: dict[str, str] = field(default_factory=dict[str, str])
+    """The host in each voter's advertised native address."""
+
+    @property
+    def state(self) -> GroupState:
+        return self.entry.state if self.entry else GroupState.OPEN
+
+    @property
+    def leader(self) -> str | None:
+        return self.status.leader if self.status else None
+
+    @property
+    def addresses(self) -> list[str]:
+        """The members' native addresses or, if the group is silent, those that are listed."""
+        if self.status is None:
+            return list(self.entry.addresses) if self.entry else []
+        return [each.native_address for each in self.status.nodes if each.native_address]
+
+    @property
+    def leader_host(self) -> str | None:
+        """The host that leads once the group's preference has taken effect."""
+        return self.hosts.get(self.preferred_leader or "") or self.hosts.get(self.leader or "")
+
+    @property
+    def unfinished(self) -> int | None:
+        """The number of tasks that prevent retirement, which includes dead ones."""
+        if self.queues is None:
+            return None
+        counts = [pair for queue in self.queues for pair in queue.counts.items()]
+        return sum(count for state, count in counts if state not in TERMINAL_STATES)
+
+
+async def read_table(client: AsyncClient, timeout: float) -> GroupTable:
+    """Read the list of groups, from a single node if the home group has no quorum."""
+    has_leader = (await client.cluster()).leader is not None
+    consistency = Consistency.LINEARIZABLE if has_leader else Consistency.STALE
+    return await client.directory.refresh(timeout, consistency)
+
+
+async def survey_groups(client: AsyncClient, timeout: float) -> list[GroupReport]:
+    """Return a report for each listed group, beginning with the one that the client addresses."""
+    table = await read_table(client, timeout)
+    reports = [GroupReport(table.number, None), *(GroupReport(x.number, x) for x in table.groups)]
+    asked = [each for each in reports if each.state is not GroupState.RETIRED]
+    await asyncio.gather(*(_ask(client, each, timeout) for each in asked))
+    return reports
+
+
+async def _ask(client: AsyncClient, report: GroupReport, timeout: float) -> None:
+    number = report.number if report.entry else HOME
+    directory, group = client.directory, client.group(number)
+    try:
+        report.status = await group.cluster()
+        voters = [each for each in report.status.nodes if each.is_voter and each.native_address]
+        report.hosts = {each.id: parse_address(each.native_address)[0] for each in voters}
+        report.table = await directory.read(await directory.require(number, timeout), timeout)
+        report.preferred_leader = report.table.preferred_leader
+        report.queues = await group.queues()
+    except RaftqError as error:
+        report.error = error
+
+
+def best_leader(group: GroupReport, reports: Iterable[GroupReport]) -> str | None:
+    """Return the voter on the host with the fewest leaders of other groups.
+
+    The current choice wins a tie. Returns None if the addresses show no host to choose between.
+    """
+    others = [each for each in reports if each is not group]
+    shared = {host for each in others for host in each.hosts.values()} & {*group.hosts.values()}
+    if not shared or len({*group.hosts.values()}) < 2:
+        return None
+    leaders = Counter(each.leader_host for each in others)
+    current = group.preferred_leader or group.leader
+    return min(group.hosts, key=lambda node: (leaders[group.hosts[node]], node != current))

@@ -1,0 +1,151 @@
+"""Download the history that belongs to a backup, page by page, as a peer would copy it."""
+
+import asyncio
+import os
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import BinaryIO, Final, cast
+
+import msgspec
+from msgspec import structs
+
+from raftq.cli import output
+from raftq.cli.backup_download import check_reserve, open_private
+from raftq.cli.config_file import client_settings
+from raftq.cli.options import connected
+from raftq.client.transport.connection import Connection, open_connection
+from raftq.client.transport.credentials import credentials
+from raftq.client.transport.endpoints import parse_addresses
+from raftq.history import backup_file
+from raftq.history.messages import (
+    Answer,
+    GetPage,
+    GetStatus,
+    PeerCall,
+    PeerRequest,
+    RowPage,
+    encode,
+)
+from raftq.protocol.errors import Conflict, ConnectionLost, RaftqError, StorageError
+from raftq.protocol.history import HistoryCall, HistoryContent
+
+_REQUEST_SECONDS: Final = 10.0
+_NOTHING_KEPT: Final = "nothing was kept; without --history, a backup needs no history"
+
+
+def download_history(
+    backup: Path, metadata: Mapping[str, object], address: str, seconds: float, group: int | None
+) -> dict[str, object]:
+    """Write and verify the history file of a backup and return its summary, or exit with an error.
+
+    `seconds` limits the whole download.
+    """
+    header = msgspec.convert(metadata, backup_file.Header)
+    cluster = connected(address, "10s", lambda client: client.cluster(), group=group)
+    if cluster.cluster_id != header.cluster_id:
+        advice = "--http and --address must belong to the same cluster"
+        output.abort("the history would come from another cluster than the backup", advice)
+    # Prefer followers, to keep the load off the leader.
+    nodes = sorted(cluster.nodes, key=lambda node: node.role != "follower")
+    sources = [x.native_address for x in nodes if x.reachable and x.native_address]
+    file = backup_file.path_beside(backup)
+    temporary = file.with_name(file.name + ".new")
+    try:
+        with open(temporary, "wb", opener=open_private) as target:
+            failure = output.run(_Download(header, address, target, sources, seconds).run)
+            if failure:
+                output.abort(
+                    f"cannot copy the history: {failure}", _NOTHING_KEPT, output.EXIT_FAILED
+                )
+            target.flush()
+            os.fsync(target.fileno())
+        summary = backup_file.verify(temporary, header)
+        os.replace(temporary, file)
+    except StorageError as error:
+        output.abort(error.message, _NOTHING_KEPT, output.EXIT_FAILED)
+    finally:
+        temporary.unlink(missing_ok=True)
+    return {"history_file": str(file), **summary}
+
+
+class _Download:
+    def __init__(
+        self,
+        header: backup_file.Header,
+        address: str,
+        target: BinaryIO,
+        sources: list[str],
+        seconds: float,
+    ) -> None:
+        self._header = header
+        self._secrets = credentials(*client_settings(address, os.environ).credentials(os.environ))
+        self._target = target
+        self._sources = sources
+        self._seconds = seconds
+        self._failures: dict[str, str] = {}
+
+    async def run(self) -> str:
+        """Copy the most complete history that can be read. Return why none could, or ""."""
+        try:
+            async with asyncio.timeout(self._seconds):
+                missing = await asyncio.gather(*map(self._missing_entries, self._sources))
+                usable = {x: n for x, n in zip(self._sources, missing, strict=True) if n >= 0}
+                for source in sorted(usable, key=usable.__getitem__):
+                    try:
+                        await self._copy(source)
+                        return ""
+                    except RaftqError as error:
+                        self._failures[source] = error.message
+        except TimeoutError:
+            return "it took too long; raise --timeout"
+        reasons = "; ".join(f"{source}: {text}" for source, text in self._failures.items())
+        return output.safe(reasons) or "no node is reachable"
+
+    async def _missing_entries(self, source: str) -> int:
+        """Return how many entries of the backup a node's history lacks, or -1 if it is unusable."""
+        try:
+            with closing(await self._connect(source)) as connection:
+                gaps = (await self._ask(connection, GetStatus())).status.gaps
+        except RaftqError as error:
+            self._failures[source] = error.message
+            return -1
+        return sum(max(min(each.through, self._header.index) - each.after, 0) for each in gaps)
+
+    async def _copy(self, source: str) -> None:
+        self._target.seek(0)
+        self._target.truncate()
+        writer = backup_file.HistoryFileWriter(self._target, self._header)
+        with closing(await self._connect(source)) as connection:
+            first = last = (await self._ask(connection, GetStatus())).status
+            cursor: tuple[int, int] | None = (0, 0)
+            while cursor is not None:
+                answer = await self._ask(connection, GetPage(0, self._header.index, cursor))
+                page, last = msgspec.msgpack.decode(answer.body, type=RowPage), answer.status
+                if last.history_id != first.history_id:
+                    raise Conflict("the node has replaced its history")
+                if page.rows:
+                    check_reserve(self._target.fileno(), len(answer.body))
+                    writer.add(page)
+                cursor = page.next_cursor
+        # The copy may lack the rows of a gap that closed in the meantime.
+        writer.finish(structs.replace(last, gaps=first.gaps))
+
+    async def _connect(self, source: str) -> Connection:
+        (address,) = parse_addresses(source)
+        connection, _ = await open_connection(
+            address, "raftq-cli", _REQUEST_SECONDS, lambda _, __: None, lambda: None, self._secrets
+        )
+        return connection
+
+    async def _ask(self, connection: Connection, request: PeerRequest) -> Answer:
+        call = HistoryCall(encode(PeerCall(request, self._header.index)))
+        try:
+            async with asyncio.timeout(_REQUEST_SECONDS):
+                reply = await connection.call(call, int(_REQUEST_SECONDS * 1_000))
+        except TimeoutError:
+            raise ConnectionLost("the node did not answer in time") from None
+        answer = msgspec.msgpack.decode(cast(HistoryContent, reply).content, type=Answer)
+        if answer.status.through < self._header.index:
+            raise Conflict(f"its history is not being written: {answer.status.problem}")
+        return answer

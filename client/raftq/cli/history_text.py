@@ -1,0 +1,75 @@
+"""Format answers from the history: what they lack, and a task's attempts and logs."""
+
+from collections.abc import Sequence
+from typing import Final
+from uuid import UUID
+
+from raftq.cli import output, times
+from raftq.cli.output import safe
+from raftq.cli.task_text import cancellation_fields, error_line, toned, value_text
+from raftq.protocol.history import AttemptRecord, Coverage, TaskReport
+from raftq.protocol.replies import Attempt
+
+ADVICE: Final[output.Advice] = {
+    "unknown_method": "this command needs nodes that keep a history; upgrade them",
+    "unknown_task": "`raftq search` finds tasks by name, state and arguments",
+}
+
+
+def report_coverage(coverage: Coverage) -> None:
+    """Print what an answer lacks, if anything, to stderr."""
+    if coverage.notice:
+        output.notify(f"note: {safe(coverage.notice)}")
+
+
+def record_fields(report: TaskReport) -> dict[str, object]:
+    """Return the fields of a task that is only in the history."""
+    task, now = report.task, times.now_ms()
+    fields: dict[str, object] = {
+        "id": task.uuid,
+        "name": safe(task.name or ""),
+        "queue": task.queue,
+        "state": toned(task.state),
+        "attempts": task.attempts,
+        "enqueued": times.timestamp(task.enqueued_at_ms, now),
+        "finished": task.finished_at_ms and times.timestamp(task.finished_at_ms, now),
+        "result": report.result and value_text(report, report.result),
+        **cancellation_fields(report),
+    }
+    return {name: value for name, value in fields.items() if value not in (None, "", b"")}
+
+
+def relation_fields(report: TaskReport) -> dict[str, object]:
+    fields: dict[str, object] = {
+        "own id": safe(report.task.own_id or ""),
+        "workflow": report.workflow and UUID(bytes=report.workflow),
+        "schedule": report.schedule,
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+def print_attempts(attempts: Sequence[Attempt | AttemptRecord], omitted_error: str) -> None:
+    """Print a table of attempts, without an error that is printed in full below it."""
+    now = times.now_ms()
+    rows = [
+        (
+            each.number,
+            toned(each.end),
+            safe(each.worker),
+            times.short_timestamp(each.began_at_ms),
+            times.span((each.ended_at_ms or now) - each.began_at_ms),
+            "" if each.error == omitted_error else error_line(each.error),
+        )
+        for each in attempts
+    ]
+    columns = ("attempt", "end", "worker", "started", "took", "error")
+    output.print_table(columns, rows, drop=("started",), shorten=("worker",), cut_last=True)
+
+
+def print_logs(attempts: Sequence[AttemptRecord], *, all_logs: bool) -> None:
+    logged = [each for each in attempts if each.log]
+    for each in logged if all_logs else logged[-1:]:
+        lines = each.log.expandtabs().rstrip("\n").split("\n")
+        print(f"\nthe log of attempt {each.number}", *(f"  {safe(x)}" for x in lines), sep="\n")
+    if len(logged) > 1 and not all_logs:
+        print(f"\n--all-logs shows the logs of {len(logged)} attempts")

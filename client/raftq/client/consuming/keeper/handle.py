@@ -1,0 +1,153 @@
+"""The worker's side of the lease keeper: it fills the table, and starts and stops the process."""
+
+import asyncio
+import fcntl
+import json
+import logging
+import mmap
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import IO, Final
+from weakref import WeakKeyDictionary
+
+from raftq.client.async_client import AsyncClient
+from raftq.client.consuming.keeper import process
+from raftq.client.consuming.keeper.process import END, FIRST_SLOT, HEARTBEAT, TABLE_BYTES
+
+_log = logging.getLogger(__name__)
+_RESTART_SECONDS: Final = 5.0
+_shared: Final = WeakKeyDictionary[AsyncClient, dict[float, "LeaseKeeper"]]()
+
+
+class LeaseKeeper:
+    """The leases that a helper process renews while this process is blocked.
+
+    Use it on the client's event loop. The helper starts with the first lease. Without
+    `connection`, which holds the arguments of a `Client`, this class does nothing.
+    """
+
+    def __init__(
+        self, connection: dict[str, object] | None = None, lease_seconds: float = 0
+    ) -> None:
+        self._connection = connection
+        self._lease_seconds = lease_seconds
+        self._users = 0
+        self._table: memoryview | None = None
+        self._slots: dict[int, int] = {}
+        """The index in the table of each token."""
+        self._free: list[int] = []
+
+    @classmethod
+    def of(cls, client: AsyncClient, lease_seconds: float) -> "LeaseKeeper":
+        """Return the keeper that all users of a client with this lease duration share."""
+        made = cls(client.connection_arguments, lease_seconds)
+        return _shared.setdefault(client, {}).setdefault(lease_seconds, made)
+
+    @contextmanager
+    def running(self) -> Generator[None]:
+        """Let the helper run during the block. The last user to leave stops it."""
+        self._users += 1
+        pid = os.getpid()  # A forked child leaves the block when it collects its parent's tasks.
+        try:
+            yield
+        finally:
+            self._users -= 1
+            if not self._users and self._table is not None and pid == os.getpid():
+                self._stop()
+
+    def hold(self, token: int) -> None:
+        if self._table is None and self._connection is not None and self._users:
+            self._start()
+        if (table := self._table) is None or token in self._slots:
+            return
+        if self._free:
+            slot = self._free.pop()
+        elif (slot := table[END]) < len(table):
+            table[END] = slot + 2
+        else:
+            return
+        self._slots[token] = slot
+        table[slot] = token
+
+    def record_ack(self, token: int) -> None:
+        """Let the helper send an ack if this process cannot. Any thread may call this."""
+        table, slot = self._table, self._slots.get(token)
+        if table is not None and slot is not None:
+            # The slot may have been reused meanwhile, so this writes the token and not a flag.
+            table[slot + 1] = token
+
+    def release(self, token: int) -> None:
+        """Remove a lease whose outcome is recorded, or that was lost."""
+        if (slot := self._slots.pop(token, None)) is not None and self._table is not None:
+            self._table[slot] = self._table[slot + 1] = 0
+            self._free.append(slot)
+
+    def _start(self) -> None:
+        settings = {
+            "worker": os.getpid(),
+            "lease_seconds": self._lease_seconds,
+            "connection": self._connection,
+            "path": [str(each) for each in sys.path],
+        }
+        self._loop = asyncio.get_running_loop()
+        try:
+            self._file = _anonymous_file()
+            self._file.seek(TABLE_BYTES)
+            self._file.write(json.dumps(settings).encode())
+            self._file.flush()
+            table = memoryview(mmap.mmap(self._file.fileno(), TABLE_BYTES)).cast("Q")
+            table[END] = FIRST_SLOT
+            fcntl.lockf(self._file, fcntl.LOCK_EX)
+            self._spawn()
+        except (OSError, TypeError) as error:  # gevent raises TypeError outside its main thread.
+            self._connection = None
+            _log.warning(
+                "cannot start the lease keeper (%s); a task that blocks this process for longer "
+                "than its lease will run again",
+                error,
+            )
+        else:
+            self._table = table
+            self._beat(table, self._loop.time())
+
+    def _spawn(self) -> None:
+        self._spawned_at = self._loop.time()
+        is_python = os.path.basename(sys.executable).lower().startswith(("python", "pypy"))
+        if getattr(sys, "frozen", False) or not is_python or not os.path.isfile(process.__file__):
+            raise OSError("this program is frozen, or embeds Python")
+        self._helper = subprocess.Popen(
+            [sys.executable, "-P", process.__file__], stdin=self._file, stdout=subprocess.DEVNULL
+        )
+
+    def _beat(self, table: memoryview, previous_at: float) -> None:
+        table[HEARTBEAT] += 1
+        now = self._loop.time()
+        interval = process.heartbeat_seconds(self._lease_seconds)
+        self._timer = self._loop.call_later(interval, self._beat, table, now)
+        if now - previous_at > self._lease_seconds:
+            _log.warning("process_blocked", extra={"seconds": round(now - previous_at, 1)})
+        if now - self._spawned_at > _RESTART_SECONDS and self._helper.poll() is not None:
+            _log.warning("lease_keeper_exited", extra={"status": self._helper.returncode})
+            try:
+                self._spawn()
+            except OSError as error:
+                _log.warning("lease_keeper_not_started", extra={"error": str(error)})
+
+    def _stop(self) -> None:
+        self._table, self._slots, self._free = None, {}, []
+        self._timer.cancel()
+        self._file.close()
+        helper = self._helper
+        helper.kill()
+        helper.wait()
+
+
+def _anonymous_file() -> IO[bytes]:
+    """Return a file without a name. On Linux this needs no writable directory."""
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):
+        return open(os.memfd_create("raftq-leases"), "r+b")
+    return tempfile.TemporaryFile()

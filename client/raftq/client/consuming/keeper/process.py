@@ -1,0 +1,136 @@
+"""The lease keeper's process, and the layout of the table that it shares with the worker.
+
+This file runs as a script, with the table as its standard input. It imports raftq only when it
+needs the cluster, so that an idle keeper takes little memory.
+"""
+
+import fcntl
+import importlib
+import json
+import mmap
+import signal
+import sys
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+# The table consists of 64-bit words. The settings follow it as JSON.
+HEARTBEAT: Final = 0
+"""A counter that the worker's event loop increments."""
+END: Final = 1
+"""The index after the last slot that has been used."""
+FIRST_SLOT: Final = 2
+"""A slot has two words: the token to extend, and the token to ack. Zero means none."""
+TABLE_BYTES: Final = 16 * 2**20
+"""This holds a million leases. Only the pages that are used take memory."""
+
+_SHORT_LEASE_SECONDS: Final = 10.0
+"""A shorter lease could expire during the import of the client, which is therefore done first."""
+_LAST_ACKS_SECONDS: Final = 3.0
+_IGNORED_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
+"""These are sent to whole process groups, and the worker may drain for a long time afterwards."""
+
+
+def heartbeat_seconds(lease_seconds: float) -> float:
+    """Return the heartbeat's interval. The keeper takes over when two heartbeats are missing."""
+    return min(max(lease_seconds / 20, 0.025), 0.25)
+
+
+class _Keeper:
+    def __init__(self, table: memoryview, settings: dict[str, Any]) -> None:
+        self._table = table
+        self._worker: int = settings["worker"]
+        self._lease_seconds: float = settings["lease_seconds"]
+        self._connection: dict[str, Any] = settings["connection"]
+        self._client: Any = None
+        self._acked: set[int] = set()
+
+    def run(self) -> None:
+        """Stand in for the worker whenever it is blocked, until it exits."""
+        interval = heartbeat_seconds(self._lease_seconds)
+        beat, beat_at, extend_at = self._table[HEARTBEAT], time.monotonic(), 0.0
+        while _is_worker_alive():
+            now = time.monotonic()
+            if self._table[HEARTBEAT] != beat:
+                beat, beat_at = self._table[HEARTBEAT], now
+            elif now - beat_at >= 2 * interval and not _is_stopped(self._worker):
+                if now >= extend_at and self._extend():
+                    extend_at = now + self._lease_seconds / 6
+                self._ack(self._lease_seconds / 6)
+            time.sleep(interval)
+        self._ack(_LAST_ACKS_SECONDS)
+
+    def _tokens(self, offset: int) -> set[int]:
+        return set(self._table[FIRST_SLOT + offset : self._table[END] : 2].tolist()) - {0}
+
+    def _extend(self) -> bool:
+        if not (tokens := self._tokens(0)):
+            return False
+        from raftq.protocol.commands import ExtendItem
+
+        items = [ExtendItem(token, round(1_000 * self._lease_seconds)) for token in tokens]
+        return self._send("extend_many", items, self._lease_seconds / 3)
+
+    def _ack(self, timeout: float) -> None:
+        """Send the acks that the worker could not send. It sends them again, which is harmless."""
+        tokens = self._tokens(1)
+        if new := tokens - self._acked:
+            from raftq.protocol.commands import AckItem
+
+            if self._send("ack_many", [AckItem(token) for token in new], timeout):
+                self._acked = tokens
+
+    def _send(self, method: str, items: list[Any], timeout: float) -> bool:
+        """Return whether the cluster answered. The worker itself reports errors and lost leases."""
+        from raftq.client import Client, RaftqError
+        from raftq.protocol.limits import SETTLED_AT_ONCE
+
+        self._client = self._client or Client(name="lease-keeper", **self._connection)
+        with suppress(RaftqError):
+            for at in range(0, len(items), SETTLED_AT_ONCE):
+                getattr(self._client, method)(items[at : at + SETTLED_AT_ONCE], timeout=timeout)
+            return True
+        return False
+
+
+def _is_worker_alive() -> bool:
+    """Return whether the worker still locks the table.
+
+    Unlike a pipe, its lock is not inherited by forks. Unlike its pid, it does not survive `exec`.
+    """
+    try:
+        fcntl.lockf(sys.stdin, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError:
+        return True
+    return False
+
+
+def _is_stopped(pid: int) -> bool:
+    """Return whether a process is suspended by SIGSTOP or a debugger, and so does no work."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            state = file.read().rpartition(b")")[2]
+    except OSError:
+        import subprocess
+
+        state = b""
+        with suppress(OSError):
+            state = subprocess.run(
+                ["ps", "-o", "state=", "-p", str(pid)], capture_output=True
+            ).stdout
+    return state.strip()[:1] in (b"T", b"t")
+
+
+def _main() -> None:
+    for name in _IGNORED_SIGNALS:
+        signal.signal(getattr(signal, name), signal.SIG_IGN)
+    shared = mmap.mmap(sys.stdin.fileno(), 0, access=mmap.ACCESS_READ)
+    settings = json.loads(shared[TABLE_BYTES:])
+    sys.path[:] = settings["path"]
+    if settings["lease_seconds"] < _SHORT_LEASE_SECONDS:
+        importlib.import_module("raftq.client.blocking_client")
+    _Keeper(memoryview(shared)[:TABLE_BYTES].cast("Q"), settings).run()
+
+
+if __name__ == "__main__":
+    _main()

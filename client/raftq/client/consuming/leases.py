@@ -1,0 +1,406 @@
+"""The lease engine that workers and framework bridges share.
+
+`LeaseRequest` acquires leases, `HeldLeases` keeps them alive, and `Settlements` reports their
+outcomes. All three run on the client's event loop and keep retrying while the cluster is
+unavailable. The owner decides how many tasks to lease and what a lost lease means.
+"""
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, Generic, Protocol, TypeAlias, TypeVar
+
+from raftq.client.arguments.times import milliseconds
+from raftq.client.async_client import AsyncClient
+from raftq.client.consuming.isolation import Isolation
+from raftq.client.consuming.outages import OUTAGE
+from raftq.protocol import limits
+from raftq.protocol.commands import AckItem, ExtendItem, FailItem, RequeueItem, SuspendItem
+from raftq.protocol.errors import RaftqError, RequestError
+from raftq.protocol.placement import token_group
+from raftq.protocol.replies import LeasedTask, SettledTask
+
+_log = logging.getLogger(__name__)
+
+_LONG_POLL_SECONDS: Final = 20.0
+_RETRY_SECONDS: Final = 0.5
+_SETTLE_RETRY_SECONDS: Final = 0.2
+_EXTENSIONS_PER_LEASE: Final = 3
+_PROGRESS_INTERVAL_SECONDS: Final = 0.5
+"""The minimum time between two progress reports, because each one is a log entry."""
+_BATCH_BYTES_MAX: Final = limits.REQUEST_BYTES_MAX // 2
+"""A request over the size limit would be rejected together with every outcome in it."""
+
+Settlement: TypeAlias = AckItem | FailItem | RequeueItem | SuspendItem
+T = TypeVar("T", bound="HeldLease | RequeueItem")
+Item = TypeVar("Item", bound=Settlement)
+Lease = TypeVar("Lease", bound="HeldLease")
+
+
+class ErrorReporter(Protocol):
+    """Receives the errors of failed requests, with a log level and a log event name."""
+
+    def __call__(self, level: int, event: str, error: RaftqError, **fields: object) -> None: ...
+
+
+def _log_error(level: int, event: str, error: RaftqError, **fields: object) -> None:
+    _log.log(level, event, extra={**fields, "error": str(error)})
+
+
+class LeaseRequest:
+    """One request for leases, which keeps its id until the cluster has answered it.
+
+    A call that fails may have been granted anyway. Sending the same id again returns those leases,
+    which would otherwise expire unused and count as crashes.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        isolation: Isolation,
+        worker: str,
+        lease_seconds: float,
+        now: float,
+        on_error: ErrorReporter = _log_error,
+        takes_steps: bool = False,
+    ) -> None:
+        self._lease = partial(
+            client.lease,
+            worker=worker,
+            lease=lease_seconds,
+            request_id=client.new_id().hex(),
+            takes_steps=takes_steps,
+        )
+        self._isolation = isolation
+        self._on_error = on_error
+        self.first_sent_at = now
+        self.has_failed = False
+        """Whether the latest `send` failed."""
+
+    async def send(
+        self, queues: Sequence[str], count: int, prefetch: int, may_wait: bool, linger_ms: int = 0
+    ) -> list[LeasedTask] | None:
+        """Return the granted leases, or None if the call failed or a suspect interrupted it.
+
+        A failed call pauses before it returns, so the caller can retry immediately.
+
+        Raises:
+            RequestError: The cluster will never grant the request.
+        """
+        wait = _LONG_POLL_SECONDS if may_wait else 0
+        call = partial(self._lease, queues, count=count, prefetch=prefetch, wait=wait)
+        if linger_ms:
+            call = partial(call, linger=linger_ms / 1_000)
+        self.has_failed = False
+        try:
+            return await self._isolation.lease(call)
+        except RequestError:
+            raise
+        except RaftqError as error:
+            self.has_failed = True
+            self._on_error(logging.WARNING, "lease_failed", error)
+            await asyncio.sleep(_RETRY_SECONDS)
+            return None
+
+
+@dataclass(slots=True, eq=False)
+class HeldLease:
+    token: int
+    held_until: float = math.inf
+    progress: bytes | None = None
+    """The progress to send with the next extension."""
+    is_settling: bool = False
+    """Whether the outcome is queued. The response to it then shows whether the lease was lost."""
+    is_lost: bool = False
+
+    def renew(self, held_until: float) -> None:
+        self.held_until = held_until
+
+
+class HeldLeases(Generic[Lease]):
+    """The leases of one owner by fencing token, which are extended together.
+
+    Args:
+        clock: Measures leases, in seconds.
+        on_lost: Called with each lease that the cluster no longer extends, and the error code.
+        on_removed: Called with the token of each lease that is no longer held, for any reason.
+        batch_size: The maximum number of leases in one request.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        lease_seconds: float,
+        clock: Callable[[], float],
+        on_lost: Callable[[Lease, str], None],
+        on_removed: Callable[[int], None] = lambda token: None,
+        on_error: ErrorReporter = _log_error,
+        batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX,
+    ) -> None:
+        self._client = client
+        self._lease_seconds = lease_seconds
+        self._interval = lease_seconds / _EXTENSIONS_PER_LEASE
+        self._clock = clock
+        self._on_lost = on_lost
+        self._on_removed = on_removed
+        self._on_error = on_error
+        self._batch_size = batch_size
+        self._held: dict[int, Lease] = {}
+        self._has_progress = asyncio.Event()
+
+    def __contains__(self, token: int) -> bool:
+        return token in self._held
+
+    def __len__(self) -> int:
+        return len(self._held)
+
+    def add(self, held: Lease, requested_at: float) -> None:
+        """Hold a lease whose request was first sent at `requested_at`.
+
+        The response may have been delayed for any time, by the network or because this process was
+        frozen. The time of the request is therefore the only safe start of the lease.
+        """
+        self._held[held.token] = held
+        held.renew(requested_at + self._lease_seconds)
+
+    def get(self, token: int) -> Lease | None:
+        return self._held.get(token)
+
+    def all(self) -> list[Lease]:
+        return list(self._held.values())
+
+    def remove(self, token: int) -> Lease | None:
+        """Stop extending a lease, and return it if it was held."""
+        self._on_removed(token)
+        return self._held.pop(token, None)
+
+    def report_progress(self, token: int, progress: bytes) -> None:
+        if (held := self._held.get(token)) is not None:
+            held.progress = progress
+            self._has_progress.set()
+
+    async def keep_alive(self) -> None:
+        """Extend all leases three times per lease duration, and send progress, until cancelled."""
+        reporting = asyncio.create_task(self._send_progress())
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
+        try:
+            while True:
+                # The interval runs from start to start. A call that timed out has used it up, and
+                # another full interval would let the leases expire before the retry.
+                await asyncio.sleep(started_at + self._interval - loop.time())
+                started_at = loop.time()
+                await self._extend_in_batches(self.all())
+        finally:
+            reporting.cancel()
+            await asyncio.wait([reporting])
+
+    def needs_confirmation(self, held: Lease) -> bool:
+        """Return whether a lease could expire before the next periodic extension succeeds."""
+        return held.held_until - self._clock() < self._lease_seconds / 2
+
+    async def confirm(self, *leases: Lease) -> None:
+        """Extend leases until each is certain to be either still valid or lost."""
+        while left := [each for each in leases if not each.is_lost]:
+            if not await self._extend(left, self._lease_seconds):
+                await asyncio.sleep(_RETRY_SECONDS)
+            elif all(self._clock() < x.held_until or x.token not in self._held for x in left):
+                return
+
+    async def requeue(self, timeout: float, tokens: Iterable[int] | None = None) -> None:
+        """Release the given leases, or all of them, and try for `timeout` to requeue the tasks."""
+
+        async def send(items: Sequence[RequeueItem]) -> None:
+            try:
+                await self._client.requeue_many(items, timeout=timeout)
+            except RaftqError as error:
+                self._on_error(logging.ERROR, "give_back_failed", error, leases=len(items))
+
+        wanted = list(self._held if tokens is None else tokens)
+        items = [RequeueItem(token) for token in wanted if self.remove(token) is not None]
+        await asyncio.gather(*map(send, self._batches(items)))
+
+    async def _send_progress(self) -> None:
+        while True:
+            await self._has_progress.wait()
+            self._has_progress.clear()
+            await self._extend_in_batches([x for x in self.all() if x.progress is not None])
+            await asyncio.sleep(_PROGRESS_INTERVAL_SECONDS)
+
+    async def _extend_in_batches(self, held: Sequence[Lease]) -> None:
+        await asyncio.gather(*(self._extend(each, self._interval) for each in self._batches(held)))
+
+    async def _extend(self, held: Sequence[Lease], timeout: float) -> bool:
+        """Extend leases, remove those that are lost, and return whether the cluster answered."""
+        lease_ms = milliseconds(self._lease_seconds)
+        items: list[ExtendItem] = []
+        for each in held:
+            items.append(ExtendItem(each.token, lease_ms, each.progress))
+            each.progress = None
+        held_until = self._clock() + self._lease_seconds
+        try:
+            outcomes = await self._client.extend_many(items, timeout=timeout)
+        except RaftqError as error:
+            self._on_error(logging.WARNING, "extend_failed", error)
+            for each, item in zip(held, items, strict=True):
+                if each.progress is None:  # Otherwise newer progress has replaced it.
+                    each.progress = item.progress
+            return False
+        for each, outcome in zip(held, outcomes, strict=True):
+            if not outcome.error_code:
+                each.renew(held_until)
+            elif not each.is_settling and self.remove(each.token):
+                each.is_lost = True
+                self._on_lost(each, outcome.error_code)
+        return True
+
+    def _batches(self, items: Sequence[T]) -> list[Sequence[T]]:
+        """Divide items into requests. Each has one group, which cannot hold up another's."""
+        by_group: dict[int, list[T]] = {}
+        for each in items:
+            by_group.setdefault(token_group(each.token), []).append(each)
+        size = self._batch_size
+        return [own[at : at + size] for own in by_group.values() for at in range(0, len(own), size)]
+
+
+class Settlements:
+    """Sends the outcomes of leases in batches, and retries until the cluster has answered.
+
+    Each kind has at most one request in flight per Raft group, and the outcomes that arrive
+    meanwhile form the next batch. Nothing waits for a batch to fill. An outage delays outcomes but
+    never drops them.
+
+    Args:
+        on_settled: Called with each item and the cluster's response to it.
+        batch_size: The maximum number of items in one request.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        on_settled: Callable[[Settlement, SettledTask], None],
+        on_error: ErrorReporter = _log_error,
+        batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX,
+    ) -> None:
+        self._new_group = partial(_GroupSettlements, client, on_settled, on_error, batch_size)
+        self._by_group: dict[int, _GroupSettlements] = {}
+
+    def add(self, item: Settlement) -> None:
+        number = token_group(item.token)
+        if (group := self._by_group.get(number)) is None:
+            group = self._by_group[number] = self._new_group()
+        group.add(item)
+
+    @property
+    def senders(self) -> list[asyncio.Task[None]]:
+        """The asyncio tasks that finish once all items are settled. Cancel them to give up."""
+        return [sender for group in self._by_group.values() for sender in group.senders]
+
+
+class _GroupSettlements:
+    def __init__(
+        self,
+        client: AsyncClient,
+        on_settled: Callable[[Settlement, SettledTask], None],
+        on_error: ErrorReporter,
+        batch_size: int,
+    ) -> None:
+        shared = on_settled, on_error, batch_size
+        self._acks = _Batcher[AckItem](client.ack_many, _ack_bytes, *shared)
+        self._fails = _Batcher[FailItem](client.fail_many, lambda x: 4 * len(x.error), *shared)
+        self._requeues = _Batcher[RequeueItem](client.requeue_many, lambda x: 0, *shared)
+        self._suspends = _Batcher[SuspendItem](client.suspend_many, _suspend_bytes, *shared)
+
+    def add(self, item: Settlement) -> None:
+        if isinstance(item, AckItem):
+            self._acks.add(item)
+        elif isinstance(item, FailItem):
+            self._fails.add(item)
+        elif isinstance(item, SuspendItem):
+            self._suspends.add(item)
+        else:
+            self._requeues.add(item)
+
+    @property
+    def senders(self) -> list[asyncio.Task[None]]:
+        batchers = self._acks, self._fails, self._requeues, self._suspends
+        return [each.sender for each in batchers if each.sender is not None]
+
+
+class _Batcher(Generic[Item]):
+    def __init__(
+        self,
+        send: Callable[[Sequence[Item]], Awaitable[list[SettledTask]]],
+        size: Callable[[Item], int],
+        on_settled: Callable[[Settlement, SettledTask], None],
+        on_error: ErrorReporter,
+        batch_size: int,
+    ) -> None:
+        self._send = send
+        self._size = size
+        self._on_settled = on_settled
+        self._on_error = on_error
+        self._batch_size = batch_size
+        self._waiting: deque[Item] = deque()
+        self.sender: asyncio.Task[None] | None = None
+
+    def add(self, item: Item) -> None:
+        self._waiting.append(item)
+        if self.sender is None:
+            self.sender = asyncio.create_task(self._send_all())
+
+    async def _send_all(self) -> None:
+        await asyncio.sleep(0)  # Outcomes from the same event-loop iteration join the batch.
+        try:
+            while self._waiting:
+                batch = self._next_batch()
+                if not await self._send_batch(batch):
+                    self._waiting.extendleft(reversed(batch))
+                    await asyncio.sleep(_SETTLE_RETRY_SECONDS)
+        finally:
+            self.sender = None
+
+    def _next_batch(self) -> list[Item]:
+        batch = [self._waiting.popleft()]
+        size = self._size(batch[0])
+        while self._waiting and len(batch) < self._batch_size:
+            size += self._size(self._waiting[0])
+            if size > _BATCH_BYTES_MAX:
+                break
+            batch.append(self._waiting.popleft())
+        return batch
+
+    async def _send_batch(self, batch: list[Item]) -> bool:
+        """Send a batch, and return False if it must be retried."""
+        try:
+            settled = await self._send(batch)
+        except OUTAGE as error:
+            self._on_error(logging.WARNING, "settling_delayed", error, items=len(batch))
+            return False
+        except RaftqError as error:
+            if len(batch) == 1:
+                self._on_error(logging.ERROR, "settling_failed", error)
+                self._on_settled(batch[0], SettledTask(None, error.code))
+                return True
+            for item in batch:  # One invalid outcome must not cause the others to be dropped.
+                while not await self._send_batch([item]):
+                    await asyncio.sleep(_SETTLE_RETRY_SECONDS)
+            return True
+        for item, outcome in zip(batch, settled, strict=True):
+            self._on_settled(item, outcome)
+        return True
+
+
+def _ack_bytes(item: AckItem) -> int:
+    size = len(item.result or b"")
+    if item.follow_ups:
+        size += sum(len(task.payload) for part in item.follow_ups for task in part.tasks)
+    return size
+
+
+def _suspend_bytes(item: SuspendItem) -> int:
+    return 18 * len(item.tasks) + 4 * sum(map(len, (item.name, *item.signals)))

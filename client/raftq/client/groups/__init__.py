@@ -1,0 +1,1 @@
+"""Makes several Raft groups look like one cluster. With one group, none of it runs."""

@@ -1,0 +1,257 @@
+"""Sends a call about particular tasks to the groups that their ids or fencing tokens name."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, TypeVar, cast
+from uuid import UUID
+
+from msgspec import structs
+
+from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.protocol.calls import Call, PayloadCall, ResultCall, TaskCall, WhyCall
+from raftq.protocol.commands import (
+    Ack,
+    Cancel,
+    Checkpoint,
+    Confirm,
+    Edit,
+    Enqueue,
+    EnqueuePart,
+    EnqueueParts,
+    Extend,
+    Fail,
+    Requeue,
+    Signal,
+    Suspend,
+)
+from raftq.protocol.errors import (
+    CommitTimeout,
+    ForgottenTask,
+    InvalidRequest,
+    RaftqError,
+    UnavailableError,
+    UnknownTask,
+)
+from raftq.protocol.fields import Consistency
+from raftq.protocol.groups import OTHER_GROUP, GroupState
+from raftq.protocol.history import Erase, RecordCall, ReportAttempts, RetryTask, WorkflowCall
+from raftq.protocol.options import NewTask
+from raftq.protocol.placement import HOME, home_option, spread_group, token_group
+from raftq.protocol.replies import Done, Enqueued, Settled, TaskStatus
+from raftq.protocol.steps import StepsCall
+
+T = TypeVar("T")
+Handler = Callable[[Directory, Any, float], Awaitable[object]]
+
+SEQUENCE_BITS: Final = 47
+"""A task's sequence number, which is also a page cursor, has its group's number above these."""
+_SHORT_SECONDS: Final = 2.0
+"""The time limit for asking a group that probably does not have the task."""
+_ID_FIELDS: Final[Mapping[type, str]] = {
+    **dict.fromkeys((TaskCall, ResultCall, WhyCall, PayloadCall, StepsCall), "task_id"),
+    **dict.fromkeys((RecordCall, WorkflowCall), "task_id"),
+    **dict.fromkeys((Edit, Signal, RetryTask, Erase), "id"),
+}
+_BY_TOKENS: Final = (Ack, Fail, Requeue, Extend, Suspend, ReportAttempts)
+
+
+def names_extra_group(call: Any) -> bool:
+    """Return whether a call has an id or a token of an extra group."""
+    kind: type = call.__class__
+    if kind in _BY_TOKENS:
+        return any([token_group(each.token) for each in call.items])
+    if kind is Enqueue or kind is EnqueueParts:
+        return any([spread_group(task.id) for _, task in _new_tasks(call)])
+    if kind is Cancel or kind is Confirm:
+        return any(map(spread_group, call.ids))
+    if kind is Checkpoint:
+        return token_group(call.token) != HOME
+    return kind in _ID_FIELDS and bool(spread_group(getattr(call, _ID_FIELDS[kind])))
+
+
+def localized(reply: T, group: RaftGroup) -> T:
+    """Return an extra group's reply without its log index, which means nothing to other groups."""
+    if group.number == HOME:
+        return reply
+    changed: object = reply
+    if isinstance(reply, TaskStatus):
+        sequence = reply.sequence and group.number << SEQUENCE_BITS | reply.sequence
+        changed = structs.replace(reply, applied_index=0, sequence=sequence)
+    elif isinstance(reply, Enqueued | Settled | Done):
+        changed = structs.replace(reply, index=0)
+    return cast(T, changed)
+
+
+async def from_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Run calls concurrently until all have ended, and raise the first one's error, if any."""
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    for each in outcomes:
+        if isinstance(each, BaseException):
+            raise each
+    return cast(list[T], outcomes)
+
+
+async def _group_of(directory: Directory, number: int | None, timeout: float) -> RaftGroup:
+    return await directory.find(number or HOME, timeout) or directory.home
+
+
+async def _one_task(directory: Directory, call: Any, timeout: float) -> object:
+    task_id: bytes = getattr(call, _ID_FIELDS[type(call)])
+    group = await _group_of(directory, spread_group(task_id), timeout)
+    sent = call
+    if getattr(call, "min_index", 0) or getattr(call, "consistency", None) is Consistency.STALE:
+        # The caller's log index is the home group's, so only the leader can be trusted here.
+        without_index = {"min_index": 0} if hasattr(call, "min_index") else {}
+        sent = structs.replace(call, consistency=Consistency.LINEARIZABLE, **without_index)
+    try:
+        if group.state is GroupState.RETIRED:
+            await _check_is_running(group, task_id, timeout)
+        reply = await group.call(call if group is directory.home else sent, timeout)
+    except UnknownTask:
+        if not await _is_at_home(directory, group, task_id, timeout):
+            raise
+        return await directory.home.call(call, timeout)
+    is_unknown = isinstance(reply, Settled) and reply.items[0].error_code == UnknownTask.code
+    # An erasure succeeds even in a group that does not have the task.
+    if (is_unknown or type(call) is Erase) and await _is_at_home(
+        directory, group, task_id, timeout
+    ):
+        return await directory.home.call(call, timeout)
+    return localized(reply, group)
+
+
+async def _check_is_running(group: RaftGroup, task_id: bytes, timeout: float) -> None:
+    try:
+        await group.call(TaskCall(task_id), min(timeout, _SHORT_SECONDS))
+    except UnavailableError:
+        raise ForgottenTask(
+            f"task {UUID(bytes=task_id)} was in group {group.number}, which is retired and no "
+            "longer running"
+        ) from None
+
+
+async def _is_at_home(
+    directory: Directory, asked: RaftGroup, task_id: bytes, timeout: float
+) -> bool:
+    """Return whether the home group has a task whose id only looks like that of another group."""
+    if asked is directory.home:
+        return False
+    try:
+        await directory.home.call(TaskCall(task_id), min(timeout, _SHORT_SECONDS))
+    except RaftqError:
+        return False
+    return True
+
+
+async def _checkpoint(directory: Directory, call: Checkpoint, timeout: float) -> object:
+    group = await _group_of(directory, token_group(call.token), timeout)
+    return await group.call(call, timeout)
+
+
+async def _split(
+    directory: Directory,
+    numbers: Sequence[int],
+    timeout: float,
+    part: Callable[[list[int]], Call],
+    is_home_first: bool = True,
+) -> tuple[list[Any], int]:
+    """Send each group a call with its items. Return their results in order, and the home index.
+
+    By default the home group goes first, because it is the one that rejects calls for their keys.
+    """
+    groups = {each: await _group_of(directory, each, timeout) for each in sorted(set(numbers))}
+    places: dict[RaftGroup, list[int]] = {}
+    for place, number in enumerate(numbers):
+        places.setdefault(groups[number], []).append(place)
+    results: list[Any] = [None] * len(numbers)
+    indexes: dict[int, int] = {}
+
+    async def send(group: RaftGroup) -> None:
+        reply: Any = await group.call(part(places[group]), timeout)
+        indexes[group.number] = reply.index
+        own = getattr(reply, "tasks", None) or getattr(reply, "items", ())
+        for place, result in zip(places[group], own, strict=False):
+            results[place] = result
+
+    others = [group for group in places if not (is_home_first and group is directory.home)]
+    try:
+        if len(others) < len(places):
+            await send(directory.home)
+        await (send(others[0]) if len(others) == 1 else from_all(map(send, others)))
+    except UnavailableError as error:
+        if not indexes:
+            raise
+        text = f"other groups have done their parts; repeat the call to finish it ({error})"
+        raise CommitTimeout(text, **error.facts) from None
+    return results, indexes.get(HOME, 0)
+
+
+async def _by_tokens(directory: Directory, call: Any, timeout: float) -> object:
+    def part(places: list[int]) -> Call:
+        return cast(Call, structs.replace(call, items=[call.items[at] for at in places]))
+
+    numbers = [token_group(each.token) for each in call.items]
+    items, index = await _split(directory, numbers, timeout, part, is_home_first=False)
+    return Done(True, index) if isinstance(call, ReportAttempts) else Settled(items, index)
+
+
+async def _by_ids(directory: Directory, call: Cancel | Confirm, timeout: float) -> object:
+    def part(places: list[int]) -> Call:
+        return type(call)([call.ids[at] for at in places])
+
+    numbers = [spread_group(each) or HOME for each in call.ids]
+    items, index = await _split(directory, numbers, timeout, part)
+    for at, task_id in enumerate(call.ids):
+        if items[at].error_code == UnknownTask.code:
+            asked = await _group_of(directory, numbers[at], timeout)
+            if await _is_at_home(directory, asked, task_id, timeout):
+                (items[at],) = cast(Settled, await directory.home.call(part([at]), timeout)).items
+    return Settled(items, index)
+
+
+def _new_tasks(call: Enqueue | EnqueueParts) -> list[tuple[str, NewTask]]:
+    parts = [call] if isinstance(call, Enqueue) else call.parts
+    return [(part.queue, task) for part in parts for task in part.tasks]
+
+
+async def _enqueue(directory: Directory, call: Enqueue | EnqueueParts, timeout: float) -> object:
+    tasks = _new_tasks(call)
+
+    def part(places: list[int]) -> Call:
+        if len(places) == len(tasks):
+            return call
+        parts: list[EnqueuePart] = []
+        for queue, task in (tasks[at] for at in places):
+            if not parts or parts[-1].queue != queue:
+                parts.append(EnqueuePart(queue, []))
+            parts[-1].tasks.append(task)
+        return EnqueueParts(parts)
+
+    async def send() -> Enqueued:
+        spread = directory.home.queues
+        numbers = [
+            (queue in spread and not home_option(task.options) and spread_group(task.id)) or HOME
+            for queue, task in tasks
+        ]
+        return Enqueued(*await _split(directory, numbers, timeout, part))
+
+    if directory.home.view is None:
+        await directory.refresh(timeout)
+    try:
+        return await send()
+    except InvalidRequest as error:
+        if OTHER_GROUP not in error.message:
+            raise
+    await directory.refresh(timeout)  # The queue was spread after this client read the table.
+    return await send()
+
+
+HANDLERS: Final[Mapping[type, Handler]] = {
+    **dict.fromkeys(_ID_FIELDS, _one_task),
+    **dict.fromkeys(_BY_TOKENS, _by_tokens),
+    Cancel: _by_ids,
+    Confirm: _by_ids,
+    Enqueue: _enqueue,
+    EnqueueParts: _enqueue,
+    Checkpoint: _checkpoint,
+}

@@ -1,0 +1,86 @@
+"""Keeps the settings of spread queues equal in all groups.
+
+A change is written to the home group, which gives it a revision, and is then copied. A group keeps
+the highest revision, so concurrent changes converge. A call succeeds only if every group has its
+change or a later one, and repeating a call that failed halfway completes it.
+"""
+
+from collections.abc import Mapping
+from typing import Final, cast
+
+from raftq.client.groups.by_task import Handler, from_all
+from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.protocol.commands import DeleteQueue, GroupDeleteQueue, GroupSetQueue, SetQueue
+from raftq.protocol.errors import CommitTimeout, Conflict, UnavailableError
+from raftq.protocol.groups import NEEDS_ALL_GROUPS, CopySettings, GroupState, SpreadSettings
+from raftq.protocol.options import QueueChanges
+from raftq.protocol.replies import Done
+
+
+async def copy_settings(
+    directory: Directory, group: RaftGroup, wanted: SpreadSettings, timeout: float
+) -> None:
+    """Make sure that a group has these settings of the home group, or later ones."""
+    queue = wanted.queue
+    while not cast(Done, await group.call(CopySettings(wanted), timeout)).is_changed:
+        held = (await directory.read(group, timeout)).spread(queue)
+        if held is None or held.has_values_of(wanted):
+            return
+        latest = (await directory.refresh(timeout)).spread(queue)
+        if latest is None or wanted.revision < held.revision <= latest.revision:
+            return
+        # The group has a revision that the home group lost when it was restored.
+        await directory.home.call(GroupSetQueue(queue, QueueChanges(), held.revision + 1), timeout)
+        if (latest := (await directory.refresh(timeout)).spread(queue)) is None:
+            return
+        wanted = latest
+
+
+def _unretired(directory: Directory) -> list[RaftGroup]:
+    return [each for each in directory.all[1:] if each.state is not GroupState.RETIRED]
+
+
+async def _if_only_home(
+    directory: Directory, call: SetQueue | DeleteQueue, timeout: float
+) -> object | None:
+    """Execute a call at home, or return None if it needs all groups."""
+    try:
+        return await directory.home.call(call, timeout)
+    except Conflict as error:
+        if NEEDS_ALL_GROUPS not in error.message:
+            raise
+        return None
+
+
+async def _set_queue(directory: Directory, call: SetQueue, timeout: float) -> object:
+    if (reply := await _if_only_home(directory, call, timeout)) is not None:
+        return reply
+    reply = await directory.home.call(GroupSetQueue(call.queue, call.changes), timeout)
+
+    async def copy(group: RaftGroup, wanted: SpreadSettings) -> None:
+        is_joining = group.state is GroupState.JOINING
+        try:
+            await copy_settings(directory, group, wanted, timeout)
+        except Conflict:
+            if not is_joining:  # One that has not joined yet receives the settings afterwards.
+                raise
+
+    try:
+        if (wanted := (await directory.refresh(timeout)).spread(call.queue)) is not None:
+            await from_all([copy(group, wanted) for group in _unretired(directory)])
+    except UnavailableError as error:
+        text = f"not all groups have the change yet; repeat it ({error})"
+        raise CommitTimeout(text, **error.facts) from None
+    return reply
+
+
+async def _delete_queue(directory: Directory, call: DeleteQueue, timeout: float) -> object:
+    if (reply := await _if_only_home(directory, call, timeout)) is not None:
+        return reply
+    await directory.refresh(timeout)
+    deletion = GroupDeleteQueue(call.queue)
+    await from_all([group.call(deletion, timeout) for group in _unretired(directory)])
+    return await directory.home.call(deletion, timeout)
+
+
+HANDLERS: Final[Mapping[type, Handler]] = {SetQueue: _set_queue, DeleteQueue: _delete_queue}

@@ -1,0 +1,118 @@
+"""Combines the counts and lists of all groups. A group that does not answer fails the call.
+
+The lists of queues and workers are read to their ends and returned as one page, because a page
+boundary of one group means nothing in another.
+"""
+
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any, Final, TypeVar
+
+from msgspec import Struct, structs
+
+from raftq.client.groups.by_task import Handler, from_all
+from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.client.groups.paging import groups_with
+from raftq.protocol import limits
+from raftq.protocol.calls import NamesCall, QueueCall, QueuesCall, ResumesCall, WorkersCall
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.placement import HOME, spread_group
+from raftq.protocol.replies import NameList, QueueList, QueueStatus, WorkerList, WorkerStatus
+
+S = TypeVar("S", bound=Struct)
+
+
+def added(rows: Sequence[S], *fields: str, **changes: object) -> S:
+    """Return the first row with the sums of some fields of all rows, and with other changes."""
+    sums = {field: sum(getattr(each, field) for each in rows) for field in fields}
+    return structs.replace(rows[0], **sums, **changes)
+
+
+def by_key(lists: Iterable[Iterable[S]], key: Callable[[S], Hashable]) -> list[list[S]]:
+    """Collect the rows that have the same key, in order of their first appearance."""
+    found: dict[Hashable, list[S]] = {}
+    for rows in lists:
+        for row in rows:
+            found.setdefault(key(row), []).append(row)
+    return list(found.values())
+
+
+async def _whole_lists(
+    directory: Directory, call: QueuesCall | WorkersCall, field: str, timeout: float
+) -> list[list[Any]]:
+    async def read(group: RaftGroup) -> list[Any]:
+        rows: list[Any] = []
+        after = None
+        while True:
+            page: Any = await group.call(structs.replace(call, after=after), timeout)
+            rows += getattr(page, field)
+            if (after := page.next_after) is None:
+                return rows
+
+    return await from_all(map(read, await groups_with(directory, None, timeout, call.consistency)))
+
+
+def _queue_total(rows: Sequence[QueueStatus]) -> QueueStatus:
+    """Add up a queue. Its settings are those of the first row, which is the home group's."""
+    counts = {state: sum(each.counts.get(state, 0) for each in rows) for state in rows[0].counts}
+    oldest = min((x.oldest_ready_at_ms for x in rows if x.oldest_ready_at_ms), default=None)
+    sums = ("enqueued", "payload_bytes", "retrying")
+    return added(rows, *sums, counts=counts, oldest_ready_at_ms=oldest)
+
+
+async def _queue(directory: Directory, call: QueueCall, timeout: float) -> object:
+    groups = await groups_with(directory, call.queue, timeout, call.consistency)
+    rows: list[Any] = await from_all([each.call(call, timeout) for each in groups])
+    return _queue_total(rows)
+
+
+async def _queues(directory: Directory, call: QueuesCall, timeout: float) -> object:
+    lists = await _whole_lists(directory, call, "queues", timeout)
+    queues = [_queue_total(rows) for rows in by_key(lists, lambda each: each.queue)]
+    names = [None, *(each.queue for each in queues)]
+    if call.after not in names:
+        raise InvalidRequest(f"invalid page cursor: there is no queue {call.after}")
+    return QueueList(queues[names.index(call.after) :])
+
+
+async def _names(directory: Directory, call: NamesCall, timeout: float) -> object:
+    groups = await groups_with(directory, None, timeout, call.consistency)
+    replies: list[Any] = await from_all([each.call(call, timeout) for each in groups])
+    sums = ("enqueued", "unfinished", "dead", "runs", "failures", "wait_ms", "run_ms")
+    names = [added(rows, *sums) for rows in by_key([x.names for x in replies], lambda x: x.name)]
+    return NameList(sorted(names, key=lambda each: each.name))
+
+
+def _worker_total(rows: Sequence[WorkerStatus]) -> WorkerStatus:
+    tasks = sorted((task for each in rows for task in each.tasks), key=lambda x: x.leased_at_ms)
+    return added(
+        rows,
+        "leased",
+        about=next((each.about for each in rows if each.about is not None), None),
+        silent_ms=min((x.silent_ms for x in rows if x.silent_ms is not None), default=None),
+        tasks=tasks[: limits.TASKS_LISTED_PER_WORKER_MAX],
+    )
+
+
+async def _workers(directory: Directory, call: WorkersCall, timeout: float) -> object:
+    lists = await _whole_lists(directory, call, "workers", timeout)
+    workers = [_worker_total(rows) for rows in by_key(lists, lambda each: each.worker)]
+    remaining = [each for each in workers if each.worker > (call.after or "")]
+    return WorkerList(sorted(remaining, key=lambda each: each.worker))
+
+
+async def _resumes(directory: Directory, call: ResumesCall, timeout: float) -> object:
+    groups = await groups_with(directory, call.filter.queue, timeout, call.consistency)
+    if call.task_ids:  # Each group ignores the ids that it does not have.
+        named = {HOME, *map(spread_group, call.task_ids)}
+        groups = [each for each in groups if each.number in named]
+    replies: list[Any] = await from_all([each.call(call, timeout) for each in groups])
+    return added(replies, "dead", "descendants", "resumable")
+
+
+HANDLERS: Final[Mapping[type, Handler]] = {
+    QueueCall: _queue,
+    QueuesCall: _queues,
+    NamesCall: _names,
+    WorkersCall: _workers,
+    ResumesCall: _resumes,
+}

@@ -1,0 +1,162 @@
+"""Methods that search and read the history of tasks. The contacted node answers from its own."""
+
+from collections.abc import Sequence
+
+from raftq.client.arguments.ids import AnyId, task_id
+from raftq.client.arguments.times import Duration, Moment, timestamp_ms
+from raftq.client.groups.history import CURSOR_BITS
+from raftq.client.methods.base import ClientBase
+from raftq.protocol.fields import Consistency
+from raftq.protocol.history import (
+    AttemptReport,
+    Erase,
+    ErrorList,
+    ErrorsCall,
+    FindingsCall,
+    RecordCall,
+    ReportAttempts,
+    ScheduleRuns,
+    ScheduleRunsCall,
+    SearchCall,
+    SearchPage,
+    ShownState,
+    Span,
+    Statistics,
+    StatisticsCall,
+    TaskFindings,
+    TaskReport,
+    Workflow,
+    WorkflowCall,
+    WorkflowList,
+    WorkflowsCall,
+)
+from raftq.protocol.replies import Done
+from raftq.protocol.vocabulary import one_of
+
+
+class HistoryMethods(ClientBase):
+    async def search(
+        self,
+        text: str = "",
+        *,
+        name: str | None = None,
+        queue: str | None = None,
+        states: str | Sequence[str] = (),
+        since: Moment | None = None,
+        until: Moment | None = None,
+        error_group: str | None = None,
+        before: int = 0,
+        count: int = 50,
+        timeout: Duration | None = None,
+    ) -> SearchPage:
+        """Return a page of finished and unfinished tasks, most recently enqueued first.
+
+        A page takes about a second at most, so it can be empty although its `next_before` is set.
+        Its `coverage.notice` is empty unless the node's history lacks something, or a Raft
+        group did not answer. Such a group is left out of all later pages too.
+
+        Example:
+            >>> task = client.enqueue("searched", b"hello")
+            >>> [each.state.value for each in client.search(queue="searched").tasks]
+            ['ready']
+
+        Args:
+            text: Words that must all occur in the arguments, the keys or the latest error, in any
+                case. It can also be a task's id, or the id that Celery or Dramatiq gave it.
+            name: The task's name.
+            queue: The task's queue.
+            states: One or more states, including `retrying` and `failed`. Defaults to all.
+            since: The earliest finish time, or enqueue time of an unfinished task.
+            until: The latest such time.
+            error_group: The `group` of the latest error, as `errors` returns it.
+            before: The `next_before` of the previous page. Defaults to the first page.
+            count: The maximum number of tasks, up to 1,000. Defaults to 50.
+        """
+        words = [states] if isinstance(states, str) else states
+        call = SearchCall(
+            name,
+            queue,
+            [one_of(ShownState, each, "state") for each in words],
+            text,
+            0 if since is None else timestamp_ms(since),
+            0 if until is None else timestamp_ms(until),
+            error_group,
+            before,
+            count,
+        )
+        await self._find_groups_for(before, timeout)
+        return await self._call(call, SearchPage, timeout)
+
+    async def _find_groups_for(self, cursor: int, timeout: Duration | None) -> None:
+        """Prepare a new client for a cursor of several groups, which no single node accepts."""
+        if cursor >> CURSOR_BITS > 0 and not self.directory.has_groups:
+            await self.directory.refresh(self._seconds(timeout), Consistency.STALE)
+
+    async def record(self, id: AnyId, *, timeout: Duration | None = None) -> TaskReport:
+        """Return a task with its call, its result, and the worker, error and log of each attempt.
+
+        Raises:
+            UnknownTask: No task has this id, or its record has passed the retention.
+        """
+        return await self._call(RecordCall(task_id(id)), TaskReport, timeout)
+
+    async def erase(self, id: AnyId, *, timeout: Duration | None = None) -> None:
+        """Delete the outcome and the record of a finished task on every node.
+
+        Raises:
+            Conflict: The task is unfinished or dead, or its workflow still needs it.
+        """
+        await self._call(Erase(task_id(id)), Done, timeout)
+
+    async def statistics(
+        self,
+        span: str = "hour",
+        *,
+        name: str | None = None,
+        queue: str | None = None,
+        timeout: Duration | None = None,
+    ) -> Statistics:
+        """Return runs, failures and percentiles by name for the last `hour`, `day` or `week`.
+
+        With several Raft groups, a percentile is approximate: it is the mean of the groups' values,
+        weighted by their runs. `group(n).statistics()` returns the values of one group.
+        """
+        call = StatisticsCall(one_of(Span, span, "span"), name, queue)
+        return await self._call(call, Statistics, timeout)
+
+    async def errors(
+        self,
+        span: str = "day",
+        *,
+        name: str | None = None,
+        queue: str | None = None,
+        timeout: Duration | None = None,
+    ) -> ErrorList:
+        """Return the errors of the last `hour`, `day` or `week`, by task, class and line."""
+        call = ErrorsCall(one_of(Span, span, "span"), name, queue)
+        return await self._call(call, ErrorList, timeout)
+
+    async def workflows(
+        self, *, before: int = 0, count: int = 50, timeout: Duration | None = None
+    ) -> WorkflowList:
+        """Return a page of workflows, newest first. `before` is a previous page's `next_before`."""
+        await self._find_groups_for(before, timeout)
+        return await self._call(WorkflowsCall(before, count), WorkflowList, timeout)
+
+    async def workflow(self, id: AnyId, *, timeout: Duration | None = None) -> Workflow:
+        """Return all tasks of the workflow to which a task belongs, with their current states."""
+        return await self._call(WorkflowCall(task_id(id)), Workflow, timeout)
+
+    async def schedule_runs(self, name: str, *, timeout: Duration | None = None) -> ScheduleRuns:
+        """Return the last 20 runs of a schedule, newest first."""
+        return await self._call(ScheduleRunsCall(name), ScheduleRuns, timeout)
+
+    async def findings(self, *, timeout: Duration | None = None) -> TaskFindings:
+        """Return the failing tasks, the failing schedules and the queues without a worker."""
+        return await self._call(FindingsCall(), TaskFindings, timeout)
+
+    async def report_attempts(
+        self, reports: Sequence[AttemptReport], *, timeout: Duration | None = None
+    ) -> None:
+        """Add the logs or outcomes of up to 500 attempts to the history. Workers call this."""
+        await self._call(ReportAttempts(list(reports)), Done, timeout)

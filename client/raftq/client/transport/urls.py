@@ -1,0 +1,129 @@
+"""The parser of cluster URLs, for clients, Apps, the command line and the bridges.
+
+    raftq://:TOKEN@n1:7601,n2:7601/PREFIX?tls_ca=FILE&timeout=30s&lease=30s
+
+Every part is optional. In a malformed URL any part can be a piece of the token, so no error of
+this module quotes a URL.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+from urllib.parse import parse_qsl, unquote
+
+from raftq.client.arguments.error_messages import did_you_mean
+from raftq.common.addresses import Address, bare_address, is_safe_to_quote
+from raftq.protocol.errors import InvalidRequest
+
+DEFAULT_PORT: Final = 7601
+_OPTIONS: Final = ("tls_ca", "timeout", "lease")
+_EXPECTED: Final = (
+    "expected raftq://:TOKEN@HOST:PORT,HOST:PORT, such as raftq://127.0.0.1:7601, with / ? @ ; in "
+    "the token written as %2F %3F %40 %3B"
+)
+_BETWEEN_URLS: Final = re.compile(r";|,(?=[\s\"']*[\w+]+://)")
+_SCHEME: Final = re.compile(r"\A[\w+]+://")
+_AFTER_SCHEME: Final = re.compile(
+    r"(?:(?:[^:@/?]*:)?(?P<token>[^@/?]*)@)?(?P<hosts>[^@/?]*)(?P<path>[^@?]*)\??(?P<query>[^@]*)"
+)
+_NAMED: Final = re.compile(r"(?P<host>[A-Za-z0-9._-]+)(:(?P<port>[0-9]{1,5}))?\Z")
+_BRACKETED: Final = re.compile(r"\[(?P<host>[0-9A-Fa-f:.]+(%\w+)?)\](:(?P<port>[0-9]{1,5}))?\Z")
+_BARE_IPV6: Final = re.compile(r"(?P<host>[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*:[0-9A-Fa-f.]*)(?P<port>)\Z")
+
+
+@dataclass(frozen=True, slots=True)
+class UrlParts:
+    """The parts of a cluster URL. A part that the URL omits is empty."""
+
+    hosts: tuple[str, ...]
+    """The validated addresses, as they were written."""
+    token: str = field(repr=False)
+    prefix: str
+    options: Mapping[str, str]
+
+    @property
+    def tls_ca(self) -> str | None:
+        return self.options.get("tls_ca")
+
+    def addresses(self) -> list[Address]:
+        """Return the (host, port) pair of each node, or raise InvalidRequest if there are none."""
+        if not self.hosts:
+            raise InvalidRequest("no address given; write for example 'raftq://127.0.0.1:7601'")
+        return [address for each in self.hosts if (address := host_and_port(each))]
+
+
+def parse_url(url: str | Sequence[str], *, any_scheme: bool = False) -> UrlParts:
+    """Parse a URL, a plain `host:port,host:port`, or several of them for one cluster.
+
+    Args:
+        url: A string or a list. In a string, commas or semicolons separate several URLs. The first
+            token, prefix and query that any of them has apply to all.
+        any_scheme: Whether to ignore the scheme, because a framework has already interpreted it.
+
+    Raises:
+        InvalidRequest: The URL is malformed or has an unknown option.
+    """
+    texts = [url] if isinstance(url, str) else url
+    is_plain = not any("://" in text or "@" in text for text in texts)
+    found = [_split(each, any_scheme) for text in texts for each in _BETWEEN_URLS.split(text)]
+    hosts = [host for each in found for host in _hosts(each["hosts"], is_plain)]
+    token, path, query = (
+        next((each[part] for each in found if each[part]), "")
+        for part in ("token", "path", "query")
+    )
+    return UrlParts(tuple(hosts), unquote(token), path.strip("/"), _options(query))
+
+
+def host_and_port(text: str) -> Address | None:
+    """Return the address of `host` or `host:port`, or None if it is malformed."""
+    match = _NAMED.match(text) or _BRACKETED.match(text) or _BARE_IPV6.match(text)
+    if match is None:
+        return None
+    port = int(match["port"] or DEFAULT_PORT)
+    return (match["host"], port) if 0 < port < 65_536 else None
+
+
+def _split(text: str, any_scheme: bool) -> re.Match[str]:
+    """Split one URL into the groups of `_AFTER_SCHEME`."""
+    text = text.strip().strip("\"' ")
+    has_scheme = bool(_SCHEME.match(text))
+    rest = _SCHEME.sub("", text) if any_scheme else bare_address(text)
+    # An address that was copied from a browser or a log often ends with a slash.
+    rest = re.sub(r"/+(?=[\"']?\s*,[^@]*\Z)", "", rest)
+    match = _AFTER_SCHEME.fullmatch(rest)
+    if match is None:
+        raise InvalidRequest(f"invalid cluster URL: {_EXPECTED}")
+    has_url_parts = "@" in rest or (not any_scheme and (match["path"] or match["query"]))
+    if has_url_parts and not has_scheme:
+        raise InvalidRequest(f"invalid cluster URL: {_EXPECTED}")
+    return match
+
+
+def _hosts(text: str, is_plain: bool) -> list[str]:
+    hosts = [host for each in text.split(",") if (host := each.strip().strip("\"' "))]
+    for host in hosts:
+        if host_and_port(host) is not None:
+            continue
+        if is_plain and is_safe_to_quote(host):
+            raise InvalidRequest(
+                f"invalid address {host!r}: expected host:port, such as '127.0.0.1:7601'"
+            )
+        raise InvalidRequest(f"invalid host or port in the cluster URL: {_EXPECTED}")
+    return hosts
+
+
+def _options(query: str) -> dict[str, str]:
+    options = dict(parse_qsl(query))
+    for name in options:
+        if name not in _OPTIONS:
+            # Only a name that resembles an option is certain not to be a token.
+            suggestion = did_you_mean(name, _OPTIONS)
+            unknown = (
+                f"the unknown option {name!r}{suggestion}" if suggestion else "an unknown option"
+            )
+            raise InvalidRequest(
+                f"the cluster URL has {unknown}; the options are {', '.join(_OPTIONS)}, and a "
+                "token is written as raftq://:TOKEN@HOST:PORT"
+            )
+    return options

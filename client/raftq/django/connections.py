@@ -1,0 +1,64 @@
+"""Closes stale database connections around an attempt, in every thread that it uses for the ORM.
+
+The async ORM runs its queries through asgiref, by default on one thread for the whole process.
+Closing that thread's connection would interrupt the other attempts, for example in the middle of
+`aiterator`. So each attempt borrows a thread of its own, like a request under ASGI. The threads are
+reused, so that `CONN_MAX_AGE` applies to them as it does to the threads of `def` tasks.
+"""
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Final
+
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from django.db import close_old_connections
+
+_idle: Final[deque[ThreadSensitiveContext]] = deque()
+"""Each context stands for one thread, which asgiref starts on first use. There are at most as many
+as there were concurrent attempts."""
+os.register_at_fork(after_in_child=_idle.clear)
+
+
+@contextmanager
+def fresh_connections() -> Generator[None]:
+    """Close stale connections before and after the block, without blocking an event loop."""
+    _close_in_this_thread()
+    try:
+        with _own_orm_thread():
+            yield
+    finally:
+        _close_in_this_thread()
+
+
+def _close_in_this_thread() -> None:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        return  # Django opens no connections on an event loop.
+    close_old_connections()
+
+
+@contextmanager
+def _own_orm_thread() -> Generator[None]:
+    # `async with ThreadSensitiveContext()` does the same, but a hook cannot await.
+    try:
+        context = _idle.pop()
+    except IndexError:
+        context = ThreadSensitiveContext()
+    if thread := SyncToAsync.context_to_thread_executor.get(context):
+        thread.submit(close_old_connections)
+    token = SyncToAsync.thread_sensitive_context.set(context)
+    try:
+        yield
+    finally:
+        SyncToAsync.thread_sensitive_context.reset(token)
+        if thread := SyncToAsync.context_to_thread_executor.get(context):
+            # The query of an interrupted attempt may still be running, and must not delay another.
+            thread.submit(close_old_connections).add_done_callback(lambda _: _idle.append(context))
+        else:
+            _idle.append(context)

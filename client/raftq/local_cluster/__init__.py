@@ -1,0 +1,393 @@
+"""Run a cluster of real node processes on this machine, for tests, demos and `raftq dev`."""
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from random import SystemRandom
+from typing import Final, Self
+
+NODE_PROGRAM: Final = ("-m", "raftq.node.main")
+_POLL_SECONDS: Final = 0.02
+_STOP_SECONDS: Final = 15.0
+_PORTS: Final = (10_000, 32_000)
+
+
+class NodeProcess:
+    """One `raftqd` process of a `LocalCluster`, which can be killed and started again.
+
+    Attributes:
+        id: The node id: "n1", "n2" and so on.
+        directory: The node's data directory.
+        log: The file that receives the node's stdout and stderr.
+        process: The most recently started process, or None before the first start.
+    """
+
+    def __init__(self, cluster: "LocalCluster", number: int) -> None:
+        self._cluster = cluster
+        self.id = f"n{number}"
+        self.directory = self.folder = cluster.directory / self.id
+        self.log = cluster.directory / f"{self.id}.log"
+        self.process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def native(self) -> str:
+        """The `host:port` address of the native protocol."""
+        return f"127.0.0.1:{self._cluster.ports[self.id][0]}"
+
+    @property
+    def http(self) -> str:
+        """The `host:port` address of the HTTP API and the dashboard."""
+        return f"127.0.0.1:{self._cluster.ports[self.id][1]}"
+
+    @property
+    def peer(self) -> str:
+        """The `host:port` address to which the other nodes connect."""
+        return f"127.0.0.1:{self._cluster.ports[self.id][2]}"
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the process has been started and has not exited."""
+        return self.process is not None and self.process.poll() is None
+
+    @property
+    def pid(self) -> int | None:
+        """The id of the most recently started process, or None before the first start."""
+        return None if self.process is None else self.process.pid
+
+    def start(self) -> None:
+        """Start the process without waiting for it to be ready. It appends to its log file."""
+        with self.log.open("ab") as log, interrupts_held():
+            self.process = subprocess.Popen(
+                self.command(),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=self.environment(),
+                start_new_session=True,  # Ctrl-C reaches only the parent, which stops the nodes.
+            )
+
+    def command(self) -> list[str]:
+        """Return the command line of the process."""
+        members = ",".join(f"{node.id}={node.peer}" for node in self._cluster.nodes)
+        settings = {
+            "node-id": self.id,
+            "data-dir": str(self.directory),
+            "native": self.native,
+            "http": self.http,
+            "peer": self.peer,
+            "cluster": members,
+            **self._cluster.settings,
+        }
+        command = [sys.executable, *self._cluster.program]
+        for name, value in settings.items():
+            command += [f"--{name}", value]
+        return command
+
+    def environment(self) -> dict[str, str]:
+        """Return the environment of the process, which omits this one's node settings."""
+        return {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith("RAFTQ_") or name == "RAFTQ_HTTP_ALLOWED_HOSTS"
+        }
+
+    def kill(self) -> None:
+        """Send SIGKILL and wait until the process has exited."""
+        self._end(signal.SIGKILL)
+
+    def stop(self) -> int:
+        """Send SIGTERM, followed by SIGKILL after 15 seconds, and return the exit status."""
+        return self._end(signal.SIGTERM)
+
+    def send(self, signal_number: signal.Signals) -> None:
+        """Send a signal to the running process."""
+        assert self.process is not None
+        self.process.send_signal(signal_number)
+
+    def _end(self, signal_number: signal.Signals) -> int:
+        if self.process is None:
+            return 0
+        if self.process.poll() is None:
+            self.process.send_signal(signal_number)
+            self.process.send_signal(signal.SIGCONT)  # A stopped process must resume to handle it.
+        try:
+            code = self.process.wait(_STOP_SECONDS)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            code = self.process.wait()
+        with suppress(ProcessLookupError, PermissionError):
+            # A killed node's snapshot writer survives, and would recreate the directory.
+            os.killpg(self.process.pid, signal.SIGKILL)
+        return code
+
+    def get(self, path: str) -> tuple[int, bytes] | None:
+        """Return (status, body) of an HTTP GET, or None if the node does not answer in a second.
+
+        Proxy settings in the environment are ignored.
+        """
+        connection = HTTPConnection(self.http, timeout=1.0)
+        try:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.status, response.read()
+        except (OSError, HTTPException):
+            return None
+        finally:
+            connection.close()
+
+    def view(self) -> dict[str, object] | None:
+        """Return this node's `GET /v1/cluster`, or None if it does not answer."""
+        found = self.get("/v1/cluster")
+        if found is None or found[0] != 200:
+            return None
+        view: dict[str, object] = json.loads(found[1])
+        return view
+
+    def is_ready(self) -> bool:
+        """Return whether the node's `/readyz` check succeeds."""
+        found = self.get("/readyz")
+        return found is not None and found[0] == 200
+
+    def last_words(self) -> str:
+        """Return the last 2,000 characters of the log."""
+        with suppress(OSError):
+            return self.log.read_text("utf-8", "replace")[-2_000:]
+        return ""
+
+
+class LocalCluster:
+    """A cluster of real `raftqd` processes on the loopback interface.
+
+    As a context manager, it starts the nodes, waits until they are ready, and stops them on exit.
+    Otherwise, call `start` and `stop`. The data is not deleted.
+
+    Example:
+        >>> import tempfile
+        >>> from pathlib import Path
+        >>> from raftq.client import Client
+        >>> with tempfile.TemporaryDirectory() as data, LocalCluster(Path(data)) as cluster:
+        ...     cluster.wait_leader().kill()
+        ...     with Client(cluster.addresses) as client:
+        ...         print(client.enqueue("mail", b"hello").state)
+        ready
+
+    Args:
+        folder: The directory for the nodes' data and logs. It is created if necessary.
+        size: The number of nodes. Defaults to 3.
+        base_port: Node N uses this port + N for the native protocol, + 10 + N for HTTP and + 20 + N
+            for peers. By default, free ports are chosen.
+        settings: Additional `raftqd` flags without their leading dashes, such as `{"log-level":
+            "debug"}`. None by default.
+        program: The Python arguments that run a node. Defaults to `-m raftq.node.main`.
+
+    Attributes:
+        nodes: The `NodeProcess` of each node.
+        directory: The value of the first argument.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        size: int = 3,
+        base_port: int | None = None,
+        settings: dict[str, str] | None = None,
+        program: Sequence[str] = NODE_PROGRAM,
+    ) -> None:
+        self.directory = self.folder = folder  # `folder` is the released name.
+        self.settings = settings or {}
+        self.program = program
+        folder.mkdir(parents=True, exist_ok=True)
+        ids = [f"n{number}" for number in range(1, size + 1)]
+        if base_port is None:
+            free = free_ports(3 * size)
+            self.ports = {
+                node: (free[3 * i], free[3 * i + 1], free[3 * i + 2]) for i, node in enumerate(ids)
+            }
+        else:
+            self.ports = {
+                node: (base_port + i, base_port + 10 + i, base_port + 20 + i)
+                for i, node in enumerate(ids, 1)
+            }
+        self.nodes = [NodeProcess(self, number) for number in range(1, size + 1)]
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.kill_all()  # Do not leak the nodes that did start.
+            raise
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.stop()
+
+    @property
+    def addresses(self) -> str:
+        """The nodes' native addresses, separated by commas, to pass to a client or an App."""
+        return ",".join(node.native for node in self.nodes)
+
+    def start(self) -> None:
+        """Start every node and wait until all are ready.
+
+        Raises:
+            RuntimeError: A node exited or was not ready in time. The message includes its log.
+        """
+        for node in self.nodes:
+            node.start()
+        self.wait_ready()
+
+    def wait_ready(self, seconds: float = 20.0) -> None:
+        """Wait up to `seconds` (20 by default) until every node that was started is ready.
+
+        Raises:
+            RuntimeError: A node exited or was not ready in time. The message includes its log.
+        """
+        deadline = time.monotonic() + seconds
+        waiting = [node for node in self.nodes if node.process is not None]
+        while waiting:
+            waiting = [node for node in waiting if not node.is_ready()]
+            for node in waiting:
+                if not node.is_running:
+                    raise RuntimeError(f"{node.id} exited:\n{node.last_words()}")
+            if waiting and time.monotonic() > deadline:
+                raise RuntimeError(f"{waiting[0].id} is not ready:\n{waiting[0].last_words()}")
+            if waiting:
+                time.sleep(_POLL_SECONDS)
+
+    def stop(self) -> None:
+        """Stop every node gracefully. Followers stop first, to avoid leadership transfers."""
+        leader = self.leader()
+        running = [node for node in self.nodes if node.is_running]
+        for node in sorted(running, key=lambda node: node is leader):
+            node.send(signal.SIGTERM)
+        for node in running:
+            node.stop()
+
+    def kill_all(self) -> None:
+        """Kill every node with SIGKILL and wait until all have exited."""
+        for node in self.nodes:
+            if node.is_running:
+                node.send(signal.SIGKILL)
+        for node in self.nodes:
+            node.kill()
+
+    def leader(self) -> NodeProcess | None:
+        """Return the leader according to the first node that knows one, or None.
+
+        Just after a kill, this can still be the dead node. `wait_leader` returns a running one.
+        """
+        for node in self.nodes:
+            if node.is_running and (view := node.view()) is not None and view["leader"]:
+                return next(each for each in self.nodes if each.id == view["leader"])
+        return None
+
+    def wait_leader(self, seconds: float = 10.0) -> NodeProcess:
+        """Wait up to `seconds` (10 by default) for a running leader, and return it.
+
+        Raises:
+            RuntimeError: No leader was elected in time.
+        """
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            leader = self.leader()
+            if leader is not None and leader.is_running:
+                return leader
+            time.sleep(_POLL_SECONDS)
+        raise RuntimeError("no leader was elected in time")
+
+
+def free_ports(count: int) -> list[int]:
+    """Return unused loopback ports, which other callers will not be given for a minute.
+
+    The ports are below the ephemeral range, where an outgoing connection could take a node's port
+    while the node restarts. A server must bind them with `SO_REUSEADDR`.
+    """
+    found: list[int] = []
+    random = SystemRandom()
+    while len(found) < count:
+        port = random.randrange(*_PORTS)
+        if port not in found and _reserve(port):
+            found.append(port)
+    return found
+
+
+def _reserve(port: int) -> bool:
+    """Reserve a free port by leaving a connection on it in the TIME_WAIT state."""
+    with socket.socket() as listener:
+        try:
+            listener.bind(("127.0.0.1", port))
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.listen()
+        except OSError:
+            return False
+        with socket.create_connection(listener.getsockname()):
+            listener.accept()[0].close()
+        return True
+
+
+def is_free(port: int) -> bool:
+    """Return whether a loopback port can be bound."""
+    with socket.socket() as probe:
+        try:
+            probe.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+        return True
+
+
+def taken_port(cluster: LocalCluster) -> int | None:
+    """Return one of the cluster's ports that another process is using, or None."""
+    for ports in cluster.ports.values():
+        for port in ports:
+            with socket.socket() as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                try:
+                    probe.bind(("127.0.0.1", port))
+                except OSError:
+                    return port
+    return None
+
+
+SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def raise_keyboard_interrupts() -> None:
+    """Make SIGINT, SIGTERM and SIGHUP raise KeyboardInterrupt."""
+    for number in SIGNALS:
+        signal.signal(number, _interrupt)
+
+
+@contextmanager
+def interrupts_held() -> Generator[None]:
+    """Defer SIGINT, SIGTERM and SIGHUP until the end of the block.
+
+    An interrupt during `Popen` would leak the new process. Python handles signals only on the main
+    thread, so this does nothing on other threads.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    pending: list[int] = []
+    handlers = {
+        each: signal.signal(each, lambda number, _: pending.append(number)) for each in SIGNALS
+    }
+    try:
+        yield
+    finally:
+        for each, handler in handlers.items():
+            signal.signal(each, handler)
+        for number in pending:
+            signal.raise_signal(number)
+
+
+def _interrupt(_signal: int, _frame: object) -> None:
+    raise KeyboardInterrupt

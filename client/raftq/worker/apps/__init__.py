@@ -1,1 +1,0 @@
-"""Apps: the tasks and schedules of a program, by name."""

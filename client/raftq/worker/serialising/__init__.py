@@ -1,1 +1,0 @@
-"""Values as bytes: arguments, results and the reasons of failed runs."""

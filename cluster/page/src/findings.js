@@ -1,0 +1,117 @@
+// The problems at the top of the Overview. It reports health only if every check has succeeded.
+import { get, useRead } from "./api.js";
+import { html, Notice } from "./components.js";
+import { link, number, pluralize, sum } from "./format.js";
+import { askGroups, coverageOf, groupsWith, hasGroups, named } from "./groups.js";
+import { isLate } from "./queues.js";
+
+const RECENT_MS = 15 * 60e3;
+const SHOWN = 8;
+const withCode = (text) =>
+  text.split("`").map((part, n) => (n % 2 ? html`<code>${part}</code>` : part));
+const to = (label, view, query) => html`<a href=${link(view, query)}>${label}</a>`;
+const LINKS = {
+  failing_task: ({ subject, queue }) =>
+    to("View errors", "errors", { name: subject, queue, span: "hour" }),
+  failing_schedule: ({ subject }) => to("View runs", "schedule", { name: subject }),
+  no_worker: () => to("View workers", "workers"),
+};
+
+function nodeProblems({ number, cluster, members }) {
+  if (!cluster) return [];
+  const findings = [cluster, ...Object.values(members)].flatMap((each) => each.findings);
+  const advice = new Map(
+    findings.filter((each) => !each.is_note).map((each) => [each.text, each.advice]),
+  );
+  return [...advice].map(([text, each]) => ({ text: named(number, text), advice: withCode(each) }));
+}
+
+function queueProblems({ queues, now }) {
+  const dead = sum(queues.map((each) => each.counts.dead));
+  const retrying = sum(queues.map((each) => each.retrying ?? 0));
+  const late = queues.filter((each) => isLate(each, now)).length;
+  return [
+    dead && { text: pluralize(dead, "dead task"), advice: to("View dead tasks", "dead") },
+    late && {
+      text: `Long wait times in ${pluralize(late, "queue")}`,
+      advice: to("View workers", "workers"),
+    },
+    retrying && {
+      text: pluralize(retrying, "retrying task"),
+      advice: to("View retrying tasks", "tasks", { state: "retrying" }),
+      isWarning: true,
+    },
+  ];
+}
+
+// Failures that are too few for a finding still rule out "Healthy".
+function recentFailures({ values }) {
+  const recent = values.flatMap(({ points, until_ms, step_ms }) =>
+    points.filter((each) => each.at_ms + step_ms > until_ms - RECENT_MS),
+  );
+  const [failures, runs] = ["failures", "runs"].map((field) =>
+    sum(recent.map((each) => each[field])),
+  );
+  const text = `${number(failures)} of ${pluralize(runs, "attempt")} failed in the last 15 min`;
+  return (
+    failures && { text, advice: to("View errors", "errors", { span: "hour" }), isWarning: true }
+  );
+}
+
+const Finding = ({ text, advice, isWarning }) =>
+  html`<p class="finding ${isWarning ? "warning" : ""}"><b>${text}</b><span>${advice}</span></p>`;
+
+export function Findings({ live }) {
+  const { nodes, leader } = live.cluster;
+  const getFromAll = (path) => askGroups(groupsWith(), (base) => get(base + path));
+  const checks = useRead(async () => (leader ? getFromAll("v1/findings") : null), Boolean(leader), {
+    everyMs: 5000,
+  });
+  const statistics = useRead(() => getFromAll("v1/statistics"), "", {
+    everyMs: 10000,
+    isCostly: true,
+  });
+  const findings = (checks.value?.values ?? []).flatMap(({ findings, group }) =>
+    findings.map((each) => ({ ...each, group })),
+  );
+  const error = leader && (checks.error ?? statistics.error);
+  const ofTasks = findings.map((each) => ({
+    text: named(each.group, each.text[0].toUpperCase() + each.text.slice(1)),
+    advice: LINKS[each.code]?.(each) ?? withCode(each.advice),
+  }));
+  const hasFailingTask = findings.some((each) => each.code === "failing_task");
+  const [first, last] = [
+    [...live.groups.flatMap(nodeProblems), ...ofTasks.slice(0, SHOWN)],
+    [
+      ...queueProblems(live),
+      !hasFailingTask && statistics.value && recentFailures(statistics.value),
+      error && {
+        text: "Failing tasks could not be checked",
+        advice: error.message,
+        isWarning: true,
+      },
+    ].filter(Boolean),
+  ];
+  const render = (problems) => problems.map((each) => html`<${Finding} ...${each} />`);
+  const coverage = checks.value && coverageOf(checks.value);
+  const isComplete =
+    !statistics.value?.failures.length && !live.groups.some((each) => each.problem);
+  const summary = hasGroups()
+    ? pluralize(groupsWith().length, "group")
+    : `${pluralize(nodes.length, "node")}, leader ${leader}`;
+  const isChecked = checks.value && statistics.value;
+  const isQuiet = !first.length && !last.length && !live.isSilent && leader;
+  return html`<section class="findings" aria-label="Findings">
+    ${render(first)}
+    ${
+      ofTasks.length > SHOWN &&
+      html`<details>
+        <summary>${pluralize(ofTasks.length - SHOWN, "more finding")}</summary>
+        ${render(ofTasks.slice(SHOWN))}
+      </details>`
+    }
+    ${render(last)}<${Notice} coverage=${coverage} />
+    ${isQuiet && !isChecked && html`<p class="finding pending dim">Checking…</p>`}
+    ${isQuiet && isChecked && isComplete && coverage.is_available && html`<p class="finding healthy"><b>Healthy</b>${summary}</p>`}
+  </section>`;
+}

@@ -1,0 +1,217 @@
+// The buttons of a task's view.
+import { useRef } from "preact/hooks";
+import { call, get, may } from "./api.js";
+import { BulkAction, Descendants } from "./bulk.js";
+import { Action, Field, html } from "./components.js";
+import { link, zone } from "./format.js";
+import { escapeBidi } from "./html.js";
+
+const KEEP = '"***"'; // The node keeps the stored argument.
+
+function validated(label, text) {
+  try {
+    JSON.parse(text);
+  } catch {
+    throw new Error(`${label} is not valid JSON. A string needs double quotes, such as "text".`);
+  }
+  return text;
+}
+
+// The body is assembled from the typed text, because JavaScript would round large integers.
+function editedArguments(fields, values) {
+  const [args, kwargs] = [[], []];
+  fields.forEach(({ key, label, text }, n) => {
+    const typed = values[n].trim();
+    if (!typed && typeof key === "string") return;
+    const json = typed === text ? KEEP : validated(label, typed);
+    if (typeof key === "string") kwargs.push(`${JSON.stringify(key)}:${json}`);
+    else args.push(json);
+  });
+  const added = values.added.trim();
+  if (added && !validated("The last field", added).startsWith("{"))
+    throw new Error('More keyword arguments must be a JSON object, such as {"limit": 5}.');
+  kwargs.push(added.slice(1, -1).trim());
+  const step = JSON.stringify(values.from_step || null);
+  return `{"args":[${args}],"kwargs":{${kwargs.filter(Boolean)}},"from_step":${step}}`;
+}
+
+// The part of a retry's dialog that shows what resumes, and offers to run steps again.
+async function resumeFields({ task, steps, base }) {
+  const { descendants } = await get(`${base}v1/resumes`, { task_ids: task.id });
+  const option = ({ name }) => html`<option value=${name}>Run again from ${name}</option>`;
+  return html`<${Descendants} count=${descendants} isRetry /> ${
+      steps?.steps.length > 0 &&
+      html`<label
+        >Recorded steps<select name="from_step">
+          <option value="">Keep them and continue</option>
+          ${steps.steps.map(option)}
+        </select></label
+      >`
+    }`;
+}
+
+function RetrySteps({ record }) {
+  const ask = async () =>
+    html`<p>1 task will be retried.</p>
+      ${await resumeFields(record)}`;
+  async function act({ from_step }) {
+    await call("POST", `${record.path}/retry`, { from_step: from_step || null });
+    return "1 task retried.";
+  }
+  return html`<${Action} needs="retry_task" label="Retry" ask=${ask} act=${act} />`;
+}
+
+function SendSignal({ path, wait }) {
+  const awaited = wait?.signals ?? [];
+  const about = awaited.length
+    ? `The task waits for ${awaited.join(" or ")}. Other signals are kept for later.`
+    : "The signal is kept until the task waits for it.";
+  // With several choices there is no default, so that nothing is approved by accident.
+  const ask = () =>
+    html`<p class="dim">${about}</p>
+      <${Field}
+        label="Signal"
+        name="name"
+        list="awaited"
+        required
+        autocomplete="off"
+        autocapitalize="off"
+        value=${awaited.length === 1 ? awaited[0] : ""}
+      />
+      <datalist id="awaited">${awaited.map((name) => html`<option value=${name} />`)}</datalist>
+      <label
+        >Value (JSON, optional)<textarea
+          name="value"
+          rows="3"
+          spellcheck=${false}
+          autocapitalize="off"
+        />
+      </label>`;
+  async function act({ name, value }) {
+    const more = value.trim() && `,"value":${validated("The value", value)}`;
+    await call("POST", `${path}/signals`, null, {
+      json: `{"name":${JSON.stringify(name)}${more}}`,
+    });
+    return `The signal ${name} was sent.`;
+  }
+  return html`<${Action} needs="signal" label="Send signal" ask=${ask} act=${act} />`;
+}
+
+// Starting a suspended task ends its wait in the same way as its time would.
+function RunNow({ path, wait }) {
+  if (wait && !wait.has_timeout) return null;
+  const isTimeout = wait && wait.signals.length + wait.tasks.length > 0;
+  const ask = () =>
+    html`<p>${`The step ${wait.name} will time out, and the task will continue.`}</p>`;
+  return html`<${Action}
+    needs="edit"
+    label=${isTimeout ? "Time out now" : "Run now"}
+    ask=${isTimeout && ask}
+    act=${() => call("PATCH", path, { delay_ms: 0 })}
+  />`;
+}
+
+function CancelPermanently({ path }) {
+  const ask = () =>
+    html`<p>This task and its descendants will not resume. This cannot be undone.</p>`;
+  const act = () => call("POST", `${path}/cancel`);
+  return html`<${Action} needs="cancel" label="Cancel permanently" ask=${ask} act=${act} />`;
+}
+
+function EditAndRetry({ record }) {
+  const { path } = record;
+  const fields = useRef();
+  async function ask() {
+    const { name, args, kwargs, secret, is_editable } = await get(
+      `${path}/arguments`,
+      {},
+      { isExact: true },
+    );
+    if (!is_editable)
+      throw new Error("The arguments of this task cannot be edited. Retry it unchanged.");
+    fields.current = [...args.entries(), ...Object.entries(kwargs)].map(([key, value]) => ({
+      key,
+      label: `${typeof key === "string" ? key : `Argument ${key + 1}`}${secret.includes(key) ? " (secret)" : ""}`,
+      text: escapeBidi(JSON.stringify(value)),
+    }));
+    const field = ({ label, text }, n) =>
+      html`<label
+        >${label}<textarea
+          name=${n}
+          rows=${Math.min(Math.ceil(text.length / 45), 8)}
+          spellcheck=${false}
+          autocapitalize="off"
+          defaultValue=${text}
+        />
+      </label>`;
+    return html`<p class="dim">
+        ${`Each argument of ${name} is JSON. "***" keeps the stored value, and an empty field removes a keyword argument.`}
+      </p>
+      ${fields.current.map(field)}
+      <label
+        >More keyword arguments<textarea
+          name="added"
+          rows="1"
+          spellcheck=${false}
+          placeholder=${'{"name": "value"}'}
+        />
+      </label>
+      ${await resumeFields(record)}`;
+  }
+  async function act(values) {
+    await call("POST", `${path}/retry`, null, { json: editedArguments(fields.current, values) });
+    return "1 task retried.";
+  }
+  return html`<${Action} needs="retry_task" label="Edit and retry" ask=${ask} act=${act} />`;
+}
+
+function Edit({ path, status }) {
+  const fields = () =>
+    html`<${Field}
+        label="Priority, 0 (first) to 9"
+        name="priority"
+        type="number"
+        min="0"
+        max="9"
+        required
+        value=${status.priority}
+      />
+      <${Field} label="Not before (${zone()})" name="at" type="datetime-local" />`;
+  const edit = ({ priority, at }) =>
+    call("PATCH", path, { priority: +priority, not_before_at_ms: at ? Date.parse(at) : null });
+  return html`<${Action} needs="edit" label="Edit" ask=${fields} act=${edit} />`;
+}
+
+function Erase({ path, task }) {
+  const ask = () =>
+    html`<p>
+      Erase this task's arguments, result, errors and logs from every node? This cannot be undone.
+    </p>`;
+  async function act() {
+    await call("DELETE", `${path}/record`);
+    location.replace(link("tasks", { queue: task.queue }));
+    return "The record was erased.";
+  }
+  return html`<${Action} needs="erase" label="Erase" ask=${ask} act=${act} />`;
+}
+
+export function Actions({ record }) {
+  const { task, status, path, isFinished, steps } = record;
+  const hasSteps = steps?.steps.length > 0 && may("retry_task");
+  const waits = ["ready", "scheduled", "blocked"].includes(status?.state);
+  const bulkAction = (action, label) =>
+    html`<${BulkAction} action=${action} label=${label} wanted=${{ ids: [task.id] }} />`;
+  return [
+    task.state === "dead" && [
+      hasSteps ? html`<${RetrySteps} record=${record} />` : bulkAction("redrive", "Retry"),
+      task.name && html`<${EditAndRetry} record=${record} />`,
+      bulkAction("discard", "Discard"),
+    ],
+    steps && !isFinished && html`<${SendSignal} path=${path} wait=${steps.wait} />`,
+    status?.state === "scheduled" && html`<${RunNow} path=${path} wait=${steps?.wait} />`,
+    record.is_resumable && html`<${CancelPermanently} path=${path} />`,
+    waits && html`<${Edit} path=${path} status=${status} />`,
+    !task.finished_at_ms && bulkAction("cancel", "Cancel"),
+    isFinished && html`<${Erase} path=${path} task=${task} />`,
+  ];
+}

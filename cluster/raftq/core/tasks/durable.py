@@ -1,0 +1,105 @@
+"""The steps, signals and children of durable tasks.
+
+A suspended task is `scheduled`, and its start time is the timeout of its wait. Whatever ends the
+wait first is recorded as a step, so the log decides once between a signal and a timeout.
+"""
+
+from functools import lru_cache
+from typing import Final
+
+from msgspec import Struct
+
+from raftq.protocol import limits
+from raftq.protocol.steps import ChildOutcome, RecordedStep, UnreadSignal, Wait
+
+ITEM_BYTES: Final = 150
+"""The memory of a step, a signal or a child, in addition to its name and value."""
+
+
+class Durable(Struct, array_like=True, gc=False, eq=False):
+    """The durable state of one task. Tuples keep a sleeping task small."""
+
+    steps: tuple[RecordedStep, ...] = ()
+    wait: Wait | None = None
+    signals: tuple[UnreadSignal, ...] = ()
+    children: dict[bytes, ChildOutcome | None] | None = None
+    """The watched tasks by id, with None for an unfinished one."""
+    restarts: int = 0
+    step_bytes: int = 0
+    result_bytes: int = 0
+    """The size of the children's results and errors."""
+    wait_since_ms: int = 0
+    """When the wait began, or 0 if it ends at a timestamp, which a change of the clock keeps."""
+
+    def step(self, name: str) -> RecordedStep | None:
+        for each in self.steps:
+            if each.name == name:
+                return each
+        return None
+
+    @property
+    def size_bytes(self) -> int:
+        items = 1 + len(self.steps) + len(self.signals) + len(self.children or ())
+        signal_bytes = sum([len(each.name) + len(each.value) for each in self.signals])
+        return ITEM_BYTES * items + self.step_bytes + self.result_bytes + signal_bytes
+
+    def add_step(self, step: RecordedStep) -> None:
+        self.steps += (step,)
+        self.step_bytes += bytes_of(step)
+
+    def keep_steps(self, count: int) -> None:
+        self.steps = self.steps[:count]
+        self.step_bytes = sum(map(bytes_of, self.steps))
+
+    def set_child(self, task_id: bytes, outcome: ChildOutcome | None) -> None:
+        if self.children is None:
+            self.children = {}
+        self.result_bytes -= _outcome_bytes(self.children.get(task_id))
+        if (
+            outcome is not None
+            and self.result_bytes + _outcome_bytes(outcome) > limits.CHILD_RESULT_BYTES_MAX
+        ):
+            outcome = ChildOutcome(task_id, outcome.state, None, "", outcome.result is not None)
+        self.children[task_id] = outcome
+        self.result_bytes += _outcome_bytes(outcome)
+
+
+def shared(wait: Wait) -> Wait:
+    """Return an equal wait that other tasks may use too, which saves 200 bytes for each one."""
+    return wait if wait.tasks else _shared(wait.name, tuple(wait.signals), wait.has_timeout)
+
+
+@lru_cache(maxsize=1_024)
+def _shared(name: str, signals: tuple[str, ...], has_timeout: bool) -> Wait:
+    return Wait(name, list(signals), [], has_timeout)
+
+
+def bytes_of(step: RecordedStep) -> int:
+    return len(step.name) + len(step.value)
+
+
+def _outcome_bytes(outcome: ChildOutcome | None) -> int:
+    return 0 if outcome is None else len(outcome.result or b"") + len(outcome.error)
+
+
+class DurableTasks:
+    """The totals and the index over all durable tasks, which are derived from them."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self.watchers: dict[bytes, set[int]] = {}
+        """By the id of an unfinished task, the sequence numbers of the tasks that watch it."""
+
+    def add(self, sequence: int, durable: Durable) -> None:
+        self.size_bytes += durable.size_bytes
+        for task_id, outcome in (durable.children or {}).items():
+            if outcome is None:
+                self.watchers.setdefault(task_id, set()).add(sequence)
+
+    def remove(self, sequence: int, durable: Durable) -> None:
+        self.size_bytes -= durable.size_bytes
+        for task_id, outcome in (durable.children or {}).items():
+            if outcome is None:
+                self.watchers[task_id].remove(sequence)
+                if not self.watchers[task_id]:
+                    del self.watchers[task_id]

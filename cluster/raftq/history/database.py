@@ -1,0 +1,170 @@
+"""The history's tables, and connections to them.
+
+`idx` is the log index that last changed a row, and `created` the one that added it. Times are in
+milliseconds of the cluster's wall time.
+"""
+
+import os
+import sqlite3
+from pathlib import Path
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from raftq.history.messages import HistoryStatus, encode
+
+FILE_NAME: Final = "history.sqlite"
+FORMAT_VERSION: Final = 1
+ROW_BYTES: Final = 120
+"""The estimated size of a row and its index entries, without its strings and bytes."""
+
+_TABLES: Final = """
+CREATE TABLE status (content BLOB NOT NULL);
+-- Tasks share a few kinds, so one small index serves searches by name, queue and state.
+CREATE TABLE kinds (
+    kind INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT, queue TEXT, state TEXT,
+    bytes INT DEFAULT 0, UNIQUE (name, queue, state));
+-- Large columns come last, so that a search does not read them.
+CREATE TABLE tasks (
+    sequence INTEGER PRIMARY KEY, kind INT, id BLOB, idx INT, enqueued INT, finished INT,
+    result_until INT, began INT, worker TEXT, token INT, attempts_max INT, is_call INT, crc INT,
+    attempts INT DEFAULT 1, own_id TEXT, error_group TEXT, keys TEXT, call TEXT, error TEXT,
+    details BLOB, result BLOB);
+CREATE INDEX tasks_by_id ON tasks (id);
+CREATE INDEX tasks_by_kind ON tasks (kind);
+CREATE INDEX tasks_by_own_id ON tasks (own_id) WHERE own_id IS NOT NULL;
+-- For each minute, the range of the tasks that finished in it. It replaces an index by time.
+CREATE TABLE minutes (
+    at INTEGER PRIMARY KEY, first_idx INT, last_idx INT, first_sequence INT, last_sequence INT);
+-- The state machine supplies `number` to `error`, and the worker the `reported_` columns.
+CREATE TABLE attempts (
+    id BLOB, token INT, queue TEXT, created INT, idx INT, at INT,
+    number INT, worker TEXT, began INT, ended INT, how TEXT, error TEXT,
+    reported_ms INT, reported_error TEXT, reported_log TEXT, UNIQUE (id, token, queue));
+CREATE TABLE members (
+    sequence INTEGER PRIMARY KEY, id BLOB, created INT, idx INT, workflow INT, name TEXT,
+    queue TEXT, enqueued INT, state TEXT, parents BLOB);
+CREATE INDEX members_by_id ON members (id);
+CREATE INDEX members_by_workflow ON members (workflow);
+CREATE TABLE ticks (
+    sequence INTEGER PRIMARY KEY, id BLOB, created INT, idx INT, schedule TEXT, queue TEXT,
+    at INT, state TEXT, finished INT, error TEXT);
+CREATE INDEX ticks_by_id ON ticks (id);
+CREATE INDEX ticks_by_schedule ON ticks (schedule);
+CREATE TABLE results (key TEXT UNIQUE, idx INT, ends INT, crc INT, value BLOB);
+CREATE INDEX results_by_end ON results (ends);
+CREATE TABLE erasures (id BLOB UNIQUE, idx INT, at INT);
+CREATE TABLE statistics (
+    step INT, at INT, name TEXT, queue TEXT, runs INT, failures INT, waits BLOB, times BLOB,
+    UNIQUE (step, at, name, queue));
+CREATE TABLE errors (
+    step INT, at INT, name TEXT, queue TEXT, error_group TEXT, count INT, first INT, last INT,
+    last_task BLOB, last_error TEXT, UNIQUE (step, at, name, queue, error_group));
+CREATE TABLE notes (topic TEXT, content BLOB);
+CREATE INDEX notes_by_topic ON notes (topic);
+CREATE TABLE usage (name TEXT PRIMARY KEY, bytes INT);
+"""
+MEASURED_COLUMNS: Final = {
+    "attempts": ("error", "reported_error", "reported_log"),
+    "results": ("key", "value"),
+    "statistics": ("waits", "times"),
+    "errors": ("error_group", "last_error"),
+    "members": ("name", "parents"),
+}
+"""The tables whose size triggers keep in `usage`. Tasks are counted by kind, which is cheaper."""
+
+
+class Damaged(sqlite3.DatabaseError):
+    """A row does not match its checksum. SQLite itself detects only a damaged structure."""
+
+
+class NewerFormat(Exception):
+    """A newer version of raftq wrote the file."""
+
+
+def is_damage(error: BaseException) -> bool:
+    """Return whether an error means that the file's contents are wrong, not that I/O failed."""
+    if isinstance(error, sqlite3.OperationalError):
+        return str(error).startswith("Could not decode to UTF-8")
+    return type(error) in (sqlite3.DatabaseError, Damaged) or isinstance(error, msgspec.DecodeError)
+
+
+def open_for_writing(directory: Path) -> sqlite3.Connection:
+    """Open or create the database.
+
+    Commits are not synced. After a power loss the node replays its log, and it syncs the history
+    before a snapshot replaces that log.
+    """
+    directory.mkdir(mode=0o700, exist_ok=True)
+    db = sqlite3.connect(directory / FILE_NAME, isolation_level=None)
+    try:
+        (version,) = db.execute("PRAGMA user_version").fetchone()
+        if version > FORMAT_VERSION:
+            raise NewerFormat(f"a newer version of raftq wrote it in format {version}")
+        db.executescript(
+            "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL;"
+            "PRAGMA synchronous = NORMAL; PRAGMA secure_delete = FAST; PRAGMA cache_size = -8192;"
+            "PRAGMA recursive_triggers = ON; PRAGMA journal_size_limit = 8388608;"
+            "PRAGMA temp_store = MEMORY;"
+        )
+        if not version:
+            _create(db)
+    except BaseException:
+        db.close()
+        raise
+    return db
+
+
+def _create(db: sqlite3.Connection) -> None:
+    status = encode(HistoryStatus(history_id=os.urandom(8).hex()))
+    script = [_TABLES, f"INSERT INTO status VALUES (x'{status.hex()}');"]
+    for table, columns in MEASURED_COLUMNS.items():
+        new, old = (
+            "".join([f"{ROW_BYTES}", *(f" + ifnull(length({row}.{x}), 0)" for x in columns)])
+            for row in ("new", "old")
+        )
+        script.append(f"INSERT INTO usage VALUES ('{table}', 0);")
+        changes = {"INSERT": f"+ {new}", "DELETE": f"- ({old})", "UPDATE": f"+ {new} - ({old})"}
+        script += [
+            f"CREATE TRIGGER {table}_{event} AFTER {event} ON {table} BEGIN "
+            f"UPDATE usage SET bytes = bytes {change} WHERE name = '{table}'; END;"
+            for event, change in changes.items()
+        ]
+    db.executescript(f"BEGIN; {' '.join(script)} PRAGMA user_version = {FORMAT_VERSION}; COMMIT;")
+
+
+def open_for_reading(directory: Path) -> sqlite3.Connection:
+    db = sqlite3.connect(directory / FILE_NAME, isolation_level=None)
+    db.executescript("PRAGMA query_only = ON; PRAGMA temp_store = MEMORY;")
+    return db
+
+
+def set_aside(directory: Path) -> None:
+    """Rename a damaged database, replacing the previous such one."""
+    for suffix in ("-wal", "-shm"):
+        (directory / f"{FILE_NAME}{suffix}").unlink(missing_ok=True)
+    (directory / FILE_NAME).replace(directory / "damaged.sqlite")
+
+
+def read_status(db: sqlite3.Connection) -> HistoryStatus:
+    row = db.execute("SELECT content FROM status").fetchone()
+    if row is None:
+        raise Damaged("the status is missing")
+    return msgspec.msgpack.decode(row[0], type=HistoryStatus)
+
+
+def checksum(key: bytes | bytearray, *parts: bytes | bytearray | None) -> int:
+    value = crc32(key)
+    for part in parts:
+        if part:
+            value = crc32(part, value)
+    return value
+
+
+def scope_condition(scope: list[str], queue: str | None = None) -> tuple[str, list[str]]:
+    """Return an SQL condition on the column `queue`, with its parameters."""
+    patterns = " OR ".join(["queue GLOB ?"] * len(scope)) or "1"
+    if queue is None:
+        return f"({patterns})", scope
+    return f"({patterns}) AND queue = ?", [*scope, queue]

@@ -1,0 +1,272 @@
+"""The messages between a node and its history process. Peers exchange some of them too."""
+
+from struct import Struct as Layout
+from typing import Any, Final, TypeAlias
+
+import msgspec
+from msgspec import Raw, Struct
+
+from raftq.protocol.history import (
+    AttemptRecord,
+    AttemptReport,
+    HistoryRead,
+    TaskSummary,
+    WorkflowList,
+)
+from raftq.protocol.replies import Attempt, TaskStatus
+
+FRAME_HEAD: Final = Layout("<I")
+"""The length of the frame that follows."""
+encode: Final = msgspec.msgpack.Encoder().encode
+
+# ---------------------------------------------------------------- what an entry did
+
+OutcomeRow: TypeAlias = tuple[
+    int,  # sequence number
+    bytearray,  # id; SQLite binds a bytearray faster than bytes
+    int,  # enqueued at
+    int,  # due at
+    int,  # leased at, or 0
+    str,  # worker, or ""
+    int,  # fencing token, or 0
+    bytes | tuple[str, str | None],  # a small payload, or what `summary_of` returns
+    bytearray | None,  # result
+    bytes | None,  # the encoded `TaskStatus`, if the other fields do not determine it
+]
+
+
+class Outcomes(Struct, array_like=True, tag=1, gc=False):
+    """Tasks that one entry finished, with the fields that they share."""
+
+    name: str | None
+    queue: str
+    state: str
+    is_call: bool
+    attempts_max: int
+    result_ttl_ms: int
+    rows: list[OutcomeRow]
+
+
+class FailedAttempt(Struct, array_like=True, tag=2, gc=False):
+    task_id: bytes
+    name: str | None
+    queue: str
+    token: int
+    due_at_ms: int
+    attempt: Attempt
+
+
+class WorkflowMember(Struct, array_like=True, tag=3, gc=False):
+    """A task of a workflow. `state` is "" until the task is done, cancelled or expired."""
+
+    sequence: int
+    task_id: bytes
+    name: str | None
+    queue: str
+    enqueued_at_ms: int
+    state: str
+    parents: list[int]
+
+
+class Tick(Struct, array_like=True, tag=4, gc=False):
+    sequence: int
+    task_id: bytes
+    queue: str
+    schedule: str
+    tick_at_ms: int
+
+
+class Reports(Struct, array_like=True, tag=5, gc=False):
+    items: list[AttemptReport]
+
+
+class Result(Struct, array_like=True, tag=6, gc=False):
+    """A result of Celery or Dramatiq. Without a value, the key no longer holds one."""
+
+    key: str
+    value: bytes | None
+    ends_at_ms: int = 0
+
+
+class Erasure(Struct, array_like=True, tag=7, gc=False):
+    task_id: bytes
+
+
+Change: TypeAlias = Outcomes | FailedAttempt | WorkflowMember | Tick | Reports | Result | Erasure
+
+
+class EntryChanges(Struct, array_like=True, gc=False):
+    index: int
+    at_ms: int
+    changes: list[Change]
+
+
+# ---------------------------------------------------------------- the state of a history
+
+
+class IndexGap(Struct, array_like=True, frozen=True):
+    """The log entries above `after` and up to `through` are missing."""
+
+    after: int
+    through: int
+    from_ms: int
+    until_ms: int
+
+
+class HistoryStatus(Struct, array_like=True):
+    through: int = 0
+    """The last log index that was recorded or became part of a gap."""
+    through_ms: int = 0
+    gaps: list[IndexGap] = []
+    trimmed_until_ms: int = 0
+    """The newest finish time of a record that the size limit removed."""
+    results_cut_at_ms: int = 0
+    """When the size limit last removed a result before the end of its TTL."""
+    size_bytes: int = 0
+    problem: str = ""
+    history_id: str = ""
+    """Changes when a damaged file is replaced."""
+
+    def has_any(self, after: int, through: int) -> bool:
+        """Return whether any entry above `after` and up to `through` is recorded."""
+        for gap in self.gaps:
+            if gap.after <= after:
+                after = max(after, gap.through)
+        return after < min(through, self.through)
+
+    def lacks(self, after: int, through: int) -> bool:
+        """Return whether any entry above `after` and up to `through` is missing."""
+        if after >= through:
+            return False
+        is_in_gap = any(each.after < through and each.through > after for each in self.gaps)
+        return is_in_gap or self.through < through
+
+
+# ---------------------------------------------------------------- requests
+
+
+class Batch(Struct, array_like=True, tag=101):
+    """All changes of the log entries above `after` and up to `through`."""
+
+    after: int
+    after_ms: int
+    through: int
+    through_ms: int
+    now_ms: int
+    entries: Raw
+    """A list of `EntryChanges`."""
+    reserve_bytes: int
+    """The free disk space that the history must leave to the queue."""
+    history_ms: dict[str, int] | None = None
+    """The retention by queue, if it may have changed."""
+
+
+class GetStatus(Struct, array_like=True, tag=102):
+    """With `sync`, everything that the status covers survives a power loss."""
+
+    sync: bool = False
+
+
+class GetOutcome(Struct, array_like=True, tag=103):
+    """Read a `TaskStatus` whose result TTL has not ended."""
+
+    task_id: bytes
+    now_ms: int
+
+
+class GetResults(Struct, array_like=True, tag=104):
+    """Read a list of `StoredResult`, for as many of the keys as fit into a reply."""
+
+    keys: list[str]
+
+
+class StoredResult(Struct, array_like=True, gc=False):
+    """The last write of a key. `index` is 0 if there is none."""
+
+    index: int
+    value: bytes | None
+    ends_at_ms: int
+
+
+class GetPage(Struct, array_like=True, tag=105):
+    """Read a `RowPage` of the rows that a range of log entries wrote."""
+
+    after: int
+    through: int
+    cursor: tuple[int, int] = (0, 0)
+
+
+class RowPage(Struct, array_like=True, tag=106):
+    """Rows of one table. As a request, it merges them into the history."""
+
+    table: str
+    rows: list[list[Any]]
+    through: int
+    """The last log index that the rows can reflect."""
+    next_cursor: tuple[int, int] | None
+
+
+class CloseGaps(Struct, array_like=True, tag=107):
+    """Record that the entries which `source` has, up to `through`, were copied."""
+
+    after: int
+    through: int
+    source: HistoryStatus
+
+
+class AddNote(Struct, array_like=True, tag=108):
+    """Keep something that only this node knows, such as an entry of its audit log."""
+
+    topic: str
+    content: bytes
+    count_max: int
+
+
+class GetNotes(Struct, array_like=True, tag=109):
+    topic: str
+
+
+class GetFailures(Struct, array_like=True, tag=110):
+    """Read the failures by name since a time, and the latest runs of some schedules."""
+
+    since_ms: int
+    schedules: list[str]
+
+
+class StoredRecord(Struct, array_like=True):
+    """What the history has about a task. `task` is None unless it has finished."""
+
+    task: TaskSummary | None
+    status: TaskStatus | None
+    attempts: list[AttemptRecord]
+    workflow: bytes | None
+    schedule: str | None
+
+
+class StoredWorkflows(Struct, array_like=True):
+    """A page of workflows, and for each the tasks whose state only the state machine knows."""
+
+    page: WorkflowList
+    unfinished: list[list[bytes]]
+
+
+PeerRequest: TypeAlias = GetStatus | GetOutcome | GetResults | GetPage
+Request: TypeAlias = (
+    Batch | PeerRequest | RowPage | CloseGaps | AddNote | GetNotes | GetFailures | HistoryRead
+)
+
+
+class PeerCall(Struct, array_like=True):
+    """The request of a `HistoryCall`. The node first applies the log up to `min_index`."""
+
+    request: PeerRequest
+    min_index: int = 0
+
+
+class Answer(Struct, array_like=True):
+    """The answer to request `number`. It has a `body` unless there is an `error`."""
+
+    number: int
+    status: HistoryStatus
+    body: Raw
+    error: str = ""

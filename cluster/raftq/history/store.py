@@ -1,0 +1,189 @@
+"""The writing side of a history: transactions, gaps and the size limit.
+
+The rows and the log index that they reach are committed together. After any crash, the history is
+therefore complete up to that index, and skips the entries that the node replays up to it.
+"""
+
+import shutil
+import time
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import structs
+
+from raftq.history import retention, transfer
+from raftq.history.database import open_for_writing, read_status
+from raftq.history.messages import (
+    AddNote,
+    Batch,
+    CloseGaps,
+    EntryChanges,
+    HistoryStatus,
+    IndexGap,
+    RowPage,
+    encode,
+)
+from raftq.history.writer import Writer
+from raftq.protocol import limits
+
+_GAPS_MAX: Final = 100
+_SIZE_BYTES_MIN: Final = limits.MIB
+_CLEANING_SECONDS_MIN: Final = 2.0
+_CLEANING_SHARE: Final = 0.01
+"""The share of the time that removing old records may take."""
+_decode_entries: Final = msgspec.msgpack.Decoder(list[EntryChanges]).decode
+
+
+class DiskNearlyFull(OSError):
+    """The remaining disk space is reserved for the queue."""
+
+
+class Store:
+    """An open history. A method that raises has changed nothing."""
+
+    def __init__(self, directory: Path, kept_ms: int, bytes_max: int) -> None:
+        self.db = open_for_writing(directory)
+        try:
+            self.status: HistoryStatus = read_status(self.db)
+        except BaseException:
+            self.db.close()
+            raise
+        self.now_ms = 0
+        self._directory = directory
+        self._kept_ms = kept_ms
+        self._bytes_max = bytes_max
+        self._reserve_bytes = 0
+        self._history_ms: dict[str, int] | None = None
+        self._cleaning: Iterator[None] | None = None
+        self._clean_at = 0.0
+
+    @contextmanager
+    def _transaction(self) -> Generator[HistoryStatus]:
+        """Yield a copy of the status, which replaces it if the transaction commits."""
+        status = structs.replace(self.status, gaps=list(self.status.gaps))
+        self.db.execute("BEGIN IMMEDIATE")
+        try:
+            yield status
+            status.size_bytes = self._size_bytes()
+            if status != self.status:
+                self.db.execute("UPDATE status SET content = ?", (encode(status),))
+            self.db.execute("COMMIT")
+        except BaseException:
+            self._cleaning = None
+            if self.db.in_transaction:
+                self.db.execute("ROLLBACK")
+            raise
+        self.status = status
+
+    def _pragma(self, name: str) -> int:
+        value: int = self.db.execute(f"PRAGMA {name}").fetchone()[0]
+        return value
+
+    def _size_bytes(self) -> int:
+        return (self._pragma("page_count") - self._pragma("freelist_count")) * self._pragma(
+            "page_size"
+        )
+
+    def write(self, batch: Batch) -> None:
+        """Record the entries of a batch that are new, after a gap if earlier ones are missing."""
+        self.now_ms, self._reserve_bytes = batch.now_ms, batch.reserve_bytes
+        if batch.history_ms is not None:
+            self._history_ms, self._cleaning = batch.history_ms, None
+        self._make_space()
+        if batch.through <= self.status.through:
+            return
+        with self._transaction() as status:
+            if batch.after > status.through:
+                from_ms = min(status.through_ms, batch.after_ms)
+                _add_gap(status, IndexGap(status.through, batch.after, from_ms, batch.after_ms))
+            writer = Writer(self.db, has_gaps=bool(status.gaps))
+            for entry in _entries_of(batch):
+                if entry.index > status.through:
+                    writer.add(entry)
+            writer.finish()
+            status.through, status.through_ms = batch.through, batch.through_ms
+
+    def merge(self, page: RowPage) -> None:
+        self._make_space()
+        with self._transaction():
+            writer = Writer(self.db, has_gaps=True)
+            transfer.merge_page(self.db, writer, page)
+            writer.finish()
+
+    def close_gaps(self, copied: CloseGaps) -> None:
+        with self._transaction() as status:
+            gaps, status.gaps = status.gaps, []
+            for gap in gaps:
+                if gap.after == copied.after:
+                    status.gaps += transfer.remaining_gaps(gap, copied.source, copied.through)
+                    if gap.from_ms <= copied.source.trimmed_until_ms:
+                        trimmed_ms = min(copied.source.trimmed_until_ms, gap.until_ms)
+                        status.trimmed_until_ms = max(status.trimmed_until_ms, trimmed_ms)
+                else:
+                    status.gaps.append(gap)
+
+    def add_note(self, note: AddNote) -> None:
+        with self._transaction():
+            self.db.execute("INSERT INTO notes VALUES (?, ?)", (note.topic, note.content))
+            self.db.execute(
+                "DELETE FROM notes WHERE topic = ?1 AND rowid <= "
+                "(SELECT rowid FROM notes WHERE topic = ?1 ORDER BY rowid DESC LIMIT 1 OFFSET ?2)",
+                (note.topic, note.count_max),
+            )
+
+    def sync(self) -> None:
+        """Make all commits durable. Only a commit that writes something syncs the file."""
+        self.db.execute("PRAGMA synchronous = FULL")
+        try:
+            self.db.execute(f"PRAGMA user_version = {self._pragma('user_version')}")
+        finally:
+            self.db.execute("PRAGMA synchronous = NORMAL")
+
+    def _make_space(self) -> None:
+        """Trim the history to its limit, which is lower if the queue needs the disk."""
+        file_bytes = self._pragma("page_count") * self._pragma("page_size")
+        available = file_bytes + shutil.disk_usage(self._directory).free - self._reserve_bytes
+        bytes_max = max(min(self._bytes_max, available), _SIZE_BYTES_MIN)
+        is_trimmed = True
+        while is_trimmed and self.status.size_bytes > bytes_max:
+            with self._transaction() as status:
+                is_trimmed = retention.trim(self.db, status, self.now_ms)
+        if file_bytes > bytes_max + max(bytes_max // 16, _SIZE_BYTES_MIN):
+            self.db.executescript("PRAGMA incremental_vacuum(4096)")
+        if available < _SIZE_BYTES_MIN:
+            raise DiskNearlyFull("the disk is nearly full, and the rest is reserved for the queue")
+
+    def clean(self) -> bool:
+        """Take one step in removing old records if one is due, and return whether one was."""
+        began_at = time.monotonic()
+        if self._cleaning is None:
+            if began_at < self._clean_at or self._history_ms is None:
+                return False
+            self._clean_at = began_at + _CLEANING_SECONDS_MIN
+            self._cleaning = retention.remove_old(
+                self.db, self.now_ms, self._kept_ms, self._history_ms
+            )
+        with self._transaction():
+            if next(self._cleaning, True):
+                self._cleaning = None
+        # The pause is bounded, so that a large removal does not delay the next one for hours.
+        pause_seconds = (time.monotonic() - began_at) / _CLEANING_SHARE
+        self._clean_at = min(self._clean_at + pause_seconds, began_at + 600)
+        return True
+
+
+def _entries_of(batch: Batch) -> list[EntryChanges]:
+    try:
+        return _decode_entries(batch.entries)
+    except msgspec.DecodeError as error:  # That would count as damage, and replace a sound file.
+        raise ValueError(f"malformed batch: {error}") from None
+
+
+def _add_gap(status: HistoryStatus, gap: IndexGap) -> None:
+    status.gaps.append(gap)
+    if len(status.gaps) > _GAPS_MAX:
+        first, second = status.gaps[:2]
+        status.gaps[:2] = [IndexGap(first.after, second.through, first.from_ms, second.until_ms)]

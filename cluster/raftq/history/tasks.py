@@ -1,0 +1,245 @@
+"""Finds finished tasks: by id, and by a search."""
+
+import re
+import sqlite3
+import time
+from typing import Any, Final
+from uuid import UUID
+
+from msgspec import structs
+
+from raftq.history.database import Damaged, checksum, scope_condition
+from raftq.history.messages import GetOutcome, GetResults, StoredRecord, StoredResult
+from raftq.history.workflows import NEWEST, workflow_of
+from raftq.history.writer import decode_status
+from raftq.protocol import limits
+from raftq.protocol.fields import TaskState
+from raftq.protocol.history import (
+    AttemptRecord,
+    Coverage,
+    RecordCall,
+    SearchCall,
+    SearchPage,
+    ShownState,
+    TaskSummary,
+    id_in,
+    words_of,
+)
+from raftq.protocol.replies import TaskStatus
+
+_SUMMARY: Final = (
+    "id, sequence, nullif(name, ''), queue, state, call, attempts, enqueued, nullif(began, 0), "
+    "finished, nullif(worker, ''), ifnull(error, ''), own_id"
+)
+_FROM: Final = "FROM tasks CROSS JOIN kinds USING (kind)"
+_SEARCH_SECONDS: Final = 0.5
+_WINDOW: Final = 50_000
+"""The sequence numbers that one statement of a search covers."""
+_INDEXED_KINDS_MAX: Final = 200
+_TEXT_COLUMNS: Final = ("call", "error", "keys", "worker")
+
+
+def outcome(db: sqlite3.Connection, request: GetOutcome) -> TaskStatus | None:
+    found = _finished(db, request.task_id)
+    return structs.replace(found[1], steps=[]) if found and found[2] > request.now_ms else None
+
+
+def _finished(db: sqlite3.Connection, task_id: bytes) -> tuple[TaskSummary, TaskStatus, int] | None:
+    """Return the newest task with an id, its status and the end of its result TTL."""
+    row = db.execute(
+        f"SELECT {_SUMMARY}, token, attempts_max, is_call, result_until, crc, details, result "
+        f"{_FROM} WHERE id = ? ORDER BY sequence DESC LIMIT 1",
+        (task_id,),
+    ).fetchone()
+    if row is None:
+        return None
+    *shown, token, attempts_max, is_call, until_ms, crc, details, result = row
+    if checksum(task_id, result, details) != crc:
+        raise Damaged(f"the row of task {UUID(bytes=task_id)} does not match its checksum")
+    task = _summary(shown)
+    if details is not None:
+        status = decode_status(details)
+        errors = [each.error for each in status.history if each.error]
+        return task, structs.replace(status, result=result, errors=errors), until_ms
+    status = TaskStatus(
+        *(task.id, task.queue, TaskState.DONE, limits.PRIORITY_DEFAULT, 0, 0, 1, attempts_max),
+        *(
+            token,
+            result,
+            list[str](),
+            task.enqueued_at_ms,
+            task.enqueued_at_ms,
+            task.finished_at_ms,
+        ),
+        sequence=task.sequence,
+        name=task.name,
+        is_call=bool(is_call),
+    )
+    return task, status, until_ms
+
+
+def _summary(row: Any) -> TaskSummary:
+    try:
+        state = ShownState(row[4])
+    except ValueError as error:
+        raise Damaged(str(error)) from None
+    return TaskSummary(*row[:4], state, *row[5:])  # type: ignore[call-arg]
+
+
+def record(db: sqlite3.Connection, call: RecordCall) -> StoredRecord:
+    """Read a task's record. The caller checks that the token may see the task."""
+    found = _finished(db, call.task_id)
+    task, status = (None, None) if found is None else found[:2]
+    attempts: list[AttemptRecord] = []
+    reported: tuple[int | None, str, str] = (None, "", "")
+    for token, queue, number, worker, began, ended, how, error, *report in db.execute(
+        "SELECT token, queue, number, worker, began, ended, how, error, reported_ms, "
+        "ifnull(reported_error, ''), ifnull(reported_log, '') FROM attempts WHERE id = ? "
+        f"ORDER BY token DESC LIMIT {limits.ATTEMPTS_MAX_LIMIT}",
+        (call.task_id,),
+    ):
+        if number is not None:
+            attempts.append(AttemptRecord(number, worker, began, ended, how, error, report[2]))
+        elif status is not None and (token, queue) == (status.token, status.queue):
+            reported = (report[0], report[1], report[2])
+    attempts.reverse()
+    if task is not None and task.state in (ShownState.DONE, ShownState.FAILED):
+        (run_ms, error, log), began = reported, task.started_at_ms or 0
+        ended = task.finished_at_ms if run_ms is None else began + run_ms
+        worker = task.worker or ""
+        attempts.append(AttemptRecord(task.attempts, worker, began, ended, task.state, error, log))
+    member = db.execute(
+        "SELECT max(sequence) FROM members WHERE id = ?", (call.task_id,)
+    ).fetchone()
+    schedule = db.execute("SELECT schedule FROM ticks WHERE id = ?", (call.task_id,)).fetchone()
+    workflow = workflow_of(db, member[0], call.scope) if member[0] else None
+    return StoredRecord(task, status, attempts, workflow, schedule and schedule[0])
+
+
+def results(db: sqlite3.Connection, request: GetResults) -> list[StoredResult]:
+    found: list[StoredResult] = []
+    bytes_left = limits.LEASE_REPLY_BYTES_MAX
+    for key in request.keys:
+        row = db.execute("SELECT idx, value, ends, crc FROM results WHERE key = ?", (key,))
+        index, value, ends_at_ms, crc = row.fetchone() or (0, None, 0, 0)
+        if value is not None and checksum(key.encode(), value) != crc:
+            raise Damaged(f"the result {key!r} does not match its checksum")
+        found.append(StoredResult(index, value, ends_at_ms))
+        bytes_left -= len(value or b"")
+        if bytes_left < 0:
+            break
+    return found
+
+
+def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
+    """Search windows of sequence numbers, downwards, until the page is full or time is up."""
+    before = call.before or NEWEST
+    if by_id := _search_by_id(db, call, before):
+        return _page(by_id, call.count_max)
+    condition, parameters = _condition(db, call, words_of(call.text))
+    lowest, highest = db.execute(
+        "SELECT min(first_sequence), max(last_sequence) FROM minutes WHERE at > ? AND at <= ?",
+        (call.since_ms - limits.MINUTE_MS, call.until_ms or NEWEST),
+    ).fetchone()
+    if highest and call.until_ms:
+        highest = _last_enqueued_by(db, call.until_ms, highest)
+    before = min(before, (highest or 0) + 1)
+    found: list[TaskSummary] = []
+    ends_at = time.monotonic() + _SEARCH_SECONDS
+    while len(found) <= call.count_max:
+        (top,) = db.execute(
+            "SELECT max(sequence) FROM tasks WHERE sequence < ?", (before,)
+        ).fetchone()
+        if top is None or top < lowest:
+            break
+        # Matches are returned early, because the next ones may be far away.
+        if time.monotonic() >= ends_at - (0.8 * _SEARCH_SECONDS if found else 0):
+            return SearchPage(found, before, Coverage())
+        before = max(top - _WINDOW, lowest)
+        rows = db.execute(
+            f"SELECT {_SUMMARY} {_FROM} WHERE sequence BETWEEN ? AND ? AND {condition} "
+            "ORDER BY sequence DESC LIMIT ?",
+            (before, top, *parameters, call.count_max + 1 - len(found)),
+        )
+        found += map(_summary, rows)
+    return _page(found, call.count_max)
+
+
+def _last_enqueued_by(db: sqlite3.Connection, until_ms: int, highest: int) -> int:
+    """Return a sequence number above which no task can have finished by a time.
+
+    `highest` is the bound for the whole minute, in which a million tasks may have finished. Enqueue
+    times grow with the sequence number, so this bisects that minute's tasks by them.
+    """
+    (low,) = db.execute(
+        "SELECT ifnull(max(last_sequence), 0) FROM minutes WHERE at <= ?",
+        (until_ms - limits.MINUTE_MS,),
+    ).fetchone()
+    high = highest
+    while low < high:
+        middle = (low + high + 1) // 2
+        row = db.execute(
+            "SELECT min(enqueued, finished) FROM tasks WHERE sequence BETWEEN ? AND ? "
+            "ORDER BY sequence LIMIT 1",
+            (middle, high),
+        ).fetchone()
+        if row is not None and row[0] > until_ms + limits.MINUTE_MS:
+            return highest  # The cluster's time was set back, so the times do not grow.
+        if row is None or row[0] > until_ms:
+            high = middle - 1
+        else:
+            low = middle
+    return high
+
+
+def _page(found: list[TaskSummary], count_max: int) -> SearchPage:
+    next_before = found[count_max - 1].sequence if len(found) > count_max else None
+    return SearchPage(found[:count_max], next_before, Coverage())
+
+
+def _search_by_id(db: sqlite3.Connection, call: SearchCall, before: int) -> list[TaskSummary]:
+    """Return the tasks whose raftq id, or whose Celery or Dramatiq id, is the search's text."""
+    if not call.text:
+        return []
+    condition, parameters = _condition(db, call, [], may_use_index=False)
+    rows = db.execute(
+        f"SELECT {_SUMMARY} {_FROM} WHERE sequence IN (SELECT sequence FROM tasks WHERE id = ? "
+        f"UNION SELECT sequence FROM tasks WHERE own_id = ?) AND sequence < ? AND {condition} "
+        "ORDER BY sequence DESC LIMIT ?",
+        (id_in(call.text), call.text.strip(), before, *parameters, call.count_max + 1),
+    )
+    return [_summary(row) for row in rows]
+
+
+def _condition(
+    db: sqlite3.Connection, call: SearchCall, words: list[str], *, may_use_index: bool = True
+) -> tuple[str, list[object]]:
+    scope, queues = scope_condition(call.scope, call.queue)
+    states = f"state IN ({', '.join('?' * len(call.states))})" if call.states else "1"
+    of_kind = f"name = ifnull(?, name) AND {scope} AND {states}"
+    parameters: list[object] = [call.name, *queues, *map(str, call.states)]
+    kinds = db.execute(
+        f"SELECT kind FROM kinds WHERE {of_kind} LIMIT {_INDEXED_KINDS_MAX + 1}", parameters
+    ).fetchall()
+    is_narrow = bool(call.name or call.states or queues) and len(kinds) <= _INDEXED_KINDS_MAX
+    parts = [of_kind, "finished BETWEEN ? AND ?"]
+    parameters += [call.since_ms, call.until_ms or NEWEST]
+    if is_narrow and may_use_index:
+        parts.append(f"tasks.kind IN ({', '.join(str(kind) for (kind,) in kinds)})")
+    if call.error_group is not None:
+        parts.append("error_group = ?")
+        parameters.append(call.error_group)
+    for word in words:
+        operator, pattern = _matcher(word)
+        parts.append(f"({' OR '.join(f'{each} {operator}' for each in _TEXT_COLUMNS)})")
+        parameters += [pattern] * len(_TEXT_COLUMNS)
+    return " AND ".join(parts), parameters
+
+
+def _matcher(word: str) -> tuple[str, str]:
+    """Return an SQL operator and a pattern that find a word in any case."""
+    if word.isascii():
+        return "LIKE ? ESCAPE '\\'", "%" + re.sub(r"[%_\\]", r"\\\g<0>", word) + "%"
+    # LIKE ignores the case of ASCII letters only.
+    cases = ("".join({each, each.upper()} if len(each.upper()) == 1 else each) for each in word)
+    return "GLOB ?", "*" + "".join(x if x in ("^", "]") else f"[{x}]" for x in cases) + "*"

@@ -1,0 +1,172 @@
+"""Copies the rows that a range of log entries wrote from one history into another.
+
+Merging is idempotent and never replaces a newer row, so an interrupted copy can start again, and
+the receiver can keep recording new entries in the meantime.
+"""
+
+import sqlite3
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftq.history import statistics, workflows
+from raftq.history.database import ROW_BYTES, Damaged, checksum
+from raftq.history.messages import GetPage, HistoryStatus, IndexGap, RowPage, WorkflowMember
+from raftq.history.writer import Writer
+from raftq.protocol import limits
+
+_TASK_COLUMNS: Final = (
+    "sequence, id, idx, finished, crc, call, details, result, enqueued, result_until, began, "
+    "worker, token, attempts_max, is_call, attempts, own_id, error_group, keys, error"
+)
+_WRITTEN: Final = "idx > :after AND idx <= :through"
+_CHANGED: Final = "idx > :after AND created <= :through"
+_SOURCES: Final = {
+    "erasures": "* FROM erasures WHERE idx > :after",
+    "attempts": f"* FROM attempts WHERE {_CHANGED}",
+    "members": f"* FROM members WHERE {_CHANGED}",
+    "ticks": f"* FROM ticks WHERE {_CHANGED}",
+    "tasks": f"name, queue, state, {_TASK_COLUMNS} FROM tasks CROSS JOIN kinds USING (kind) "
+    f"WHERE {_WRITTEN}",
+    "results": f"* FROM results WHERE {_WRITTEN}",
+    "statistics": "* FROM statistics WHERE 1",
+    "errors": "* FROM errors WHERE 1",
+}
+"""The tables in the order of a copy. Tasks settle the rows that precede them."""
+_PAGE_BYTES: Final = 512 * limits.KIB
+_WINDOW: Final = 50_000
+
+
+def read_page(db: sqlite3.Connection, request: GetPage, through: int) -> RowPage:
+    """Read the next rows. A cursor is the position of a table, and the last row that was read."""
+    position, last = request.cursor
+    table = list(_SOURCES)[position]
+    bounds = {"after": request.after, "through": request.through}
+    (first,) = db.execute(f"SELECT min(rowid) FROM {table} WHERE rowid > ?", (last,)).fetchone()
+    (highest,) = db.execute(f"SELECT max(rowid) FROM {table}").fetchone()
+    if table == "tasks" and first is not None:
+        lowest, highest = db.execute(
+            "SELECT min(first_sequence), max(last_sequence) FROM minutes "
+            "WHERE last_idx > :after AND first_idx <= :through",
+            bounds,
+        ).fetchone()
+        first = lowest and max(first, lowest)
+    if first is None or first > highest:
+        return RowPage(
+            table, [], through, (position + 1, 0) if position + 1 < len(_SOURCES) else None
+        )
+    rows: list[list[Any]] = []
+    size, last = 0, first + _WINDOW
+    for rowid, *row in db.execute(
+        f"SELECT {table}.rowid, {_SOURCES[table]} AND {table}.rowid BETWEEN :first AND :last "
+        f"ORDER BY {table}.rowid",
+        {**bounds, "first": first, "last": last},
+    ):
+        _verify(table, row)
+        rows.append(row)
+        size += ROW_BYTES + sum([len(each) for each in row if isinstance(each, str | bytes)])
+        if size >= _PAGE_BYTES:
+            last = rowid
+            break
+    return RowPage(table, rows, through, (position, last))
+
+
+def _verify(table: str, row: Sequence[Any]) -> None:
+    """Keep damage from spreading to other nodes and into backups."""
+    if table == "tasks" and checksum(row[4], row[10], row[9]) != row[7]:
+        raise Damaged(f"task number {row[3]} does not match its checksum")
+    if table == "results" and row[4] is not None and checksum(row[0].encode(), row[4]) != row[3]:
+        raise Damaged(f"the result {row[0]!r} does not match its checksum")
+
+
+def merge_page(db: sqlite3.Connection, writer: Writer, page: RowPage) -> None:
+    """Merge rows. The history must already have reached `page.through`.
+
+    Otherwise it would count again what the peer's statistics include. Of two rows of statistics the
+    larger one wins, so the attempts that end while the page is on its way can be missing.
+    """
+    match page.table:
+        case "erasures":
+            for task_id, index, at_ms in page.rows:
+                if not writer.is_erased(task_id, index - 1):
+                    writer.erase(task_id, index, at_ms)
+        case "attempts":
+            for row in page.rows:
+                is_report = row[6] is None  # A worker may send its log after the erasure.
+                if not writer.is_erased(row[0], 0 if is_report else row[3]):
+                    writer.merge_attempt(row)
+                    writer.apply_reported_errors(writer.sequences_of(row[0]))
+        case "members":
+            for sequence, id_, created, index, number, *fields, parents in page.rows:
+                member = WorkflowMember(sequence, id_, *fields, workflows.decode_parents(parents))  # type: ignore[call-arg]
+                workflows.add_member(db, member, created, index, number)
+        case "tasks":
+            _merge_tasks(db, writer, page.rows)
+        case "ticks":
+            for row in page.rows:  # The peer may lack an erasure.
+                row[-1] = "" if writer.is_erased(row[1], row[2]) else row[-1]
+            _merge_larger(db, page, "idx", {"sequence": 0, "idx": 3})
+        case "results":
+            _merge_larger(db, page, "idx", {"key": 0, "idx": 1})
+        case "statistics":
+            statistics.merge_rows(db, page.rows)
+        case "errors":
+            for row in page.rows:
+                row[-1] = "" if writer.is_erased(row[-2]) else row[-1]
+            key = {"step": 0, "at": 1, "name": 2, "queue": 3, "error_group": 4, "count": 5}
+            _merge_larger(db, page, "count", key)
+        case _:
+            raise ValueError(f"unknown table {page.table!r}")
+    if page.table in ("members", "ticks") and page.rows:
+        writer.settle_relatives([row[0] for row in page.rows])
+
+
+def _merge_larger(
+    db: sqlite3.Connection, page: RowPage, by: str, positions: dict[str, int]
+) -> None:
+    """Store each row unless one with the same key is at least as large in the column `by`."""
+    same = " AND ".join(f"{x} {'>=' if x == by else '='} ?{at + 1}" for x, at in positions.items())
+    if page.rows:
+        values = ", ".join(f"?{at + 1}" for at in range(len(page.rows[0])))
+        db.executemany(
+            f"INSERT OR REPLACE INTO {page.table} SELECT {values} "
+            f"WHERE NOT EXISTS (SELECT 1 FROM {page.table} WHERE {same})",
+            page.rows,
+        )
+
+
+def _merge_tasks(db: sqlite3.Connection, writer: Writer, rows: list[list[Any]]) -> None:
+    added: list[int] = []
+    for name, queue, state, *row in rows:
+        sequence, task_id, index, finished, _, call, details, result, *_ = row
+        is_known = db.execute("SELECT 1 FROM tasks WHERE sequence = ?", (sequence,)).fetchone()
+        if is_known or writer.is_erased(task_id, index - 1):
+            continue
+        size = ROW_BYTES + len(call) + len(details or b"") + len(result or b"")
+        db.execute(
+            f"INSERT INTO tasks (kind, {_TASK_COLUMNS}) VALUES (?{', ?' * len(row)})",
+            (writer.kind(name, queue, state, size), *row),
+        )
+        writer.add_to_minute(finished, index, sequence, sequence)
+        added.append(sequence)
+    if added:
+        writer.settle_relatives(added)
+        writer.apply_reported_errors(added)
+
+
+def remaining_gaps(gap: IndexGap, source: HistoryStatus, through: int) -> list[IndexGap]:
+    """Return what is left of a gap after copying what a source has up to `through`."""
+    end = min(through, source.through)
+    missing = [each for each in source.gaps if each.after < end]
+    missing.append(
+        IndexGap(max([end, *(x.through for x in missing)]), gap.through, 0, gap.until_ms)
+    )
+    parts = (
+        IndexGap(
+            max(gap.after, each.after),
+            min(gap.through, each.through),
+            max(gap.from_ms, each.from_ms),
+            min(gap.until_ms, each.until_ms),
+        )
+        for each in missing
+    )
+    return [each for each in parts if each.after < each.through]

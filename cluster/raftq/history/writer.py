@@ -1,0 +1,299 @@
+"""Turns the changes of log entries into rows. One `Writer` serves one transaction."""
+
+import sqlite3
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from typing import Any, Final
+from zlib import crc32
+
+import msgspec
+
+from raftq.history import workflows
+from raftq.history.database import ROW_BYTES, checksum
+from raftq.history.messages import (
+    EntryChanges,
+    Erasure,
+    FailedAttempt,
+    Outcomes,
+    Reports,
+    Result,
+    Tick,
+    WorkflowMember,
+)
+from raftq.history.statistics import Tally
+from raftq.protocol import limits
+from raftq.protocol.error_groups import error_group, error_message
+from raftq.protocol.history import AttemptReport
+from raftq.protocol.replies import TaskStatus
+from raftq.protocol.wire.summaries import summary_of
+
+TASK_BYTES: Final = (
+    f"{ROW_BYTES} + length(call) + ifnull(length(result), 0) + ifnull(length(details), 0)"
+)
+"""The estimated size of a task's row, in SQL."""
+_INSERT_TASK: Final = (
+    "INSERT OR IGNORE INTO tasks (sequence, kind, id, idx, enqueued, finished, result_until, "
+    "began, worker, token, attempts_max, is_call, crc, call, result) VALUES "
+)
+_TASK_VALUES: Final = "(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, nullif(?, 0))"
+"""Only the columns of a plain task, and no None, which takes long to bind."""
+_ROWS_PER_INSERT: Final = 64
+_INSERT_TASKS: Final = _INSERT_TASK + ", ".join([_TASK_VALUES] * _ROWS_PER_INSERT)
+decode_status: Final = msgspec.msgpack.Decoder(TaskStatus).decode
+
+
+class Writer:
+    """Writes changes in log order. Call `finish` before the commit.
+
+    Args:
+        has_gaps: Whether earlier entries are missing, whose rows may still arrive from a peer.
+    """
+
+    def __init__(self, db: sqlite3.Connection, *, has_gaps: bool) -> None:
+        self._db = db
+        self._has_gaps = has_gaps
+        self._tally = Tally(db)
+        self._kinds: dict[tuple[str, str, str], int] = {}
+        self._growth: dict[int, int] = {}
+        self._minutes: dict[int, tuple[int, int, int, int]] = {}
+        self._rows: list[tuple[Any, ...]] = []
+        """The tasks that are not inserted yet. Inserting many at once is faster."""
+        self._details: list[tuple[Any, ...]] = []
+        self._own_ids: list[tuple[str, int]] = []
+
+    def add(self, entry: EntryChanges) -> None:
+        index, at_ms = entry.index, entry.at_ms
+        for change in entry.changes:
+            match change:
+                case Outcomes():
+                    self._add_outcomes(change, index, at_ms)
+                case FailedAttempt():
+                    self._add_attempt(change, index)
+                case WorkflowMember():
+                    workflows.add_member(self._db, change, index, index)
+                    if change.state == "done":  # Its worker may have reported a failure.
+                        self.settle_relatives([change.sequence])
+                case Tick():
+                    self._db.execute(
+                        "INSERT OR IGNORE INTO ticks "
+                        "VALUES (?1, ?2, ?6, ?6, ?4, ?3, ?5, '', 0, '')",
+                        (*msgspec.structs.astuple(change), index),
+                    )
+                case Reports():
+                    self._insert_tasks()
+                    for item in change.items:
+                        self._add_report(item, index, at_ms)
+                case Result():
+                    self._add_result(change, index, at_ms)
+                case Erasure():
+                    self.erase(change.task_id, index, at_ms)
+
+    def finish(self) -> None:
+        self._insert_tasks()
+        self._tally.write()
+        self._db.executemany(
+            "UPDATE kinds SET bytes = bytes + ?2 WHERE kind = ?1", self._growth.items()
+        )
+        self._db.executemany(
+            "INSERT INTO minutes VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT (at) DO UPDATE SET "
+            "first_idx = min(first_idx, ?2), last_idx = max(last_idx, ?3), "
+            "first_sequence = min(first_sequence, ?4), last_sequence = max(last_sequence, ?5)",
+            [(at_ms, *bounds) for at_ms, bounds in self._minutes.items()],
+        )
+
+    # ------------------------------------------------------------ tasks
+
+    def kind(self, name: str | None, queue: str, state: str, growth_bytes: int) -> int:
+        """Return the number of a kind of task, and add to its size."""
+        key = (name or "", queue, state)
+        if key not in self._kinds:
+            select = "SELECT kind FROM kinds WHERE name = ? AND queue = ? AND state = ?"
+            if self._db.execute(select, key).fetchone() is None:
+                self._db.execute("INSERT INTO kinds (name, queue, state) VALUES (?, ?, ?)", key)
+            (self._kinds[key],) = self._db.execute(select, key).fetchone()
+        kind = self._kinds[key]
+        self._growth[kind] = self._growth.get(kind, 0) + growth_bytes
+        return kind
+
+    def add_to_minute(self, at_ms: int, index: int, first: int, last: int) -> None:
+        minute = at_ms - at_ms % limits.MINUTE_MS
+        old = self._minutes.get(minute, (index, index, first, last))
+        bounds = min(old[0], index), max(old[1], index), min(old[2], first), max(old[3], last)
+        self._minutes[minute] = bounds
+
+    def _add_outcomes(self, group: Outcomes, index: int, at_ms: int) -> None:
+        name, is_call, attempts_max = group.name, int(group.is_call), group.attempts_max
+        kind, until_ms = self.kind(name, group.queue, group.state, 0), at_ms + group.result_ttl_ms
+        rows, size, own_ids_before = self._rows, 0, len(self._own_ids)
+        for sequence, id_, enqueued, _, began, worker, token, call, result, details in group.rows:
+            text, own_id = summary_of(call) if isinstance(call, bytes) else call
+            if not is_call and name and text.startswith("<"):
+                text = f"{name} {text}"
+            crc = crc32(id_)
+            if result:
+                crc = crc32(result, crc)
+                size += len(result)
+            if details is not None:
+                crc = crc32(details, crc)
+                size += len(details)
+                self._details.append(_detail_columns(sequence, details))
+            if own_id is not None:
+                self._own_ids.append((own_id, sequence))
+            size += ROW_BYTES + len(text)
+            rows.append((
+                sequence, kind, id_, index, enqueued, at_ms, until_ms, began, worker, token,
+                attempts_max, is_call, crc, text, 0 if result is None else result,
+            ))  # fmt: skip
+        self._growth[kind] += size
+        sequences = [row[0] for row in group.rows]
+        self.add_to_minute(at_ms, index, min(sequences), max(sequences))
+        if group.state == "done":
+            counts = self._tally.counts(at_ms, name, group.queue)
+            counts.runs += len(group.rows)
+            counts.add_waits([row[4] - row[3] for row in group.rows])
+            if len(self._own_ids) == own_ids_before:  # Celery may ack before it runs the task.
+                counts.add_times([at_ms - row[4] for row in group.rows])
+
+    def _insert_tasks(self) -> None:
+        if not self._rows:
+            return
+        db = self._db
+        rows, whole = self._rows, len(self._rows) - len(self._rows) % _ROWS_PER_INSERT
+        for at in range(0, whole, _ROWS_PER_INSERT):
+            db.execute(_INSERT_TASKS, [*chain.from_iterable(rows[at : at + _ROWS_PER_INSERT])])
+        db.executemany(_INSERT_TASK + _TASK_VALUES, rows[whole:])
+        db.executemany(
+            "UPDATE tasks SET attempts = ?2, error = ?3, error_group = ?4, keys = ?5, details = ?6 "
+            "WHERE sequence = ?1",
+            self._details,
+        )
+        db.executemany("UPDATE tasks SET own_id = ? WHERE sequence = ?", self._own_ids)
+        sequences = [row[0] for row in self._rows]
+        self.settle_relatives(sequences)
+        self.apply_reported_errors([sequence for _, sequence in self._own_ids])
+        self._rows, self._details, self._own_ids = [], [], []
+
+    def settle_relatives(self, sequences: Sequence[int]) -> None:
+        """Copy outcomes to the rows of workflows and schedules, which may outlive the tasks."""
+        db, bounds = self._db, (min(sequences), max(sequences))
+        outcome = "FROM tasks JOIN kinds USING (kind) WHERE sequence = ?1"
+        for table, columns, values in (
+            ("members", "idx, state", "max(idx, created), state"),
+            ("ticks", "idx, state, finished, error", "idx, state, finished, ifnull(error, '')"),
+        ):
+            exists = f"SELECT 1 FROM {table} WHERE sequence BETWEEN ? AND ? LIMIT 1"
+            if db.execute(exists, bounds).fetchone():
+                db.executemany(
+                    f"UPDATE {table} SET ({columns}) = (SELECT {values} {outcome}) "
+                    f"WHERE sequence = ?1 AND EXISTS (SELECT 1 {outcome})",
+                    [(each,) for each in sequences],
+                )
+
+    def apply_reported_errors(self, sequences: Iterable[int]) -> None:
+        """Show done tasks as failed if their workers reported an exception."""
+        for sequence in sequences:
+            for name, queue, error, size in self._db.execute(
+                f"SELECT name, kinds.queue, reported_error, {TASK_BYTES} FROM tasks "
+                "JOIN kinds USING (kind) JOIN attempts USING (id, token, queue) "
+                "WHERE sequence = ? AND state = 'done' AND reported_error != ''",
+                (sequence,),
+            ).fetchall():
+                self.kind(name, queue, "done", -size)
+                kind = self.kind(name, queue, "failed", size)
+                self._db.execute(
+                    "UPDATE tasks SET kind = ?, error = ?, error_group = ? WHERE sequence = ?",
+                    (kind, error_message(error), error_group(error), sequence),
+                )
+                self.settle_relatives([sequence])
+
+    def erase(self, task_id: bytes, index: int, at_ms: int) -> None:
+        self._insert_tasks()
+        db, key = self._db, (task_id,)
+        db.execute("PRAGMA secure_delete = ON")
+        db.execute("INSERT OR REPLACE INTO erasures VALUES (?, ?, ?)", (task_id, index, at_ms))
+        for sequence, kind, size in db.execute(
+            f"SELECT sequence, kind, {TASK_BYTES} FROM tasks WHERE id = ? AND idx <= ?",
+            (task_id, index),  # An erasure from a peer may be older than a reuse of the id.
+        ).fetchall():
+            self._growth[kind] = self._growth.get(kind, 0) - size
+            db.execute("DELETE FROM tasks WHERE sequence = ?", (sequence,))
+        db.execute("UPDATE ticks SET error = '' WHERE id = ?1 AND created <= ?2", (task_id, index))
+        db.execute("DELETE FROM attempts WHERE id = ?", key)
+        db.execute("UPDATE errors SET last_error = '' WHERE last_task = ?", key)
+        db.execute("PRAGMA secure_delete = FAST")
+
+    def is_erased(self, task_id: bytes, index: int = 0) -> bool:
+        """Return whether a task was erased after a log index."""
+        query = "SELECT 1 FROM erasures WHERE id = ? AND idx > ?"
+        return self._db.execute(query, (task_id, index)).fetchone() is not None
+
+    # ------------------------------------------------------------ attempts and results
+
+    def _add_attempt(self, failed: FailedAttempt, index: int) -> None:
+        attempt, at_ms = failed.attempt, failed.attempt.ended_at_ms
+        key = (failed.task_id, failed.token, failed.queue, index, index, at_ms)
+        self.merge_attempt((*key, *msgspec.structs.astuple(attempt), None, None, None))
+        if attempt.end != "cancelled":
+            counts = self._tally.counts(at_ms, failed.name, failed.queue)
+            counts.runs += 1
+            counts.add_waits([attempt.began_at_ms - failed.due_at_ms])
+            counts.add_times([at_ms - attempt.began_at_ms])
+            self._tally.add_error(
+                at_ms, failed.name, failed.queue, failed.task_id, attempt.error, attempt.end
+            )
+
+    def _add_report(self, report: AttemptReport, index: int, at_ms: int) -> None:
+        key = (report.task_id, report.token, report.queue)
+        query = (
+            "SELECT 1 FROM attempts WHERE (id, token, queue) = (?, ?, ?) AND reported_log NOTNULL"
+        )
+        if self.is_erased(report.task_id) or self._db.execute(query, key).fetchone():
+            return
+        error = "" if report.run_ms is None else report.error
+        self.merge_attempt(
+            (*key, index, index, at_ms, *[None] * 6, report.run_ms, error, report.log)
+        )
+        if report.run_ms is not None:
+            self._tally.counts(at_ms, report.name, report.queue).add_times([report.run_ms])
+        if error:
+            self._tally.add_error(at_ms, report.name, report.queue, report.task_id, error, "failed")
+            self.apply_reported_errors(self.sequences_of(report.task_id))
+
+    def sequences_of(self, task_id: bytes) -> list[int]:
+        found = self._db.execute("SELECT sequence FROM tasks WHERE id = ?", (task_id,))
+        return [sequence for (sequence,) in found]
+
+    def merge_attempt(self, row: Sequence[object]) -> None:
+        """Add an attempt, or fill in the columns that it lacks."""
+        columns = "number worker began ended how error reported_ms reported_error reported_log"
+        missing = ", ".join(f"{x} = ifnull({x}, excluded.{x})" for x in columns.split())
+        self._db.execute(
+            f"INSERT INTO attempts VALUES ({', '.join('?' * len(row))}) "
+            "ON CONFLICT (id, token, queue) DO UPDATE SET "
+            f"created = min(created, excluded.created), idx = max(idx, excluded.idx), {missing}",
+            row,
+        )
+
+    def _add_result(self, result: Result, index: int, at_ms: int) -> None:
+        """Store a result, or the fact that it is gone, which a peer with a gap needs to know."""
+        key = result.key
+        if result.value is not None:
+            crc = checksum(key.encode(), result.value)
+            row = (key, index, result.ends_at_ms, crc, result.value)
+            self._db.execute("INSERT OR REPLACE INTO results VALUES (?, ?, ?, ?, ?)", row)
+            return
+        update = "UPDATE results SET idx = ?, crc = 0, value = NULL WHERE key = ?"
+        if not self._db.execute(update, (index, key)).rowcount and self._has_gaps:
+            removal = (key, index, at_ms + limits.DAY_MS)
+            self._db.execute("INSERT INTO results VALUES (?, ?, ?, 0, NULL)", removal)
+
+
+def _detail_columns(sequence: int, details: bytes) -> tuple[Any, ...]:
+    status = decode_status(details)
+    last = status.history[-1] if status.history else None
+    error = "" if last is None else error_message(last.error)
+    group = error_group(last.error, last.end) if last and last.end != "cancelled" else ""
+    keys: Sequence[str | None] = ()
+    if (options := status.options) is not None:
+        keys = (options.unique_key, options.order_key, options.limit_key, options.fair_key)
+    return sequence, status.attempts, error, group, " ".join(filter(None, keys)), details

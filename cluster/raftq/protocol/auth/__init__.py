@@ -1,0 +1,1 @@
+"""Credentials, roles and the tokens file, which clients and nodes must interpret alike."""

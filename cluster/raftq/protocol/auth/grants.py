@@ -1,0 +1,129 @@
+"""Parses one line of a tokens file: `name:hash`, with optional `:role=`, `:queue=` and `:expires=`.
+
+Nodes that predate the optional fields reject a file that uses them.
+"""
+
+import re
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from fnmatch import translate
+from functools import cached_property
+from typing import Final
+
+from raftq.protocol.auth.roles import AUDITED, CLUSTER_WIDE_OPERATIONS, OPERATIONS_OF, Role
+from raftq.protocol.errors import Forbidden, InvalidRequest
+from raftq.protocol.fields import NAME_PATTERN
+from raftq.protocol.vocabulary import one_of
+
+_TIMESTAMP_FORMAT: Final = "%Y%m%dT%H%M%SZ"
+
+
+@dataclass(frozen=True)
+class Grant:
+    """The permissions of an API token. If `queues` is empty, it covers all queues."""
+
+    name: str
+    hash: str
+    roles: tuple[Role, ...] = (Role.ADMIN,)
+    queues: tuple[str, ...] = ()
+    expires: datetime | None = None
+
+    @cached_property
+    def operations(self) -> frozenset[str]:
+        allowed = frozenset(name for role in self.roles for name in OPERATIONS_OF[role])
+        return allowed - CLUSTER_WIDE_OPERATIONS if self.queues else allowed
+
+    @cached_property
+    def audited(self) -> frozenset[str]:
+        """The operations that the audit log records when this token requests them.
+
+        An operator's signal is a decision, such as an approval. The signals of producers and
+        workers are ordinary traffic, like their enqueues.
+        """
+        is_operator = Role.OPERATE in self.roles or Role.ADMIN in self.roles
+        return AUDITED | {"signal"} if is_operator else AUDITED
+
+    @cached_property
+    def _pattern(self) -> re.Pattern[str]:
+        return re.compile("|".join(map(translate, self.queues)))
+
+    def covers(self, queue: str) -> bool:
+        return self._pattern.match(queue) is not None
+
+    def require(self, operation: str) -> None:
+        """Raise Forbidden unless the token allows this operation."""
+        if operation not in self.operations:
+            roles = " or ".join(role for role in Role if operation in OPERATIONS_OF[role])
+            scope = ", for all queues" if operation in CLUSTER_WIDE_OPERATIONS else ""
+            raise Forbidden(f"the token {self.name} may not {operation}: it takes {roles}{scope}")
+
+    def require_queue(self, queue: str | None) -> None:
+        """Raise Forbidden unless the token covers this queue. None stands for all queues."""
+        if self.queues and (queue is None or not self.covers(queue)):
+            what = ": name one" if queue is None else f", not for {queue}"
+            raise Forbidden(
+                f"the token {self.name} is for the queues {', '.join(self.queues)}{what}"
+            )
+
+    @property
+    def line(self) -> str:
+        limits = {
+            "role": "" if self.roles == (Role.ADMIN,) else ",".join(self.roles),
+            "queue": ",".join(self.queues),
+            "expires": self.expires.strftime(_TIMESTAMP_FORMAT) if self.expires else "",
+        }
+        return ":".join([self.name, self.hash, *(f"{k}={v}" for k, v in limits.items() if v)])
+
+
+ANYBODY: Final = Grant("anybody", "")
+"""The grant of every client on a node that requires no token."""
+
+
+def roles_of(text: str) -> tuple[Role, ...]:
+    """Parse comma-separated roles; raise InvalidRequest if one is unknown."""
+    return tuple(one_of(Role, word, "role") for word in text.split(","))
+
+
+def patterns_of(text: str) -> tuple[str, ...]:
+    """Parse comma-separated queue patterns; raise InvalidRequest if one is malformed."""
+    patterns = tuple(word.strip() for word in text.split(","))
+    for each in patterns:
+        if not re.match(NAME_PATTERN, each.replace("*", "x")):
+            raise InvalidRequest(f"{each!r} is neither a queue name nor a pattern such as 'mail.*'")
+    return () if "*" in patterns else patterns
+
+
+def parse_grant(line: str) -> Grant:
+    """Parse a line of a tokens file.
+
+    Raises:
+        ValueError: The line is malformed. The message does not quote it, because it may contain a
+            token instead of its hash.
+    """
+    name, *fields = (each.strip() for each in line.split(":"))
+    if not (
+        re.match(NAME_PATTERN, name) and fields and re.fullmatch("(?i)[0-9a-f]{64}", fields[0])
+    ):
+        raise ValueError(
+            "is not name:hash, with the sha256 of a token as 64 hex digits, like `raftq token new` "
+            "prints it"
+        )
+    options = {key.strip().lower(): text for key, _, text in (x.partition("=") for x in fields[1:])}
+    try:
+        if len(options) < len(fields) - 1 or options.keys() - {"role", "queue", "expires"}:
+            raise ValueError
+        expires = (
+            datetime.strptime(options["expires"], _TIMESTAMP_FORMAT)
+            if "expires" in options
+            else None
+        )
+        roles, queues = (
+            roles_of(options.get("role", "admin")),
+            patterns_of(options.get("queue", "*")),
+        )
+    except (ValueError, InvalidRequest):
+        raise ValueError(
+            "has something after the hash that is invalid; expected fields such as "
+            ":role=work:queue=mail.*:expires=20271224T180000Z"
+        ) from None
+    return Grant(name, fields[0].lower(), roles, queues, expires and expires.replace(tzinfo=UTC))

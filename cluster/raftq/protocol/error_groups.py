@@ -1,0 +1,53 @@
+"""Reduces the error text of an attempt to a key that all occurrences of one problem share."""
+
+import re
+from typing import Final
+
+_TRACEBACK: Final = re.compile(r"^(?:  \+ Exception Group )?Traceback \(most recent call", re.M)
+_FRAME: Final = re.compile(r'^[ |]*File "([^"\n]*)", line (\d+), in (\S+)', re.M)
+_UNINDENTED: Final = re.compile(r"\n(?=\S)")
+_CLASS: Final = re.compile(r"([^\W\d][\w.<>]*)(?:: |:?$)")
+_CODE: Final = re.compile(
+    r"(?:\b(?:HTTP(?: ?Error)?|status(?:[ _]code)?|(?:Client|Server) error)\W{1,3}([1-5]\d\d)\b"
+    r"|\b([45]\d\d)(?: (?:Client|Server) Error|, message=)|\[(Errno -?\d+)\])",
+    re.I,
+)
+"""An HTTP status or an errno. One line raises all of them, but each needs another remedy."""
+_VARYING: Final = re.compile(r"\B'(?![A-Za-z_]+')[^']*'|\S+@\S+|[\w./:-]*\d[\w./-]*")
+_MESSAGE_CHARACTERS: Final = 1_000
+_PART_CHARACTERS: Final = 200
+
+
+def error_message(error: str) -> str:
+    """Return an error without its traceback, which precedes or follows the message."""
+    error = error.rstrip().lstrip("\n")
+    found = _TRACEBACK.search(error)
+    if found is None:
+        return error.lstrip()[:_MESSAGE_CHARACTERS]
+    if found.start():
+        return error[: found.start()].strip()[:_MESSAGE_CHARACTERS]
+    if found[0].startswith(" "):  # A group has a margin, and its members follow its own message.
+        error = error.partition("\n  +-+-")[0].replace("\n  | ", "\n")
+    after_frames = _UNINDENTED.search(error, max(error.rfind('\n  File "'), 0))
+    return error[after_frames.end() if after_frames else 0 :][:_MESSAGE_CHARACTERS]
+
+
+def error_group(error: str, end: str = "failed") -> str:
+    """Return a key such as `HTTPError 404 at models.py:1021 in raise_for_status`.
+
+    An error without a traceback is grouped by its first line, without numbers and values. `end`
+    describes how the attempt ended, and is the key of an error without text.
+    """
+    if end == "lease ran out":
+        return end
+    line = error_message(error).partition("\n")[0]
+    code = _CODE.search(line)
+    suffix = "" if code is None else f" {code[code.lastindex or 0]}"
+    frames, kind = _FRAME.findall(error), _CLASS.match(line)
+    if frames and kind is not None:
+        path, number, function = frames[-1]
+        place = f"{path.rpartition('/')[2]}:{number} in {function}"
+        return f"{kind[1][:_PART_CHARACTERS]}{suffix} at {place[:_PART_CHARACTERS]}"
+    head = "" if kind is None else kind[0]
+    pattern = f"{head}{_VARYING.sub('…', line[len(head) : _PART_CHARACTERS])}"[:_PART_CHARACTERS]
+    return f"{pattern} ({suffix.strip()})" if suffix else pattern or end

@@ -1,0 +1,458 @@
+"""The messages that write and read the history of tasks.
+
+Each node derives its history from the log and keeps it on disk, outside the replicated state. The
+contacted node answers a read from its own history, and `Coverage` reports what that history lacks.
+"""
+
+from enum import StrEnum
+from typing import Annotated, Final, TypeAlias
+from uuid import UUID
+
+from msgspec import Meta, Struct
+
+from raftq.protocol import limits
+from raftq.protocol.fields import (
+    Count,
+    ErrorText,
+    Index,
+    Payload,
+    QueueName,
+    ScheduleName,
+    TaskId,
+    TaskName,
+    Timestamp,
+    Token,
+)
+from raftq.protocol.readable import TimeOf, UuidOf
+from raftq.protocol.steps import StepList, StepName
+
+
+class ShownState(StrEnum):
+    """The state of a task as people see it. Two of them refine a `TaskState`."""
+
+    SCHEDULED = "scheduled"
+    BLOCKED = "blocked"
+    READY = "ready"
+    RETRYING = "retrying"
+    """It is scheduled, blocked or ready after an attempt that failed or crashed."""
+    LEASED = "leased"
+    DONE = "done"
+    FAILED = "failed"
+    """It is done for the cluster, but its Celery or Dramatiq worker reported an exception."""
+    DEAD = "dead"
+    CANCELLED = "cancelled"
+    EXPIRED = "expired"
+
+
+class Span(StrEnum):
+    """A period that ends now."""
+
+    HOUR = "hour"
+    DAY = "day"
+    WEEK = "week"
+
+
+SPAN_MS: Final = {Span.HOUR: limits.HOUR_MS, Span.DAY: limits.DAY_MS, Span.WEEK: 7 * limits.DAY_MS}
+
+SearchText: TypeAlias = Annotated[str, Meta(max_length=256)]
+ErrorGroupKey: TypeAlias = Annotated[str, Meta(max_length=512)]
+PageSize: TypeAlias = Annotated[int, Meta(ge=1, le=limits.TASKS_PER_SWEEP_MAX)]
+Scope: TypeAlias = Annotated[list[Annotated[str, Meta(max_length=128)]], Meta(max_length=1_000)]
+"""Queue patterns that narrow a read. The node replaces them with those of a limited token."""
+
+# ---------------------------------------------------------------- commands
+
+
+class AttemptReport(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """What a worker adds to the record of one attempt, which its fencing token identifies."""
+
+    task_id: TaskId
+    token: Token
+    queue: QueueName
+    log: Annotated[str, Meta(max_length=limits.ATTEMPT_LOG_BYTES_MAX)] = ""
+    run_ms: Count | None = None
+    """Set only by a worker that acks a task whatever its outcome, as Celery does."""
+    error: ErrorText = ""
+    """With `run_ms`, the exception that makes the task show as failed."""
+    name: TaskName | None = None
+    """With `run_ms`, the name under which the run is counted."""
+
+
+class ReportAttempts(Struct, array_like=True, frozen=True, tag=46, forbid_unknown_fields=True):
+    """Add logs and outcomes to the history. The replicated state does not change."""
+
+    items: Annotated[list[AttemptReport], Meta(min_length=1, max_length=limits.REPORTS_MAX)]
+
+
+class Erase(Struct, array_like=True, frozen=True, tag=47, forbid_unknown_fields=True):
+    """Delete the outcome and the record of a finished task on every node."""
+
+    id: TaskId
+
+
+class RetryTask(Struct, array_like=True, frozen=True, tag=48, forbid_unknown_fields=True):
+    """Retry one dead task, optionally with another payload that calls the same function."""
+
+    id: TaskId
+    payload: Payload | None = None
+    from_step: StepName | None = None
+    """Forget this step and all later ones. By default the task resumes after its last step."""
+
+
+# ---------------------------------------------------------------- reads
+
+
+class SearchCall(Struct, array_like=True, frozen=True, tag=80, forbid_unknown_fields=True):
+    """Search finished and unfinished tasks, most recently enqueued first.
+
+    A page takes about a second at most, so it can be empty although `next_before` is set. To cancel
+    a search, stop asking for pages.
+    """
+
+    name: TaskName | None = None
+    queue: QueueName | None = None
+    states: Annotated[list[ShownState], Meta(max_length=16)] = []
+    text: SearchText = ""
+    """Words that must all occur in the call, the keys or the latest error, or one task's id."""
+    since_ms: Timestamp = 0
+    until_ms: Timestamp = 0
+    """Both bounds apply to the finish time, or to the enqueue time of an unfinished task."""
+    error_group: ErrorGroupKey | None = None
+    before: Index = 0
+    """0, or the `next_before` of the previous page."""
+    count_max: PageSize = 50
+    scope: Scope = []
+
+
+def words_of(text: str) -> list[str]:
+    """Split the text of a search into words in lower case."""
+    return text.replace("\0", " ").lower().split()
+
+
+def id_in(text: str) -> bytes | None:
+    """Return the task id that the text of a search consists of, if it does."""
+    try:
+        return UUID(text.strip()).bytes
+    except ValueError:
+        return None
+
+
+class RecordCall(Struct, array_like=True, frozen=True, tag=81, forbid_unknown_fields=True):
+    """Read everything that is known about one finished or unfinished task."""
+
+    task_id: TaskId
+    scope: Scope = []
+
+
+class StatisticsCall(Struct, array_like=True, frozen=True, tag=82, forbid_unknown_fields=True):
+    """Read throughput, failures and percentiles by task name."""
+
+    span: Span = Span.HOUR
+    name: TaskName | None = None
+    queue: QueueName | None = None
+    scope: Scope = []
+
+
+class ErrorsCall(Struct, array_like=True, frozen=True, tag=83, forbid_unknown_fields=True):
+    """Read the errors of attempts, grouped by task name, exception class and raising line."""
+
+    span: Span = Span.DAY
+    name: TaskName | None = None
+    queue: QueueName | None = None
+    scope: Scope = []
+
+
+class WorkflowsCall(Struct, array_like=True, frozen=True, tag=84, forbid_unknown_fields=True):
+    """List workflows, newest first. A workflow is a set of tasks that dependencies connect."""
+
+    before: Index = 0
+    count_max: PageSize = 50
+    scope: Scope = []
+
+
+class WorkflowCall(Struct, array_like=True, frozen=True, tag=85, forbid_unknown_fields=True):
+    """Read the workflow to which a task belongs."""
+
+    task_id: TaskId
+    scope: Scope = []
+
+
+class ScheduleRunsCall(Struct, array_like=True, frozen=True, tag=86, forbid_unknown_fields=True):
+    """Read the latest runs of a schedule."""
+
+    name: ScheduleName
+    scope: Scope = []
+
+
+class FindingsCall(Struct, array_like=True, frozen=True, tag=87, forbid_unknown_fields=True):
+    """Ask the leader for failing tasks, failing schedules and queues without a worker."""
+
+    scope: Scope = []
+
+
+class HistoryCall(Struct, array_like=True, frozen=True, tag=88, forbid_unknown_fields=True):
+    """Read the responding node's history files, for a peer or for a backup.
+
+    `request` and the reply's `content` are messages of `raftq.history.messages`.
+    """
+
+    request: bytes
+
+
+HistoryRead: TypeAlias = (
+    SearchCall
+    | RecordCall
+    | StatisticsCall
+    | ErrorsCall
+    | WorkflowsCall
+    | WorkflowCall
+    | ScheduleRunsCall
+)
+
+# ---------------------------------------------------------------- replies
+
+
+class Gap(Struct, array_like=True, frozen=True, gc=False):
+    """A period of which a node has no records. `from_ms` is 0 if it has none before either."""
+
+    from_ms: int
+    until_ms: int
+
+
+class Coverage(Struct, array_like=True, frozen=True):
+    """What the history behind an answer lacks. The answer is complete if `notice` is empty."""
+
+    node: str = ""
+    notice: str = ""
+    """A sentence for people that summarizes the other fields."""
+    is_available: bool = True
+    """False if the history is switched off, damaged or too slow, so only memory was read."""
+    is_current: bool = True
+    """False if the node could not confirm with a leader that it has the newest entries."""
+    gaps: list[Gap] = []
+    trimmed_until_ms: int | None = None
+    """The size limit has removed some records up to this time."""
+
+
+class TaskSummary(Struct, array_like=True, frozen=True, gc=False):
+    """One task in a search. `call` has its name and arguments, with secrets masked."""
+
+    id: TaskId
+    sequence: int
+    name: str | None
+    queue: QueueName
+    state: ShownState
+    call: str
+    attempts: int
+    enqueued_at_ms: int
+    started_at_ms: int | None = None
+    """The start of the latest attempt."""
+    finished_at_ms: int | None = None
+    worker: str | None = None
+    error: str = ""
+    """The latest error, without its traceback."""
+    own_id: str | None = None
+    """The id under which Celery or Dramatiq knows the task."""
+
+    uuid = UuidOf("id")
+    enqueued_at = TimeOf("enqueued_at_ms")
+    started_at = TimeOf("started_at_ms")
+    finished_at = TimeOf("finished_at_ms")
+
+
+class SearchPage(Struct, array_like=True, frozen=True, tag=80):
+    """A page of a search. `next_before` is null on the last page."""
+
+    tasks: list[TaskSummary]
+    next_before: int | None
+    coverage: Coverage
+
+
+class AttemptRecord(Struct, array_like=True, frozen=True, gc=False):
+    """One attempt. `number` starts at 1 again after a dead task is retried."""
+
+    number: int
+    worker: str
+    began_at_ms: int
+    ended_at_ms: int | None
+    end: str
+    """`done`, `failed`, `crashed`, `lease ran out`, `cancelled` or `running`."""
+    error: str = ""
+    log: str = ""
+    """The end of what the attempt logged, with secrets masked."""
+
+
+class TaskReport(Struct, array_like=True, frozen=True, tag=81):
+    """A task with its attempts, oldest first. `workflow` is the first task of its workflow."""
+
+    task: TaskSummary
+    result: bytes | None
+    is_call: bool
+    """Whether it is an App's call whose result is MessagePack."""
+    attempts: list[AttemptRecord]
+    workflow: TaskId | None
+    schedule: str | None
+    coverage: Coverage
+    steps: StepList | None = None
+    """Null without steps and signals. A finished task keeps the values of up to 1 KiB."""
+    is_resumable: bool = False
+    replaced_by: TaskId | None = None
+
+
+class Percentiles(Struct, array_like=True, frozen=True, gc=False):
+    """Durations in milliseconds, accurate to 5%."""
+
+    p50: int
+    p95: int
+    p99: int
+
+
+class NameStatistics(Struct, array_like=True, frozen=True):
+    """The attempts of one task name that ended in a period. `name` is null for unnamed tasks."""
+
+    name: str | None
+    runs: int
+    failures: int
+    wait: Percentiles | None
+    run: Percentiles | None
+
+
+class StatisticsPoint(Struct, array_like=True, frozen=True):
+    """The attempts of all selected names that ended in the step that starts at `at_ms`."""
+
+    at_ms: int
+    runs: int
+    failures: int
+    wait: Percentiles | None
+    run: Percentiles | None
+
+
+class Statistics(Struct, array_like=True, frozen=True, tag=82):
+    """Statistics by name, most failures first, and over time. Steps without runs are omitted."""
+
+    from_ms: int
+    until_ms: int
+    step_ms: int
+    names: list[NameStatistics]
+    points: list[StatisticsPoint]
+    coverage: Coverage
+
+
+class ErrorGroup(Struct, array_like=True, frozen=True):
+    """The failed attempts of one task name with one exception class and raising line."""
+
+    name: str | None
+    queue: QueueName
+    group: str
+    """A readable key, which a search accepts as `error_group`."""
+    count: int
+    first_at_ms: int
+    last_at_ms: int
+    last_task: TaskId
+    last_error: str
+
+
+class ErrorList(Struct, array_like=True, frozen=True, tag=83):
+    """The most frequent groups of errors."""
+
+    groups: list[ErrorGroup]
+    has_more: bool
+    coverage: Coverage
+
+
+class WorkflowSummary(Struct, array_like=True, frozen=True):
+    """A workflow, named after its first task. `counts` has the number of tasks in each state."""
+
+    id: TaskId
+    sequence: int
+    name: str | None
+    created_at_ms: int
+    counts: dict[str, int]
+
+    uuid = UuidOf("id")
+
+
+class WorkflowList(Struct, array_like=True, frozen=True, tag=84):
+    """A page of workflows. `next_before` is null on the last page."""
+
+    workflows: list[WorkflowSummary]
+    next_before: int | None
+    coverage: Coverage
+
+
+class WorkflowTask(Struct, array_like=True, frozen=True, gc=False):
+    """A task of a workflow. `parents` are sequence numbers, and `state` is null if unknown."""
+
+    id: TaskId
+    sequence: int
+    name: str | None
+    queue: QueueName
+    state: ShownState | None
+    parents: list[int]
+
+    uuid = UuidOf("id")
+
+
+class Workflow(Struct, array_like=True, frozen=True, tag=85):
+    """The tasks of a workflow, parents before children. It is empty for a task without links."""
+
+    tasks: list[WorkflowTask]
+    has_more: bool
+    coverage: Coverage
+
+
+class ScheduleRun(Struct, array_like=True, frozen=True, gc=False):
+    """The task of one tick. `state` is null if it is unknown."""
+
+    task_id: TaskId
+    queue: QueueName
+    tick_at_ms: int
+    state: ShownState | None
+    finished_at_ms: int | None
+    error: str
+
+    uuid = UuidOf("task_id")
+
+
+class ScheduleRuns(Struct, array_like=True, frozen=True, tag=86):
+    """The latest runs of a schedule, newest first."""
+
+    runs: list[ScheduleRun]
+    coverage: Coverage
+
+
+class TaskFinding(Struct, array_like=True, frozen=True):
+    """A problem with tasks. `code` is `failing_task`, `failing_schedule` or `no_worker`."""
+
+    code: str
+    subject: str
+    """The name of the task, the schedule or the queue."""
+    queue: QueueName
+    text: str
+    advice: str
+
+
+class TaskFindings(Struct, array_like=True, frozen=True, tag=87):
+    """The current problems with tasks."""
+
+    findings: list[TaskFinding]
+    coverage: Coverage
+
+
+class HistoryContent(Struct, array_like=True, frozen=True, tag=88):
+    """The reply to `HistoryCall`."""
+
+    content: bytes
+
+
+HistoryReply: TypeAlias = (
+    SearchPage
+    | TaskReport
+    | Statistics
+    | ErrorList
+    | WorkflowList
+    | Workflow
+    | ScheduleRuns
+    | TaskFindings
+    | HistoryContent
+)

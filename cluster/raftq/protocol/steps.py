@@ -1,0 +1,107 @@
+"""What a durable task has recorded: its steps, signals and child tasks, and what it waits for.
+
+The commands that change this are `Checkpoint`, `Suspend` and `Signal` in `commands.py`.
+"""
+
+from enum import StrEnum
+from typing import Annotated, Final, TypeAlias
+
+from msgspec import Meta, Struct
+
+from raftq.protocol import limits
+from raftq.protocol.fields import TASK_NAME_PATTERN, Consistency, TaskId, TaskState
+from raftq.protocol.readable import TimeOf, UuidOf
+
+StepName: TypeAlias = Annotated[str, Meta(pattern=TASK_NAME_PATTERN)]
+SignalName: TypeAlias = Annotated[str, Meta(pattern=TASK_NAME_PATTERN)]
+StepValue: TypeAlias = Annotated[bytes, Meta(max_length=limits.STEP_BYTES_MAX)]
+SignalValue: TypeAlias = Annotated[bytes, Meta(max_length=limits.SIGNAL_BYTES_MAX)]
+SECRET_VALUE_PREFIX: Final = b"\xc1secret:"
+"""Precedes a step's value that contains a secret and is never displayed. It is invalid in both
+MessagePack and UTF-8."""
+
+
+class StepKind(StrEnum):
+    """What completed a step."""
+
+    VALUE = "value"
+    """The worker recorded a value."""
+    SLEEP = "sleep"
+    SIGNAL = "signal"
+    TIMEOUT = "timeout"
+    """A wait for signals or tasks reached its timeout."""
+    TASKS = "tasks"
+    """All tasks of a wait had finished."""
+
+
+class RecordedStep(Struct, array_like=True, frozen=True, gc=False):
+    """A completed step. If a signal completed it, `signal` is its name and `value` its value."""
+
+    name: str
+    kind: StepKind
+    at_ms: int
+    value: bytes = b""
+    signal: str = ""
+
+    at = TimeOf("at_ms")
+
+
+class UnreadSignal(Struct, array_like=True, frozen=True, gc=False):
+    """A signal that arrived before the task waited for it."""
+
+    name: str
+    value: bytes
+    at_ms: int
+
+
+class Wait(Struct, array_like=True, frozen=True, gc=False):
+    """The step at which a task is suspended. Without signals and tasks, it is a sleep."""
+
+    name: str
+    signals: list[str]
+    tasks: list[TaskId]
+    has_timeout: bool
+    """Whether the wait ends at the task's `not_before_at_ms`."""
+
+
+class ChildOutcome(Struct, array_like=True, frozen=True, gc=False):
+    """The outcome of a task that a step started or waited for, which outlives its result TTL."""
+
+    id: TaskId
+    state: TaskState | None
+    """None if the task was unknown."""
+    result: bytes | None = None
+    error: str = ""
+    is_result_omitted: bool = False
+    """Whether the result did not fit, and must be read from the task itself."""
+
+    uuid = UuidOf("id")
+
+
+class StepsCall(Struct, array_like=True, frozen=True, tag=89, forbid_unknown_fields=True):
+    """Read the steps of an unfinished or dead task."""
+
+    task_id: TaskId
+    consistency: Consistency = Consistency.LINEARIZABLE
+
+
+class StepList(Struct, array_like=True, frozen=True, tag=89):
+    """The steps of a task, in the order in which they completed."""
+
+    id: TaskId
+    steps: list[RecordedStep] = []
+    wait: Wait | None = None
+    wait_until_ms: int | None = None
+    signals: list[UnreadSignal] = []
+    children: list[ChildOutcome] = []
+    restarts: int = 0
+    """How often the task was restarted from an earlier step. Idempotency keys include it."""
+
+    uuid = UuidOf("id")
+
+
+class Recorded(Struct, array_like=True, frozen=True, tag=51):
+    """The step with the checkpoint's name. If it existed, `step` is the earlier one."""
+
+    step: RecordedStep
+    is_new: bool

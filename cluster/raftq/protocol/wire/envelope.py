@@ -1,0 +1,220 @@
+"""Writes and displays the payload of an App's call without access to the App.
+
+The payload is the MessagePack array `[version, name, arguments, keyword arguments, metadata]`,
+which other languages can also use. Arguments are plain MessagePack; with another serializer, each
+is a `bin` value.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, Any, Final, cast
+
+import msgspec
+from msgspec import Meta, Raw, Struct
+
+from raftq.protocol import limits
+from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
+from raftq.protocol.wire.foreign_calls import foreign_call
+
+VERSION: Final = 1
+MSGPACK: Final = "msgpack"
+HIDDEN: Final = "***"
+"""The placeholder for a secret."""
+PAIRS_EXTENSION: Final = 1
+"""The extension code of a dict with arbitrary keys, which is stored as a list of pairs."""
+OBJECT_EXTENSION: Final = 11
+"""The extension code of an object, stored as module, class and fields. Lower codes wrap a value."""
+_ARGUMENT_CHARACTERS_MAX: Final = 500
+_FOREIGN_CHARACTERS_MAX: Final = 1_024
+"""Celery describes all positional arguments in one string of this length."""
+_CALL_CHARACTERS_MAX: Final = 2_000
+_SHOWN_BYTES_MAX: Final = 16 * limits.KIB
+"""A larger argument is not decoded for display."""
+UNREADABLE: Final = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
+"""The errors of a value that cannot be encoded or decoded."""
+
+
+class Extras(Struct, frozen=True, omit_defaults=True):
+    """The optional metadata of a call."""
+
+    headers: dict[str, str] = {}
+    timeout_ms: Annotated[int, Meta(ge=0)] | None = None
+    """The producer's override of the task's time limit. 0 means unlimited."""
+    serializer: str = MSGPACK
+    takes: Annotated[int, Meta(ge=0)] | None = None
+    """The parent results to prepend to the arguments: 0 for that of the first parent, or n for a
+    list of those of the first n parents."""
+    has_backoff: bool = False
+    """Whether the producer gave this call a backoff of its own."""
+    module: str | None = None
+    """The function's module, which distinguishes functions of one name. None if the task was named.
+    """
+    secret: list[int | str] = []
+    """The positions and keywords of the secret arguments."""
+    is_json: bool = False
+    """Whether the arguments are JSON values that no App has validated."""
+    edited: list[int | str] = []
+    """The positions and keywords of the arguments that were replaced with such JSON values."""
+
+
+class Envelope(Struct, array_like=True, frozen=True):
+    """A call whose arguments are still encoded."""
+
+    version: int
+    name: str
+    args: list[Raw]
+    kwargs: dict[str, Raw]
+    extras: Extras = Extras()
+
+
+def packed(envelope: Envelope) -> bytes:
+    """Encode a call; raise PayloadTooLarge if the cluster would reject it."""
+    payload = msgspec.msgpack.encode(envelope)
+    if len(payload) > limits.PAYLOAD_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"the arguments of {envelope.name!r} take {len(payload)} bytes; a task may have "
+            f"{limits.PAYLOAD_BYTES_MAX}: store them elsewhere and send a reference",
+            payload_bytes=len(payload),
+            payload_bytes_max=limits.PAYLOAD_BYTES_MAX,
+        )
+    return payload
+
+
+def call_payload(
+    name: str,
+    args: Sequence[object],
+    kwargs: Mapping[str, object],
+    secret: Sequence[int | str] = (),
+    *,
+    has_backoff: bool = False,
+    headers: Mapping[str, str] | None = None,
+) -> bytes:
+    """Encode a call with JSON arguments, which the worker's App validates and converts.
+
+    Raises:
+        InvalidRequest: A value cannot be encoded, or `secret` refers to a missing argument.
+        PayloadTooLarge: The cluster would reject the payload.
+    """
+    for place in secret:
+        if place not in (kwargs if isinstance(place, str) else range(len(args))):
+            raise InvalidRequest(
+                f"secret names {place!r}, which is neither a key of kwargs nor a position in args"
+            )
+    extras = Extras(dict(headers or {}), has_backoff=has_backoff, secret=list(secret), is_json=True)
+    try:
+        stored = [Raw(msgspec.msgpack.encode(each)) for each in args]
+        named = {key: Raw(msgspec.msgpack.encode(each)) for key, each in kwargs.items()}
+    except UNREADABLE as error:
+        raise InvalidRequest(f"an argument of {name!r} cannot be stored: {error}") from None
+    return packed(Envelope(VERSION, name, stored, named, extras))
+
+
+def call_of(payload: bytes) -> Envelope | None:
+    """Decode a payload, or return None if it is not an App's call."""
+    try:
+        call = msgspec.msgpack.decode(payload, type=Envelope)
+    except UNREADABLE:
+        return None
+    return call if call.version == VERSION else None
+
+
+def call_text(payload: bytes) -> str | None:
+    """Format a call as `invoice(43, month='feb')`, or return None for any other payload.
+
+    Secret arguments are masked, and long ones are truncated.
+    """
+    call = call_of(payload)
+    return None if call is None else describe_call(call)[0]
+
+
+def describe_call(call: Envelope) -> tuple[str, str | None]:
+    """Return the text of a call, and the id that Celery or Dramatiq gave it, if any."""
+    texts: Iterable[str] = _argument_texts(call)
+    foreign = None if call.extras.secret else foreign_call(call.extras.serializer, call.args)
+    if foreign is not None and foreign.arguments is not None:
+        texts = (_printable(each, _FOREIGN_CHARACTERS_MAX) for each in foreign.arguments)
+    shown = ""
+    for text in texts:
+        shown += f", {text}" if shown else text
+        if len(shown) > _CALL_CHARACTERS_MAX:
+            break
+    text = f"{_printable(call.name)}({_truncate(shown, _CALL_CHARACTERS_MAX)})"
+    return text, None if foreign is None else foreign.own_id
+
+
+def _argument_texts(call: Envelope) -> Iterator[str]:
+    extras, secret = call.extras, set(call.extras.secret)
+    if extras.takes is not None:
+        yield "<results of its parents>" if extras.takes else "<result of its parent>"
+    for position, stored in enumerate(call.args):
+        yield HIDDEN if position in secret else _value_text(stored, extras.serializer)
+    for key, stored in call.kwargs.items():
+        value = HIDDEN if key in secret else _value_text(stored, extras.serializer)
+        yield f"{_printable(key)}={value}"
+
+
+def _value_text(stored: Raw, serializer: str) -> str:
+    try:
+        if serializer != MSGPACK:
+            size = len(msgspec.msgpack.decode(stored, type=bytes))
+            return f"<{size:,} bytes of {_printable(serializer)}>"
+        if len(stored) <= _SHOWN_BYTES_MAX:
+            value = msgspec.to_builtins(_untagged(stored), builtin_types=[bytes])
+            return _truncate(repr(value), _ARGUMENT_CHARACTERS_MAX)
+    except UNREADABLE:
+        pass
+    return f"<{len(stored):,} bytes>"
+
+
+def _printable(text: str, characters_max: int = _ARGUMENT_CHARACTERS_MAX) -> str:
+    return _truncate(text if text.isprintable() else repr(text), characters_max)
+
+
+def _truncate(text: str, characters_max: int) -> str:
+    return text if len(text) <= characters_max else f"{text[: characters_max - 1]}…"
+
+
+def json_value(stored: bytes) -> object:
+    """Convert a result or a progress value for JSON, or return None if it is not MessagePack."""
+    try:
+        return plain_value(stored)
+    except UNREADABLE:
+        return None
+
+
+def plain_value(stored: bytes | Raw) -> object:
+    """Convert a MessagePack value for JSON, or raise one of `UNREADABLE`.
+
+    Bytes become base64. Times, keys and non-finite numbers become strings.
+    """
+    return _for_json(_untagged(stored))
+
+
+def _untagged(stored: bytes | memoryview | Raw) -> Any:
+    return msgspec.msgpack.decode(stored, ext_hook=_extension)
+
+
+def _extension(code: int, data: memoryview) -> object:
+    if code == PAIRS_EXTENSION:
+        return {_key(key): each for key, each in _untagged(data)}
+    if code == OBJECT_EXTENSION:
+        _module, _name, fields = _untagged(data)
+        return fields
+    return _untagged(data) if 0 < code < OBJECT_EXTENSION else bytes(data)
+
+
+def _for_json(value: object) -> object:
+    if isinstance(value, dict):
+        entries = cast("dict[object, object]", value)
+        return {_key(key): _for_json(each) for key, each in entries.items()}
+    if isinstance(value, list | tuple):
+        return [_for_json(each) for each in cast("Sequence[object]", value)]
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(value)
+    return msgspec.to_builtins(value)
+
+
+def _key(key: object) -> str:
+    plain = _for_json(key)
+    # Truncate the key, because each nested dict in it would double the escaping of its quotes.
+    return plain if isinstance(plain, str) else _printable(msgspec.json.encode(plain).decode())

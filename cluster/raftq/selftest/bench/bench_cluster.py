@@ -1,0 +1,167 @@
+"""The cluster on which a case runs, its load processes, and their CPU usage."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from raftq.local_cluster import LocalCluster, NodeProcess, interrupts_held
+from raftq.selftest.bench import machine
+from raftq.selftest.bench.load import READY, LoadResult, LoadSpec
+from raftq.selftest.bench.results import Sample
+
+
+@dataclass(frozen=True, slots=True)
+class Scale:
+    """The size of a benchmark.
+
+    Attributes:
+        seconds: The duration of a case that does not define its own.
+        disturbances: How many leaders are killed, and how many are frozen, in one round.
+        tasks: The size of the backlog.
+        settings: Extra `raftqd` flags, without leading dashes.
+    """
+
+    nodes: int = 3
+    seconds: float = 4.0
+    disturbances: int = 7
+    tasks: int = 1_000_000
+    payload_bytes: int = 256
+    settings: dict[str, str] = field(default_factory=dict[str, str])
+
+
+@dataclass(frozen=True, slots=True)
+class Cpu:
+    """CPU seconds by role."""
+
+    leader: float
+    followers: tuple[float, ...]
+    clients: float
+
+    @property
+    def nodes(self) -> float:
+        return self.leader + sum(self.followers)
+
+    def samples(self, case: str, tasks: int) -> list[Sample]:
+        used = {"leader": self.leader, "all nodes": self.nodes, "clients": self.clients}
+        if self.followers:
+            used["follower"] = sum(self.followers) / len(self.followers)
+        return [
+            Sample(case, f"CPU, {role}", "µs/task", seconds / max(tasks, 1) * 1e6)
+            for role, seconds in used.items()
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class Performance:
+    """The result of each load, in the order given, and the CPU that they cost."""
+
+    outcomes: list[LoadResult]
+    cpu: Cpu
+
+    @property
+    def tasks(self) -> int:
+        return sum(outcome.tasks for outcome in self.outcomes)
+
+    @property
+    def seconds(self) -> float:
+        began = min(outcome.began_at for outcome in self.outcomes)
+        return max(max(each.ended_at for each in self.outcomes) - began, 1e-9)
+
+    @property
+    def rate(self) -> float:
+        return self.tasks / self.seconds
+
+
+class BenchCluster:
+    """A running cluster and the operations that cases need. Create it with `opened_cluster`."""
+
+    def __init__(self, cluster: LocalCluster, scale: Scale) -> None:
+        self.cluster = cluster
+        self.scale = scale
+        self._queues = 0
+        self.on_process_ready: Callable[[str, int], None] = lambda _role, _pid: None
+        """Called with the role and pid of each load or worker process, so a profiler can attach."""
+
+    def new_queue(self) -> str:
+        self._queues += 1
+        return f"bench-{self._queues}"
+
+    def load(self, role: str, queue: str | None = None) -> LoadSpec:
+        return LoadSpec(
+            role,
+            self.new_queue() if queue is None else queue,
+            seconds=self.scale.seconds,
+            payload_bytes=self.scale.payload_bytes,
+        )
+
+    def perform(self, *loads: LoadSpec) -> Performance:
+        """Run the loads concurrently, each in its own process."""
+        leader = self.cluster.wait_leader()
+        with self._started(loads) as started:
+            before = self.cpu_of_nodes()
+            for process in started:
+                _write(process, "go\n")
+            outcomes = [_outcome(process) for process in started]
+            after = self.cpu_of_nodes()
+        used = {node: after[node] - before[node] for node in after if node in before}
+        followers = tuple(used[node] for node in used if node != leader.id)
+        clients = sum(outcome.cpu_seconds for outcome in outcomes)
+        return Performance(outcomes, Cpu(used.get(leader.id, 0.0), followers, clients))
+
+    def running(self) -> list[tuple[NodeProcess, int]]:
+        return [
+            (node, node.process.pid)
+            for node in self.cluster.nodes
+            if node.process is not None and node.is_running
+        ]
+
+    def cpu_of_nodes(self) -> dict[str, float]:
+        return {node.id: machine.family_cpu_seconds(process) for node, process in self.running()}
+
+    @contextmanager
+    def _started(self, loads: Sequence[LoadSpec]) -> Generator[list[subprocess.Popen[str]]]:
+        """Start the load processes, wait until they are connected, and kill them afterwards."""
+        started: list[subprocess.Popen[str]] = []
+        try:
+            for load in loads:
+                words = ["-m", load.module, self.cluster.addresses, json.dumps(asdict(load))]
+                with interrupts_held():
+                    started.append(_start([sys.executable, *words]))
+            for process in started:
+                assert process.stdout is not None
+                if process.stdout.readline().strip() != READY:
+                    raise RuntimeError("a load process failed; its message is above")
+                self.on_process_ready("clients", process.pid)
+            yield started
+        finally:
+            for process in started:
+                process.kill()
+                process.communicate()
+
+
+def _start(command: list[str]) -> subprocess.Popen[str]:
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+
+def _write(process: subprocess.Popen[str], words: str) -> None:
+    assert process.stdin is not None
+    process.stdin.write(words)
+    process.stdin.flush()
+
+
+def _outcome(process: subprocess.Popen[str]) -> LoadResult:
+    output, _ = process.communicate()
+    if process.returncode:
+        raise RuntimeError("a load process failed; its message is above")
+    return LoadResult(**json.loads(output))
+
+
+@contextmanager
+def opened_cluster(directory: Path, scale: Scale) -> Generator[BenchCluster]:
+    """Run a cluster for one case. The caller removes the directory."""
+    with LocalCluster(directory, scale.nodes, None, scale.settings) as cluster:
+        yield BenchCluster(cluster, scale)

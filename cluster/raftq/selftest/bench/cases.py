@@ -1,0 +1,152 @@
+"""The cases of `raftq bench`, by name."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftq.selftest.bench.backlog import backlog
+from raftq.selftest.bench.bench_cluster import BenchCluster
+from raftq.selftest.bench.failover import hung_leaders, killed_leaders
+from raftq.selftest.bench.framework import blocking_enqueue, worker_backlog, worker_end_to_end
+from raftq.selftest.bench.groups import equal_load_per_group, equal_total_load, throttled_throughput
+from raftq.selftest.bench.heavy import heavy_calls
+from raftq.selftest.bench.history import history_cost, large_history
+from raftq.selftest.bench.results import Sample
+from raftq.selftest.bench.steps import concurrent_steps, single_steps, sleeping_tasks
+from raftq.selftest.bench.throughput import enqueues, idle, life_cycles, paced
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A benchmark case.
+
+    Attributes:
+        is_long: Whether it runs only in the first round, unless it was selected by name.
+        disrupts_leader: Whether it kills or freezes the leader, and so needs other nodes.
+        is_framework: Whether it runs an App. Such cases run only on request.
+        is_optional: Whether it runs only if it is selected by name.
+    """
+
+    name: str
+    text: str
+    measure: Callable[[BenchCluster, str], list[Sample]]
+    is_long: bool = False
+    disrupts_leader: bool = False
+    is_framework: bool = False
+    is_optional: bool = False
+
+
+CASES: Final = (
+    Case(
+        "enqueue-1",
+        "enqueue, 1 caller, one task a call",
+        lambda bench, name: enqueues(bench, name, callers=1, batch=1),
+    ),
+    Case(
+        "enqueue-128",
+        "enqueue, 128 callers, one task a call",
+        lambda bench, name: enqueues(bench, name, callers=128, batch=1),
+    ),
+    Case(
+        "enqueue-batched",
+        "enqueue, 4 callers, 100 tasks a call",
+        lambda bench, name: enqueues(bench, name, callers=4, batch=100),
+    ),
+    Case(
+        "life-cycle",
+        "enqueue to ack, 1 producer and 4 consumer processes, one task a call",
+        lambda bench, name: life_cycles(bench, name, callers=32, batch=1),
+    ),
+    Case(
+        "life-cycle-batched",
+        "as life-cycle, 100 tasks a call",
+        lambda bench, name: life_cycles(bench, name, callers=2, batch=100),
+    ),
+    Case("paced", "200 tasks a second: latency, delivery, CPU", paced),
+    Case("idle", "no clients: CPU and memory of a node", idle),
+    Case(
+        "leader-killed",
+        "leader SIGKILLed, until the next accepted enqueue",
+        killed_leaders,
+        disrupts_leader=True,
+    ),
+    Case(
+        "leader-hangs",
+        "leader SIGSTOPped, until the next accepted enqueue",
+        hung_leaders,
+        disrupts_leader=True,
+    ),
+    Case(
+        "backlog",
+        "many waiting tasks: memory, disk, stalls, restart, drain",
+        backlog,
+        is_long=True,
+    ),
+    Case(
+        "heavy-calls",
+        "expensive requests, and the latency that they cause for another client",
+        heavy_calls,
+        is_long=True,
+    ),
+    Case(
+        "history",
+        "many finished tasks with results: memory, disk, reads and searches",
+        large_history,
+        is_optional=True,
+    ),
+    Case(
+        "history-cost",
+        "batched life cycles and single enqueues, with and without a history",
+        history_cost,
+        is_optional=True,
+    ),
+    Case(
+        "step-1",
+        "durable steps of one task, in turns with single enqueues",
+        single_steps,
+        is_optional=True,
+    ),
+    Case("steps-100", "durable steps of 100 concurrent tasks", concurrent_steps, is_optional=True),
+    Case(
+        "sleeping",
+        "up to 100,000 sleeping tasks: memory, idle CPU and lateness",
+        sleeping_tasks,
+        is_optional=True,
+    ),
+    Case(
+        "groups-throughput",
+        "life cycles in 1, 2 and 4 groups, with each node throttled to 4% of a core",
+        throttled_throughput,
+        is_optional=True,
+    ),
+    Case(
+        "groups-cpu",
+        "CPU per task in 1, 2 and 4 groups, at an equal load per group",
+        equal_load_per_group,
+        is_optional=True,
+    ),
+    Case(
+        "groups-batching",
+        "CPU per task in 1, 2 and 4 groups, at an equal total load that arrives in bursts",
+        equal_total_load,
+        is_optional=True,
+    ),
+    Case(
+        "worker-backlog",
+        "one worker process drains tasks of an App that do nothing: first async, then sync ones",
+        worker_backlog,
+        is_framework=True,
+    ),
+    Case(
+        "worker-end-to-end",
+        "one process enqueues such tasks and waits for their results, one worker process runs them",
+        worker_end_to_end,
+        is_framework=True,
+    ),
+    Case(
+        "blocking-enqueue",
+        "enqueue of an App's task, 32 callers: in threads, then in one asynchronous program",
+        blocking_enqueue,
+        is_framework=True,
+    ),
+)

@@ -1,0 +1,153 @@
+"""Cases that run an App: a worker process, callers that await results, and blocking callers."""
+
+import time
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from raftq.client import Client
+from raftq.selftest.bench import machine
+from raftq.selftest.bench.app import CALL_SECONDS, nothing, nothing_in_a_thread
+from raftq.selftest.bench.bench_cluster import BenchCluster
+from raftq.selftest.bench.load import LoadSpec
+from raftq.selftest.bench.results import PER_SECOND, Point, Sample, measure_alternating
+from raftq.selftest.bench.worker_process import running_worker
+from raftq.worker.loop.settings import WorkerSettings
+
+_APP: Final = "raftq.selftest.bench.app:app"
+_LOAD: Final = "raftq.selftest.bench.app_load"
+_CONCURRENCY: Final = 200
+_PREFETCH: Final = 200
+_THREADS: Final = 8
+"""More worker threads would only wait for the GIL."""
+_BACKLOG_A_SECOND: Final = 10_000
+_FILL_BATCH: Final = 1_000
+_CALLERS_WAITING: Final = 256
+_CALLERS: Final = 32
+_POLL_SECONDS: Final = 0.02
+_TURN_SECONDS: Final = 300.0
+_KINDS: Final = {"async": nothing.queue, "sync": nothing_in_a_thread.queue}
+"""Maps the label in the results to the queue."""
+
+
+def worker_backlog(bench: BenchCluster, case: str) -> list[Sample]:
+    return [sample for kind in _KINDS for sample in _drain(bench, case, kind)]
+
+
+def worker_end_to_end(bench: BenchCluster, case: str) -> list[Sample]:
+    load = replace(_load(bench, "round-trips", nothing.queue), callers=_CALLERS_WAITING)
+    with _worker(bench, nothing.queue) as worker:
+        before = machine.cpu_seconds(worker)
+        done = bench.perform(load)
+        used = machine.cpu_seconds(worker) - before
+    (outcome,) = done.outcomes
+    return [
+        Sample(case, "rate", PER_SECOND, done.rate),
+        Sample(case, "p50", "ms", outcome.p50_ms),
+        Sample(case, "p99", "ms", outcome.p99_ms),
+        Sample(case, "CPU of the worker", "µs/task", _micros(used, done.tasks)),
+        *done.cpu.samples(case, done.tasks),
+    ]
+
+
+def blocking_enqueue(bench: BenchCluster, case: str) -> list[Sample]:
+    roles = {"blocking": "enqueue-blocking", "async": "enqueue"}
+    rates: dict[str, float] = {}
+    samples: list[Sample] = []
+    for name, role in roles.items():
+        done = bench.perform(replace(_load(bench, role, nothing.queue), callers=_CALLERS))
+        rates[name] = done.rate
+        client = _micros(done.cpu.clients, done.tasks)
+        samples += [
+            Sample(case, f"rate, {name}", PER_SECOND, done.rate),
+            Sample(case, f"CPU of the client, {name}", "µs/task", client),
+        ]
+    ratio = rates["async"] / max(rates["blocking"], 1e-9)
+    return [*samples, Sample(case, "async rate to blocking rate", "x", ratio)]
+
+
+def worker_count(
+    bench: BenchCluster, counts: Sequence[int] = (1, 2, 4, 8, 16, 32)
+) -> Iterator[Point]:
+    """Drain a backlog with a growing number of worker processes, with default settings."""
+    tasks = max(int(3 * bench.scale.seconds * _BACKLOG_A_SECOND), 1)
+    queues, addresses = {count: bench.new_queue() for count in counts}, bench.cluster.addresses
+    payload = nothing_in_a_thread.draft().new_task.payload
+
+    def rate(queue: str) -> float:
+        client.pause(queue)
+        for left in range(tasks, 0, -_FILL_BATCH):
+            client.enqueue_many(queue, [payload] * min(left, _FILL_BATCH))
+        enqueued, began_at = client.queue(queue).enqueued, time.monotonic()
+        client.resume(queue)
+        _wait_done(client, queue, enqueued)
+        return tasks / (time.monotonic() - began_at)
+
+    with Client(addresses, timeout=CALL_SECONDS) as client, ExitStack() as workers:
+        for number in range(max(counts)):
+            own = [queue for count, queue in queues.items() if count > number]
+            settings = WorkerSettings(
+                target=_APP, queues=[(queue, None) for queue in own], log_level="error"
+            )
+            workers.enter_context(running_worker(settings, addresses))
+        yield from measure_alternating(
+            {count: partial(rate, queue) for count, queue in queues.items()}
+        )
+
+
+def _drain(bench: BenchCluster, case: str, kind: str) -> list[Sample]:
+    queue = _KINDS[kind]
+    tasks = max(int(bench.scale.seconds * _BACKLOG_A_SECOND), 1)
+    with Client(bench.cluster.addresses, timeout=CALL_SECONDS) as client:
+        client.pause(queue)
+        bench.perform(replace(_load(bench, "fill", queue), tasks=tasks, batch=_FILL_BATCH))
+        with _worker(bench, queue) as worker:
+            nodes, own = bench.cpu_of_nodes(), machine.cpu_seconds(worker)
+            began_at = time.monotonic()
+            client.resume(queue)
+            _wait_done(client, queue, tasks)
+            seconds = time.monotonic() - began_at
+            own = machine.cpu_seconds(worker) - own
+            used = sum(bench.cpu_of_nodes().values()) - sum(nodes.values())
+    return [
+        Sample(case, f"rate, {kind} tasks", PER_SECOND, tasks / seconds),
+        Sample(case, f"CPU of the worker, {kind} tasks", "µs/task", _micros(own, tasks)),
+        Sample(case, f"CPU of all nodes, {kind} tasks", "µs/task", _micros(used, tasks)),
+    ]
+
+
+def _wait_done(client: Client, queue: str, tasks: int) -> None:
+    deadline = time.monotonic() + _TURN_SECONDS
+    while time.monotonic() < deadline:
+        counts = client.queue(queue).counts
+        if counts["dead"]:
+            raise RuntimeError(f"{counts['dead']} tasks that do nothing failed")
+        if counts["done"] >= tasks:
+            return
+        time.sleep(_POLL_SECONDS)
+    raise RuntimeError("timed out waiting for the worker to reach the end of its backlog")
+
+
+def _load(bench: BenchCluster, role: str, queue: str) -> LoadSpec:
+    return replace(bench.load(role, queue), module=_LOAD)
+
+
+@contextmanager
+def _worker(bench: BenchCluster, queue: str) -> Generator[int]:
+    settings = WorkerSettings(
+        target=_APP,
+        queues=[(queue, _CONCURRENCY + _PREFETCH)],
+        concurrency=_CONCURRENCY,
+        threads=_THREADS,
+        prefetch=_PREFETCH,
+        log_level="warning",
+    )
+    with running_worker(settings, bench.cluster.addresses) as process:
+        bench.on_process_ready("workers", process)
+        yield process
+
+
+def _micros(seconds: float, tasks: int) -> float:
+    return seconds / max(tasks, 1) * 1e6

@@ -1,0 +1,220 @@
+"""The cases of scaling out: throughput and CPU per task with 1, 2 and 4 Raft groups."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import dataclass, field, replace
+from statistics import mean
+from typing import Final, TypeVar
+
+from raftq.client import Client, RaftqError
+from raftq.selftest.bench import machine
+from raftq.selftest.bench.bench_cluster import BenchCluster, opened_cluster
+from raftq.selftest.bench.results import PER_SECOND, Pick, Sample
+from raftq.selftest.bench.spread_load import QUEUE, Arrivals, SpreadLoad, spread_load
+from raftq.selftest.bench.throttle import CpuMeter, throttled
+
+T = TypeVar("T")
+
+GROUP_COUNTS: Final = (1, 2, 4)
+CORE_SHARE: Final = 0.04
+"""Twelve nodes then need half a core. With less, one group is too slow for client timeouts."""
+CALLERS: Final = 4_096
+"""Enough to saturate four groups. With fewer, each group writes smaller log entries."""
+_THROTTLED_SETTINGS: Final = {"election-timeout-ms": "3000"}
+"""A throttled leader takes 25 times as long for everything, and must not be voted out for it."""
+# A group whose nodes have spare CPU time spends it on smaller log entries. These loads leave the
+# machine partly idle, because a busy one would batch more and so make four groups look cheap.
+_LOADS_PER_GROUP: Final = {
+    "single tasks": Arrivals(30),
+    "batches": Arrivals(10, tasks_per_call=50),
+}
+_TOTAL_LOAD: Final = Arrivals(8, calls=64)
+
+
+@dataclass(slots=True)
+class _Usage:
+    """What an installation did in one period. CPU time is in seconds."""
+
+    seconds: float = 0.0
+    tasks_by_group: Counter[int] = field(default_factory=Counter[int])
+    cpu_by_node: list[list[float]] = field(default_factory=list[list[float]])
+    """One list for each group."""
+    callers_cpu: float = 0.0
+    callers_waiting: float = 0.0
+    entries: int = 0
+    elections: int = 0
+
+    @property
+    def tasks(self) -> int:
+        return self.tasks_by_group.total()
+
+    @property
+    def nodes_cpu(self) -> float:
+        return sum(map(sum, self.cpu_by_node))
+
+
+def throttled_throughput(bench: BenchCluster, case: str) -> list[Sample]:
+    """Saturate groups of throttled nodes with the same number of callers."""
+    seconds = bench.scale.seconds
+    bench.scale = replace(bench.scale, settings={**_THROTTLED_SETTINGS, **bench.scale.settings})
+    bench.cluster.stop()
+    bench.cluster.settings = bench.scale.settings
+    bench.cluster.start()
+
+    async def measure(groups: list[BenchCluster], load: SpreadLoad) -> _Usage:
+        await load.offer(_TOTAL_LOAD, seconds / 8)  # A node's first tasks cost more.
+        with ExitStack() as throttle:
+            nodes = [process for group in groups for _, process in group.running()]
+            throttle.enter_context(throttled(nodes, CORE_SHARE))
+            async with load.saturating(CALLERS):
+                await asyncio.sleep(seconds / 2)
+                async with _metered(groups, load) as usage:
+                    acked = load.acked.total()
+                    await asyncio.sleep(2 * seconds)
+                    await load.wait_acked(acked + 1)
+                throttle.close()
+        return usage
+
+    usages = _with_each_count(bench, measure)
+    samples: list[Sample] = []
+    for count, usage in usages.items():
+        rate, label = usage.tasks / usage.seconds, _label(count)
+        samples.append(Sample(case, f"{label}: life cycles", PER_SECOND, rate))
+        if count > 1:
+            linear = count * usages[1].tasks / usages[1].seconds
+            samples.append(Sample(case, f"{label}: relative to linear", "x", rate / linear))
+        busiest = mean(map(max, usage.cpu_by_node)) / usage.seconds
+        waiting = usage.callers_waiting / usage.seconds
+        samples += [
+            Sample(case, f"{label}: CPU of a group's busiest node", "%", 100 * busiest),
+            *_load_samples(case, label, usage),
+            Sample(case, f"{label}: callers waiting for a CPU", "%", 100 * waiting),
+            Sample(case, f"{label}: elections", "", usage.elections, Pick.WORST),
+        ]
+    return samples
+
+
+def equal_load_per_group(bench: BenchCluster, case: str) -> list[Sample]:
+    async def measure(groups: list[BenchCluster], load: SpreadLoad) -> dict[str, _Usage]:
+        return {
+            name: await _paced(
+                groups, load, replace(each, per_second=each.per_second * len(groups))
+            )
+            for name, each in _LOADS_PER_GROUP.items()
+        }
+
+    usages = _with_each_count(bench, measure)
+    return [
+        sample
+        for name in _LOADS_PER_GROUP
+        for sample in _cost_samples(
+            case, f"{name}, ", {n: each[name] for n, each in usages.items()}
+        )
+    ]
+
+
+def equal_total_load(bench: BenchCluster, case: str) -> list[Sample]:
+    usages = _with_each_count(bench, lambda groups, load: _paced(groups, load, _TOTAL_LOAD))
+    return _cost_samples(case, "", usages)
+
+
+async def _paced(groups: list[BenchCluster], load: SpreadLoad, arrivals: Arrivals) -> _Usage:
+    seconds = groups[0].scale.seconds
+    await load.offer(arrivals, seconds / 4)
+    async with _metered(groups, load) as usage:
+        await load.offer(arrivals, seconds)
+    return usage
+
+
+def _with_each_count(
+    home: BenchCluster, measure: Callable[[list[BenchCluster], SpreadLoad], Awaitable[T]]
+) -> dict[int, T]:
+    """Grow an installation, and measure it at each size with new producers and workers."""
+    groups, addresses = [home], home.cluster.addresses
+    results: dict[int, T] = {}
+
+    async def run() -> T:
+        async with spread_load(addresses, len(groups), home.scale.payload_bytes) as load:
+            return await measure(groups, load)
+
+    try:
+        with ExitStack() as stack, Client(addresses, timeout=60) as client:
+            client.spread_queue(QUEUE)
+            for count in GROUP_COUNTS:
+                while len(groups) < count:
+                    directory = home.cluster.directory / f"group-{len(groups)}"
+                    groups.append(stack.enter_context(opened_cluster(directory, home.scale)))
+                    client.add_group(groups[-1].cluster.addresses)
+                results[count] = asyncio.run(run())
+    except* (RaftqError, RuntimeError) as errors:
+        error: BaseException = errors
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        raise RuntimeError(str(error)) from None
+    return results
+
+
+@asynccontextmanager
+async def _metered(groups: list[BenchCluster], load: SpreadLoad) -> AsyncGenerator[_Usage]:
+    """Yield a record that is filled in at the end of the block."""
+    meters = [[CpuMeter(process) for _, process in group.running()] for group in groups]
+
+    async def read() -> _Usage:
+        client = load.producers[0]
+        statuses = await asyncio.gather(*(client.group(n).cluster() for n in range(len(groups))))
+        return _Usage(
+            time.monotonic(),
+            load.acked.copy(),
+            [[meter.seconds() for meter in group] for group in meters],
+            time.process_time(),
+            machine.waiting_seconds(),
+            sum(each.commit_index for each in statuses),
+            sum(each.term for each in statuses),
+        )
+
+    usage, before = _Usage(), await read()
+    yield usage
+    after = await read()
+    usage.seconds = after.seconds - before.seconds
+    usage.tasks_by_group = after.tasks_by_group - before.tasks_by_group
+    usage.cpu_by_node = [
+        [end - start for start, end in zip(*group, strict=True)]
+        for group in zip(before.cpu_by_node, after.cpu_by_node, strict=True)
+    ]
+    usage.callers_cpu = after.callers_cpu - before.callers_cpu
+    usage.callers_waiting = after.callers_waiting - before.callers_waiting
+    usage.entries = after.entries - before.entries
+    usage.elections = after.elections - before.elections
+
+
+def _cost_samples(case: str, prefix: str, usages: dict[int, _Usage]) -> list[Sample]:
+    costs = {
+        count: {"nodes": each.nodes_cpu / each.tasks, "callers": each.callers_cpu / each.tasks}
+        for count, each in usages.items()
+    }
+    samples: list[Sample] = []
+    for count, usage in usages.items():
+        label = prefix + _label(count)
+        for role, seconds in costs[count].items():
+            samples.append(Sample(case, f"{label}: CPU per task, {role}", "µs", seconds * 1e6))
+            if count > 1:
+                what = f"{label}: CPU per task, {role}, relative to 1 group"
+                samples.append(Sample(case, what, "x", seconds / costs[1][role]))
+        samples += _load_samples(case, label, usage)
+    return samples
+
+
+def _load_samples(case: str, label: str, usage: _Usage) -> list[Sample]:
+    """Return the figures that show what bound a run."""
+    return [
+        Sample(case, f"{label}: CPU of all nodes", "cores", usage.nodes_cpu / usage.seconds),
+        Sample(case, f"{label}: CPU of the callers", "cores", usage.callers_cpu / usage.seconds),
+        Sample(case, f"{label}: log entries", "/1,000 tasks", 1_000 * usage.entries / usage.tasks),
+    ]
+
+
+def _label(count: int) -> str:
+    return "1 group" if count == 1 else f"{count} groups"

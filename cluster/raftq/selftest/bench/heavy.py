@@ -1,0 +1,124 @@
+"""Measures how expensive requests affect other clients."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import contextmanager, suppress
+from typing import Any, Final, TypeAlias
+
+from raftq.client import AsyncClient, RaftqError
+from raftq.selftest.bench import machine
+from raftq.selftest.bench.bench_cluster import BenchCluster
+from raftq.selftest.bench.machine import MB
+from raftq.selftest.bench.results import Pick, Sample
+from raftq.selftest.bench.stalls import probing
+
+ACTS: Final = (
+    "100 tasks, 1,000 parents",
+    "10,000 keys",
+    "100,000 leases run out",
+    "300 lists at once",
+    "100,000 tasks purged",
+)
+"""The labels give the full size. A smaller `--tasks` scales the work down."""
+_EVERY_SECONDS: Final = 0.1
+_CALL_SECONDS: Final = 20.0
+_CHILDREN: Final = 100
+_PARENTS: Final = 1_000
+_KEYS: Final = 10_000
+_TASKS: Final = 100_000
+_AT_ONCE: Final = 1_000
+_LISTS: Final = 300
+_LEASE_SECONDS: Final = 5.0
+_Act: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, object]]
+
+
+def heavy_calls(bench: BenchCluster, case: str) -> list[Sample]:
+    """Send each expensive request while another client enqueues ten times per second."""
+    few = min(bench.scale.tasks, _TASKS)
+    acts: tuple[_Act, ...] = (
+        lambda client: _join(client, few),
+        lambda client: _keys(client, min(few, _KEYS)),
+        lambda client: _expire_leases(client, few),
+        _list,
+        lambda client: client.purge("heavy-leased", timeout=_CALL_SECONDS),
+    )
+    samples: list[Sample] = []
+    for what, act in zip(ACTS, acts, strict=True):
+        with probing(bench.cluster) as probe, _calling(bench) as waits:
+            term = _term(bench)
+            asyncio.run(_do(bench, act))
+        stall, wait = max(probe.longest_ms.values()), max(waits, default=0.0)
+        samples += [
+            Sample(case, f"{what}: stall", "ms", stall, Pick.WORST),
+            Sample(case, f"{what}: wait of another caller", "ms", wait, Pick.WORST),
+            Sample(case, f"{what}: elections", "", float(_term(bench) - term), Pick.WORST),
+        ]
+    memory = max(machine.memory_bytes(process)[1] for _, process in bench.running())
+    return [*samples, Sample(case, "memory of a node, at most", "MB", memory / MB, Pick.WORST)]
+
+
+async def _do(bench: BenchCluster, act: _Act) -> None:
+    async with AsyncClient(bench.cluster.addresses, timeout=_CALL_SECONDS) as client:
+        # A request that is rejected or times out affects other clients too.
+        with suppress(RaftqError):
+            await act(client)
+
+
+async def _join(client: AsyncClient, count: int) -> None:
+    parents = await client.enqueue_many("heavy-parents", [b""] * min(count, _PARENTS))
+    ids = [parent.id for parent in parents]
+    tasks = [client.new_task(b"", depends_on=ids) for _ in range(_CHILDREN)]
+    await client.enqueue_many("heavy-children", tasks)
+
+
+async def _keys(client: AsyncClient, count: int) -> None:
+    tasks = [client.new_task(b"", unique_key=f"key-{each}") for each in range(count)]
+    await client.enqueue_many("heavy-keys", tasks)
+
+
+async def _expire_leases(client: AsyncClient, count: int) -> None:
+    """Lease many tasks, and wait until the leases have expired."""
+    for at in range(0, count, _AT_ONCE):
+        await client.enqueue_many("heavy-leased", [b""] * min(_AT_ONCE, count - at))
+    ends_at = time.monotonic() + _LEASE_SECONDS
+    while (left := ends_at - time.monotonic()) > 0:
+        if not await client.lease("heavy-leased", worker="dead", count=_AT_ONCE, lease=left):
+            break
+    while (await client.queue("heavy-leased")).counts["leased"]:
+        await asyncio.sleep(_EVERY_SECONDS)
+
+
+async def _list(client: AsyncClient) -> None:
+    await asyncio.gather(*(client.tasks_page(count_max=10) for _ in range(_LISTS)))
+
+
+@contextmanager
+def _calling(bench: BenchCluster) -> Generator[list[float]]:
+    """Enqueue periodically during the block, and yield the latencies in ms."""
+    waits: list[float] = []
+    stopping = threading.Event()
+
+    async def call() -> None:
+        async with AsyncClient(bench.cluster.addresses, timeout=_CALL_SECONDS) as client:
+            while not stopping.is_set():
+                began_at = time.monotonic()
+                with suppress(RaftqError):  # The latency of a failed call counts too.
+                    await client.enqueue("heavy-others", b"")
+                waits.append((time.monotonic() - began_at) * 1_000)
+                await asyncio.sleep(_EVERY_SECONDS)
+
+    caller = threading.Thread(target=lambda: asyncio.run(call()), name="another caller")
+    caller.start()
+    try:
+        yield waits
+    finally:
+        stopping.set()
+        caller.join()
+
+
+def _term(bench: BenchCluster) -> int:
+    view = bench.cluster.wait_leader().view()
+    term = None if view is None else view["term"]
+    return term if isinstance(term, int) else 0

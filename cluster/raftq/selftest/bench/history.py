@@ -1,0 +1,148 @@
+"""The cases of the history: its size and speed when it is large, and what recording costs."""
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from random import Random
+from statistics import median
+from typing import Any, Final
+
+from raftq.client import Client
+from raftq.local_cluster import LocalCluster
+from raftq.protocol import limits
+from raftq.protocol.history import TaskSummary
+from raftq.selftest.bench import machine
+from raftq.selftest.bench.bench_cluster import BenchCluster, opened_cluster
+from raftq.selftest.bench.load import NAME, RARE_NAME, LoadSpec
+from raftq.selftest.bench.results import PER_SECOND, Sample, percentile
+from raftq.selftest.bench.throughput import acked_tasks, consumers
+
+_RESULT_BYTES: Final = 300
+_READS: Final = 1_000
+_TEXT_SEARCH_TASKS: Final = 1_000_000
+_PAIRS: Final = 5
+_EVICTION_SECONDS: Final = 15.0
+_SECONDS_MAX: Final = 3_600.0
+
+
+def large_history(bench: BenchCluster, case: str) -> list[Sample]:
+    """Finish many tasks with results, and then read and search them."""
+    cluster, tasks = bench.cluster, bench.scale.tasks
+    cluster.stop()
+    cluster.settings = {"history-mib": "100000", **cluster.settings}
+    cluster.start()
+    cluster.wait_ready()
+    load = replace(_calls(bench, "complete"), tasks=tasks, batch=500, seconds=_SECONDS_MAX)
+    began_at = datetime.now(UTC)
+    bench.perform(load)
+    _wait_until_recorded(cluster)
+    peak = _memory_bytes(bench)
+    if tasks > limits.RESULTS_KEPT_MAX:  # Nodes keep all recent outcomes for clients' retries.
+        time.sleep(limits.RETRY_MEMORY_MS / 1_000 + _EVICTION_SECONDS)
+    memory = _memory_bytes(bench)
+    disk = machine.disk_bytes(cluster.nodes[0].directory / "history")
+    with Client(cluster.addresses, timeout=60) as client:
+        if notice := client.search(count=1).coverage.notice:
+            raise RuntimeError(f"the run is invalid: {notice}")
+        (halfway,) = client.search(before=tasks // 2 + 2, count=1).tasks
+        middle = (halfway.finished_at or began_at) + timedelta(milliseconds=1)
+        random = Random(0)
+        ids = [
+            client.search(before=random.randint(2, tasks + 1), count=1).tasks[0].id
+            for _ in range(_READS)
+        ]
+        reads = [_timed_ms(partial(_read_result, client, each)) for each in ids]
+        filtered = [
+            _timed_ms(
+                partial(
+                    _first_matches, client, name=name, states="done", since=began_at, until=middle
+                )
+            )
+            for name in (NAME, RARE_NAME) * _PAIRS
+        ]
+        # The only match is as far back as the search has to go.
+        wanted = max(tasks - _TEXT_SEARCH_TASKS, 0) + 1
+        text = [
+            _timed_ms(lambda: _first_matches(client, text=f"Customer{wanted}@ receipt"))
+            for _ in range(3)
+        ]
+    return [
+        Sample(case, "memory of a node with its history process", "MB", memory / machine.MB),
+        Sample(case, "the same, right after the load", "MB", peak / machine.MB),
+        Sample(case, "disk of a node's history", "MB", disk / machine.MB),
+        Sample(case, "read a result by id, p50", "ms", percentile(reads, 50)),
+        Sample(case, "read a result by id, p99", "ms", percentile(reads, 99)),
+        Sample(case, "search by name, state and time, slowest", "ms", max(filtered)),
+        Sample(case, f"search by text in {tasks - wanted + 1:,} tasks", "ms", median(text)),
+    ]
+
+
+def history_cost(bench: BenchCluster, case: str) -> list[Sample]:
+    """Alternate between this cluster and one whose history is switched off."""
+    scale = replace(bench.scale, settings={**bench.scale.settings, "history-days": "0"})
+    rates: list[tuple[float, float]] = []
+    latencies: list[tuple[float, float]] = []
+    with opened_cluster(bench.cluster.directory / "without", scale) as without:
+        for _ in range(_PAIRS):
+            rates.append((_batched_rate(bench), _batched_rate(without)))
+        for _ in range(_PAIRS):
+            latencies.append((_enqueue_ms(bench), _enqueue_ms(without)))
+    return [
+        *(Sample(case, "life cycles in batches", PER_SECOND, each[0]) for each in rates),
+        *(Sample(case, "the same, relative to no history", "x", a / b) for a, b in rates),
+        *(Sample(case, "single enqueue, p50", "ms", each[0]) for each in latencies),
+        *(Sample(case, "its time, relative to no history", "x", a / b) for a, b in latencies),
+    ]
+
+
+def _memory_bytes(bench: BenchCluster) -> int:
+    return max(machine.family_memory_bytes(process) for _, process in bench.running())
+
+
+def _calls(bench: BenchCluster, role: str) -> LoadSpec:
+    return replace(bench.load(role), has_calls=True, result_bytes=_RESULT_BYTES, callers=2)
+
+
+def _batched_rate(bench: BenchCluster) -> float:
+    """Return the rate of life cycles, including the time until all of them are recorded."""
+    producer = replace(_calls(bench, "enqueue"), batch=100, result_bytes=0)
+    done = bench.perform(producer, *consumers(producer))
+    return acked_tasks(done) / (done.seconds + _wait_until_recorded(bench.cluster))
+
+
+def _enqueue_ms(bench: BenchCluster) -> float:
+    load = replace(_calls(bench, "enqueue"), callers=1, seconds=bench.scale.seconds / 2)
+    (outcome,) = bench.perform(load).outcomes
+    return outcome.p50_ms
+
+
+def _wait_until_recorded(cluster: LocalCluster) -> float:
+    """Return the seconds until every node has answered a read, which waits for earlier records."""
+    began_at = time.monotonic()
+    for node in cluster.nodes:
+        while (answer := node.get("/v1/workflows")) is None or b"did not answer" in answer[1]:
+            if time.monotonic() - began_at > 120:
+                raise RuntimeError(f"the history of {node.id} does not catch up")
+    return time.monotonic() - began_at
+
+
+def _read_result(client: Client, task_id: bytes) -> None:
+    if len(client.task(task_id).result or b"") != _RESULT_BYTES:
+        raise RuntimeError("a result is missing")
+
+
+def _first_matches(client: Client, **where: Any) -> list[TaskSummary]:
+    page = client.search(**where)
+    while not page.tasks and page.next_before is not None:
+        page = client.search(**where, before=page.next_before)
+    if not page.tasks:
+        raise RuntimeError(f"the search {where} found nothing")
+    return page.tasks
+
+
+def _timed_ms(action: Callable[[], object]) -> float:
+    began_at = time.perf_counter()
+    action()
+    return (time.perf_counter() - began_at) * 1_000

@@ -1,0 +1,138 @@
+"""Describes the machine, and reads the CPU, memory and disk usage of processes."""
+
+import os
+import platform
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from importlib.metadata import version
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+_PACKAGES: Final = ("raftq", "tornado", "pysyncobj", "msgpack", "msgspec")
+_SYNCS: Final = 100
+_SYNC_BYTES: Final = b"x" * 4_096
+
+
+def describe_machine(directory: Path) -> dict[str, object]:
+    return {
+        "system": f"{platform.system()} {platform.release()} {platform.machine()}",
+        "processor": _first_value("/proc/cpuinfo", "model name") or platform.machine(),
+        "cores": os.cpu_count(),
+        "memory": _first_value("/proc/meminfo", "MemTotal"),
+        "file_system": _file_system(directory),
+        "fdatasync_ms": round(sync_ms(directory), 3),
+        "load_before": round(os.getloadavg()[0], 2),
+        "began_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+        "python": platform.python_version(),
+        **{package: version(package) for package in _PACKAGES},
+    }
+
+
+def sync_ms(directory: Path) -> float:
+    """Return the median time to append and sync 4 KiB."""
+    if sys.platform != "linux":
+        raise NotImplementedError("`raftq bench` needs Linux")
+    times: list[float] = []
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        for _ in range(_SYNCS):
+            file.write(_SYNC_BYTES)
+            began_at = time.perf_counter()
+            os.fdatasync(file.fileno())
+            times.append((time.perf_counter() - began_at) * 1_000)
+    return median(times)
+
+
+def _first_value(path: str, key: str) -> str:
+    for line in Path(path).read_text().splitlines():
+        name, _, value = line.partition(":")
+        if name.strip() == key:
+            return value.strip()
+    return ""
+
+
+def _file_system(directory: Path) -> str:
+    mounts = (line.split() for line in Path("/proc/self/mounts").read_text().splitlines())
+    return _deepest((mount[1], mount[2]) for mount in mounts if _is_below(directory, mount[1]))
+
+
+def _is_below(directory: Path, place: str) -> bool:
+    return directory.resolve().is_relative_to(place.replace("\\040", " "))
+
+
+def _deepest(mounts: Iterable[tuple[str, str]]) -> str:
+    # A later mount hides an earlier one at the same path.
+    return max(enumerate(mounts), key=lambda each: (len(each[1][0]), each[0]))[1][1]
+
+
+MB: Final = 1_000_000
+_CLOCK_TICKS: Final = os.sysconf("SC_CLK_TCK")
+_BLOCK_BYTES: Final = 512
+"""The unit of `st_blocks`, regardless of the file system's block size."""
+
+
+def is_supported() -> bool:
+    return Path("/proc/self/stat").exists()
+
+
+def cpu_seconds(process: int) -> float:
+    """Return the CPU time of a process and its reaped children."""
+    fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+    return sum(int(each) for each in fields[11:15]) / _CLOCK_TICKS
+
+
+def waiting_seconds() -> float:
+    """Return how long this process has been runnable without a core, or 0 if that is unknown."""
+    with suppress(FileNotFoundError):
+        return int(Path("/proc/self/schedstat").read_text().split()[1]) / 1e9
+    return 0.0
+
+
+def memory_bytes(process: int) -> tuple[int, int]:
+    """Return the current and peak resident memory of a process."""
+    lines = dict(
+        line.split(":", 1) for line in Path(f"/proc/{process}/status").read_text().splitlines()
+    )
+    now, most = (int(lines[name].split()[0]) * 1_024 for name in ("VmRSS", "VmHWM"))
+    return now, most
+
+
+def family_cpu_seconds(node: int) -> float:
+    """Return the CPU time of a node, including its history process."""
+    return sum(map(cpu_seconds, (node, *_children(node, is_history=True))))
+
+
+def family_memory_bytes(node: int) -> int:
+    return sum(memory_bytes(each)[0] for each in (node, *_children(node, is_history=True)))
+
+
+def has_children(process: int) -> bool:
+    """Return whether a node has a child other than its history process."""
+    return bool(_children(process, is_history=False))
+
+
+def all_children(node: int) -> list[int]:
+    return _children(node, is_history=True) + _children(node, is_history=False)
+
+
+def _children(process: int, *, is_history: bool) -> list[int]:
+    found: list[int] = []
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for child in Path(f"/proc/{process}/task/{process}/children").read_text().split():
+            if (b"raftq.history" in Path(f"/proc/{child}/cmdline").read_bytes()) == is_history:
+                found.append(int(child))
+    return found
+
+
+def disk_bytes(directory: Path) -> int:
+    return sum(status.st_blocks for status in _statuses(directory)) * _BLOCK_BYTES
+
+
+def _statuses(directory: Path) -> Iterator[os.stat_result]:
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # The file was replaced after it was listed.
+            if path.is_file():
+                yield path.stat()

@@ -1,0 +1,178 @@
+"""Selects cases and charts, and measures them in rounds, each on its own cluster."""
+
+import tempfile
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+from raftq.cli import output
+from raftq.selftest.bench import machine
+from raftq.selftest.bench.bench_cluster import BenchCluster, Scale, opened_cluster
+from raftq.selftest.bench.cases import CASES, Case
+from raftq.selftest.bench.machine import describe_machine
+from raftq.selftest.bench.profile import HotFunction, find_py_spy, profile_case
+from raftq.selftest.bench.results import BenchRecord, Point, Sample, gather
+from raftq.selftest.bench.scaling import CHARTS, Chart
+
+_SIZES: Final = (1, 3, 5)
+
+
+class BenchUsageError(Exception):
+    """The options ask for something impossible."""
+
+
+@dataclass(frozen=True, slots=True)
+class BenchRequest:
+    names: list[str]
+    rounds: int
+    scale: Scale
+    directory: Path
+    has_charts: bool = False
+    """Whether to measure all charts if none is named."""
+    is_framework: bool = False
+    """Whether to run the App cases, and other cases only if they are named."""
+
+
+def measured(request: BenchRequest) -> BenchRecord:
+    cases, charts = _chosen(request)
+    machine = describe_machine(request.directory)
+    samples: list[Sample] = []
+    points: dict[str, list[list[Point]]] = {chart.name: [] for chart in charts}
+    plan: list[tuple[int, Case | Chart]] = []
+    for number in range(request.rounds):
+        again = [each for each in cases if number == 0 or request.names or not each.is_long]
+        plan += [(number, case) for case in again]
+        plan += [(number, chart) for chart in charts]
+    with _data_directory(request) as data, _progress(len(plan)) as advance:
+        for number, each in plan:
+            advance(f"round {number + 1}, {each.name}")
+            with _temporary_cluster(data, request.scale, each.name) as bench:
+                if isinstance(each, Case):
+                    samples += each.measure(bench, each.name)
+                else:
+                    points[each.name].append(list(each.measure(bench)))
+    settings = {**asdict(request.scale), "rounds": request.rounds}
+    merged = {name: merged_points(found) for name, found in points.items()}
+    return BenchRecord(machine, settings, gather(samples), merged)
+
+
+def profiled(request: BenchRequest, stacks_directory: Path) -> list[HotFunction]:
+    """Run each selected case once under py-spy, and write the stacks to a directory."""
+    cases, _ = _chosen(request)
+    disruptive = [each for each in cases if each.disrupts_leader]
+    if request.names and disruptive:
+        raise BenchUsageError(
+            f"{disruptive[0].name} cannot be profiled: it kills or freezes the leader"
+        )
+    cases = [each for each in cases if each not in disruptive]
+    if (py_spy := find_py_spy()) is None:
+        raise BenchUsageError("--profile needs py-spy; install it with `pip install py-spy`")
+    found: list[HotFunction] = []
+    with _data_directory(request) as data, _progress(len(cases)) as advance:
+        for case in cases:
+            advance(case.name)
+            with _named(case.name):
+                found += profile_case(py_spy, case, request.scale, data, stacks_directory)
+    return found
+
+
+def merged_points(rounds: list[list[Point]]) -> list[Point]:
+    places = dict.fromkeys(point.at for points in rounds for point in points)
+    merged: list[Point] = []
+    for at in places:
+        same = [point for points in rounds for point in points if point.at == at]
+        merged.append(
+            Point(
+                at,
+                median(point.rate for point in same),
+                median(point.p50_ms for point in same),
+                median(point.p99_ms for point in same),
+            )
+        )
+    return merged
+
+
+def _chosen(request: BenchRequest) -> tuple[list[Case], list[Chart]]:
+    if not machine.is_supported():
+        raise BenchUsageError("`raftq bench` reads /proc, which only Linux has")
+    if request.scale.nodes not in _SIZES:
+        raise BenchUsageError(f"nodes is {request.scale.nodes}; expected 1, 3 or 5")
+    known = {each.name for each in (*CASES, *CHARTS)}
+    for name in request.names:
+        if name not in known:
+            raise BenchUsageError(f"there is no case {name!r}; `raftq bench --list` prints them")
+    if not request.directory.is_dir():
+        raise BenchUsageError(f"--directory {request.directory} is not a directory")
+    cases = [each for each in CASES if _is_wanted(each, request)]
+    charts = [each for each in CHARTS if each.name in request.names]
+    if request.has_charts and not charts:
+        charts = list(CHARTS)
+    if request.scale.nodes == 1:
+        disruptive = [each for each in cases if each.disrupts_leader]
+        if request.names and disruptive:
+            raise BenchUsageError(f"{disruptive[0].name} needs three nodes or more")
+        cases = [each for each in cases if each not in disruptive]
+    return cases, charts
+
+
+def _is_wanted(case: Case, request: BenchRequest) -> bool:
+    if request.is_framework and case.is_framework:
+        return True
+    if request.names or request.is_framework:
+        return case.name in request.names
+    return not (case.is_framework or case.is_optional)
+
+
+@contextmanager
+def _temporary_cluster(data: Path, scale: Scale, case: str) -> Generator[BenchCluster]:
+    with (
+        _named(case),
+        tempfile.TemporaryDirectory(dir=data) as place,
+        opened_cluster(Path(place), scale) as bench,
+    ):
+        yield bench
+
+
+@contextmanager
+def _named(case: str) -> Generator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        raise RuntimeError(f"{case}: {error}") from None
+
+
+@contextmanager
+def _progress(steps: int) -> Generator[Callable[[str], None]]:
+    """Show a progress bar on a terminal, and print one line per step elsewhere."""
+    console = Console(stderr=True)
+    columns = (
+        TextColumn("{task.description}"),
+        BarColumn(),
+        MofNCompleteColumn(),
+        TimeElapsedColumn(),
+    )
+    with Progress(*columns, console=console, disable=not console.is_terminal) as progress:
+        bar = progress.add_task("", total=steps)
+        started = 0
+
+        def advance(text: str) -> None:
+            nonlocal started
+            progress.update(bar, description=text, completed=started)
+            started += 1
+            if not console.is_terminal:
+                output.notify(f"{started}/{steps} {text}")
+
+        yield advance
+        progress.update(bar, description="done", completed=steps)
+
+
+@contextmanager
+def _data_directory(request: BenchRequest) -> Generator[Path]:
+    with tempfile.TemporaryDirectory(prefix="raftq-bench-", dir=request.directory) as data:
+        yield Path(data)

@@ -1,0 +1,154 @@
+"""Samples, the figures that summarize them, and the JSON record of a run."""
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass, field
+from enum import StrEnum
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+PER_SECOND: Final = "/s"
+_MORE_IS_BETTER: Final = frozenset({PER_SECOND})
+
+
+class Pick(StrEnum):
+    """Which of a figure's values is reported."""
+
+    MEDIAN = "median"
+    WORST = "worst"
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    case: str
+    what: str
+    unit: str
+    value: float
+    pick: Pick = Pick.MEDIAN
+
+
+@dataclass(slots=True)
+class Figure:
+    """The samples of one kind, over all rounds."""
+
+    case: str
+    what: str
+    unit: str
+    pick: Pick
+    values: list[float] = field(default_factory=list[float])
+
+    @property
+    def value(self) -> float:
+        if self.pick is Pick.MEDIAN:
+            return median(self.values)
+        return min(self.values) if self.is_more_better else max(self.values)
+
+    @property
+    def is_more_better(self) -> bool:
+        return self.unit in _MORE_IS_BETTER
+
+
+def gather(samples: Iterable[Sample]) -> list[Figure]:
+    figures: dict[tuple[str, str, str, Pick], Figure] = {}
+    for sample in samples:
+        key = (sample.case, sample.what, sample.unit, sample.pick)
+        figures.setdefault(key, Figure(*key)).values.append(sample.value)
+    return list(figures.values())
+
+
+def percentile(values: list[float], percent: int) -> float:
+    ordered = sorted(values)
+    return ordered[min(len(ordered) * percent // 100, len(ordered) - 1)]
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """One point of a chart. `at` is the x value, and `rate` is in tasks per second."""
+
+    at: float
+    rate: float
+    p50_ms: float = 0.0
+    p99_ms: float = 0.0
+
+
+_TURNS: Final = 3
+
+
+def measure_alternating(rates: Mapping[int, Callable[[], float]]) -> list[Point]:
+    """Measure the points in alternating order, and return the median rate of each.
+
+    In a single ascending pass, later points would also reflect the aging of cluster and machine.
+    """
+    measured: dict[int, list[float]] = {at: [] for at in rates}
+    for number in range(_TURNS):
+        for at in sorted(rates, reverse=number % 2 == 1):
+            measured[at].append(rates[at]())
+    return [Point(at, median(values)) for at, values in measured.items()]
+
+
+FORMAT: Final = 1
+
+
+class BadRecord(ValueError):
+    """The file is not a valid benchmark record."""
+
+
+@dataclass(frozen=True, slots=True)
+class BenchRecord:
+    machine: Mapping[str, object]
+    settings: Mapping[str, object]
+    figures: list[Figure]
+    charts: dict[str, list[Point]] = field(default_factory=dict[str, list[Point]])
+
+    def json(self) -> dict[str, object]:
+        return {
+            "format": FORMAT,
+            "machine": dict(self.machine),
+            "settings": dict(self.settings),
+            "figures": [figure_json(figure) for figure in self.figures],
+            "curves": {
+                name: [asdict(each) for each in chart] for name, chart in self.charts.items()
+            },
+        }
+
+
+def figure_json(figure: Figure) -> dict[str, object]:
+    return {
+        "case": figure.case,
+        "what": figure.what,
+        "unit": figure.unit,
+        "pick": figure.pick.value,
+        "value": figure.value,
+        "min": min(figure.values),
+        "max": max(figure.values),
+        "values": figure.values,
+    }
+
+
+def read_record(path: Path) -> BenchRecord:
+    try:
+        content: Any = json.loads(path.read_text())
+        if content["format"] != FORMAT:
+            raise BadRecord(f"{path} has format {content['format']}; this raftq reads {FORMAT}")
+        figures = [
+            Figure(
+                str(each["case"]),
+                str(each["what"]),
+                str(each["unit"]),
+                Pick(each["pick"]),
+                [float(value) for value in each["values"]],
+            )
+            for each in content["figures"]
+        ]
+        charts = {
+            str(name): [Point(**point) for point in chart]
+            for name, chart in content["curves"].items()
+        }
+        return BenchRecord(content["machine"], content["settings"], figures, charts)
+    except OSError as error:
+        raise BadRecord(f"{path} cannot be read: {error.strerror}") from None
+    except (KeyError, TypeError, UnicodeDecodeError, json.JSONDecodeError) as error:
+        raise BadRecord(
+            f"{path} is not what `raftq bench --json` prints: {type(error).__name__}: {error}"
+        ) from None

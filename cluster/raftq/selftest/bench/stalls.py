@@ -1,0 +1,147 @@
+"""Measures event-loop stalls of nodes from the outside.
+
+Every few milliseconds the probe requests each node's cluster view, which the node serves from
+memory in one event-loop iteration. The longest response time is the longest stall. The probe can
+itself be delayed on a busy machine, so it subtracts the time by which it overslept.
+"""
+
+import asyncio
+import threading
+import time
+from collections import deque
+from collections.abc import Generator, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Final, cast
+
+from raftq.client.transport.connection import request_frame
+from raftq.client.transport.endpoints import parse_addresses
+from raftq.local_cluster import LocalCluster
+from raftq.protocol import limits
+from raftq.protocol.calls import ClusterCall
+from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
+from raftq.protocol.wire import codec
+
+_EVERY_SECONDS: Final = 0.005
+_OWN_EVERY_SECONDS: Final = 0.002
+_ANSWER_SECONDS: Final = 60
+_TIMER_ERROR_SECONDS: Final = 0.005
+"""Timers are always slightly late. Subtracting that too would hide much of a long stall."""
+_LATE_KEPT: Final = 2_000
+_RESPONSE: Final = 1
+"""The first field of a response, as opposed to a notification."""
+
+
+class StallProbe:
+    def __init__(self, cluster: LocalCluster) -> None:
+        self._addresses = {node.id: node.native for node in cluster.nodes}
+        self._slept_late: deque[tuple[float, float]] = deque(maxlen=_LATE_KEPT)
+        self._stopping = threading.Event()
+        self.longest_ms = dict.fromkeys(self._addresses, 0.0)
+        self.answers = dict.fromkeys(self._addresses, 0)
+
+    def run(self) -> None:
+        asyncio.run(self._ask_all())
+
+    def stop(self) -> None:
+        """Stop `run`. This is thread-safe."""
+        self._stopping.set()
+
+    async def _ask_all(self) -> None:
+        watching = asyncio.create_task(self._watch_itself())
+        # Wait for the last responses, so that a stall in progress is not missed.
+        await asyncio.gather(*(self._ask(node) for node in self._addresses))
+        watching.cancel()
+        await asyncio.wait([watching])
+
+    async def _watch_itself(self) -> None:
+        """Record the intervals in which this thread overslept."""
+        while True:
+            due = time.monotonic() + _OWN_EVERY_SECONDS
+            await asyncio.sleep(_OWN_EVERY_SECONDS)
+            now = time.monotonic()
+            if now - due > _TIMER_ERROR_SECONDS:
+                self._slept_late.append((due, now))
+
+    async def _ask(self, node: str) -> None:
+        connection: _ProbeConnection | None = None
+        try:
+            while not self._stopping.is_set():
+                asked_at = time.monotonic()
+                try:
+                    if connection is None:
+                        connection = await _ProbeConnection.open(self._addresses[node])
+                    await connection.ask(request_frame(1, _ANSWER_SECONDS * 1_000, ClusterCall()))
+                except (OSError, EOFError):  # A node that is down is not stalled.
+                    if connection is not None:
+                        connection.close()
+                        connection = None
+                    await asyncio.sleep(_EVERY_SECONDS)
+                    continue
+                self.answers[node] += 1
+                await self._note(node, asked_at, time.monotonic())
+        finally:
+            if connection is not None:
+                connection.close()
+
+    async def _note(self, node: str, asked_at: float, answered_at: float) -> None:
+        await asyncio.sleep(_EVERY_SECONDS)  # Let `_watch_itself` record any oversleeping first.
+        waited = waited_ms(asked_at, answered_at, self._slept_late)
+        self.longest_ms[node] = max(self.longest_ms[node], waited)
+
+
+class _ProbeConnection:
+    """A connection without a timeout. A client's timeout would split one stall into several."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._unpacker = codec.new_reply_unpacker()
+
+    @classmethod
+    async def open(cls, address: str) -> "_ProbeConnection":
+        ((host, port),) = parse_addresses(address)
+        connection = cls(*await asyncio.open_connection(host, port))
+        try:
+            await connection.ask(
+                codec.encode([0, 0, "hello", [NATIVE_PROTOCOL_VERSION, "bench-probe"]])
+            )
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    async def ask(self, request: bytes) -> None:
+        self._writer.write(request)
+        while not any(cast("list[object]", message)[0] == _RESPONSE for message in self._unpacker):
+            data = await self._reader.read(limits.MIB)
+            if not data:
+                raise EOFError
+            self._unpacker.feed(data)
+
+    def close(self) -> None:
+        self._writer.transport.abort()
+
+
+def waited_ms(
+    asked_at: float, answered_at: float, slept_late: Iterable[tuple[float, float]]
+) -> float:
+    """Return the response time, minus the time in which the probe itself was delayed."""
+    own = sum(max(min(at, answered_at) - max(due, asked_at), 0.0) for due, at in slept_late)
+    return (answered_at - asked_at - own) * 1_000
+
+
+@contextmanager
+def probing(cluster: LocalCluster) -> Generator[StallProbe]:
+    """Probe the nodes on a background thread during the block."""
+    probe = StallProbe(cluster)
+    with ThreadPoolExecutor(1, "stall probe") as executor:
+        ending = executor.submit(probe.run)
+        try:
+            yield probe
+        finally:
+            probe.stop()
+        ending.result()
+    silent = [node for node, count in probe.answers.items() if not count]
+    if silent:
+        raise RuntimeError(f"{silent[0]} never answered while its stalls were measured")

@@ -1,0 +1,1 @@
+"""`raftq chaos --groups`: injects faults into several Raft groups that share a queue."""

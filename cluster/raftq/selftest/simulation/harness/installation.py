@@ -1,0 +1,215 @@
+"""One simulation run with several Raft groups. Each is a `SimCluster` with all of its checks."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, TypeAlias
+
+from raftq.client.async_client import AsyncClient
+from raftq.core.machine import Machine
+from raftq.selftest.checks import Violation, check_nodes
+from raftq.selftest.history import History
+from raftq.selftest.simulation.harness import group_checks
+from raftq.selftest.simulation.harness.client_machine import ClientMachine
+from raftq.selftest.simulation.harness.cluster import (
+    DRAIN_SECONDS,
+    Result,
+    SimCluster,
+    SimPlan,
+    result_of,
+    simulating,
+)
+from raftq.selftest.simulation.harness.group_clients import QUEUE, GroupClients, until_done
+from raftq.selftest.simulation.harness.group_observers import GroupObservers
+from raftq.selftest.simulation.harness.node import NATIVE_PORT, NodeSettings
+from raftq.selftest.simulation.harness.observer import RIGHT_CLOCKS_MS
+from raftq.selftest.workload import ClientContext, Load
+
+Command: TypeAlias = Callable[[AsyncClient], Awaitable[object]]
+Act: TypeAlias = Callable[["SimInstallation"], Awaitable[None]]
+
+_SETTINGS: Final = NodeSettings(snapshot_entries=150, segment_bytes=16_000)
+_NO_LOAD: Final = Load(producers=0, workers=0, runners=0, readers=0)
+_STEP_SECONDS: Final = 0.1
+_DISCOVERY_SECONDS: Final = 0.55
+"""After this time, every client has read the table that lists the last group."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupPlan:
+    groups: int = 3
+    """The number of groups, including the home group, when the scenario starts."""
+    producers: int = 2
+    pause: float = 0.1
+    """The mean time between two enqueues of one producer, in seconds."""
+    wall_error_ms: float = RIGHT_CLOCKS_MS
+
+
+class SimInstallation:
+    def __init__(self, seed: str, plan: GroupPlan, nodes: int) -> None:
+        self.plan = plan
+        each = SimPlan(nodes, settings=_SETTINGS, load=_NO_LOAD, wall_error_ms=plan.wall_error_ms)
+        home = SimCluster(seed, each, prefix="g0")
+        self.world, self.network, self.random = home.world, home.network, home.random
+        self.expect = home.expect
+        self.groups = [home]
+        """The current cluster of each group, by its number."""
+        self.clusters = [home]
+        """Every cluster of the run, including those that a restore has replaced."""
+        self.backups: dict[int, tuple[SimCluster, int]] = {}
+        """The lost cluster of each restored group, and the log index of its backup."""
+        self.programs = GroupClients(self.world, self.expect)
+        self.machines: list[ClientMachine] = []
+        self.has_paused = False
+        self._observers = GroupObservers(home)
+        self._observers.add(home)
+        self._ends_early = False
+
+        produce = partial(self.programs.produce, plan.pause)
+        self.producers = [self.machine(f"producer{n + 1}", produce) for n in range(plan.producers)]
+        self.narrow_worker = self.machine("narrow", partial(self.programs.work, 1))
+        self.wide_worker = self.machine("wide", partial(self.programs.work, 16))
+        self.stray = self.machine("stray", self.programs.misdirect)
+
+    def new_cluster(self, prefix: str) -> SimCluster:
+        """Create a cluster whose nodes have not started."""
+        first = self.clusters[0]
+        cluster = SimCluster(self.world.seed, first.plan, first, prefix)
+        self.clusters.append(cluster)
+        self._observers.add(cluster)
+        return cluster
+
+    def new_group(self) -> SimCluster:
+        """Start the cluster that will be added as the next group."""
+        self.groups.append(cluster := self.new_cluster(f"g{len(self.groups)}"))
+        for node in cluster.nodes:
+            node.start()
+        return cluster
+
+    def machine(
+        self, name: str, program: Callable[[ClientContext], Awaitable[None]]
+    ) -> ClientMachine:
+        """Create a host for a client that knows only the home group's addresses."""
+        home = self.clusters[0]
+        names = tuple(node.name for node in home.nodes)
+        machine = ClientMachine(self.world, self.network, History(), name, names, program)
+        machine.on_bug = home.nodes[0].on_bug
+        self.machines.append(machine)
+        return machine
+
+    def start(self, machine: ClientMachine) -> None:
+        machine.is_stopping = machine.is_finished = False
+        machine.start(_NO_LOAD.call_timeout)
+
+    def operator(self, name: str, command: Command) -> ClientMachine:
+        """Create a host whose program repeats a command until it succeeds."""
+
+        async def run(context: ClientContext) -> None:
+            await until_done(lambda: command(context.client))
+
+        return self.machine(name, run)
+
+    async def operate(self, command: Command, name: str = "") -> None:
+        """Run a command in a new process, as the command line does, until it succeeds."""
+        self.start(machine := self.operator(name or f"operator{len(self.machines)}", command))
+        while not machine.is_finished:
+            await asyncio.sleep(0.005)
+
+    def run(self, act: Act, *, first_only: bool = False) -> Result:
+        """Add the groups, run a scenario, heal, drain and check."""
+        self._ends_early = first_only
+        with simulating(self.clusters[0], self._observers.patches):
+            self.clusters[0].play(partial(self._play, act), self._is_decided)
+            if self._is_decided():
+                for cluster in self.clusters:
+                    cluster.violations += cluster.observer.violations
+            else:
+                self._finish()
+            results = [result_of(each) for each in self.clusters]
+        return Result(
+            self.world.now,
+            [violation for each in results for violation in each.violations],
+            self.world.trace,
+            sum(each.operations for each in results),
+            sum(each.entries for each in results),
+        )
+
+    def _is_decided(self) -> bool:
+        found = (each.violations or each.observer.violations for each in self.clusters)
+        return self._ends_early and any(found)
+
+    async def _play(self, act: Act) -> None:
+        for node in self.groups[0].nodes:
+            node.start()
+        extra = [self.new_group() for _ in range(1, self.plan.groups)]
+        for machine in self.machines:  # They start with one group, and must discover the others.
+            self.start(machine)
+        await self.operate(lambda client: client.spread_queue(QUEUE))
+        for cluster in extra:
+            await self.operate(adding(cluster))
+        await asyncio.sleep(_DISCOVERY_SECONDS)
+        await act(self)
+
+    def _finish(self) -> None:
+        for cluster in self.groups:
+            cluster.heal()
+        healed_at = self.world.now
+        self._drain(healed_at)
+        for cluster in self.groups:
+            cluster.converge()
+        violations = self.clusters[0].violations
+        violations += group_checks.check_groups(self.groups, self.backups, self.programs)
+        for number, cluster in enumerate(self.groups):
+            self._check_group(number, cluster, healed_at)
+
+    def _drain(self, healed_at: float) -> None:
+        """Leave the last tasks of all groups to the worker that has a single slot."""
+        self.wide_worker.is_stopping = True
+        self.world.run(healed_at + 1.0)
+        senders = [*self.producers, self.stray]
+        for machine in senders:
+            machine.is_stopping = True
+        is_drained = False
+        while not is_drained and self.world.now < healed_at + DRAIN_SECONDS:
+            self.world.run(self.world.now + _STEP_SECONDS)
+            is_drained = all(each.is_finished for each in senders) and not self._busy_groups()
+        text = f"groups {self._busy_groups()} have tasks {DRAIN_SECONDS:g} s after the last fault"
+        self.expect(is_drained, "not-drained", text)
+        for cluster in self.groups:
+            cluster.observer.observations.is_drained = is_drained
+        self.narrow_worker.is_stopping = True
+        workers = (self.narrow_worker, self.wide_worker)
+        self.world.run(self.world.now + 15.0, lambda: all(each.is_finished for each in workers))
+        self.expect(all(each.is_finished for each in workers), "bug", "a worker does not stop")
+
+    def _busy_groups(self) -> list[int]:
+        states = enumerate(map(group_checks.newest_state, self.groups))
+        return [number for number, state in states if state is None or _has_work(state)]
+
+    def _check_group(self, number: int, cluster: SimCluster, healed_at: float) -> None:
+        if number in self.backups:  # The history's checks would report what a restore loses.
+            lost, _ = self.backups[number]
+            lost.violations += [*lost.observer.violations, *check_nodes(lost.observer.observations)]
+            cluster.history.operations.clear()
+            cluster.keepers.queues.add(QUEUE)
+        # These two checks assume that no queue is paused, and that a group takes every new id.
+        excused = {"false-empty"} if self.has_paused else set[str]()
+        if (state := group_checks.newest_state(cluster)) is not None and state.groups.is_retired:
+            excused.add("unjust-conflict")
+        before = len(cluster.violations)
+        cluster.check(healed_at)
+        cluster.violations[before:] = [
+            Violation(each.rule, f"group {number}: {each.message}", each.operations)
+            for each in cluster.violations[before:]
+            if each.rule not in excused
+        ]
+
+
+def _has_work(state: Machine) -> bool:
+    return not state.groups.is_retired and group_checks.unfinished_tasks(state) > 0
+
+
+def adding(cluster: SimCluster, *, force: bool = False) -> Command:
+    addresses = [f"{node.name}:{NATIVE_PORT}" for node in cluster.nodes]
+    return lambda client: client.add_group(addresses, force=force)

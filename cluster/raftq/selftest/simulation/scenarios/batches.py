@@ -1,0 +1,103 @@
+"""Workers run batches with bad items, while nodes die.
+
+The workers are the production `Worker` with its batch runner. Only the executor is replaced,
+because the simulator has no threads. An item is a number, which determines its outcome.
+"""
+
+import asyncio
+from functools import partial
+from typing import Final, cast
+
+from raftq.app.errors import DoNotRetry, RunFailed
+from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.run import Run
+from raftq.app.serialization import envelope
+from raftq.app.tasks.task import Invocation
+from raftq.protocol.fields import FINISHED_STATES, TaskState
+from raftq.protocol.options import NewTask
+from raftq.protocol.wire.envelope import call_payload
+from raftq.selftest.simulation.harness.cluster import SimCluster
+from raftq.selftest.simulation.scenarios.workloads import (
+    inject_node_faults,
+    own_queue,
+    repeated,
+    start_unrecorded,
+)
+from raftq.selftest.workload import ClientContext
+from raftq.worker import App, Worker
+from raftq.worker.loop.batch_polls import BatchQueue
+from raftq.worker.loop.batch_runner import run_item
+
+_SIZE: Final = 6
+_RETURNS_ERROR: Final = 1
+_RAISES: Final = 2
+_ATTEMPTS_MAX: Final = 100
+
+_app: Final = App()
+
+
+@_app.batch(name="double")
+async def _double(items: list[int]) -> list[int | Exception]:
+    await asyncio.sleep(0.02)
+    for each in items:
+        if each % 10 == _RAISES:
+            raise DoNotRetry(f"bad item {each}.")
+    return [DoNotRetry(f"bad item {x}.") if x % 10 == _RETURNS_ERROR else 2 * x for x in items]
+
+
+async def batches(cluster: SimCluster) -> None:
+    """Each item of a batch gets its own result, and a bad item fails alone."""
+    queue = own_queue(cluster)
+    produce, work = repeated(cluster, partial(_produce, cluster, queue)), partial(_work, queue)
+    start_unrecorded(cluster, {"feeder1": produce, "feeder2": produce})
+    start_unrecorded(cluster, {"batcher1": work, "batcher2": work})
+    await inject_node_faults(cluster)
+
+
+async def _produce(cluster: SimCluster, queue: str, context: ClientContext) -> None:
+    client = context.client
+    items = context.random.sample(range(1_000), context.random.randint(1, _SIZE))
+    tasks = [
+        NewTask(client.new_id(), call_payload(_double.name, [each], {}), 5, 0, _ATTEMPTS_MAX)
+        for each in items
+    ]
+    await client.enqueue_many(queue, tasks)
+    for item, task in zip(items, tasks, strict=True):
+        while (status := await client.task(task.id)).state not in FINISHED_STATES:
+            await context.pause(0.1)
+        if item % 10 in (_RETURNS_ERROR, _RAISES):
+            is_own = status.state is TaskState.DEAD and f"bad item {item}." in status.errors[-1]
+        else:
+            is_own = status.result is not None and _double.decode_result(status.result) == 2 * item
+        cluster.expect(is_own, "batch-outcome", f"item {item} ended as {status}")
+
+
+async def _work(queue: str, context: ClientContext) -> None:
+    worker = Worker(
+        context.client,
+        queue,
+        _handle,
+        lease=1.0,
+        drain_timeout=1.0,
+        about=None,
+        name=context.name,
+        clock=asyncio.get_running_loop().time,
+        batches=[BatchQueue(queue, _SIZE, wait_ms=50, concurrency=2)],
+    )
+    running = asyncio.create_task(worker.run())
+    while not context.is_stopping():
+        await asyncio.sleep(0.1)
+    worker.stop()
+    await running
+
+
+async def _handle(run: Run) -> bytes | None:
+    return await run_item(run, _double.read(envelope.unpack(run.payload), run.queue), _execute)
+
+
+async def _execute(_run: Run, invocation: Invocation) -> bytes | None:
+    try:
+        return cast(bytes, await invocation.task.function(*invocation.args))
+    except DoNotRetry as error:
+        # A traceback has paths, which would make a run depend on where raftq is installed.
+        raise RunFailed(RemoteError.of(error.with_traceback(None)).text, None, True) from None

@@ -1,0 +1,76 @@
+"""Clients exhaust the stored responses and the numbers of task names, while nodes die."""
+
+import asyncio
+from functools import partial
+from itertools import count
+from typing import Final
+
+from raftq.client.transport.connection import open_connection
+from raftq.protocol.errors import OutcomeUnknown, UnavailableError
+from raftq.protocol.idempotency import key_from_caller
+from raftq.protocol.values import AddToValue, Sum
+from raftq.protocol.versions import ENTRY_VERSION_6
+from raftq.selftest.simulation.harness.cluster import SimCluster
+from raftq.selftest.simulation.harness.node import NATIVE_PORT
+from raftq.selftest.simulation.scenarios.workloads import inject_node_faults, start_unrecorded
+from raftq.selftest.workload import ClientContext
+
+LIMITS: Final = {"ANSWERS_KEPT_MAX": 40, "TASK_NAMES_MAX": 2}
+_QUEUE: Final = "many-names"
+
+
+async def exhausted_limits(cluster: SimCluster) -> None:
+    """A request with an idempotency key runs at most once, and every task keeps its name."""
+    cluster.keepers.queues.add(_QUEUE)
+    programs = {"retrier": partial(_retry_keys, cluster), "namer": partial(_name_tasks, cluster)}
+    start_unrecorded(cluster, programs)
+    await inject_node_faults(cluster)
+
+
+def _is_upgraded(cluster: SimCluster) -> bool:
+    versions = [node.replica.machine.entry_version for node in cluster.nodes if node.replica]
+    return min(versions, default=0) >= ENTRY_VERSION_6
+
+
+async def _retry_keys(cluster: SimCluster, context: ClientContext) -> None:
+    """Increment counters as an HTTP caller does: a retry has the same key and reports no age."""
+    for round_number in count(1):
+        await context.pause(0.05)
+        if context.is_stopping():
+            return
+        if not _is_upgraded(cluster):
+            continue
+        address = (context.random.choice(cluster.nodes).name, NATIVE_PORT)
+        try:
+            connection, _ = await open_connection(
+                address, "retrier", 0.5, lambda _method, _params: None, lambda: None, None
+            )
+        except (UnavailableError, OutcomeUnknown):
+            continue
+        try:
+            for number in (round_number, context.random.randrange(round_number)):
+                key = f"counter-{number}"
+                call = connection.call(AddToValue(key, 1, 0), 500, key_from_caller(key.encode()))
+                reply = await asyncio.wait_for(call, 1.0)
+                is_once = isinstance(reply, Sum) and reply.number == 1
+                cluster.expect(is_once, "idempotency-keys", f"a retry for {key} returned {reply}")
+        except (UnavailableError, OutcomeUnknown, TimeoutError):
+            continue
+        finally:
+            connection.close()
+
+
+async def _name_tasks(cluster: SimCluster, context: ClientContext) -> None:
+    names: dict[bytes, str] = {}
+    while not context.is_stopping():
+        await context.pause(0.1)
+        if not _is_upgraded(cluster):
+            continue
+        try:
+            name = f"name-{len(names)}"
+            names[(await context.client.enqueue(_QUEUE, b"", name=name, delay="1h")).id] = name
+            task_id = context.random.choice(list(names))
+            found = (await context.client.task(task_id)).name
+        except (UnavailableError, OutcomeUnknown):
+            continue
+        cluster.expect(found == names[task_id], "task-names", f"{names[task_id]} became {found}")

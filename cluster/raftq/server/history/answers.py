@@ -1,0 +1,226 @@
+"""Answers the reads of people and tools from this node's history and its state machine.
+
+Unfinished and dead tasks are in the state machine, and all others are in the history.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, assert_never
+
+from msgspec import structs
+
+from raftq.consensus.background.pausable import pause
+from raftq.consensus.contract import Replica
+from raftq.consensus.long_reads import LongReads
+from raftq.core.machine import Machine
+from raftq.history.messages import StoredRecord, StoredWorkflows
+from raftq.protocol.errors import UnavailableError, UnknownTask
+from raftq.protocol.fields import TERMINAL_STATES
+from raftq.protocol.history import (
+    SPAN_MS,
+    AttemptRecord,
+    Coverage,
+    ErrorList,
+    ErrorsCall,
+    HistoryRead,
+    HistoryReply,
+    RecordCall,
+    ScheduleRun,
+    ScheduleRuns,
+    ScheduleRunsCall,
+    SearchCall,
+    SearchPage,
+    ShownState,
+    Statistics,
+    StatisticsCall,
+    TaskReport,
+    TaskSummary,
+    Workflow,
+    WorkflowCall,
+    WorkflowList,
+    WorkflowsCall,
+)
+from raftq.protocol.replies import Attempt
+from raftq.protocol.steps import StepList
+from raftq.server.history import in_memory
+from raftq.server.history.link import HistoryUnavailable
+from raftq.server.history.local import History
+
+_CATCH_UP_SECONDS: Final = 1.0
+_NOTHING: Final = Coverage()
+
+
+class Answers:
+    """`catch_up` waits until this node has applied all acknowledged writes, or until a deadline."""
+
+    def __init__(
+        self, replica: Replica, history: History, catch_up: Callable[[float], Awaitable[None]]
+    ) -> None:
+        self._replica = replica
+        self._history = history
+        self._catch_up = catch_up
+        self._reads: LongReads[Any] = LongReads(replica)
+
+    async def answer(self, call: HistoryRead) -> HistoryReply:
+        is_current = True
+        try:
+            await self._catch_up(asyncio.get_running_loop().time() + _CATCH_UP_SECONDS)
+        except UnavailableError:  # During an outage, what this node knows is needed most.
+            is_current = False
+        now_ms = self._replica.machine.wall_now_ms
+        empty = _empty_answer(call, now_ms)
+        stored, failure = empty, ""
+        try:
+            stored = await self._history.ask(call, type(empty))
+        except HistoryUnavailable as error:
+            failure = str(error)
+        since_ms, until_ms = 0, 0
+        if isinstance(call, SearchCall):
+            since_ms, until_ms = call.since_ms, call.until_ms
+        elif isinstance(call, StatisticsCall | ErrorsCall):
+            since_ms = now_ms - SPAN_MS[call.span]
+        coverage = self._history.coverage(
+            is_current=is_current, failure=failure, since_ms=since_ms, until_ms=until_ms
+        )
+        # Memory still has some of the tasks that are missing from the history.
+        recorded_until_ms = 0 if failure or coverage.gaps else now_ms
+        reply: HistoryReply = await self._reads.run(
+            lambda machine: _complete(machine, call, stored, coverage, recorded_until_ms)
+        )
+        return reply
+
+
+def answer_from_memory(machine: Machine, call: HistoryRead, coverage: Coverage) -> HistoryReply:
+    """Answer a read without any history."""
+    return _complete(machine, call, _empty_answer(call, machine.wall_now_ms), coverage, 0)
+
+
+def _empty_answer(call: HistoryRead, now_ms: int) -> Any:
+    match call:
+        case SearchCall():
+            return SearchPage([], None, _NOTHING)
+        case RecordCall():
+            return StoredRecord(None, None, [], None, None)
+        case StatisticsCall():
+            return Statistics(
+                now_ms - SPAN_MS[call.span], now_ms, SPAN_MS[call.span], [], [], _NOTHING
+            )
+        case ErrorsCall():
+            return ErrorList([], False, _NOTHING)
+        case WorkflowsCall():
+            return StoredWorkflows(WorkflowList([], None, _NOTHING), [])
+        case WorkflowCall():
+            return Workflow([], False, _NOTHING)
+        case ScheduleRunsCall():
+            return ScheduleRuns([], _NOTHING)
+        case _:
+            assert_never(call)
+
+
+def _complete(
+    machine: Machine, call: HistoryRead, stored: Any, coverage: Coverage, recorded_until_ms: int
+) -> HistoryReply:
+    """Add what only the state machine knows to the history's answer."""
+    reply: Any = stored
+    match call:
+        case SearchCall():
+            live = in_memory.search(machine, call, stored.next_before or 0, recorded_until_ms)
+            if coverage.gaps:
+                missing = [x for x in live.tasks if _may_be_unrecorded(machine, x, coverage)]
+                live = structs.replace(live, tasks=missing)
+            reply = _merged(stored, live, call.count_max)
+        case RecordCall():
+            return _report(machine, call, stored, coverage)
+        case WorkflowsCall():
+            reply = _with_live_counts(machine, stored)
+        case WorkflowCall():
+            tasks = [
+                x if x.state else structs.replace(x, state=_live_state(machine, x.id, count))
+                for count, x in enumerate(stored.tasks, 1)
+            ]
+            reply = structs.replace(stored, tasks=tasks)
+        case ScheduleRunsCall():
+            reply = ScheduleRuns([live_run(machine, each) for each in stored.runs], coverage)
+        case _:
+            pass
+    completed: HistoryReply = structs.replace(reply, coverage=coverage)
+    return completed
+
+
+def _may_be_unrecorded(machine: Machine, task: TaskSummary, coverage: Coverage) -> bool:
+    """Outside its gaps the history decides, because only it knows that a done task has failed."""
+    at_ms = task.finished_at_ms or 0
+    if task.state != ShownState.DONE or not machine.is_recorded(task.queue):
+        return True
+    return any(each.from_ms <= at_ms <= each.until_ms for each in coverage.gaps)
+
+
+def _merged(stored: SearchPage, live: SearchPage, count_max: int) -> SearchPage:
+    """Combine two pages, down to the sequence number that both searches have reached."""
+    reached = max(stored.next_before or 0, live.next_before or 0)
+    by_sequence = {each.sequence: each for each in (*live.tasks, *stored.tasks)}
+    tasks = [by_sequence[each] for each in sorted(by_sequence, reverse=True) if each >= reached]
+    if len(tasks) > count_max:
+        return SearchPage(tasks[:count_max], tasks[count_max - 1].sequence, _NOTHING)
+    return SearchPage(tasks, reached or None, _NOTHING)
+
+
+def _report(
+    machine: Machine, call: RecordCall, stored: StoredRecord, coverage: Coverage
+) -> TaskReport:
+    task, status, attempts = stored.task, stored.status, stored.attempts
+    live = machine.record_of(call.task_id)
+    if live is not None and (task is None or task.sequence != live.sequence):
+        task, status = in_memory.summary(machine, live), machine.task(live.id)
+    if task is None or status is None or not in_memory.is_in_scope(task.queue, call.scope):
+        text = "there is no such task, or its record has passed the retention or was erased"
+        raise UnknownTask(f"{text}. {coverage.notice}" if coverage.notice else text)
+    # The id may have belonged to an earlier task, and the history may lack the newest attempts.
+    attempts = [each for each in attempts if each.began_at_ms >= task.enqueued_at_ms]
+    known = {(each.number, each.began_at_ms) for each in attempts}
+    attempts += [_record_of(x) for x in status.history if (x.number, x.began_at_ms) not in known]
+    attempts.sort(key=lambda each: each.began_at_ms)
+    if status.state not in TERMINAL_STATES and status.worker and status.leased_at_ms:
+        attempts.append(
+            AttemptRecord(status.attempts, status.worker, status.leased_at_ms, None, "running")
+        )
+    steps = StepList(task.id, status.steps) if status.steps else None
+    if live is not None and live.durable is not None:
+        steps = machine.steps(task.id)
+    return TaskReport(
+        *(task, status.result, status.is_call, attempts, stored.workflow, stored.schedule),
+        *(coverage, steps, status.is_resumable, status.replaced_by),
+    )
+
+
+def _record_of(attempt: Attempt) -> AttemptRecord:
+    return AttemptRecord(*structs.astuple(attempt))
+
+
+def _live_state(machine: Machine, task_id: bytes, count: int) -> ShownState | None:
+    if not count % 500:
+        pause()
+    task = machine.record_of(task_id)
+    return None if task is None else in_memory.shown_state(task)
+
+
+def _with_live_counts(machine: Machine, stored: StoredWorkflows) -> WorkflowList:
+    workflows = list(stored.page.workflows)
+    for position, unfinished in enumerate(stored.unfinished):
+        counts = Counter(workflows[position].counts)
+        states = (_live_state(machine, each, count) for count, each in enumerate(unfinished, 1))
+        counts.update(str(each or "unknown") for each in states)
+        workflows[position] = structs.replace(workflows[position], counts=dict(counts))
+    return structs.replace(stored.page, workflows=workflows)
+
+
+def live_run(machine: Machine, run: ScheduleRun) -> ScheduleRun:
+    """Return a run with its current state, if the history has no outcome for it."""
+    task = None if run.state else machine.record_of(run.task_id)
+    if task is None:
+        return run
+    state, error = in_memory.shown_state(task), in_memory.latest_error(task)
+    return structs.replace(
+        run, state=state, finished_at_ms=task.finished_at_ms or None, error=error
+    )

@@ -1,0 +1,137 @@
+"""Finds the problems that someone on call must know about: with tasks, and with the history."""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from raftq.consensus.background.pausable import pause
+from raftq.consensus.contract import Replica
+from raftq.consensus.long_reads import LongReads
+from raftq.core.machine import Machine
+from raftq.history.messages import GetFailures
+from raftq.protocol import limits
+from raftq.protocol.history import ScheduleRun, ShownState, TaskFinding, TaskFindings
+from raftq.protocol.replies import Finding
+from raftq.server.history.answers import live_run
+from raftq.server.history.in_memory import is_in_scope
+from raftq.server.history.link import HistoryUnavailable
+from raftq.server.history.local import History, describe_gap
+
+_WINDOW_MS: Final = 15 * limits.MINUTE_MS
+_FAILURES_MIN: Final = 5
+_FAILURE_RATIO_MIN: Final = 0.25
+_UNSERVED_MS: Final = 15 * limits.SECOND_MS
+_FINDINGS_MAX: Final = 200
+_READ_SECONDS: Final = 2.0
+_FAILED: Final = (ShownState.DEAD, ShownState.FAILED, ShownState.EXPIRED)
+_Failures = tuple[list[tuple[str, str, int, int]], list[list[ScheduleRun]]]
+
+
+class TaskProblems:
+    """Runs on the leader. `served` returns a test of whether a queue has a worker."""
+
+    def __init__(
+        self, replica: Replica, history: History, served: Callable[[], Callable[[str], bool]]
+    ) -> None:
+        self._replica = replica
+        self._history = history
+        self._served = served
+        self._reads: LongReads[list[TaskFinding]] = LongReads(replica)
+
+    async def find(self, scope: list[str]) -> TaskFindings:
+        now_ms, failure = self._replica.wall_ms, ""
+        names = [
+            each.name for each in self._replica.machine.schedules.rows() if not each.schedule.paused
+        ]
+        stored: _Failures = ([], [])
+        try:
+            request = GetFailures(now_ms - _WINDOW_MS, names)
+            stored = await self._history.ask(request, _Failures, _READ_SECONDS)
+        except HistoryUnavailable as error:
+            failure = str(error)
+
+        def gather(machine: Machine) -> list[TaskFinding]:
+            kinds = (
+                _failing_tasks(stored[0]),
+                _failing_schedules(machine, dict(zip(names, stored[1], strict=False))),
+                _unserved_queues(machine, self._served(), now_ms),
+            )
+            visible = ([x for x in kind if is_in_scope(x.queue, scope)] for kind in kinds)
+            return [each for kind in visible for each in kind[:_FINDINGS_MAX]]
+
+        coverage = self._history.coverage(failure=failure, since_ms=now_ms - _WINDOW_MS)
+        return TaskFindings(await self._reads.run(gather), coverage)
+
+
+def _failing_tasks(counts: list[tuple[str, str, int, int]]) -> Iterator[TaskFinding]:
+    for name, queue, runs, failures in sorted(counts, key=lambda each: -each[3]):
+        if failures >= max(_FAILURES_MIN, _FAILURE_RATIO_MIN * runs):
+            what = name or "unnamed tasks"
+            text = (
+                f"{failures:,} of {runs:,} attempts of {what} in {queue} failed in the last 15 min"
+            )
+            advice = f"see why with `raftq errors --queue {queue}`"
+            yield TaskFinding("failing_task", name, queue, text, advice)
+
+
+def _failing_schedules(
+    machine: Machine, latest: dict[str, list[ScheduleRun]]
+) -> Iterator[TaskFinding]:
+    """A schedule fails if its latest concluded run did, or if its last runs are all retrying."""
+    for count, (name, stored) in enumerate(latest.items(), 1):
+        runs = [live_run(machine, each) for each in stored]
+        concluded = next((x for x in runs if x.finished_at_ms), None)
+        failing = [each for each in runs if each.error and each.state is not ShownState.DONE]
+        if concluded is not None and concluded.state in _FAILED:
+            run, text = concluded, f"the last run of the schedule {name} is {concluded.state}"
+        elif concluded is None and len(failing) > 1:
+            run, text = (
+                failing[0],
+                f"the last {len(failing)} runs of the schedule {name} are failing",
+            )
+        else:
+            run, text = None, ""
+        if run is not None:
+            reason = run.error.partition("\n")[0][:200]
+            advice = f"see its runs with `raftq schedule runs {name}`"
+            text = f"{text}: {reason}" if reason else text
+            yield TaskFinding("failing_schedule", name, run.queue, text, advice)
+        if not count % 200:
+            pause()
+
+
+def _unserved_queues(
+    machine: Machine, is_served: Callable[[str], bool], now_ms: int
+) -> Iterator[TaskFinding]:
+    for count, queue in enumerate(machine.queues(), 1):
+        if not count % 500:
+            pause()
+        if not machine.ready_count(queue) or queue in machine.expiring_queues or is_served(queue):
+            continue
+        counts, due_at_ms = machine.queue(queue).counts, machine.oldest_due_at_ms(queue) or now_ms
+        if not counts["leased"] and now_ms - due_at_ms >= _UNSERVED_MS:
+            text = f"no worker serves the queue {queue}, which has {counts['ready']:,} ready tasks"
+            advice = "start a worker for it, or pause the queue if that is intended"
+            yield TaskFinding("no_worker", queue, queue, text, advice)
+
+
+def are_results_cut(history: History, now_ms: int) -> bool:
+    """Return whether the size limit removed a result before its TTL ended, in the last hour."""
+    cut_at_ms = history.status.results_cut_at_ms
+    return bool(cut_at_ms) and now_ms - cut_at_ms < limits.HOUR_MS
+
+
+def history_findings(history: History, node: str, now_ms: int) -> Iterator[Finding]:
+    if history.link is None:
+        return
+    if problem := history.link.problem:
+        text = f"the history of {node} is not being written: {problem}"
+        advice = "check its disk and its log; the queue is not affected"
+        yield Finding("history_unavailable", text, advice)
+    elif gaps := [each for each in history.gaps() if each.from_ms]:
+        text = f"the history of {node} has no records {describe_gap(gaps[-1])}"
+        advice = "it copies them from a peer that has them"
+        yield Finding("history_gap", text, advice, is_note=True)
+    if are_results_cut(history, now_ms):
+        text = f"the history of {node} is full, so results are removed before their TTL ends"
+        advice = "raise history_mib or free disk space on every node, or shorten the result TTL"
+        yield Finding("results_cut", text, advice)

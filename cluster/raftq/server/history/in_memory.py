@@ -1,0 +1,160 @@
+"""Presents and searches the tasks of the state machine in the form of the history."""
+
+import time
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from typing import Final
+
+from raftq.consensus.background.pausable import pause
+from raftq.core.machine import Machine
+from raftq.core.state.retrying import is_retrying
+from raftq.core.tasks.task import DONE, TaskRecord, is_final, state_of
+from raftq.protocol import limits
+from raftq.protocol.commands import WAITING
+from raftq.protocol.error_groups import error_group, error_message
+from raftq.protocol.fields import TaskState
+from raftq.protocol.history import (
+    Coverage,
+    SearchCall,
+    SearchPage,
+    ShownState,
+    TaskSummary,
+    id_in,
+    words_of,
+)
+from raftq.protocol.options import TaskFilter
+from raftq.protocol.wire.summaries import size_summary, summary_of
+
+_SEARCH_SECONDS: Final = 0.5
+_WORK_PER_STEP: Final = 100
+_STATES_OF: Final = {ShownState.RETRYING: WAITING, ShownState.FAILED: ()}
+
+
+def is_in_scope(queue: str, scope: list[str]) -> bool:
+    return not scope or any(fnmatchcase(queue, pattern) for pattern in scope)
+
+
+def shown_state(task: TaskRecord) -> ShownState:
+    return ShownState.RETRYING if is_retrying(task) else ShownState(state_of(task))
+
+
+def latest_error(task: TaskRecord) -> str:
+    return error_message(task.history[-1].error) if task.history else ""
+
+
+def summary(machine: Machine, task: TaskRecord) -> TaskSummary:
+    call, own_id = "" if is_final(task) else size_summary(task.payload_bytes), None
+    if task.label.name and 0 < task.payload_bytes <= limits.SUMMARIZED_PAYLOAD_BYTES_MAX:
+        call, own_id = summary_of(
+            machine.payloads.payload(task.sequence, task.id, task.payload_crc)
+        )
+    if task.label.name and call[:1] in ("", "<"):
+        call = f"{task.label.name} {call}".rstrip()
+    started_at_ms, worker = None, None
+    if task.lease is not None:
+        started_at_ms, worker = task.lease.granted_at_ms, task.lease.worker
+    elif task.history and task.state is not DONE:
+        started_at_ms, worker = task.history[-1].began_at_ms, task.history[-1].worker
+    attempts = task.failures + task.crashes + (task.lease is not None or task.state is DONE)
+    return TaskSummary(
+        *(task.id, task.sequence, task.label.name, task.queue, shown_state(task), call, attempts),
+        *(task.enqueued_at_ms, started_at_ms, task.finished_at_ms or None, worker),
+        latest_error(task),
+        own_id,
+    )
+
+
+def search(machine: Machine, call: SearchCall, lowest: int, recorded_until_ms: int) -> SearchPage:
+    """Search down to the sequence number `lowest`. This runs as a `LongReads` job.
+
+    Tasks that finished before `recorded_until_ms` are skipped, because the history has them.
+    """
+    before = call.before or machine.last_sequence + 1
+    task_id = id_in(call.text)
+    if task_id is not None and (task := machine.record_of(task_id)) is not None:
+        is_wanted = task.sequence < before and _matches(machine, task, call, recorded_until_ms)
+        return SearchPage([summary(machine, task)] if is_wanted else [], None, Coverage())
+    states = task_states(call.states)
+    if call.states and (not states or _are_all_recorded(machine, call, recorded_until_ms)):
+        return SearchPage([], None, Coverage())
+    wanted = TaskFilter(queue=call.queue, states=states, name=call.name)
+    words, found, work = words_of(call.text), list[TaskSummary](), 0
+    ends_at = time.monotonic() + _SEARCH_SECONDS
+    next_before: int | None = before
+    while next_before is not None and next_before > lowest and time.monotonic() < ends_at:
+        part = machine.newest(wanted, next_before)
+        for task in part:
+            if task.sequence < lowest:
+                return SearchPage(found, lowest, Coverage())
+            if not _matches(machine, task, call, recorded_until_ms):
+                continue
+            shown = summary(machine, task)
+            if not words or _has_words(task, shown, words):
+                if len(found) == call.count_max:
+                    return SearchPage(found, found[-1].sequence, Coverage())
+                found.append(shown)
+            work += 1 + task.payload_bytes // 10_000
+            if work >= _WORK_PER_STEP:
+                if time.monotonic() >= ends_at:
+                    return SearchPage(found, task.sequence, Coverage())
+                work = 0
+                pause()
+        next_before = part.next_after
+    return SearchPage(found, next_before, Coverage())
+
+
+def _are_all_recorded(machine: Machine, call: SearchCall, recorded_until_ms: int) -> bool:
+    """Return whether the history has every match, so that memory need not be scanned."""
+    queues = [call.queue] if call.queue else [*machine.history_ms, *machine.expiring_queues]
+    return (
+        0 < call.until_ms < recorded_until_ms
+        and {ShownState.DONE, ShownState.FAILED, ShownState.EXPIRED}.issuperset(call.states)
+        and all(map(machine.is_recorded, queues))
+    )
+
+
+def matcher(machine: Machine, call: SearchCall) -> Callable[[TaskRecord], bool]:
+    """Return a test of whether `search` finds a task, so that a bulk action can select the same."""
+    task_id, words = id_in(call.text), words_of(call.text)
+    if task_id is not None and machine.record_of(task_id) is not None:
+        return lambda task: task.id == task_id and _matches(machine, task, call, 0)
+    return lambda task: (
+        _matches(machine, task, call, 0)
+        and (not words or _has_words(task, summary(machine, task), words))
+    )
+
+
+def task_states(shown: list[ShownState]) -> list[TaskState]:
+    """Return the states in which the state machine keeps the tasks that are shown in these."""
+    return sorted({x for each in shown for x in _STATES_OF.get(each) or _same_state(each)})
+
+
+def _same_state(state: ShownState) -> tuple[TaskState, ...]:
+    return () if state in _STATES_OF else (TaskState(state),)
+
+
+def _matches(machine: Machine, task: TaskRecord, call: SearchCall, recorded_until_ms: int) -> bool:
+    at_ms = task.finished_at_ms or task.enqueued_at_ms
+    is_recorded = at_ms < recorded_until_ms and is_final(task)
+    if is_recorded and machine.is_recorded(task.queue):
+        return False
+    if call.error_group is not None:
+        last = task.history[-1] if task.history else None
+        if last is None or error_group(last.error, last.end) != call.error_group:
+            return False
+    return (
+        call.since_ms <= at_ms <= (call.until_ms or at_ms)
+        and (not call.states or shown_state(task) in call.states)
+        and call.queue in (None, task.queue)
+        and call.name in (None, task.label.name)
+        and is_in_scope(task.queue, call.scope)
+    )
+
+
+def _has_words(task: TaskRecord, shown: TaskSummary, words: list[str]) -> bool:
+    parts = [shown.call, shown.error, shown.worker, shown.own_id]
+    if task.extras is not None:
+        options = task.extras.options
+        parts += (options.unique_key, options.order_key, options.limit_key, options.fair_key)
+    text = " ".join(filter(None, parts)).lower()
+    return all(word in text for word in words)

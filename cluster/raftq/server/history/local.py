@@ -1,0 +1,178 @@
+"""This node's history as the other modules use it, and the histories of its peers."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from raftq.consensus.contract import Replica
+from raftq.history.messages import (
+    AddNote,
+    Answer,
+    GetNotes,
+    GetStatus,
+    HistoryStatus,
+    PeerCall,
+    PeerRequest,
+    Request,
+    encode,
+)
+from raftq.protocol.errors import Conflict, InvalidRequest, RaftqError
+from raftq.protocol.history import Coverage, Gap, HistoryCall, HistoryContent
+from raftq.protocol.wire.codec import MALFORMED
+from raftq.server.history.link import HistoryConfig, HistoryLink, HistoryUnavailable
+from raftq.server.history.recorder import Recorder
+
+READ_SECONDS: Final = 5.0
+SYNC_SECONDS: Final = 30.0
+SWITCHED_OFF: Final = "it is switched off"
+
+
+class History:
+    """A node's history. Without a `config` it is switched off, and every read of it fails."""
+
+    def __init__(self, replica: Replica, config: HistoryConfig | None) -> None:
+        self._replica = replica
+        self._loop = asyncio.get_running_loop()
+        self.link: Final = None if config is None else HistoryLink(config)
+        self.recorder: Final = None if self.link is None else Recorder(replica, self.link)
+        self._syncs: set[asyncio.Task[None]] = set()
+
+    def start(self) -> None:
+        if self.link is not None and self.recorder is not None:
+            self.link.start()
+            self.recorder.start()
+
+    async def stop(self, seconds: float) -> None:
+        """Write what is left within a time limit, and end the history process."""
+        if self.link is not None and self.recorder is not None:
+            self.recorder.stop()
+            with suppress(HistoryUnavailable):
+                await self.ask(GetStatus(), None, seconds)
+            await self.link.stop()
+            await asyncio.gather(*self._syncs)
+
+    @property
+    def status(self) -> HistoryStatus:
+        return HistoryStatus() if self.link is None else self.link.status
+
+    async def ask(self, request: Request, kind: Any, seconds: float = READ_SECONDS) -> Any:
+        """Return an answer of type `kind`. Unless `status` lacks them, it has all applied entries.
+
+        Raises:
+            HistoryUnavailable: The history is switched off, has failed or is too slow.
+        """
+        if self.link is None or self.recorder is None:
+            raise HistoryUnavailable(SWITCHED_OFF)
+        self.recorder.flush()
+        return await self.link.ask(request, kind, seconds)
+
+    def sync(self, then: Callable[[], None]) -> None:
+        """Make all applied entries durable in the history. Call `then` even if that fails."""
+
+        async def run() -> None:
+            with suppress(HistoryUnavailable):
+                await self.ask(GetStatus(sync=True), None, SYNC_SECONDS)
+
+        task = self._loop.create_task(run())
+        self._syncs.add(task)
+        task.add_done_callback(self._syncs.discard)
+        task.add_done_callback(lambda _: then())
+
+    def add_note(self, topic: str, note: object, count_max: int) -> None:
+        if self.link is not None:
+            self.link.notify(AddNote(topic, encode(note), count_max))
+
+    async def notes(self, topic: str, kind: Any) -> list[Any]:
+        """Return the stored notes of a topic, oldest first, or none if they cannot be read."""
+        try:
+            stored = await self.ask(GetNotes(topic), list[bytes], SYNC_SECONDS)
+            return [*map(msgspec.msgpack.Decoder(kind).decode, stored)]
+        except (HistoryUnavailable, msgspec.DecodeError):
+            return []
+
+    # ------------------------------------------------------------ peers
+
+    def peers(self) -> list[str]:
+        view = self._replica.view()
+        return [node for node, is_up in view.reachable.items() if is_up and node != view.node]
+
+    async def ask_peer(
+        self, peer: str, request: PeerRequest, kind: Any, min_index: int = 0
+    ) -> tuple[Any, HistoryStatus]:
+        """Return a peer's answer and the status of its history, or raise `HistoryUnavailable`."""
+        call = HistoryCall(encode(PeerCall(request, min_index)))
+        try:
+            reply = await self._replica.ask(peer, call, self._loop.time() + READ_SECONDS)
+            assert isinstance(reply, HistoryContent)
+            answer = msgspec.msgpack.decode(reply.content, type=Answer)
+            return msgspec.msgpack.decode(answer.body, type=kind), answer.status
+        except (RaftqError, msgspec.DecodeError) as error:
+            raise HistoryUnavailable(str(error)) from None
+
+    async def serve(self, request: PeerRequest) -> HistoryContent:
+        try:
+            body = await self.ask(request, Raw)
+        except HistoryUnavailable as error:
+            raise Conflict(f"the history of this node is unavailable: {error}") from None
+        return HistoryContent(encode(Answer(0, self.status, body)))
+
+    # ------------------------------------------------------------ what answers lack
+
+    def gaps(self, since_ms: int = 0, until_ms: int = 0) -> list[Gap]:
+        """Return the gaps that overlap a period and have not passed the retention."""
+        if self.link is None:
+            return []
+        status, now_ms = self.link.status, self._replica.wall_ms
+        kept_ms = max([self.link.config.kept_ms, *self._replica.machine.history_ms.values()])
+        gaps = [Gap(each.from_ms, each.until_ms) for each in status.gaps]
+        if status.problem:
+            gaps.append(Gap(status.through_ms, now_ms))
+        since_ms = max(since_ms, now_ms - kept_ms)
+        return [x for x in gaps if x.until_ms >= since_ms and x.from_ms <= (until_ms or x.from_ms)]
+
+    def coverage(
+        self, *, is_current: bool = True, failure: str = "", since_ms: int = 0, until_ms: int = 0
+    ) -> Coverage:
+        """Describe what an answer about a period lacks. `failure` is why nothing could be read."""
+        node = self._replica.view().node
+        gaps = [] if failure else self.gaps(since_ms, until_ms)
+        trimmed_ms = self.status.trimmed_until_ms
+        is_trimmed = not failure and trimmed_ms > since_ms
+        sentences = [f"{node} has no records {describe_gap(each)}." for each in gaps[-3:]]
+        if failure:
+            sentences.append(
+                f"The history of {node} is unavailable ({failure}), so this shows only what the "
+                "node has in memory."
+            )
+        if is_trimmed:
+            sentences.append(
+                f"The size limit has removed records of frequent tasks up to {_utc(trimmed_ms)}."
+            )
+        if not is_current:
+            sentences.append(f"{node} cannot reach a leader, so the newest changes may be missing.")
+        notice = " ".join(sentences)
+        return Coverage(
+            node, notice, not failure, is_current, gaps, trimmed_ms if is_trimmed else None
+        )
+
+
+def peer_call_of(call: HistoryCall) -> PeerCall:
+    try:
+        return msgspec.msgpack.decode(call.request, type=PeerCall)
+    except MALFORMED as error:
+        raise InvalidRequest(f"malformed history request: {error}") from None
+
+
+def describe_gap(gap: Gap) -> str:
+    if not gap.from_ms:
+        return f"before {_utc(gap.until_ms)}"
+    return f"from {_utc(gap.from_ms)} to {_utc(gap.until_ms)}"
+
+
+def _utc(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms // 1_000, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -1,0 +1,272 @@
+"""Converts what each applied entry did into changes of the history, and sends them in batches."""
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from msgspec import Raw, structs
+
+from raftq.consensus.background.pausable import pause
+from raftq.consensus.contract import Replica
+from raftq.core.machine import Machine
+from raftq.core.state import history_events as events
+from raftq.core.state.effects import Applied
+from raftq.core.tasks.task import TaskRecord, due_since_ms, is_final, state_of
+from raftq.history import messages
+from raftq.history.messages import Batch, Change, EntryChanges, Outcomes, WorkflowMember, encode
+from raftq.protocol import limits
+from raftq.protocol.errors import CorruptRecord
+from raftq.protocol.history import Erase, ReportAttempts
+from raftq.protocol.steps import SECRET_VALUE_PREFIX, RecordedStep
+from raftq.protocol.wire.summaries import size_summary, summary_of
+from raftq.server.history.link import HistoryLink
+
+_log = logging.getLogger(__name__)
+
+_FLUSH_SECONDS: Final = 1.0
+_IDLE_SECONDS: Final = 5.0
+"""An idle node still reports the time, by which old records are removed."""
+_BATCH_BYTES: Final = 1 * limits.MIB
+_RAW_PAYLOAD_BYTES_MAX: Final = 2 * limits.KIB
+"""A larger payload is summarized here, which costs less than sending it."""
+_WORK_PER_TURN: Final = 2_000
+"""A plain task counts as 1, and takes about a microsecond."""
+_RESERVE_BYTES: Final = limits.DISK_RESERVE_BYTES + 128 * limits.MIB
+
+
+class Recorder:
+    def __init__(self, replica: Replica, link: HistoryLink) -> None:
+        self._replica = replica
+        self._link = link
+        self._loop = asyncio.get_running_loop()
+        self._after = self._after_ms = self._through = self._through_ms = 0
+        """The open batch covers the entries above `_after` and up to `_through`."""
+        self._entries: list[bytes] = []
+        self._size_bytes = 0
+        self._sent_policy: tuple[Mapping[str, int] | None, int] = (None, 0)
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        self._flush_in(_FLUSH_SECONDS)
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _flush_in(self, seconds: float) -> None:
+        self.stop()
+        self._timer = self._loop.call_later(seconds, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._flush_in(_IDLE_SECONDS)
+        self._catch_up()
+        self._send()
+
+    def on_applied(self, applied: Applied) -> None:
+        """Record an entry that has outcomes or history events. This may pause, as applying does."""
+        try:
+            changes = _EntryReader(self._replica.machine).changes(applied)
+            encoded = encode(EntryChanges(applied.index, applied.wall_at_ms, changes))
+        except Exception:  # A bug here must leave a gap, and not stop every node.
+            _log.exception("history_entry_skipped", extra={"index": applied.index})
+            self.flush()
+            self._skip_to(applied.index, applied.wall_at_ms)
+            return
+        self._skip_snapshot(applied.wall_at_ms)
+        self._through, self._through_ms = applied.index, applied.wall_at_ms
+        if changes:
+            if not self._entries and self._timer is not None:
+                self._flush_in(_FLUSH_SECONDS)
+            self._entries.append(encoded)
+            self._size_bytes += len(encoded)
+            if self._size_bytes >= _BATCH_BYTES:
+                self._send()
+
+    def flush(self) -> int:
+        """Send everything that is applied, and return the log index that it reaches."""
+        self._catch_up()
+        if self._through > min(self._after, self._link.status.through):
+            self._send()
+        return self._through
+
+    def _catch_up(self) -> None:
+        """Extend the open batch over the applied entries that had nothing to record."""
+        now_ms = self._replica.machine.wall_now_ms
+        self._skip_snapshot(now_ms)
+        if self._replica.applied_index > self._through:
+            self._through, self._through_ms = self._replica.applied_index, now_ms
+
+    def _skip_snapshot(self, now_ms: int) -> None:
+        if self._replica.base_index > self._through:
+            if self._through > self._after:
+                self._send()
+            self._skip_to(self._replica.base_index, now_ms)
+
+    def _skip_to(self, index: int, at_ms: int) -> None:
+        self._after = self._through = index
+        self._after_ms = self._through_ms = at_ms
+
+    def _send(self) -> None:
+        machine, link = self._replica.machine, self._link
+        policy, starts = self._sent_policy
+        is_known = policy is machine.history_ms and starts == link.starts_total
+        # A node that is replaying its log may have outdated settings, which must delete nothing.
+        has_policy = not is_known and self._replica.view().not_ready_reason is None
+        batch = Batch(
+            *(self._after, self._after_ms, self._through, self._through_ms),
+            max(self._replica.wall_ms, machine.wall_now_ms),
+            Raw(encode([*map(Raw, self._entries)])),
+            _RESERVE_BYTES + machine.snapshot_bytes,
+            dict(machine.history_ms) if has_policy else None,
+        )
+        if link.send(batch) and has_policy:
+            self._sent_policy = machine.history_ms, link.starts_total
+        self._after, self._after_ms = self._through, self._through_ms
+        self._entries, self._size_bytes = [], 0
+
+
+class _EntryReader:
+    """Reads the effects of the entry that a state machine has just applied."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._changes: list[Change] = []
+        self._members: set[int] = set()
+        self._steps: dict[int, list[RecordedStep]] = {}
+        self._causes: dict[int, TaskRecord] = {}
+        self._work = 0
+
+    def changes(self, applied: Applied) -> list[Change]:
+        last: list[Change] = []
+        for event in applied.history_events:
+            if isinstance(event, Erase):
+                last.append(messages.Erasure(event.id))
+            else:
+                self._add_event(event)
+                self._count_work(5)
+        self._add_outcomes(applied.outcomes)
+        return self._changes + last
+
+    def _count_work(self, work: int) -> None:
+        self._work += work
+        if self._work >= _WORK_PER_TURN:
+            self._work = 0
+            pause()
+
+    def _add_event(self, event: events.HistoryEvent) -> None:
+        is_recorded, add = self._machine.is_recorded, self._changes.append
+        match event:
+            case events.AttemptEnded(task, queue, token, attempt, due_at_ms) if is_recorded(queue):
+                add(
+                    messages.FailedAttempt(
+                        task.id, task.label.name, queue, token, due_at_ms, attempt
+                    )
+                )
+            case events.Linked(task, parents) if is_recorded(task.queue):
+                parents = [each for each in parents if is_recorded(each.queue)]
+                for parent in parents:
+                    self._add_member(parent, [])
+                self._add_member(task, [each.sequence for each in parents])
+                self._count_work(len(parents))
+            case events.Ticked(schedule, tick_at_ms, task) if is_recorded(task.queue):
+                add(messages.Tick(task.sequence, task.id, task.queue, schedule, tick_at_ms))
+            case events.StepsDropped(task, steps):
+                self._steps[task.sequence] = [*map(_as_recorded, steps)]
+            case events.ResultWritten(kept):
+                add(messages.Result(kept.key, kept.value, kept.ends_at_ms))
+            case events.ResultsRemoved(keys):
+                self._changes += [messages.Result(key, None) for key in keys]
+            case ReportAttempts(items=items):
+                add(messages.Reports([each for each in items if is_recorded(each.queue)]))
+            case _:
+                pass
+
+    def _add_member(self, task: TaskRecord, parents: list[int]) -> None:
+        if task.sequence not in self._members:
+            self._members.add(task.sequence)
+            state = str(task.state) if is_final(task) else ""
+            name, enqueued_at_ms = task.label.name, task.enqueued_at_ms
+            self._changes.append(
+                WorkflowMember(
+                    task.sequence, task.id, name, task.queue, enqueued_at_ms, state, parents
+                )
+            )
+
+    def _add_outcomes(self, outcomes: Sequence[events.Finished]) -> None:
+        groups: dict[object, list[Any] | None] = {}
+        for task, lease, payload_bytes in outcomes:
+            extras, label = task.extras, task.label
+            ttl_ms = 0 if extras is None else extras.options.result_ttl_ms
+            key = (label.name, label.is_call, task.queue, task.state, ttl_ms)
+            if key not in groups:
+                groups[key] = self._new_group(task, ttl_ms)
+            if (rows := groups[key]) is None:
+                continue
+            call = self._call(task, payload_bytes)
+            if (
+                lease is not None
+                and extras is None
+                and task.history is None
+                and task.progress is None
+                and task.priority == limits.PRIORITY_DEFAULT
+                and task.not_before_at_ms == task.enqueued_at_ms
+                and not task.attempts_max
+                and task.sequence not in self._steps
+            ):
+                due_at_ms, details = task.enqueued_at_ms, None
+            else:
+                due_at_ms, details = due_since_ms(task), self._details(task)
+            began_at_ms, worker = (
+                _last_start(task) if lease is None else (lease.granted_at_ms, lease.worker)
+            )
+            rows.append((
+                task.sequence, task.id, task.enqueued_at_ms, due_at_ms, began_at_ms, worker,
+                task.token, call, task.result, details,
+            ))  # fmt: skip
+            self._count_work(1 + payload_bytes // 1_000)
+
+    def _new_group(self, task: TaskRecord, ttl_ms: int) -> list[Any] | None:
+        """Start the outcomes that are like a task and return their rows, or None to skip them."""
+        if not self._machine.is_recorded(task.queue):
+            return None
+        settings, label = self._machine.queue_settings(task.queue), task.label
+        ttl_ms = max(ttl_ms or settings.result_ttl_ms, limits.RETRY_MEMORY_MS)
+        group = Outcomes(
+            label.name, task.queue, state_of(task), label.is_call, settings.attempts_max, ttl_ms, []
+        )
+        self._changes.append(group)
+        return group.rows
+
+    def _call(self, task: TaskRecord, payload_bytes: int) -> bytes | tuple[str, str | None]:
+        if task.label.name and 0 < payload_bytes <= limits.SUMMARIZED_PAYLOAD_BYTES_MAX:
+            try:
+                payload = self._machine.payloads.payload(task.sequence, task.id, task.payload_crc)
+            except CorruptRecord as error:  # The queue no longer needs this payload.
+                _log.error("finished_payload_damaged", extra={"reason": error.message})
+            else:
+                return payload if payload_bytes <= _RAW_PAYLOAD_BYTES_MAX else summary_of(payload)
+        return size_summary(payload_bytes), None
+
+    def _details(self, task: TaskRecord) -> bytes:
+        self._count_work(10)
+        status = self._machine.final_status(task, self._causes)
+        # A task that is cancelled while it runs has lost its lease by the time it is evicted.
+        status = structs.replace(status, worker=None, leased_at_ms=None)
+        return encode(
+            structs.replace(
+                status, result=None, errors=[], steps=self._steps.get(task.sequence, [])
+            )
+        )
+
+
+def _as_recorded(step: RecordedStep) -> RecordedStep:
+    """Return a step without a value that is secret or large."""
+    if step.value.startswith(SECRET_VALUE_PREFIX):
+        return structs.replace(step, value=SECRET_VALUE_PREFIX)
+    return step if len(step.value) <= limits.KIB else structs.replace(step, value=b"")
+
+
+def _last_start(task: TaskRecord) -> tuple[int, str]:
+    return (task.history[-1].began_at_ms, task.history[-1].worker) if task.history else (0, "")

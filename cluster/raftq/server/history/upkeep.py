@@ -1,0 +1,125 @@
+"""Fills the gaps of a history from peers, and releases results from memory."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import dropwhile, takewhile
+from typing import Final
+
+from raftq.consensus.contract import Replica
+from raftq.history.messages import CloseGaps, GetPage, GetStatus, HistoryStatus, IndexGap, RowPage
+from raftq.protocol import limits
+from raftq.protocol.errors import RaftqError
+from raftq.protocol.values import ReleaseResults
+from raftq.server.history.link import HistoryUnavailable
+from raftq.server.history.local import SYNC_SECONDS, History
+
+_log = logging.getLogger(__name__)
+
+_INTERVAL_SECONDS: Final = 1.0
+_FILL_SECONDS_MAX: Final = 30.0
+"""The longest pause between attempts to fill a gap that the peers have too."""
+
+
+class Upkeep:
+    """`until_applied` waits until this node has applied a log index, or until a deadline."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        history: History,
+        until_applied: Callable[[int, float], Awaitable[None]],
+        voters: Callable[[], list[str]],
+    ) -> None:
+        self._replica = replica
+        self._history = history
+        self._until_applied = until_applied
+        self._voters = voters
+        self._loop = asyncio.get_running_loop()
+
+    async def fill_gaps(self) -> None:
+        """Run until cancelled."""
+        tried: list[IndexGap] = []
+        pause_seconds, try_at = 0.0, 0.0
+        while True:
+            await asyncio.sleep(_INTERVAL_SECONDS)
+            gaps = self._history.status.gaps
+            if not gaps or (gaps == tried and self._loop.time() < try_at):
+                continue
+            pause_seconds = min(pause_seconds + 1, _FILL_SECONDS_MAX) if gaps == tried else 0
+            for peer in self._history.peers():
+                with suppress(HistoryUnavailable, RaftqError):
+                    await self._copy_from(peer)
+            tried, try_at = gaps, self._loop.time() + pause_seconds
+
+    async def _copy_from(self, peer: str) -> None:
+        history = self._history
+        for gap in reversed(history.status.gaps):
+            _, source = await history.ask_peer(peer, GetStatus(), None)
+            through = min(gap.through, source.through)
+            if not source.has_any(gap.after, through):
+                continue
+            cursor: tuple[int, int] | None = (0, 0)
+            while cursor is not None:
+                page: RowPage
+                page, now = await history.ask_peer(
+                    peer, GetPage(gap.after, through, cursor), RowPage
+                )
+                if now.history_id != source.history_id:
+                    raise HistoryUnavailable("the peer has replaced its history")
+                if page.rows:
+                    await self._until_applied(page.through, self._loop.time() + SYNC_SECONDS)
+                    await history.ask(page, None, SYNC_SECONDS)
+                cursor = page.next_cursor
+            await history.ask(CloseGaps(gap.after, through, source), None, SYNC_SECONDS)
+            _log.info(
+                "history_copied", extra={"peer": peer, "after": gap.after, "through": through}
+            )
+
+    async def release_results(self) -> None:
+        """Run until cancelled."""
+        while True:
+            await asyncio.sleep(_INTERVAL_SECONDS)
+            values = self._replica.machine.values
+            if (
+                self._replica.is_leader
+                and values.result_bytes > limits.RESULT_VALUE_BYTES_IN_MEMORY
+            ):
+                with suppress(RaftqError):
+                    await self._release()
+
+    async def _release(self) -> None:
+        """Drop the oldest results from memory, if a majority of the voters has them on disk."""
+        replica, voters = self._replica, self._voters()
+        if not replica.machine.values.excess_results(replica.machine.wall_now_ms):
+            return
+        statuses = [x for x in await asyncio.gather(*map(self._synced_status, voters)) if x]
+
+        def is_safe(after: int, through: int) -> bool:
+            return 2 * sum(not each.lacks(after, through) for each in statuses) > len(voters)
+
+        after = 0
+        while 2 * len(statuses) > len(voters) and (
+            excess := replica.machine.values.excess_results(replica.machine.wall_now_ms, after)
+        ):
+            rest = [*dropwhile(lambda x: not is_safe(x - 1, x), [each.index for each in excess])]
+            if not rest:
+                if len(excess) < limits.DUE_PER_ENTRY_MAX:
+                    return
+                after = excess[-1].index
+                await asyncio.sleep(0)
+                continue
+            first = rest[0] - 1
+            *_, through = takewhile(lambda x, first=first: is_safe(first, x), rest)  # type: ignore[misc]
+            await replica.propose(ReleaseResults(first, through), self._loop.time() + SYNC_SECONDS)
+
+    async def _synced_status(self, node: str) -> HistoryStatus | None:
+        history, request = self._history, GetStatus(sync=True)
+        try:
+            if node != self._replica.view().node:
+                return (await history.ask_peer(node, request, None))[1]
+            await history.ask(request, None)
+        except HistoryUnavailable:
+            return None
+        return history.status

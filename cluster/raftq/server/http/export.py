@@ -1,0 +1,78 @@
+"""`GET /v1/search/export`: streams all matches of a search as JSON Lines.
+
+The next page is searched only when the client has read the previous one.
+"""
+
+import asyncio
+from typing import Final
+
+import msgspec
+from msgspec import structs
+from tornado.web import Finish
+
+from raftq.protocol import limits
+from raftq.protocol.errors import Forbidden, RaftqError
+from raftq.protocol.history import Coverage, SearchCall, SearchPage
+from raftq.protocol.wire.json_form import to_json
+from raftq.server.http import parameters, problems
+from raftq.server.http.handler import Handler
+
+FILTERS: Final = ("name", "queue", "state", "text", "since_ms", "until_ms", "error_group")
+CONTENT_TYPE: Final = "application/x-ndjson"
+_encode_lines: Final = msgspec.json.Encoder().encode_lines
+
+
+class ExportHandler(Handler):
+    op = "search"
+    parameters = frozenset({*FILTERS, "timeout_ms"})
+
+    async def get(self) -> None:
+        self.grant.require("search")
+        fields = parameters.history_fields(SearchCall, FILTERS, self.get_query_arguments)
+        call = SearchCall(**fields, count_max=limits.TASKS_PER_SWEEP_MAX)
+        page = await self._search(call)
+        self.set_header("Content-Type", CONTENT_TYPE)
+        self.set_header("Content-Disposition", 'attachment; filename="tasks.jsonl"')
+        self.set_header("Cache-Control", "no-store")
+        self.set_header("X-Accel-Buffering", "no")
+        if self.request.method == "HEAD":
+            self.count("ok")
+            self.end_head()
+            return
+        incomplete: Coverage | None = None
+        while True:
+            # A page without the history lacks more than a page with gaps does.
+            if page.coverage.notice and (incomplete is None or incomplete.is_available):
+                incomplete = page.coverage
+            await self._send(_encode_lines([to_json(each) for each in page.tasks]))
+            if page.next_before is None:
+                break
+            try:
+                page = await self._search(structs.replace(call, before=page.next_before))
+            except RaftqError as error:
+                await self._send(_encode_lines([{"problem": problems.problem(error)[2]}]))
+                raise self._abort(error.code) from None
+        self.count("ok")
+        self.end(_encode_lines([{"coverage": to_json(incomplete)}] if incomplete else []))
+
+    async def _search(self, call: SearchCall) -> SearchPage:
+        if not self.context.authenticator.is_valid(self.grant):
+            raise Forbidden("the token was revoked or changed during the export")
+        page = await self.execute(call, self.query_timeout_ms())
+        assert isinstance(page, SearchPage)
+        return page
+
+    async def _send(self, lines: bytes) -> None:
+        self.write(lines)  # pyright: ignore[reportUnknownMemberType]  # Tornado's dict is bare
+        sent = self.flush()
+        sent.add_done_callback(lambda done: done.cancelled() or done.exception())
+        # A timeout would cancel the future, which Tornado logs as an error.
+        await asyncio.wait({sent}, timeout=self.context.answer_seconds)
+        if not sent.done() or sent.exception() or self.is_client_gone:
+            raise self._abort("client_gone")
+
+    def _abort(self, code: str) -> Finish:
+        """Omit the final chunk, so that the client does not treat the export as complete."""
+        self.close_connection()
+        self.count(code)
+        return Finish()

@@ -1,0 +1,92 @@
+"""Answers the calls that wait until tasks could be leased; see `WatchCall`.
+
+Waiting lease calls are served first. Of the watchers, only as many are woken as the remaining tasks
+can occupy. If those do not come for the tasks, the next ones are woken a moment later.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from raftq.protocol import limits
+from raftq.protocol.calls import LeaseCall
+from raftq.protocol.errors import NotLeader, RateLimited
+from raftq.protocol.replies import Leased, Reply
+
+_WAKE_NEXT_SECONDS: Final = 0.05
+
+
+class Watchers:
+    """The watch calls on the leader.
+
+    Args:
+        free: Returns the number of a queue's tasks that a lease call could take now.
+        is_servable: Returns whether a lease call like this one would be granted now.
+    """
+
+    def __init__(
+        self, free: Callable[[str], int], is_servable: Callable[[LeaseCall], bool]
+    ) -> None:
+        self._free = free
+        self._is_servable = is_servable
+        self._loop = asyncio.get_running_loop()
+        self.by_queue: Final[dict[str, dict[asyncio.Future[Reply], LeaseCall]]] = {}
+        self._count = 0
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+
+    def watch(self, call: LeaseCall, wait_ends_at: float) -> "asyncio.Future[Reply]":
+        future: asyncio.Future[Reply] = self._loop.create_future()
+        if self._is_servable(call) or self._loop.time() >= wait_ends_at:
+            _wake(future)
+            return future
+        if self._count >= limits.WAITERS_MAX:
+            raise RateLimited(
+                f"{limits.WAITERS_MAX} watch calls are already waiting on this node",
+                retry_after_ms=limits.RETRY_AFTER_MS,
+            )
+        self._count += 1
+        for queue in call.queues:
+            self.by_queue.setdefault(queue, {})[future] = call
+        timer = self._loop.call_at(wait_ends_at, _wake, future)
+        future.add_done_callback(lambda _: self._remove(future, call, timer))
+        return future
+
+    def on_ready(self, queue: str) -> None:
+        left = self._free(queue)
+        if left <= 0:
+            return
+        for future, call in self.by_queue.get(queue, {}).items():
+            if left <= 0:
+                if queue not in self._timers:
+                    self._timers[queue] = self._loop.call_later(
+                        _WAKE_NEXT_SECONDS, self._wake_next, queue
+                    )
+                return
+            if future.done() or self._is_servable(call):
+                left -= call.count
+                _wake(future)
+
+    def fail_all(self) -> None:
+        for watchers in self.by_queue.values():
+            for future in watchers:
+                if not future.done():
+                    future.set_exception(NotLeader("this node lost leadership"))
+
+    def _wake_next(self, queue: str) -> None:
+        del self._timers[queue]
+        self.on_ready(queue)
+
+    def _remove(
+        self, future: "asyncio.Future[Reply]", call: LeaseCall, timer: asyncio.TimerHandle
+    ) -> None:
+        timer.cancel()
+        self._count -= 1
+        for queue in dict.fromkeys(call.queues):
+            del self.by_queue[queue][future]
+            if not self.by_queue[queue]:
+                del self.by_queue[queue]
+
+
+def _wake(future: "asyncio.Future[Reply]") -> None:
+    if not future.done():
+        future.set_result(Leased([]))

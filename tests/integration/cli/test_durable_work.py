@@ -1,0 +1,171 @@
+"""Steps, signals, resumed workflows and replaced calls, from the command line and over HTTP."""
+
+import json
+
+import msgspec
+import pytest
+from tests.support.clusters import raftq_inside
+from tests.support.durable_tasks import dead_group, dead_with_steps, suspended
+from tests.support.nodes import call, new_queue
+
+from raftq.client import Client, Conflict
+from raftq.local_cluster import LocalCluster
+from raftq.protocol.auth.credentials import token_line
+
+GRANTS = {"admin": "", "mail": ":queue=mail*", "view": ":role=view", "produce": ":role=produce"}
+DAY_MS = 86_400_000
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    tokens = tmp_path_factory.mktemp("durable") / "tokens"
+    tokens.write_text("".join(f"{token_line(x, x)}{grant}\n" for x, grant in GRANTS.items()))
+    with LocalCluster(tokens.parent, size=1, settings={"tokens-file": str(tokens)}) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster):
+    with Client(cluster.addresses, token="admin") as client:
+        yield client
+
+
+@pytest.fixture
+def queue():
+    return f"mail-{new_queue()}"
+
+
+@pytest.fixture
+def raftq(cluster):
+    """Run a command with a token that is limited to the mail queues."""
+
+    def run(*words, code=0, token="mail"):
+        ended = raftq_inside(*words, RAFTQ_ADDRESSES=cluster.addresses, RAFTQ_TOKEN=token)
+        print("$ raftq", *words, f"\n{ended.err}{ended.out}")
+        assert ended.code == code
+        return ended
+
+    return run
+
+
+@pytest.fixture
+def http(cluster):
+    def send(line, body=None, token="mail", **headers):
+        headers = {"Authorization": f"Bearer {token}", **headers}
+        return call(cluster.nodes[0], *line.split(), body, headers)
+
+    return send
+
+
+def test_http_shows_steps_and_sends_signals_as_json_values(client, http, queue):
+    id = suspended(client, queue, signals=["approved"], timeout_ms=DAY_MS)
+    send, once = f"POST /v1/tasks/{id}/signals", {"Idempotency-Key": queue}
+    for _ in range(2):
+        assert http(send, {"name": "note", "value": ["é", 1.5]}, **once).status == 200
+    found = http(f"GET /v1/tasks/{id}/steps").json
+    assert [each["value"] for each in found["steps"]] == [{"shelf": "B4"}, None]
+    assert [each["value"] for each in found["signals"]] == [["é", 1.5]]
+    assert found["wait"]["signals"] == ["approved"] and found["wait_until_ms"]
+    assert http(f"GET /v1/tasks/{id}/record").json["steps"] == found
+    http(send, {"name": "approved", "value": {"by": "Ada"}})
+    assert msgspec.msgpack.decode(client.steps(id).steps[-1].value) == {"by": "Ada"}
+    assert client.task(id).state == "ready"
+
+
+def test_http_rejects_invalid_signals(client, http, queue):
+    id = suspended(client, queue, signals=["approved"])
+    send = f"POST /v1/tasks/{id}/signals"
+    for body in ({}, {"name": "a", "value": 1, "value_base64": ""}, {"name": "a", "value": 2**70}):
+        http(send, body).problem(400, "invalid_request")
+    http(send, {"name": "a", "value": "x" * 70_000}).problem(413, "payload_too_large")
+    http(send, {"name": "a"}, token="view").problem(403, "forbidden")
+    assert client.steps(id).signals == []
+    client.cancel(id)
+    http(send, {"name": "a"}).problem(409, "conflict")
+
+
+def test_a_limited_token_does_not_reach_the_tasks_of_other_queues(client, http, queue):
+    left, right, *_ = dead_group(client, new_queue())
+    http(f"GET /v1/tasks/{left}/steps").problem(404, "unknown_task")
+    http(f"POST /v1/tasks/{left}/signals", {"name": "a"}).problem(404, "unknown_task")
+    http("GET /v1/resumes").problem(403, "forbidden")
+    both = f"GET /v1/resumes?task_ids={left}&task_ids={right}"
+    assert http(both).json == {"dead": 0, "descendants": 0, "resumable": 0}
+    assert http(both, token="view").json == {"dead": 2, "descendants": 2, "resumable": 2}
+
+
+def test_a_retry_can_restart_from_a_step(client, http, raftq, queue):
+    first, second = dead_with_steps(client, queue), dead_with_steps(client, queue)
+    http(f"POST /v1/tasks/{first}/retry", {"from_step": "none"}).problem(400, "invalid_request")
+    assert http(f"POST /v1/tasks/{first}/retry", {"from_step": "charge"}).status == 200
+    assert [each.name for each in client.steps(first).steps] == ["reserve"]
+    raftq("task", "retry", "-q", queue, "--from-step", "charge", code=2)
+    raftq("task", "retry", second, "--from-step", "reserve", "--arg", "0=8")
+    assert client.steps(second).steps == [] and client.arguments(second).args == [8]
+
+
+def test_the_status_shows_the_wait_the_steps_and_unread_signals(client, raftq, queue):
+    id = suspended(client, queue, signals=["approved", "rejected"], timeout_ms=DAY_MS)
+    raftq("task", "signal", id, "approved", "{by: 1}", code=2)
+    assert "approved or rejected" in raftq("task", "signal", id, "aproved", '"\\u001b[2J"').err
+    text = raftq("status", id).out
+    for part in ("suspended", "approved or rejected", "until", "{'shelf': 'B4'}", "aproved"):
+        assert part in text
+    assert "\x1b" not in text
+    assert raftq("task", "signal", id, "approved", '{"by": "Ada"}').err == ""
+    steps = json.loads(raftq("status", id, "--json").out)["steps"]
+    assert steps["wait"] is None and steps["steps"][-1]["value"] == {"by": "Ada"}
+    assert "signal approved" in raftq("status", id).out
+
+
+def test_a_retry_does_not_time_out_the_wait_of_a_suspended_task(client, queue):
+    id = suspended(client, queue, signals=["approved"], timeout_ms=DAY_MS)
+    assert client.retry(id) == "scheduled" and client.steps(id).wait
+
+
+def test_a_retry_reports_beforehand_how_many_tasks_resume(client, raftq, queue):
+    left, right, join, last = dead_group(client, queue)
+    assert "resumes" in raftq("status", last).out
+    with pytest.raises(Conflict, match=f"{left}|{right}"):
+        client.retry(join)
+    assert "resume" not in raftq("task", "retry", left, "--dry-run").out
+    for words in (("task", "retry", left, right), ("queue", "retry", queue)):
+        assert "2 cancelled descendants would resume" in raftq(*words, "--dry-run").out
+        assert json.loads(raftq(*words, "--dry-run", "--json").out)["resumes"] == 2
+    assert "2 cancelled descendants" in raftq("task", "retry", "-q", queue, code=2).err
+    assert client.task(left).state == "dead"
+    assert "2 cancelled descendants" in raftq("task", "retry", left, right).err
+    assert client.task(last).state == "blocked"
+
+
+def test_a_discard_counts_a_join_that_another_dead_task_also_cancelled(client, raftq, queue):
+    left, _, _, last = dead_group(client, queue)
+    assert "2 cancelled descendants" in raftq("queue", "discard", queue, code=2).err
+    assert "2 cancelled descendants will no longer" in raftq("task", "cancel", left).err
+    assert not client.task(last).is_resumable
+    assert raftq("queue", "discard", queue, "--yes").err == ""
+
+
+def test_waiting_follows_a_replaced_call(client, http, raftq, queue):
+    raftq("enqueue", queue, "x", "--debounce-key", queue, code=2)
+    first = raftq("enqueue", queue, "x", "--debounce", "1h", "--debounce-key", queue).out.strip()
+    options = {"debounce_key": queue, "debounce_max_ms": 1}
+    body = {"tasks": [{"payload": "x", "delay_ms": DAY_MS, "options": options}]}
+    newest = http(f"POST /v1/queues/{queue}/tasks", body).json["tasks"][0]["id"]
+    assert http(f"GET /v1/tasks/{first}/result").json["replaced_by"] == newest
+    assert newest in raftq("status", first).out
+    client.ack(client.lease(queue, worker="w1", wait=30)[0].token, b"indexed")
+    assert "indexed" in raftq("status", first, "--wait", "30s").out
+
+
+def test_only_operators_signals_are_audited_and_they_displace_nothing(cluster, client, http, queue):
+    ids = [each.uuid for each in client.enqueue_many(queue, [b""] * 3)]
+    client.set_queue(queue, paused=True)
+    for id in ids * 70:
+        client.signal(id, "tick")
+    send = f"POST /v1/tasks/{ids[0]}/signals"
+    http(send, {"name": "approved", "value": "hunter2"})
+    http(send, {"name": "paid"}, token="produce")
+    changes = http("GET /v1/cluster/members/n1/changes", token="admin").json["changes"]
+    assert (changes[-1]["who"], changes[-1]["what"]) == ("mail", f'id="{ids[0]}" name="approved"')
+    assert [each["operation"] for each in changes[-201:]] == ["set_queue", *["signal"] * 200]

@@ -1,0 +1,76 @@
+"""The programs of the guide print the documented output and pass the type checker."""
+
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+from tests.integration.worker.command import WorkerCommand
+from tests.support.clusters import ENVIRONMENT
+from tests.support.manual import DOCS, ROOT, Page, documented_output
+
+from raftq.local_cluster import LocalCluster
+
+PAGES = [Page(f"guide/{path.name}") for path in sorted((DOCS / "guide").glob("*.md"))]
+
+
+def pages(condition):
+    chosen = [page for page in PAGES if condition(page)]
+    return pytest.mark.parametrize("page", chosen, ids=[page.name for page in chosen])
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with LocalCluster(tmp_path_factory.mktemp("nodes"), size=1) as running:
+        yield running
+
+
+@pages(lambda page: page.programs)
+def test_programs_print_the_documented_output(cluster, tmp_path, page):
+    """The page's first file has the App, which a worker serves while the programs run in order."""
+    page.save_files(tmp_path)
+    module = next(iter(page.files)).removesuffix(".py")
+    worker = WorkerCommand(tmp_path, cluster.addresses)
+    try:
+        worker.start_and_wait(f"{module}:app", "--lease", "3s")
+        for program in page.programs:
+            result = subprocess.run(
+                [sys.executable, "-X", "dev", "-W", "error", "-c", program],
+                cwd=tmp_path,
+                env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses},
+                capture_output=True,
+                text=True,
+                timeout=60,
+            )
+            assert (result.returncode, result.stderr) == (0, ""), program
+            assert result.stdout.splitlines() == documented_output(program), program
+        worker.send(signal.SIGTERM)
+        assert worker.wait() == 0
+    finally:
+        worker.end()
+
+
+@pages(lambda page: page.files)
+def test_examples_are_formatted_and_typed(tmp_path, page):
+    page.save_files(tmp_path)
+    for number, program in enumerate(page.programs):
+        (tmp_path / f"program{number}.py").write_text(program)
+    mypy = ["mypy", "--strict", "--cache-dir", str(tmp_path.parent / "mypy")]
+    ruff = ["ruff", "format", "--check", "--config", str(ROOT / "pyproject.toml")]
+    for tool in (mypy, ruff):
+        result = subprocess.run(
+            [sys.executable, "-m", *tool, "."], cwd=tmp_path, capture_output=True, text=True
+        )
+        assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_fragments_on_all_pages_compile():
+    fragments = [
+        (path, fragment)
+        for path in DOCS.rglob("*.md")
+        for fragment in re.findall(r"^```py\n(.*?)^```$", path.read_text("utf-8"), re.M | re.S)
+    ]
+    assert fragments
+    for path, fragment in fragments:
+        compile(fragment, str(path), "exec")

@@ -1,0 +1,34 @@
+"""The example of the migration page runs, and its table names only options that exist."""
+
+import re
+import sys
+from types import ModuleType
+
+from tests.support.manual import Page, documented_output
+
+from raftq.app.tasks.flows import Single
+from raftq.app.tasks.options import CallOptions, DeclarationOptions
+
+PAGE = Page("integrations/migrating.md")
+
+
+def test_example_prints_the_documented_output(monkeypatch, capsys):
+    receipts = ModuleType("receipts")
+    monkeypatch.setitem(sys.modules, "receipts", receipts)
+    exec(PAGE.files["receipts.py"], vars(receipts))
+    (program,) = PAGE.programs
+    enqueue, _, read_result = program.partition("print")
+    names = {}
+    with receipts.app.testing() as testing:
+        exec(enqueue, names)
+        testing.run_pending()
+        exec("print" + read_result, names)
+    assert capsys.readouterr().out.splitlines() == documented_output(program)
+
+
+def test_options_in_the_mapping_table_exist():
+    raftq_column = " ".join(re.findall(r"^\| (.*?) \|", PAGE.text, re.M))
+    named = set(re.findall(r"`([a-z_]+)[`=]", raftq_column))
+    known = {*CallOptions.__annotations__, *DeclarationOptions.__annotations__, *dir(Single)}
+    assert "max_attempts" in named
+    assert named <= known

@@ -1,0 +1,103 @@
+"""A token that is limited to queues reaches no other queue through steps, signals or retries."""
+
+from uuid import uuid4
+
+import pytest
+from tests.support.nodes import call
+
+from raftq.client import Client, RaftqError
+from raftq.local_cluster import LocalCluster
+from raftq.protocol.auth.credentials import token_line
+from raftq.protocol.commands import EnqueuePart, SuspendItem
+from raftq.protocol.options import NewTask, TaskOptions
+
+GRANTS = {"admin": "", "mail": ":queue=mail.*"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    tokens = tmp_path_factory.mktemp("tokens") / "tokens"
+    tokens.write_text("".join(f"{token_line(x, x)}{grant}\n" for x, grant in GRANTS.items()))
+    with LocalCluster(tokens.parent, size=1, settings={"tokens-file": str(tokens)}) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def admin(cluster):
+    with Client(cluster.addresses, token="admin") as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def mail(cluster):
+    with Client(cluster.addresses, token="mail") as client:
+        yield client
+
+
+def running(client, queue):
+    client.enqueue(queue, b"")
+    return client.lease(queue, worker="w", lease="1h")[0]
+
+
+def code_of(method, *arguments, **named):
+    with pytest.raises(RaftqError) as raised:
+        method(*arguments, **named)
+    return raised.value.code
+
+
+def test_a_task_of_another_queue_has_no_steps_and_takes_no_signals(admin, mail):
+    foreign = running(admin, "pay.steps")
+    assert code_of(mail.checkpoint, foreign.token, "charge", b"") == "lease_lost"
+    assert mail.suspend_many([SuspendItem(foreign.token, "nap", 1)])[0].error_code == "lease_lost"
+    assert code_of(mail.signal, foreign.task_id, "yes") == "unknown_task"
+    assert code_of(mail.steps, foreign.task_id) == "unknown_task"
+    untouched = admin.steps(foreign.task_id)
+    assert (untouched.steps, untouched.wait, untouched.signals) == ([], None, [])
+
+
+def test_a_step_starts_children_only_in_the_queues_of_the_token(mail):
+    own, child = running(mail, "mail.parents"), NewTask(mail.new_id(), b"")
+    foreign = [EnqueuePart("pay", [child])]
+    assert code_of(mail.checkpoint, own.token, "start", b"", children=foreign) == "forbidden"
+    assert mail.checkpoint(
+        own.token, "start", b"", children=[EnqueuePart("mail.x", [child])]
+    ).is_new
+
+
+def test_a_wait_reveals_nothing_about_a_task_of_another_queue(admin, mail):
+    foreign = running(admin, "pay.results")
+    admin.ack(foreign.token, b"secret")
+
+    def outcome_of(task_id):
+        own = running(mail, f"mail.{task_id.hex()}")
+        mail.suspend_many([SuspendItem(own.token, "join", tasks=[task_id])])
+        (outcome,) = mail.steps(own.task_id).children
+        return outcome.state, outcome.result
+
+    assert outcome_of(foreign.task_id) == outcome_of(uuid4().bytes) == (None, None)
+
+
+def test_a_debounced_call_replaces_no_task_of_another_queue(admin, mail):
+    def debounced():
+        return [NewTask(admin.new_id(), b"", options=TaskOptions(debounce_key="doc"))]
+
+    (foreign,) = admin.enqueue_many("pay.debounced", debounced())
+    own, children = running(mail, "mail.debounced"), [EnqueuePart("mail.x", debounced())]
+    assert code_of(mail.enqueue_many, "mail.x", debounced()) == "key_taken"
+    assert code_of(mail.checkpoint, own.token, "start", b"", children=children) == "key_taken"
+    assert admin.task(foreign.id).state == "ready"
+
+
+def test_a_token_predicts_only_the_retries_of_its_queues(cluster, admin):
+    dead = {queue: running(admin, queue) for queue in ("mail.dead", "pay.dead")}
+    for queue, lease in dead.items():
+        admin.enqueue(queue, b"", depends_on=[lease.task_id])
+        admin.fail(lease.token, "outage", is_final=True)
+
+    def http(method, path, body=None):
+        return call(cluster.nodes[0], method, path, body, {"Authorization": "Bearer mail"})
+
+    assert http("GET", "/v1/resumes?queue=mail.dead").json["descendants"] == 1
+    http("GET", "/v1/resumes").problem(403, "forbidden")
+    foreign = http("GET", f"/v1/resumes?task_ids={dead['pay.dead'].uuid}")
+    assert foreign.json == {"dead": 0, "descendants": 0, "resumable": 0}

@@ -1,0 +1,74 @@
+"""What a person does with the dashboard, and what every view must satisfy."""
+
+import re
+from contextlib import contextmanager
+
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import expect
+
+expect.set_options(timeout=20_000)
+
+
+@contextmanager
+def signed_in(browser, cluster, token=None, **options):
+    """Open the leader's dashboard, and check afterwards that the browser logged no error."""
+    page, asked = browser.new_page(ignore_https_errors=True, **options), set()
+    page.errors = []
+    page.on(
+        "console",
+        lambda message: (
+            message.type == "error"
+            and page.errors.append(f"{message.text} {message.location['url']}")
+        ),
+    )
+    page.on("pageerror", lambda error: page.errors.append(str(error)))
+    page.on("request", lambda request: asked.add(request.url.split("/")[2]))
+    with page:
+        page.goto(f"https://{cluster.wait_leader().http}/")
+        sign_in(page, token or cluster.token)
+        yield page
+    assert not page.errors, page.errors
+    assert asked <= {node.http for node in cluster.nodes}
+
+
+def sign_in(page, token):
+    page.get_by_label("Token").fill(token)
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("navigation")).to_be_visible()
+
+
+def open_view(page, view):
+    page.goto(f"{page.url.partition('#')[0]}#/{view}")
+    page.wait_for_timeout(50)
+    expect(page.locator("h1")).to_be_visible()
+    expect(page.get_by_text(re.compile("(Loading|Searching|Checking)…"))).to_have_count(0)
+
+
+def expect_text(page, *texts):
+    for text in texts:
+        expect(page.locator("main")).to_contain_text(text)
+
+
+def press(where, *buttons):
+    for name in buttons:
+        where.get_by_role("button", name=name, exact=True).first.press("Enter")
+
+
+def row(page, text):
+    return page.get_by_role("row").filter(has_text=text)
+
+
+def click(where, link):
+    where.get_by_role("link", name=link, exact=True).first.click()
+
+
+def ignore_errors(page, pattern):
+    page.errors[:] = [each for each in page.errors if not re.search(pattern, each)]
+
+
+def check_fit_and_accessibility(page, view):
+    open_view(page, view)
+    found = Axe().run(page)
+    assert not found.violations_count, f"{view}: {found.generate_report()}"
+    width = page.viewport_size["width"]
+    assert page.evaluate("document.documentElement.scrollWidth") <= width, view

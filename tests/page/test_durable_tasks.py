@@ -1,0 +1,119 @@
+"""Steps, signals and resumed workflows in the dashboard, with a token limited to some queues."""
+
+import pytest
+from msgspec import msgpack
+from playwright.sync_api import expect
+from tests.page.actions import (
+    check_fit_and_accessibility,
+    click,
+    expect_text,
+    open_view,
+    press,
+    row,
+    signed_in,
+)
+from tests.page.browser import CHROMIUM, chromium
+from tests.support.durable_tasks import dead_group, dead_with_steps, debounced, suspended
+from tests.support.secured import SecuredCluster
+
+from raftq.client import Client
+from raftq.protocol.auth.credentials import token_line
+
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh chromium")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    cluster = SecuredCluster(tmp_path_factory.mktemp("nodes"), {"election-timeout-ms": "1500"})
+    with cluster.tokens.open("a") as tokens:
+        tokens.write(token_line("shop", "rq_shop") + ":role=operate:queue=shop.*\n")
+    with cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(browser, cluster):
+    with signed_in(browser, cluster, "rq_shop") as page:
+        yield page
+
+
+def test_a_suspended_task_shows_its_steps_and_receives_a_signal(page, client):
+    id = suspended(client, "shop.approve", signals=["approved", "rejected"], timeout_ms=86_400_000)
+    client.signal(id, "note", msgpack.encode("<b>urgent</b>" + "x" * 500))
+    page.set_viewport_size({"width": 390, "height": 800})
+    check_fit_and_accessibility(page, f"task?id={id}")
+    expect_text(page, "the signal approved or rejected", "Until", '{"shelf":"B4"}', "<b>urgent")
+    press(page, "Send signal")
+    page.get_by_label("Signal", exact=True).fill("approved")
+    page.get_by_label("Value").fill("{by: Ada}")
+    press(page, "Confirm")
+    expect_text(page, "The value is not valid JSON")
+    page.get_by_label("Value").fill(f'{{"by": {2**62 + 1}}}')
+    press(page, "Confirm")
+    expect(row(page, "signal approved")).to_contain_text(str(2**62 + 1))
+    assert msgpack.decode(client.steps(id).steps[-1].value) == {"by": 2**62 + 1}
+
+
+def test_a_wait_times_out_only_after_a_confirmation(page, client):
+    id = suspended(client, "shop.timeout", signals=["approved"], timeout_ms=86_400_000)
+    open_view(page, f"task?id={id}")
+    press(page, "Time out now", "Confirm")
+    expect(row(page, "approval")).to_contain_text("timed out")
+
+
+@pytest.mark.parametrize("button", ["Retry", "Edit and retry"])
+def test_a_retry_restarts_from_a_chosen_step(page, client, button):
+    queue = f"shop.{button.split()[0]}"
+    id = dead_with_steps(client, queue)
+    client.enqueue(queue, b"ship", depends_on=id)
+    open_view(page, f"task?id={id}")
+    press(page, button)
+    expect_text(page, "1 cancelled descendant will resume")
+    page.get_by_label("Recorded steps").select_option("charge")
+    press(page, "Confirm")
+    expect(page.locator("h1")).to_contain_text("ready")
+    assert [each.name for each in client.steps(id).steps] == ["reserve"]
+
+
+def test_bulk_actions_count_the_descendants_beforehand(page, client):
+    *_, last = dead_group(client, "shop.group")
+    open_view(page, f"task?id={last}")
+    expect_text(page, "when its dead ancestor is retried")
+    page.locator("dt:text('Caused by') + dd a").click()
+    expect(page.locator("h1")).to_contain_text("dead")
+    press(page, "Discard")
+    expect_text(page, "2 cancelled descendants will no longer be able to resume")
+    press(page, "Back")
+    open_view(page, "tasks?queue=shop.group")
+    press(page, "Retry")
+    expect_text(page, "2 tasks will be retried", "2 cancelled descendants will resume")
+    press(page, "Confirm")
+    expect_text(page, "2 tasks retried")
+    assert client.task(last).state == "blocked"
+
+
+def test_a_resumable_task_can_be_cancelled_permanently(page, client):
+    *_, last = dead_group(client, "shop.cancel")
+    open_view(page, f"task?id={last}")
+    press(page, "Cancel permanently", "Confirm")
+    expect(page.get_by_text("when its dead ancestor is retried")).to_have_count(0)
+    assert not client.task(last).is_resumable
+
+
+def test_a_replaced_call_links_to_the_newer_one(page, client):
+    first, second = (debounced(client, "shop.index") for _ in range(2))
+    open_view(page, f"task?id={first}")
+    click(page, second)
+    expect(page.locator("h1")).to_contain_text("scheduled")

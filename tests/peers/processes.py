@@ -1,0 +1,65 @@
+"""Starts and stops programs. The baseline imports this too, so it must not import raftq."""
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+
+class NotMeasured(Exception):
+    """A server or a measuring program is not installed or has failed."""
+
+
+@contextmanager
+def process(
+    directory: Path, name: str, *arguments: object, grace_seconds: float = 5, **environment: object
+) -> Generator[subprocess.Popen[bytes]]:
+    """Run a program during the block. Its output goes to the file `log` in the directory."""
+    program = shutil.which(name, path=f"/usr/lib/rabbitmq/bin:{os.environ['PATH']}:/usr/sbin")
+    if program is None:
+        raise NotMeasured(f"{name} is not installed")
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "log").open("ab") as log:
+        started = subprocess.Popen(
+            [program, *map(str, arguments)],
+            env=os.environ | {key: str(value) for key, value in environment.items()},
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+    try:
+        yield started
+    finally:
+        started.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            started.wait(grace_seconds)
+        with suppress(ProcessLookupError):
+            os.killpg(started.pid, signal.SIGKILL)
+        started.wait()
+
+
+def output_of(*command: object, timeout_seconds: float = 120, **environment: str) -> str:
+    """Run a program to its end, and return its standard output."""
+    with subprocess.Popen(
+        list(map(str, command)),
+        env=os.environ | environment,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as started:
+        try:
+            output, errors = started.communicate(timeout=timeout_seconds)
+        except subprocess.TimeoutExpired:
+            started.send_signal(signal.SIGINT)  # This lets it stop its own nodes and workers.
+            with suppress(subprocess.TimeoutExpired):
+                started.communicate(timeout=20)
+            started.kill()
+            raise NotMeasured(f"it did not finish within {timeout_seconds:.0f} s") from None
+    if started.returncode:
+        raise NotMeasured(errors.strip()[-500:] or f"it exited with status {started.returncode}")
+    return output

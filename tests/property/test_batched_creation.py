@@ -1,0 +1,113 @@
+"""Creating tasks with options in batches has exactly the effect of creating them one by one."""
+
+from random import Random
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from tests.support.examples import examples
+from tests.support.machines import START_AT_MS, effects_of, entry, task_id
+
+from raftq.core.commands import readiness
+from raftq.core.machine import Machine
+from raftq.protocol import limits
+from raftq.protocol.commands import Cancel, Enqueue, Lease
+from raftq.protocol.fields import OnConflict
+from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.versions import ENTRY_VERSIONS_READABLE
+from raftq.protocol.wire.entries import encode_entry
+
+ENTRIES = 12
+TASKS_PER_ENTRY = 15
+PAYLOADS = (b"", b"1234", b"\x94\x01\xa1f\x90\x80")
+
+
+def random_options(random, earlier_ids, now_ms):
+    """Return options that often affect other tasks, but rarely get the whole enqueue rejected."""
+    choices = [
+        {"name": random.choice("abcdefg")},
+        {"name": random.choice("abcdefg")},
+        {"order_key": random.choice("ab")},
+        {"limit_key": random.choice("ab")},
+        {"fair_key": random.choice("aü")},
+        {"expires_at_ms": now_ms + random.choice([-1, 0, 1, 900])},
+        {"expires_after_ms": random.choice([1, 700])},
+        {"confirm_within_ms": 500, "check_queue": random.choice([None, "b", "check"])},
+        {"depends_on": [random.choice(earlier_ids[-20:])] if earlier_ids else []},
+        {
+            "unique_key": str(random.randrange(12)),
+            "unique_ms": random.choice([0, 800]),
+            "on_conflict": random.choice([OnConflict.EXISTING, OnConflict.REPLACE]),
+        },
+    ]
+    chosen = random.sample(choices, random.randrange(4))
+    return TaskOptions(**{name: value for each in chosen for name, value in each.items()})
+
+
+def random_entries(random, version):
+    ids, now_ms = [], START_AT_MS
+    for number in range(ENTRIES):
+        now_ms += random.choice([0, 1, 600])
+        tasks = []
+        for _ in range(random.randint(1, TASKS_PER_ENTRY)):
+            options = random_options(random, ids, now_ms) if random.random() < 0.9 else None
+            ids.append(random.randbytes(16))
+            task = NewTask(
+                ids[-1],
+                random.choice(PAYLOADS),
+                priority=random.choice([0, 5, 5]),
+                delay_ms=random.choice([0, 0, 0, 0, 500]),
+                attempts_max=random.randrange(3),
+                not_before_at_ms=random.choice([0, 0, 0, 0, now_ms, now_ms + 1]),
+                options=options,
+            )
+            tasks.append(task)
+        commands = [
+            Enqueue(random.choice("ab"), tasks),
+            Lease(["a", "b"], 2, 500, "w", str(number)),
+            Cancel([each for each in ids[-30:] if random.random() < 0.7] or ids[:1]),
+        ]
+        yield encode_entry(version, 300, now_ms, commands[: random.randint(1, 3)])
+
+
+def apply_all(entries):
+    machine, effects = Machine(), []
+    for index, raw in enumerate(entries, 1):
+        applied = machine.apply(raw, index)
+        assert applied.rejected is None and applied.errors == 0, applied
+        machine.check_invariants()
+        effects.append((effects_of(applied), machine.state_hash, list(machine.dump())))
+    return effects
+
+
+@pytest.mark.parametrize("version", sorted(ENTRY_VERSIONS_READABLE))
+@settings(derandomize=True, max_examples=examples(30))
+@given(seed=st.integers(), batch_size=st.sampled_from([3, limits.NEW_OBJECTS_AT_ONCE]))
+def test_batches_have_the_effect_of_single_tasks(version, seed, batch_size):
+    entries = list(random_entries(Random(seed), version))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(limits, "TASK_NAMES_MAX", 3)
+        patch.setattr(limits, "NEW_OBJECTS_AT_ONCE", batch_size)
+        batched = apply_all(entries)
+        patch.setattr(limits, "NEW_OBJECTS_AT_ONCE", 1)
+        patch.setattr(readiness, "is_ready_at_once", lambda *_: False)
+        assert batched == apply_all(entries)
+
+
+def test_large_enqueue_pauses_between_batches_with_a_consistent_state():
+    """The enqueue also crosses a block of the task store."""
+    counts = set()
+
+    def check():
+        if machine.live_tasks not in counts:
+            counts.add(machine.live_tasks)
+            machine.check_invariants()
+
+    machine = Machine(pause=check)
+    tasks = [
+        NewTask(task_id(n), b"", delay_ms=n % 7 // 6, options=TaskOptions(unique_key=str(n)))
+        for n in range(1_100)
+    ]
+    assert machine.apply(entry(Enqueue("q", tasks), wall_at_ms=START_AT_MS), 1).errors == 0
+    machine.check_invariants()
+    assert any(0 < count < limits.NEW_AT_ONCE for count in counts)

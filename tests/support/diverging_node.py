@@ -1,0 +1,35 @@
+"""Run `raftqd` with faults that a test switches on: `python diverging_node.py FLAGS`.
+
+While the file `<data directory>.faulty` exists, the node applies an entry that names the queue
+`right` to the queue `wrong`. SIGALRM changes its state hash without any log entry.
+"""
+
+import signal
+import sys
+from pathlib import Path
+from typing import Any
+
+from raftq.core.machine import Machine
+from raftq.core.state.effects import Applied
+from raftq.node.main import main
+
+
+def install_faults(switch: Path) -> None:
+    """Patch the state machine of this process."""
+    apply = Machine.apply
+    current: list[Any] = []
+
+    def faulty_apply(machine: Machine, raw: bytes, index: int) -> Applied:
+        current[:] = [machine]
+        return apply(machine, raw.replace(b"right", b"wrong") if switch.exists() else raw, index)
+
+    def change_hash(*_: object) -> None:
+        current[0]._table.hash ^= 1
+
+    Machine.apply = faulty_apply  # type: ignore[method-assign, assignment]
+    signal.signal(signal.SIGALRM, change_hash)
+
+
+if __name__ == "__main__":
+    install_faults(Path(sys.argv[sys.argv.index("--data-dir") + 1]).with_suffix(".faulty"))
+    main()

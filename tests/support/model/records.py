@@ -1,0 +1,80 @@
+"""Eviction, erasure, the retry of one task, and results that may leave memory."""
+
+from msgspec import structs
+from tests.support.model import control, topics
+from tests.support.model.moves import depends
+from tests.support.model.world import DEAD, SlowTask, World
+
+from raftq.protocol.history import Erase, ReportAttempts, RetryTask
+from raftq.protocol.replies import Done, Rejected
+from raftq.protocol.values import ReleaseResults, SetResult
+
+
+def evict(world: World, task: SlowTask) -> None:
+    """Evict a task, or only stop counting it while a child may still read its outcome."""
+    world.outcomes.remove(task)
+    if any(depends(each, task.new.id) for each in world.tasks):
+        return
+    world.tasks.remove(task)
+    queue = world.queue(task.queue)
+    assert task.state is not None
+    queue.forgotten.append(task.state)
+    world.forgotten_ids.append(task.new.id)
+    task.home_queue = None  # A tombstone keeps only the first and the last queue.
+    world.tombstones.append(task)
+
+
+def erase(world, command):
+    if (task := world.find(command.id)) is not None:
+        if task not in world.outcomes or any(depends(each, command.id) for each in world.tasks):
+            return Rejected("conflict", "")
+        evict(world, task)
+    return Done(True, world.index)
+
+
+def retry_task(world, command):
+    task = world.find_over(command.id)
+    if task is None:
+        return Rejected("unknown_task", "")
+    if task.state is not DEAD:
+        return Rejected("conflict", "")
+    new = task.new
+    if command.payload is not None:
+        new = structs.replace(new, payload=command.payload)
+        function = SlowTask(0, new, "", 0, 0, 0, 0).function
+        is_named_by_call = task.function is not None and not task.options.name
+        if not new.payload or (is_named_by_call and function != task.function):
+            return Rejected("invalid_request", "")
+    if command.from_step not in (None, *(each.name for each in task.steps)):
+        return Rejected("invalid_request", "")
+    if not control.redrive(world, task, command.from_step):
+        return Rejected("key_taken", "")
+    task.first_payload, task.new = task.first_payload or task.new.payload, new
+    return Done(True, world.index)
+
+
+def set_result(world, command):
+    reply = topics.set_value(world, command)
+    if reply == Done(True, world.index):
+        world.result_indexes[world.steps] = world.index
+    return reply
+
+
+def release_results(world, command):
+    released = [
+        key
+        for key, (_, _, step) in world.values.items()
+        if command.after < world.result_indexes.get(step, 0) <= command.through
+    ]
+    for key in released:
+        del world.values[key]
+    return Done(bool(released), world.index)
+
+
+RULES = {
+    ReportAttempts: lambda world, _: Done(True, world.index),
+    Erase: erase,
+    RetryTask: retry_task,
+    SetResult: set_result,
+    ReleaseResults: release_results,
+}

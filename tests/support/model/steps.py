@@ -1,0 +1,184 @@
+"""Steps, waits and signals."""
+
+from tests.support.model import settle
+from tests.support.model.enqueues import RejectedError, answer, carry_out, planned
+from tests.support.model.moves import notify_children, pass_gates, release, take_out
+from tests.support.model.world import CANCELLED, FINISHED_STATES, SlowTask, World
+
+from raftq.protocol import limits
+from raftq.protocol.commands import Checkpoint, Signal, Suspend, SuspendItem
+from raftq.protocol.replies import Done, Rejected, Settled, SettledTask
+from raftq.protocol.steps import (
+    ChildOutcome,
+    Recorded,
+    RecordedStep,
+    StepKind,
+    StepList,
+    UnreadSignal,
+    Wait,
+)
+
+
+def _step(task: SlowTask, name: str) -> RecordedStep | None:
+    return next((each for each in task.steps if each.name == name), None)
+
+
+def _exceeded(task: SlowTask, step_bytes: int, watched: int) -> str | None:
+    """Return the error code if one more step would exceed a limit."""
+    if len(task.steps) >= limits.STEPS_MAX or watched > limits.STEP_CHILDREN_MAX:
+        return "invalid_request"
+    step_bytes += sum(len(each.name) + len(each.value) for each in task.steps)
+    return "payload_too_large" if step_bytes > limits.STEP_BYTES_MAX else None
+
+
+def checkpoint(world: World, command: Checkpoint) -> Recorded | Rejected:
+    """Record a step with its children, or neither. Only the holder of the lease can."""
+    task = settle.held(world, command.token)
+    if task is None or task.state is CANCELLED:
+        return Rejected("lease_lost" if task is None else "cancelled", "")
+    if task.home_queue is not None:
+        return Rejected("invalid_request", "")
+    if earlier := _step(task, command.name):
+        return Recorded(earlier, False)
+    children = sum(len(part.tasks) for part in command.follow_ups)
+    if code := _exceeded(
+        task, len(command.name) + len(command.value), len(task.watched) + children
+    ):
+        return Rejected(code, "")
+    if children > limits.FOLLOW_UPS_MAX:
+        return Rejected("invalid_request", "")
+    try:
+        plan = planned(world, command.follow_ups, None, limits.QUEUES_RESERVED)
+    except RejectedError as rejection:
+        return Rejected(rejection.code, "")
+    step = RecordedStep(command.name, StepKind.VALUE, world.wall_now_ms, command.value)
+    task.steps.append(step)
+    task.failures = task.crashes = 0
+    carry_out(world, plan)
+    notify_children(world)
+    _watch(world, task, [answer(world, each).id for each in plan])
+    return Recorded(step, True)
+
+
+def suspend(world: World, item: SuspendItem) -> SettledTask:
+    task = settle.held(world, item.token)
+    if task is None:
+        return settle.repeated(world, item.token, "requeue")
+    if task.state is CANCELLED:
+        return settle.stop(world, task)
+    is_new = _step(task, item.name) is None
+    if code := "invalid_request" if task.home_queue else is_new and _wait_error(task, item):
+        return SettledTask(None, code)
+    release(world, task, "requeue")
+    if is_new:
+        now_ms, has_timeout = world.wall_now_ms, _has_timeout(item)
+        task.not_before_at_ms = now_ms + limits.DELAY_MS_MAX
+        if has_timeout:
+            task.not_before_at_ms = max(now_ms + (item.timeout_ms or 0), item.until_ms)
+        task.wait = Wait(item.name, item.signals, item.tasks, has_timeout)
+        task.failures = task.crashes = 0
+        _watch(world, task, item.tasks)
+        if step := _arrived(world, task):
+            _end_wait(world, task, step)
+    pass_gates(world, task, 3, is_back=True)
+    return settle.store_response(world, item.token, "requeue", task)
+
+
+def _has_timeout(item: SuspendItem) -> bool:
+    return item.timeout_ms is not None or item.until_ms > 0
+
+
+def _wait_error(task: SlowTask, item: SuspendItem) -> str | None:
+    can_end = (_has_timeout(item) or item.signals or item.tasks) and task.new.id not in item.tasks
+    is_valid = can_end and not (item.signals and item.tasks)
+    exceeded = _exceeded(task, len(item.name), len({*task.watched, *item.tasks}))
+    return exceeded or (None if is_valid else "invalid_request")
+
+
+def _arrived(world: World, task: SlowTask) -> RecordedStep | None:
+    """Return the step that ends a task's wait before its timeout, and consume its signal."""
+    wait, now_ms = task.wait, world.wall_now_ms
+    for each in task.signals:
+        if each.name in wait.signals:
+            task.signals.remove(each)
+            return RecordedStep(wait.name, StepKind.SIGNAL, now_ms, each.value, each.name)
+    have_finished = wait.tasks and all(task.watched[each] for each in wait.tasks)
+    return RecordedStep(wait.name, StepKind.TASKS, now_ms) if have_finished else None
+
+
+def _end_wait(world: World, task: SlowTask, step: RecordedStep) -> None:
+    task.steps.append(step)
+    task.wait, task.not_before_at_ms = None, world.wall_now_ms
+
+
+def _wake(world: World, task: SlowTask) -> None:
+    if task.wait is not None and (step := _arrived(world, task)):
+        take_out(world, task)
+        _end_wait(world, task, step)
+        pass_gates(world, task, 3)
+
+
+def signal(world: World, command: Signal) -> Done | Rejected:
+    task = world.find_over(command.id)
+    if task is None:
+        return Rejected("unknown_task", "")
+    is_awaited = task.wait is not None and command.name in task.wait.signals
+    if task.is_final or (len(task.signals) >= limits.SIGNALS_UNREAD_MAX and not is_awaited):
+        return Rejected("conflict", "")
+    task.signals.append(UnreadSignal(command.name, command.value, world.wall_now_ms))
+    if is_awaited:
+        _wake(world, task)
+    return Done(True, world.index)
+
+
+# ---------------------------------------------------------------- outcomes of other tasks
+
+
+def _watch(world: World, task: SlowTask, ids: list[bytes]) -> None:
+    """Start to watch tasks. A copied outcome is read again while its task is stored."""
+    for each in ids:
+        if each not in task.watched or (task.watched[each] and world.find(each)):
+            _copy_outcome(world, task, each)
+
+
+def _copy_outcome(world: World, task: SlowTask, child_id: bytes) -> None:
+    task.watched[child_id] = None
+    child = world.find(child_id)
+    if child is None:
+        evicted = world.find_over(child_id)
+        state = evicted and evicted.state
+        task.watched[child_id] = ChildOutcome(child_id, state, is_result_omitted=bool(evicted))
+    elif child.state in FINISHED_STATES:
+        error = child.history[-1].error if child.history and child.result is None else ""
+        outcome = ChildOutcome(child_id, child.state, child.result, error)
+        outcomes = [outcome, *filter(None, task.watched.values())]
+        if (
+            sum(len(x.result or b"") + len(x.error) for x in outcomes)
+            > limits.CHILD_RESULT_BYTES_MAX
+        ):
+            outcome = ChildOutcome(child_id, child.state, None, "", child.result is not None)
+        task.watched[child_id] = outcome
+
+
+def notify_watchers(world: World) -> None:
+    """Pass on the outcomes of the tasks that an entry has finished. This runs at its end."""
+    for child_id in world.finished:
+        for task in world.tasks:
+            if task.watched.get(child_id, "not watched") is None:
+                _copy_outcome(world, task, child_id)
+                _wake(world, task)
+
+
+def listed(task: SlowTask) -> StepList:
+    until_ms = task.not_before_at_ms if task.wait and task.wait.has_timeout else None
+    finished = [*filter(None, task.watched.values())]
+    return StepList(
+        task.new.id, task.steps, task.wait, until_ms, task.signals, finished, task.restarts
+    )
+
+
+RULES = {
+    Checkpoint: checkpoint,
+    Suspend: lambda world, x: Settled([suspend(world, each) for each in x.items], world.index),
+    Signal: signal,
+}

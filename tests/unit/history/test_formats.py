@@ -1,0 +1,45 @@
+"""The history of every format still opens; see `tests/support/history_fixture.py`."""
+
+import gzip
+
+import pytest
+from tests.support.history_fixture import path_of, story
+from tests.support.machines import task_id
+
+from raftq.history import database, tasks
+from raftq.history.messages import GetNotes, GetResults
+from raftq.protocol import history
+
+
+@pytest.mark.parametrize("version", range(1, database.FORMAT_VERSION + 1))
+def test_a_stored_history_is_read_and_continued(version, open_store, tmp_path):
+    (tmp_path / "old").mkdir()
+    content = gzip.decompress(path_of(version).read_bytes())
+    (tmp_path / "old" / database.FILE_NAME).write_bytes(content)
+    store, recording = open_store("old"), story()
+    schema = "SELECT sql FROM sqlite_master ORDER BY name"
+    assert [*store.db.execute(schema)] == [*open_store("new").db.execute(schema)]
+    recording.finish([5])
+    store.catch_up(recording)
+
+    assert store.numbers() == [1, 2, 3, 5]
+    assert [(each.after, each.through) for each in store.status.gaps] == [(0, 1)]
+    assert [store.outcome(x) for x in (1, 2, 3)] == [
+        recording.machine.task(task_id(x)) for x in (1, 2, 3)
+    ]
+    record = store.ask(history.RecordCall(task_id(1)))
+    assert [(x.end, x.log) for x in record.attempts] == [("failed", "connecting"), ("done", "")]
+    assert (record.task.call, record.schedule, record.workflow) == (
+        "report()",
+        "nightly",
+        task_id(1),
+    )
+    assert [x.parents for x in store.ask(history.WorkflowCall(task_id(2))).tasks] == [[], [1]]
+    assert [x.state for x in store.ask(history.ScheduleRunsCall("nightly")).runs] == ["done"]
+    names = store.ask(history.StatisticsCall()).names
+    assert [(x.name, x.runs, x.failures) for x in names] == [("report", 2, 1), ("mail", 4, 0)]
+    assert [x.group for x in store.ask(history.ErrorsCall()).groups] == [
+        "OSError at mail.py:7 in send"
+    ]
+    assert tasks.results(store.db, GetResults(["key"]))[0].value == b"value"
+    assert store.ask(GetNotes("topic")) == [b"note"]

@@ -1,0 +1,139 @@
+"""During a shortage, the remaining disk space and memory go to workers that drain the backlog."""
+
+import pytest
+from tests.support.machines import Driver, task_id
+
+from raftq.protocol import limits
+from raftq.protocol.commands import (
+    Ack,
+    AckItem,
+    Cancel,
+    EnqueuePart,
+    Extend,
+    ExtendItem,
+    Fail,
+    FailItem,
+    SetQueue,
+    SetSchedule,
+)
+from raftq.protocol.errors import DiskFull, QueueFull, RateLimited
+from raftq.protocol.limits import KIB, MIB
+from raftq.protocol.options import NewTask, QueueChanges, Schedule
+from raftq.protocol.topics import Bind
+from raftq.protocol.values import AddToValue, DeleteValues, SetValue
+from raftq.server.reserve import Reserve
+
+
+class Leader(Driver):
+    def __init__(self, spare_bytes=100 * MIB, short="disk"):
+        super().__init__()
+        self.spare_bytes, self.short = spare_bytes, short
+        self.reserve = Reserve(
+            lambda: self.short == "disk", lambda: self.short == "memory", lambda: self.spare_bytes
+        )
+
+    def admit(self, command):
+        return self.reserve.admit(command, self.machine)
+
+    def leased(self, *numbers):
+        self.enqueue(*numbers)
+        return [each.token for each in self.lease(len(numbers))]
+
+    def accepted(self, command):
+        """Return how often a command is accepted before it is rejected."""
+        for count in range(10_000):
+            try:
+                self.admit(command)
+            except DiskFull:
+                return count
+        pytest.fail("the command is never rejected")
+
+
+def schedule(size_bytes):
+    return SetSchedule("s", Schedule("q", bytes(size_bytes), every_ms=1_000))
+
+
+@pytest.mark.parametrize(("short", "error"), [("disk", DiskFull), ("memory", RateLimited)])
+@pytest.mark.parametrize(
+    "command", [SetValue("k", 0, b""), AddToValue("k", 1, 0), schedule(64 * KIB)]
+)
+def test_writes_that_finish_no_task_are_rejected_until_the_shortage_ends(short, error, command):
+    leader = Leader(short=short)
+    with pytest.raises(error):
+        leader.admit(command)
+    leader.short = None
+    assert leader.admit(command) is command
+
+
+def test_each_lease_pays_for_one_result_of_the_largest_size():
+    leader = Leader()
+    leader.leased(1, 2, 3)
+    assert leader.accepted(SetValue("k", 0, bytes(limits.RESULT_BYTES_MAX))) == 3
+    assert leader.accepted(AddToValue("k", 1, 0)) > 10
+
+
+def test_large_values_stop_early_enough_to_leave_space_for_small_ones():
+    leader = Leader(spare_bytes=4 * MIB)
+    leader.leased(1)
+    assert leader.accepted(SetValue("k", 0, bytes(256 * KIB))) == 0
+    assert leader.accepted(SetValue("k", 0, bytes(16 * KIB))) > 10
+
+
+def test_at_the_floor_a_lease_still_pays_for_a_few_small_values():
+    leader = Leader(spare_bytes=-1)
+    leader.leased(1)
+    assert leader.accepted(SetValue("k", 0, bytes(2 * KIB))) == 0
+    assert leader.accepted(SetValue("k", 0, bytes(300))) == 16
+
+
+@pytest.mark.parametrize(
+    "stored", [(bytes(MIB), []), (None, [EnqueuePart("q", [NewTask(task_id(9), b"")])])]
+)
+def test_results_and_follow_ups_pass_down_to_the_floor_and_their_retries_always(stored):
+    leader = Leader()
+    (token,) = leader.leased(1)
+    ack = Ack([AckItem(token, *stored)])
+    assert leader.admit(ack) is ack
+    leader.spare_bytes = 0
+    assert leader.accepted(ack) == 0
+    leader.one(ack)
+    assert leader.admit(ack) is ack
+
+
+def test_at_the_floor_leases_are_extended_and_settled_and_state_can_be_removed():
+    leader = Leader(spare_bytes=0)
+    (token,) = leader.leased(1)
+    for command in (Ack([AckItem(token, b"small")]), Cancel([task_id(1)]), DeleteValues(["k"])):
+        assert leader.admit(command) is command
+    extend = leader.admit(Extend([ExtendItem(token, 1_000, b"progress")]))
+    assert extend == Extend([ExtendItem(token, 1_000)])
+    fail = leader.admit(Fail([FailItem(token, "x" * 4_000, is_final=True)]))
+    assert fail == Fail([FailItem(token, "x" * KIB, is_final=True)])
+
+
+@pytest.mark.parametrize("command", [SetQueue("new", QueueChanges()), Bind("q", "#"), schedule(9)])
+def test_small_declarations_pass_down_to_the_floor_and_existing_ones_always(command):
+    leader = Leader()
+    assert leader.admit(command) is command
+    leader.spare_bytes = 0
+    assert leader.accepted(command) == 0
+    leader.one(command)
+    assert leader.admit(command) is command
+
+
+def test_a_starting_worker_can_declare_its_large_schedule_again():
+    leader, command = Leader(), schedule(64 * KIB)
+    leader.one(command)
+    assert leader.admit(command) is command
+
+
+def test_the_last_part_of_the_key_value_store_is_left_to_workers(monkeypatch):
+    monkeypatch.setattr(limits, "VALUES_KEPT_MAX", 16)
+    leader, result = Leader(short=None), SetValue("result", 0, b"1")
+    for number in range(15):
+        leader.one(leader.admit(SetValue(str(number), 0, b"1")))
+    with pytest.raises(QueueFull, match="key-value store"):
+        leader.admit(result)
+    leader.admit(SetValue("0", 0, b"2"))
+    leader.leased(1)
+    assert leader.one(leader.admit(result)).is_changed
