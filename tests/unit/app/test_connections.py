@@ -97,8 +97,7 @@ async def test_a_reachable_cluster_gets_the_full_request_timeout() -> None:
         await ause(app)
         cluster["n1"].fallback = NoLeader("an election")
         began = time.monotonic()
-        # The deadline may also fall within the last attempt.
-        with pytest.raises(NoLeader, match=r"an election|did not answer in time"):
+        with pytest.raises(NoLeader, match="an election"):
             await ause(app)
         assert time.monotonic() - began > 0.1
         await app.aclose()

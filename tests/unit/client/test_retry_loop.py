@@ -69,6 +69,17 @@ def test_call_with_unknown_outcome_is_retried_with_the_same_id(step: Script) -> 
     run(main)
 
 
+def test_a_read_that_the_deadline_interrupts_reports_the_earlier_rejection() -> None:
+    async def main() -> None:
+        async with FakeCluster(1) as cluster, AsyncClient(cluster.addresses, timeout=0.5) as client:
+            cluster["n1"].script.append(NoLeader("an election"))
+            cluster["n1"].fallback = Silent()
+            with pytest.raises(NoLeader, match="an election"):
+                await client.queue("q")
+
+    run(main)
+
+
 def test_a_retried_lease_keeps_its_request_id_and_waits_only_what_is_left() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster, AsyncClient(cluster["n1"].address) as client:

@@ -22,7 +22,7 @@ _CHECK_SECONDS: Final = ATTEMPT_SECONDS / 2
 """A live node that is pinged at one check has responded by the next."""
 LEADER_FACTOR: Final = 8
 _DOUBLED_MAX: Final = 8
-_EARLY_SECONDS: Final = 0.001
+EARLY_SECONDS: Final = 0.001
 """How early a timer may fire."""
 
 
@@ -85,7 +85,7 @@ class AttemptTimeouts:
     def _check(self) -> None:
         self._timer = None
         is_silent = self._is_silent()
-        now = self._loop.time() + _EARLY_SECONDS
+        now = self._loop.time() + EARLY_SECONDS
         factor = LEADER_FACTOR if self._leads() else 1
         for answer, each in self._attempts.items():
             due_at, limit_seconds, deadline = each.due_at, each.limit_seconds, each.deadline
@@ -102,7 +102,7 @@ class AttemptTimeouts:
     def _is_silent(self) -> bool:
         """Return whether the node has ignored a ping. Ping it if it is quiet and a reply is due."""
         now, last_received_at = self._loop.time(), self._connection.last_received_at
-        previous_check_at = now + _EARLY_SECONDS - _CHECK_SECONDS
+        previous_check_at = now + EARLY_SECONDS - _CHECK_SECONDS
         if last_received_at > previous_check_at:
             return False
         if last_received_at <= self._pinged_at:

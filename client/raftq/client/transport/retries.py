@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast, get_args
 from msgspec import structs
 
 from raftq.client.transport import task_ids
-from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS, AttemptTimeouts
+from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS, EARLY_SECONDS, AttemptTimeouts
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.dialling import cluster_unreachable, unreachable
@@ -207,9 +207,10 @@ class ClusterTransport:
             except OutcomeUnknown as error:
                 if type(error) is OutcomeUnknown:
                     raise  # The cluster itself no longer knows the outcome.
-                last, reasons[address] = error, error.message
                 given_up += 1
                 may_have_happened = may_have_happened or not isinstance(call, READS)
+                if may_have_happened or last is None or loop.time() + EARLY_SECONDS < deadline:
+                    last, reasons[address] = error, error.message
                 self._endpoints.failed(address)
             except (Forbidden, UnsupportedVersion, UnknownMethod, InternalError) as error:
                 if not may_have_happened:
