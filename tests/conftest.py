@@ -4,6 +4,7 @@ import gc
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 from tests.support import forked_nodes
 
 # A normal run uses fixed seeds, so that a change fails only for its own faults. The thorough
@@ -15,6 +16,19 @@ settings.register_profile("thorough", max_examples=2_000, derandomize=False)
 settings.register_profile("quick", max_examples=20)
 
 STARTED_AS_INSTALLED = {"test_starting", "test_stopping", "test_upgrade", "test_rolling_restart"}
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _repeat_examples():
+    """Make a fixed seed generate the same examples in every run.
+
+    Hypothesis also draws constants from the source of the modules that are imported so far, which
+    depend on the test files that this process happened to run before. It has no setting for that.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if settings().derandomize:
+            patch.setattr(providers, "_get_local_constants", providers.Constants)
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

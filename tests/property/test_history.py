@@ -137,13 +137,13 @@ def test_a_stored_outcome_equals_the_status_in_memory(drawn):
     recording, is_recorded = recording_with_a_schedule(), {}
     with stores(1) as (store,):
         for each in drawn:
-            recording.events.clear()
             apply(recording, *each)
-            finished = {id_ for _, id_ in recording.events}
+            finished = recording.final_ids
             store.write(recording.batches[-1])
             for number, id_ in enumerate(IDS, 1):
                 status = recording.machine.task(id_)
-                if status is None or status.state not in TERMINAL_STATES:
+                # A resumable task is cancelled, but has no outcome until that is permanent.
+                if status is None or status.state not in TERMINAL_STATES or status.is_resumable:
                     continue
                 if id_ in finished:
                     is_recorded[id_] = recording.machine.is_recorded(status.queue)

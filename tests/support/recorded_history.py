@@ -30,6 +30,8 @@ class Recording(Play):
     def __init__(self):
         super().__init__()
         self.batches = []
+        self.final_ids = set()
+        """The tasks whose outcomes became final in the last entry."""
 
         async def recorder():
             return Recorder(self, self)
@@ -50,6 +52,7 @@ class Recording(Play):
 
     def _note(self, applied):
         super()._note(applied)
+        self.final_ids = {task.id for task, _, _ in applied.outcomes}
         self._recorder.on_applied(applied)
         self._recorder.flush()
 

@@ -99,15 +99,17 @@ def test_a_partitioned_node_does_not_present_old_state_as_current(fragile: Local
     node = follower_of(fragile)
     others = [each for each in fragile.nodes if each is not node]
     id_ = enqueue(node, new_queue())
+    # A follower can forward the leader's response before it has applied the entry itself.
+    path = f"/v1/tasks/{id_}?consistency=stale"
+    wait_until(lambda: call(node, "GET", path).status == 200, "the task on the follower")
     waiting = Waiting(node, id_, "wait_ms=1500&timeout_ms=1000")
     for other in others:
         other.kill()
     waiting.answer().problem(503, "no_leader")
-    stale = call(node, "GET", f"/v1/tasks/{id_}?consistency=stale")
-    assert stale.json["state"] == "ready"
+    assert call(node, "GET", path).json["state"] == "ready"
 
     def lag_ms() -> int:
-        answer = call(node, "GET", f"/v1/tasks/{id_}?consistency=stale").json
+        answer = call(node, "GET", path).json
         assert isinstance(answer["lag_ms"], int)
         return answer["lag_ms"]
 

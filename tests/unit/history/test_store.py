@@ -10,7 +10,7 @@ from tests.support.machines import task_id
 from raftq.history import database
 from raftq.history.messages import IndexGap, encode
 from raftq.history.store import DiskNearlyFull
-from raftq.protocol.commands import Ack, AckItem, Enqueue
+from raftq.protocol.commands import Ack, AckItem, Cancel, Enqueue, Fail, FailItem
 from raftq.protocol.history import AttemptReport, ReportAttempts, StatisticsCall, WorkflowCall
 from raftq.protocol.options import NewTask, TaskOptions
 
@@ -99,6 +99,18 @@ def test_a_failed_task_that_becomes_a_parent_later_stays_failed(recording, open_
     recording.finish([2], options=TaskOptions(depends_on=[task_id(1)]))
     tasks = open_store().catch_up(recording).ask(WorkflowCall(task_id(2))).tasks
     assert [each.state for each in tasks] == ["failed", "done"]
+
+
+def test_a_resumable_task_has_an_outcome_once_its_dead_parent_is_discarded(recording, open_store):
+    child = NewTask(task_id(2), b"", options=TaskOptions(depends_on=[task_id(1)]))
+    recording.apply(Enqueue("a", [NewTask(task_id(1), b""), child]))
+    recording.apply(Fail([FailItem(recording.lease()[0].token, "no", is_final=True)]))
+    store = open_store().catch_up(recording)
+    assert recording.machine.task(task_id(2)).is_resumable
+    assert store.outcome(2) is None
+    recording.apply(Cancel([task_id(1)]), wall_ms=70_000)
+    assert store.catch_up(recording).outcome(2) == recording.machine.task(task_id(2))
+    assert store.outcome(2).state == "cancelled"
 
 
 def test_the_oldest_gaps_are_joined_but_never_forgotten(recording, open_store):
