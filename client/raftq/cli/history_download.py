@@ -49,7 +49,7 @@ def download_history(
     # Prefer followers, to keep the load off the leader.
     nodes = sorted(cluster.nodes, key=lambda node: node.role != "follower")
     sources = [x.native_address for x in nodes if x.reachable and x.native_address]
-    file = backup_file.path_beside(backup)
+    file = backup_file.history_path(backup)
     temporary = file.with_name(file.name + ".new")
     try:
         with open(temporary, "wb", opener=open_private) as target:

@@ -1,4 +1,4 @@
-"""The file beside a backup that holds its history, and restoring a history from that file.
+"""The file that holds the history of a backup, and restoring a history from that file.
 
 It has a magic string, a version and frames: a `Header`, any number of `RowPage`s and an `End`. A
 frame is its length, a CRC-32 and a MessagePack body. Each checksum starts from the previous one, so
@@ -46,7 +46,7 @@ class End(Struct, array_like=True, tag=1):
 _decode_frame: Final = msgspec.msgpack.Decoder(RowPage | End).decode
 
 
-def path_beside(backup: Path) -> Path:
+def history_path(backup: Path) -> Path:
     return backup.with_name(backup.name + ".history")
 
 

@@ -108,7 +108,7 @@ def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
         meta, machine = load_backup(RealFiles(), options.file)
         cluster_id = _cluster_id(options.cluster_id, meta)
         history = {} if options.no_history else _verified_history(options.file, meta)
-        history_file = backup_file.path_beside(options.file) if history else None
+        history_file = backup_file.history_path(options.file) if history else None
         restore(RealFiles(), meta, machine, directories, cluster, cluster_id, history_file)
     except RestoreError as error:
         return _fail(str(error), EXIT_USAGE)

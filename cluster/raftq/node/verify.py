@@ -66,8 +66,8 @@ def load_backup(files: Files, path: Path) -> tuple[BackupMeta, Machine]:
 
 
 def history_report(backup: Path, meta: BackupMeta) -> dict[str, object]:
-    """Check and summarize the history beside a backup, if any, with the errors of `load_backup`."""
-    path = backup_file.path_beside(backup)
+    """Check and summarize the history of a backup, if any, with the errors of `load_backup`."""
+    path = backup_file.history_path(backup)
     if not path.exists():
         return {}
     header = backup_file.Header(meta.cluster_id, meta.index)

@@ -46,7 +46,7 @@ def restore(
     Restore every member before you start any. The new cluster has its own id, so its nodes never
     connect to the old cluster, and leases from the old cluster cannot be settled in the new one.
 
-    If the backup was taken with --history, FILE.history beside it is restored too.
+    If the backup was taken with --history, FILE.history is restored too.
     """
     named = {
         "--cluster": cluster,

@@ -74,15 +74,15 @@ class Result:
 
 
 class SimCluster:
-    """One Raft group. It shares the world of `beside`, if given. `prefix` names its hosts."""
+    """One Raft group. It shares the world of `neighbour`, if given. `prefix` names its hosts."""
 
     def __init__(
-        self, seed: str, plan: SimPlan, beside: "SimCluster | None" = None, prefix: str = ""
+        self, seed: str, plan: SimPlan, neighbour: "SimCluster | None" = None, prefix: str = ""
     ) -> None:
         self.plan = plan
-        self.world: World = beside.world if beside else World(seed)
+        self.world: World = neighbour.world if neighbour else World(seed)
         self.random = self.world.rng(f"{prefix}nemesis")
-        self.network: SimNetwork = beside.network if beside else SimNetwork(self.world)
+        self.network: SimNetwork = neighbour.network if neighbour else SimNetwork(self.world)
         self.history = History(lambda: self.world.now_ms)
         self.observer = Observer(self.world, plan.wall_error_ms)
         self.known = KnownTasks()
@@ -92,7 +92,7 @@ class SimCluster:
         self.wall_error_ms = plan.wall_error_ms
         self.violations: list[Violation] = []
         self._ends_early = False
-        self.files_of: dict[str, ProcessFiles] = beside.files_of if beside else {}
+        self.files_of: dict[str, ProcessFiles] = neighbour.files_of if neighbour else {}
         names = tuple(f"{prefix}n{number + 1}" for number in range(plan.nodes))
         self.nodes = [self._node(name, names) for name in names]
         """The members that the operator intends to have. Only these are restarted by `heal`."""
