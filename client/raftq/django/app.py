@@ -123,7 +123,7 @@ class DjangoApp(App):
         result = task_result(self._alias, status, record)
 
         def finish(outcome: Any) -> None:
-            if run.is_lost and not run.is_cancelled:
+            if (run.is_lost or _is_stopped(run)) and not run.is_cancelled:
                 return  # The outcome is discarded, and the task runs again.
             object.__setattr__(result, "status", FAILED if run.is_cancelled else outcome)
             object.__setattr__(result, "finished_at", timezone.now())
@@ -136,7 +136,7 @@ class DjangoApp(App):
             record.returned = plain_json(result.task.call(*context, *result.args, **result.kwargs))
             stored = self._storable(self.tasks[run.name], record)
         except BaseException as error:
-            if run.run is not None and run.run.journal is not None and run.run.journal.stop:
+            if _is_stopped(run):
                 raise  # A durable task is suspended, which is not a failure.
             add_error(result, RemoteError.of(error).masked(run.secrets.text))
             if _is_final(error, run, status):
@@ -164,6 +164,12 @@ class DjangoApp(App):
         return record
 
 
+def _is_stopped(run: Context) -> bool:
+    """Return whether a durable step has ended the run, even if the task swallowed `Suspended`."""
+    journal = None if run.run is None else run.run.journal
+    return journal is not None and journal.stop is not None
+
+
 def _is_final(error: BaseException, run: Context, status: TaskStatus) -> bool:
     """Return whether the task has finished when an attempt ends with this exception."""
     if run.is_cancelled:
@@ -171,4 +177,7 @@ def _is_final(error: BaseException, run: Context, status: TaskStatus) -> bool:
     if isinstance(error, Interrupted) and (run.deadline or math.inf) > time.monotonic():
         return False  # The worker is stopping, and requeues the task.
     _, is_final = terms(error)
-    return is_final or status.failures + 1 >= status.attempts_max
+    journal = None if run.run is None else run.run.journal
+    # The status is from the start of the attempt, and each recorded step resets the count.
+    failures = 0 if journal is not None and journal.has_new_steps else status.failures
+    return is_final or failures + 1 >= status.attempts_max

@@ -22,7 +22,7 @@ OTHER = {{"QUEUES": ["reserved"], "OPTIONS": OPTIONS | {{"max_attempts": 1}}}}
 TASKS = {{"default": BACKEND | {{"QUEUES": []}}, "other": BACKEND | OTHER}}
 """
 TASKS = f"""
-import os, time
+import asyncio, os, time
 from django.utils.safestring import mark_safe
 from {PACKAGE} import signals, task
 from raftq import current
@@ -45,6 +45,21 @@ def export(size):
 def flaky(failures):
     if current().attempt <= failures:
         raise KeyError("not yet")
+
+def fail_once(name):
+    if not os.path.exists(path := f"{{current().task_id}}.{{name}}"):
+        open(path, "w").close()
+        raise KeyError(name)
+
+@task()
+def stepping():
+    current().sleep("nap", 0)
+    for name in "ab":
+        current().step(name, fail_once, name)
+
+@task()
+async def swallowing():
+    await asyncio.gather(current().asleep("nap", 0), return_exceptions=True)
 
 @task(backend="other", queue_name="reserved")
 def endless():
@@ -145,6 +160,14 @@ for result, status in cases:
     assert (result.status, signalled(result)) == (status, [status]), result.task
 error = result.errors[-1] if TaskError else result
 assert error.exception_class is KeyError and "not yet" in error.traceback
+""")
+
+
+@pytest.mark.parametrize("name", ["stepping", "swallowing"])
+def test_task_finished_is_sent_once_for_a_durable_task(site, name):
+    site.run(f"""
+result = ended({name}.enqueue())
+assert (result.status, signalled(result)) == (SUCCESSFUL, [SUCCESSFUL]), signalled(result)
 """)
 
 
