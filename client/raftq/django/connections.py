@@ -16,6 +16,8 @@ from typing import Final
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import close_old_connections
 
+from raftq.app.tasks.durable_steps import step_thread_scope
+
 _idle: Final[deque[ThreadSensitiveContext]] = deque()
 """Each context stands for one thread, which asgiref starts on first use. There are at most as many
 as there were concurrent attempts."""
@@ -25,10 +27,19 @@ os.register_at_fork(after_in_child=_idle.clear)
 @contextmanager
 def fresh_connections() -> Generator[None]:
     """Close stale connections before and after the block, without blocking an event loop."""
+    token = step_thread_scope.set(_fresh_in_this_thread)
+    try:
+        with _fresh_in_this_thread(), _own_orm_thread():
+            yield
+    finally:
+        step_thread_scope.reset(token)
+
+
+@contextmanager
+def _fresh_in_this_thread() -> Generator[None]:
     _close_in_this_thread()
     try:
-        with _own_orm_thread():
-            yield
+        yield
     finally:
         _close_in_this_thread()
 

@@ -274,6 +274,32 @@ asyncio.run(main())
 """)
 
 
+def test_the_hook_replaces_the_broken_connection_in_the_thread_of_an_async_step(site):
+    site.run("""
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from django.db import connection
+from raftq import App
+from raftq.django import DjangoHook
+
+app = App(hooks=[DjangoHook([])])
+
+def query_and_disconnect():
+    connection.cursor().execute("select 1")
+    connection.connection.close()
+
+@app.task(max_attempts=1)
+async def durable():
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    for name in "ab":
+        await current().astep(name, query_and_disconnect)
+
+with app.testing() as testing:
+    durable.enqueue()
+    assert [each.state for each in testing.run_pending()] == ["done"]
+""")
+
+
 @pytest.mark.parametrize("version", [None, "0.6.1", "0.11.0"])
 def test_a_missing_or_unsupported_backport_is_named_in_the_error(site, version):
     expected = f"django-tasks {version or 'on Django'}.*pip install"

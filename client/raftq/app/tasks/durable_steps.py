@@ -3,7 +3,9 @@
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -17,6 +19,11 @@ from raftq.protocol.fields import OnConflict
 from raftq.protocol.steps import StepKind
 
 J = TypeVar("J")
+step_thread_scope: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
+    "raftq_step_thread_scope", default=nullcontext
+)
+"""Entered in the thread in which `astep` runs a plain function. Hooks run in another thread, so one
+that manages thread-local resources sets this."""
 
 
 def step(
@@ -87,8 +94,15 @@ async def acall_step(
     if inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True:
         value: object = function(*args, **kwargs)
     else:
-        value = await asyncio.to_thread(function, *args, **kwargs)
+        value = await asyncio.to_thread(_call_in_thread, function, args, kwargs)
     return await cast(Awaitable[object], value) if inspect.isawaitable(value) else value
+
+
+def _call_in_thread(
+    function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+) -> object:
+    with step_thread_scope.get()():
+        return function(*args, **kwargs)
 
 
 def _checked_function(name: str, function: object) -> Callable[..., object]:
