@@ -18,7 +18,7 @@ from raftq.app.tasks.context import Context
 try:
     from opentelemetry import context as contexts
     from opentelemetry import propagate, trace
-    from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
+    from opentelemetry.trace import Link, Span, SpanContext, SpanKind, StatusCode, TracerProvider
 except ImportError as missing:
     raise ImportError("tracing needs OpenTelemetry: pip install 'raftq[otel]'") from missing
 
@@ -63,11 +63,15 @@ class Tracing(Hook):
             "raftq.attempt": context.attempt,
             "raftq.token": context.token,
         }
+        if len(context.batch) > 1:
+            attributes["messaging.batch.message_count"] = len(context.batch)
         sender = propagate.extract(context.headers)
         token = contexts.attach(sender)
         try:
-            origin = trace.get_current_span(sender).get_span_context()
-            links = [Link(origin)] if origin.is_valid else []
+            # A span has one parent, so only links connect a batch to all of its producers.
+            senders = [propagate.extract(each.headers) for each in context.batch] or [sender]
+            origins = [trace.get_current_span(each).get_span_context() for each in senders]
+            links = [Link(each) for each in _distinct(origins) if each.is_valid]
             name = f"process {context.queue}"
             with self._span(name, SpanKind.CONSUMER, attributes, links, context.secrets):
                 yield
@@ -112,6 +116,10 @@ class Tracing(Hook):
 
 _send: ContextVar[Span | None] = ContextVar("raftq_send", default=None)
 """The `send` span of the enqueue in progress."""
+
+
+def _distinct(origins: list[SpanContext]) -> list[SpanContext]:
+    return list({(each.trace_id, each.span_id): each for each in origins}.values())
 
 
 def _attributes(operation: str, queue: str | None) -> _Attributes:

@@ -118,6 +118,37 @@ def test_spans_follow_the_semantic_conventions() -> None:
     }
 
 
+def test_a_suspended_task_and_its_children_stay_in_one_trace_without_errors() -> None:
+    app = made()
+
+    @app.task
+    def parent() -> None:
+        run = current()
+        run.join("collect", run.spawn("start", app.tasks["send"].s("a")))
+
+    with app.testing() as testing:
+        parent.enqueue()
+        testing.run_pending()
+    assert [each.status.is_ok for each in spans("process")] == [True] * 3
+    assert len({ids(each)[0] for each in EXPORTER.get_finished_spans()}) == 1
+
+
+def test_the_span_of_a_batch_links_to_the_producer_of_each_item() -> None:
+    app = made()
+
+    @app.batch(size=10)
+    def store(numbers: list[int]) -> None: ...
+
+    with app.testing() as testing:
+        for number in range(3):
+            store.enqueue(number)
+        testing.run_pending()
+    (processed,) = spans("process")
+    linked = [(link.context.trace_id, link.context.span_id) for link in processed.links]
+    assert linked == [ids(each) for each in spans("send")]
+    assert attributes(processed)["messaging.batch.message_count"] == 3
+
+
 def test_each_attempt_has_a_span_with_its_exception() -> None:
     app = made()
     with app.testing() as testing:
