@@ -446,6 +446,19 @@ def test_signal_is_decoded_to_its_type_also_from_json(app, testing):
     assert job.result() == [True, True]
 
 
+def test_signal_without_a_value_must_match_the_type_too(app, testing):
+    def body(run):
+        with pytest.raises(UnreadableResult):
+            run.wait_signal("paid", type=Receipt)
+        return run.wait_signal("paid", type=Receipt | None).value is None
+
+    job = app.task(_task(body)).enqueue()
+    for _ in range(2):
+        job.signal("paid")
+    testing.run_pending()
+    assert job.result() is True
+
+
 def test_uncaught_timeout_is_final_and_a_retry_waits_again(app, testing):
     job = app.task(_task(lambda run: run.wait_signal("go", timeout="7d").name)).enqueue()
     testing.run_pending()

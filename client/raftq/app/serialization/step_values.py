@@ -58,7 +58,9 @@ class ValueType:
     def decode(self, stored: bytes, kind: str, name: str) -> Any:
         """Decode the value of a "step" or "signal", or raise UnreadableResult."""
         if not stored:
-            return None
+            if kind != "signal":
+                return None
+            stored = msgspec.msgpack.encode(None)  # A sender may have left out a required value.
         plain = stored.removeprefix(SECRET_VALUE_PREFIX)
         try:
             tagged = hints_as_tags(self._serializer, plain)
