@@ -179,6 +179,9 @@ def _task(body):
         (lambda run: run.sleep("x", None), "needs a duration"),
         (lambda run: run.sleep("x", "9999d"), "can wait for"),
         (lambda run: run.wait_signal(), "expected 1 to 16"),
+        (lambda run: run.spawn("x", []), "app.group"),
+        (lambda run: run.spawn("x", run.app.job(uuid4())), "instead of task.enqueue"),
+        (lambda run: run.spawn("x", run.app.group([run.app.group([])])), "group of groups"),
         (lambda run: run.join("x", [5]), "waits for jobs"),
         (lambda run: run.join("x", run.app.job(run.task_id)), "its own task"),
         (lambda run: run.idempotency_key, "belongs to a step"),
@@ -267,6 +270,15 @@ def test_secrets_in_names_and_values_are_not_displayed(app, testing):
     assert found == {"as ***": True, "token": True, "public": False}
     testing.advance(1)
     assert testing.run_one().result == ["url/hunter2", "issued"]
+
+
+def test_names_that_differ_only_in_a_secret_are_reported_as_such(app, testing):
+    @app.task
+    def revoke(tokens: Secret[list[str]]) -> None:
+        for each in tokens:
+            current().step(f"revoke {each}", int)
+
+    dead_of(testing, revoke.enqueue(["hunter2", "hunter3"]), InvalidStep, "secrets are masked")
 
 
 # ---------------------------------------------------------------- suspension

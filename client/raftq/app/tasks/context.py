@@ -384,10 +384,12 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             KeyTaken: Another unfinished task has a child's unique key. Nothing was started.
             InvalidStep: The name is used twice, or a limit is exceeded.
         """
+        durable_steps.check_work(name, work)
         return durable_steps.spawn(self.journal, name, self._plan(work))
 
     async def aspawn(self, name: str, work: "FollowUp[J]") -> J:
         """Async version of `spawn`."""
+        durable_steps.check_work(name, work)
         return await durable_steps.aspawn(self.journal, name, self._plan(work))
 
     @overload

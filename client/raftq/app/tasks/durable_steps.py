@@ -14,6 +14,7 @@ from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
 from raftq.app.serialization.step_values import step_type
 from raftq.app.tasks.drafts import DraftBatch
+from raftq.app.tasks.flows import not_a_workflow
 from raftq.app.tasks.step_journal import RunningStep, StepJournal, running_step
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.steps import StepKind
@@ -116,6 +117,12 @@ def _checked_function(name: str, function: object) -> Callable[..., object]:
     )
 
 
+def check_work(name: str, work: object) -> None:
+    """Raise InvalidStep unless `work` is something that a step can start."""
+    if not hasattr(work, "plan"):
+        raise InvalidStep(f"step {name!r} cannot start this work: {not_a_workflow(work).message}")
+
+
 def spawn(journal: StepJournal, name: str, plan: DraftBatch[J]) -> J:
     name = journal.checked_name(name)
     if (found := journal.claim(name, StepKind.VALUE)) is not None:
@@ -153,11 +160,14 @@ def _add(running: RunningStep, plan: DraftBatch[Any]) -> bytes:
                 f"step {running.name!r} cannot start a debounced task, which another call may "
                 "replace; enqueue it in an ordinary step"
             )
+    jobs = _as_list(plan.outcome())
+    if any(isinstance(each, list) for each in jobs):
+        raise InvalidStep(
+            f"step {running.name!r} cannot start a group of groups; put their members into one "
+            "group, or start each group in a step of its own"
+        )
     running.follow_ups += [(draft.queue, draft.new_task) for draft in plan.drafts]
-    ids = [
-        [job.id, *(job.flow_ids if len(job.flow_ids) > 1 else ())]
-        for job in _as_list(plan.outcome())
-    ]
+    ids = [[job.id, *(job.flow_ids if len(job.flow_ids) > 1 else ())] for job in jobs]
     return msgspec.msgpack.encode(ids)
 
 

@@ -27,6 +27,7 @@ from raftq.protocol.errors import Conflict, LeaseLost, RequestError, UnknownTask
 from raftq.protocol.fields import TASK_NAME_PATTERN
 from raftq.protocol.options import NewTask
 from raftq.protocol.steps import ChildOutcome, Recorded, RecordedStep, StepKind, StepList
+from raftq.protocol.wire.envelope import HIDDEN
 
 _log: Final = logging.getLogger(__name__)
 _NAME: Final = re.compile(TASK_NAME_PATTERN)
@@ -166,9 +167,10 @@ class StepJournal:
         self._check_may_continue()
         claim = object()
         if self._claims.setdefault(name, claim) is not claim:
+            masked = " after secrets are masked" if self.secrets and HIDDEN in name else ""
             raise InvalidStep(
-                f"the step name {name!r} is used twice in one run; give each step its own name, "
-                "for example with the loop's counter in it"
+                f"the step name {name!r} is used twice in one run{masked}; give each step its own "
+                "name, for example with the loop's counter in it"
             )
         found = self._recorded.get(name)
         if found is not None and found.kind not in kinds:
