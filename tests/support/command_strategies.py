@@ -481,7 +481,11 @@ _dependent = weighted(
     some(TaskOptions, _PARENTS, unique_key=unique_keys, confirm_within_ms=st.just(900)),
     THEMES["everything"],
 )
-deaths = st.builds(lambda token: Fail([FailItem(token, "x", is_final=True)]), _tokens)
+deaths = st.builds(
+    lambda token, error: Fail([FailItem(token, error, is_final=True)]),
+    _tokens,
+    st.sampled_from(["x", "WaitTimeout: x"]),
+)
 _retries = weighted(OF_HISTORY[RetryTask], st.just(Sweep(SweepAction.REDRIVE, TaskFilter())))
 _step_leases = st.builds(
     lambda count, request: WorkerLease([*QUEUES, "check"], count, 2_500, "w5", request, 0, True),

@@ -203,7 +203,9 @@ def redrive(world: World, task: SlowTask, from_step: str | None = None) -> bool:
         del task.steps[[each.name for each in task.steps].index(from_step) :]
         task.restarts += 1
     elif task.steps and task.steps[-1].kind in ("timeout", "tasks"):
-        task.steps.pop()
+        is_uncaught = task.history[-1].error.split(":")[0].endswith("WaitTimeout")
+        if is_uncaught or task.steps[-1].kind == "tasks":
+            task.steps.pop()
     world.over.append(task)
     task.failures = task.crashes = task.finished_at_ms = 0
     pass_gates(world, task, 2)

@@ -471,6 +471,25 @@ def test_signal_without_a_value_must_match_the_type_too(app, testing):
     assert job.result() is True
 
 
+def test_retry_keeps_a_timeout_that_the_task_caught(app, testing):
+    def body(run):
+        try:
+            return run.wait_signal("go", timeout="7d").name
+        except WaitTimeout:
+            return run.step("refund", lambda: 1 / len(repairs))
+
+    repairs = []
+    job = app.task(max_attempts=1)(_task(body)).enqueue()
+    testing.run_pending()
+    testing.advance("7d")
+    dead_of(testing, job, ZeroDivisionError)
+    repairs.append("fixed")
+    job.signal("go")
+    with testing.client() as client:
+        client.retry(job.id)
+    assert testing.run_one().result == 1
+
+
 def test_uncaught_timeout_is_final_and_a_retry_waits_again(app, testing):
     job = app.task(_task(lambda run: run.wait_signal("go", timeout="7d").name)).enqueue()
     testing.run_pending()

@@ -161,14 +161,23 @@ def retry_dead(table: Table, task: TaskRecord, *, is_restart: bool = False) -> N
     if task.extras is not None and task.extras.debounce is not None:
         table.add_debounced(task)
     durable = None if is_restart else task.durable
-    if durable and durable.steps and durable.steps[-1].kind in (StepKind.TIMEOUT, StepKind.TASKS):
-        # The task died of how its last wait ended, so it would only die again.
+    if durable and durable.steps and _repeats_wait(task, durable.steps[-1].kind):
         table.durable.size_bytes -= durable.size_bytes
         durable.keep_steps(len(durable.steps) - 1)
         table.durable.size_bytes += durable.size_bytes
     readiness.place(table, task)
     if task.children and table.entry_version >= ENTRY_VERSION_6:
         table.to_notify.append(task)
+
+
+def _repeats_wait(task: TaskRecord, last_step: StepKind) -> bool:
+    """Return whether a retry starts the last wait again, because its end may have killed the task.
+
+    A timeout that the task caught is kept, because the task may already have acted on it.
+    """
+    if last_step is StepKind.TIMEOUT and task.history:
+        return task.history[-1].error.partition(":")[0].endswith("WaitTimeout")
+    return last_step is StepKind.TASKS
 
 
 def release_keys(table: Table, task: TaskRecord, queue: ReadyQueue) -> None:
