@@ -148,6 +148,7 @@ def interrupt_run(thread_id: int, kind: type[BaseException]) -> bool:
             and frame.f_lasti == offset
         ):
             _set_async_exception(thread_id, kind)
+            _reset_pending_flag()
             return True
         # A thread that logs is mostly found waiting for its file. A short switch interval takes the
         # GIL from it at other places too.
@@ -177,6 +178,25 @@ def clear_in_thread(thread_id: int) -> None:
     """Withdraw an asynchronous exception that the thread has not raised yet."""
     # NULL clears the exception, whereas `None` would be raised as one.
     _set_async_exception(thread_id, ctypes.py_object())
+    _reset_pending_flag()
+
+
+class _FlagReset(BaseException):
+    """Raised and caught in `_reset_pending_flag`."""
+
+
+def _reset_pending_flag() -> None:
+    """Reset the interpreter's flag for a pending asynchronous exception, by raising one here.
+
+    Python 3.11 has one such flag for all threads, and resets it only when an exception is raised.
+    While it is set, a thread under a debugger, profiler or coverage tool loops at its next call. A
+    thread whose exception is still pending sets the flag again when it takes the GIL.
+    """
+    try:
+        while _set_async_exception(threading.get_ident(), _FlagReset):
+            pass
+    except _FlagReset:
+        pass
 
 
 def thread_traceback(thread_id: int) -> str:
