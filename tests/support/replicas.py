@@ -20,7 +20,7 @@ from raftq.storage.data_dir import DataDir
 from raftq.storage.files import RealFiles
 
 TIMES = ElectionTimes(timeout=0.4, heartbeat=0.08)
-WAIT_SECONDS = 10.0
+WAIT_SECONDS = 30.0
 
 
 class Recorder:

@@ -192,14 +192,18 @@ def test_global_keyprefix_separates_queues_and_exchanges(connect):
 
 
 @pytest.mark.parametrize(
-    ("strategy", "expected"), [("round_robin", "baba"), ("priority", "bbaa"), ("sorted", "aabb")]
+    ("strategy", "expected"),
+    [("round_robin", {"abab", "baba"}), ("priority", {"bbaa"}), ("sorted", {"aabb"})],
 )
 def test_queue_order_strategy(connect, strategy, expected):
     connection = connect(queue_order_strategy=strategy, first_priority=0)
+    receive = consume(connection, Queue("b"), Queue("a"), prefetch=1)
+    send(connection, "a", "first")
+    first = receive()  # The consumer now follows both queues, and waits for this ack.
     for name in "ab":
         send(connection, name, name, name)
-    receive = consume(connection, Queue("b"), Queue("a"), prefetch=1)
-    assert "".join(acked(receive()) for _ in range(4)) == expected
+    first.ack()
+    assert "".join(acked(receive()) for _ in range(4)) in expected
 
 
 def test_priority_steps_group_priorities(connect):

@@ -79,9 +79,10 @@ def test_three_nodes_grow_to_five_under_load_and_survive_two_failures(tmp_path: 
         running = asyncio.create_task(load())
         await grow(group, "n4")
         await grow(group, "n5")
+        before = len(done)
+        await until(lambda: len(done) > before + 10, "writes with five voters")
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
-        assert len(done) > 10
         for node in ("n1", "n2"):
             await group.members[node].stop()
         await group.propose(enqueue(20_000))

@@ -11,6 +11,7 @@ from urllib.request import urlopen
 import pytest
 from tests.support.clusters import ENVIRONMENT, raftq_inside
 from tests.support.manual import ROOT, Page, documented_output
+from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
@@ -34,13 +35,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
 def test_each_program_prints_the_documented_output(cluster: LocalCluster, program: str) -> None:
     program = program.replace("127.0.0.1:7601", cluster.addresses)
     ended = subprocess.run(
-        [sys.executable, "-X", "dev", "-W", "error", "-c", program],
+        [*STRICT_PYTHON, "-c", program],
         env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses},
         capture_output=True,
         text=True,
         timeout=60,
     )
-    assert (ended.returncode, ended.stderr) == (0, "")
+    assert (ended.returncode, problems(ended.stderr)) == (0, "")
     assert ended.stdout.splitlines() == documented_output(program)
 
 

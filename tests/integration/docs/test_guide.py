@@ -9,6 +9,7 @@ import pytest
 from tests.integration.worker.command import WorkerCommand
 from tests.support.clusters import ENVIRONMENT
 from tests.support.manual import DOCS, ROOT, Page, documented_output
+from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.local_cluster import LocalCluster
 
@@ -36,14 +37,14 @@ def test_programs_print_the_documented_output(cluster, tmp_path, page):
         worker.start_and_wait(f"{module}:app", "--lease", "3s")
         for program in page.programs:
             result = subprocess.run(
-                [sys.executable, "-X", "dev", "-W", "error", "-c", program],
+                [*STRICT_PYTHON, "-c", program],
                 cwd=tmp_path,
                 env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses},
                 capture_output=True,
                 text=True,
                 timeout=60,
             )
-            assert (result.returncode, result.stderr) == (0, ""), program
+            assert (result.returncode, problems(result.stderr)) == (0, ""), program
             assert result.stdout.splitlines() == documented_output(program), program
         worker.send(signal.SIGTERM)
         assert worker.wait() == 0

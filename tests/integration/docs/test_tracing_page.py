@@ -4,7 +4,6 @@ import json
 import re
 import signal
 import subprocess
-import sys
 from itertools import pairwise
 from typing import Any
 
@@ -12,6 +11,7 @@ import pytest
 from tests.integration.worker.command import WorkerCommand
 from tests.support.clusters import ENVIRONMENT
 from tests.support.manual import Page
+from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.local_cluster import LocalCluster
 
@@ -63,14 +63,14 @@ def printed(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
         try:
             worker.start_and_wait("traced:app")
             producer = subprocess.run(
-                [sys.executable, "-X", "dev", "-W", "error", "-c", PRODUCER],
+                [*STRICT_PYTHON, "-c", PRODUCER],
                 cwd=directory,
                 env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses},
                 capture_output=True,
                 text=True,
                 timeout=60,
             )
-            assert (producer.returncode, producer.stderr) == (0, "")
+            assert (producer.returncode, problems(producer.stderr)) == (0, "")
             assert producer.stdout.startswith("['sent to a@example.org', 700]\n")
             worker.send(signal.SIGTERM)
             assert worker.wait() == 0

@@ -4,7 +4,6 @@ import json
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Generator
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import pytest
 from tests.integration.worker.command import WorkerCommand
 from tests.support.clusters import ENVIRONMENT
 from tests.support.plugin import start_pytest
+from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.local_cluster import LocalCluster
 
@@ -19,7 +19,6 @@ ROOT = Path(__file__).parents[3]
 DIRECTORY = ROOT / "docs" / "examples" / "mailing"
 SURROUNDINGS = Path(__file__).with_name("surroundings.py")
 NOTEBOOK = DIRECTORY / "notebook.ipynb"
-STRICT = (sys.executable, "-X", "dev", "-W", "error")
 """Warnings are errors, including those about unclosed sockets."""
 
 
@@ -40,14 +39,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
 def run(directory: Path, *command: str, addresses: str = "127.0.0.1:1") -> str:
     """Run an example program and return its stdout."""
     ended = subprocess.run(
-        [*STRICT, *command],
+        [*STRICT_PYTHON, *command],
         cwd=directory,
         env=ENVIRONMENT | {"RAFTQ_ADDRESSES": addresses, "PYTHONPATH": str(directory)},
         capture_output=True,
         text=True,
         timeout=90,
     )
-    assert (ended.returncode, ended.stderr) == (0, ""), ended.stdout + ended.stderr
+    assert (ended.returncode, problems(ended.stderr)) == (0, ""), ended.stdout + ended.stderr
     return ended.stdout
 
 
@@ -84,7 +83,7 @@ def test_the_tests_of_the_examples_pass_without_a_cluster(directory: Path) -> No
 
 def test_the_tests_of_the_django_site_pass_without_a_cluster(directory: Path) -> None:
     ended = subprocess.run(
-        [*STRICT, "manage.py", "test", "mailsite"],
+        [*STRICT_PYTHON, "manage.py", "test", "mailsite"],
         cwd=directory,
         env=ENVIRONMENT,
         capture_output=True,

@@ -24,9 +24,12 @@ def fill(home):
     return counts, [made[number].id for number in (0, 1)]
 
 
-def codes(shell, code):
-    found = shell.json("doctor", code=code)["findings"]
-    return {each["code"] for each in found if not each["is_note"]}
+def codes(shell):
+    """Return the problems that `doctor` finds, except that the tasks here have no worker."""
+    ended = shell("doctor", "--json")
+    found = {each["code"] for each in json.loads(ended.out)["findings"] if not each["is_note"]}
+    assert (ended.code, ended.err) == (1 if found else 0, "")
+    return found - {"no_worker"}
 
 
 @pytest.fixture
@@ -60,7 +63,7 @@ def test_a_group_is_added_drained_and_retired(tmp_path):
         assert shell.json("group", "retire", "1")["state"] == "retired"
         extra.kill_all()
         assert "retired" in shell.words("group", "list")
-        assert codes(shell, 0) == set()
+        assert codes(shell) == set()
         assert "groups" not in shell.json("backup", str(tmp_path / "b"))
 
 
@@ -79,11 +82,11 @@ def test_the_group_option_addresses_one_group(groups):
 
 def test_top_and_doctor_cover_every_group(groups):
     shell = Shell(groups[0])
+    assert "2 nodes in 2 groups" in shell.words("doctor")
     counts, _ = fill(groups[0])
     top = shell.json(*TOP)
     assert top["is_complete"] and top["queues"][0]["counts"]["ready"] == sum(counts)
     assert [each["depth"] for each in top["groups"]] == counts
-    assert "2 nodes in 2 groups" in shell.words("doctor")
 
     with Client(groups[0].addresses) as client:
         client.set_queue("q", max_attempts=1)
@@ -141,7 +144,7 @@ def test_each_group_is_backed_up_and_can_be_restored_alone(groups, tmp_path):
         home = restored(home, "b")
         shell = Shell(home)
         shell.words("group", "add", extra.addresses, "--force")
-        assert codes(shell, 0) == set()
+        assert codes(shell) == set()
         assert [x["unfinished"] for x in shell.json("group", "list")["groups"]] == counts
         with Client(home.addresses) as client:
             assert [client.task(each).state for each in ids] == ["ready", "ready"]
@@ -157,9 +160,9 @@ def test_doctor_finds_settings_that_differ_and_group_add_repairs_them(groups):
     assert shell("queue", "pause", "q", *SOON).code == 124
     assert shell.json("queue", "show", "q", "--group", "0")["settings"]["paused"]
     extra.start()
-    assert codes(shell, 1) == {"group_settings"}
+    assert codes(shell) == {"group_settings"}
     shell.words("group", "add", extra.addresses)
-    assert codes(shell, 0) == set()
+    assert codes(shell) == set()
 
 
 def test_dev_starts_groups_and_finds_them_again_in_its_directory(tmp_path):

@@ -211,7 +211,7 @@ def test_each_command_reads_the_config_file_and_reports_a_wrong_token(tmp_path, 
 
 def test_after_all_addresses_change_status_is_correct_and_the_advice_of_doctor_works(three):
     listed = f"n1={three.nodes[0].peer}"
-    run(three, "enqueue q x")
+    run(three, "enqueue q x --delay 1h")
     time.sleep(0.5)  # Wait until the log has the member list with the directory ids.
     three.stop()
     with LocalCluster(three.directory) as moved:
@@ -264,6 +264,7 @@ def test_the_steps_of_the_manual_fail_no_call_of_a_busy_producer(three):
     def is_well():
         return "all is well" in run(three, "doctor", None)
 
+    run(three, "queue pause q --create")  # Otherwise `doctor` soon reports that it has no worker.
     stop = threading.Event()
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
         stack.callback(stop.set)

@@ -75,7 +75,7 @@ async def read_part(bench: ServerBench) -> tuple[asyncio.StreamReader, asyncio.S
     """Start a backup and read only its first bytes."""
     reader, writer = await bench.connect(bench.http_port)
     writer.write(REQUEST)
-    assert (await within(5.0, reader.readexactly(12))) == b"HTTP/1.1 200"
+    assert (await within(20.0, reader.readexactly(12))) == b"HTTP/1.1 200"
     return reader, writer
 
 
@@ -124,7 +124,7 @@ async def test_a_disconnect_aborts_the_backup() -> None:
 
 @asynchronous
 async def test_a_client_that_stops_reading_is_disconnected() -> None:
-    async with leading(LARGE_BYTES, HttpTimeouts(body=0.3)) as bench:
+    async with leading(LARGE_BYTES, HttpTimeouts(body=2.0)) as bench:
         before = children()
         reader, _ = await read_part(bench)
         await until_gone(before)

@@ -1,4 +1,7 @@
-"""The exact HTTP contract, on the leader and on a follower."""
+"""The exact HTTP contract, on the leader and on a follower.
+
+Leases and delays are long, because one that ends changes the state hash during a later test.
+"""
 
 import base64
 import threading
@@ -37,7 +40,7 @@ def enqueue(node: NodeProcess, queue: str, *tasks: dict[str, object]) -> list[di
 
 
 def lease(node: NodeProcess, queue: str, **fields: object) -> list[dict[str, Any]]:
-    body: dict[str, object] = {"count": 1, "lease_ms": 30_000, "worker": "w1", **fields}
+    body: dict[str, object] = {"count": 1, "lease_ms": 600_000, "worker": "w1", **fields}
     answer = call(node, "POST", f"/v1/queues/{queue}/leases", body)
     assert answer.status == 200, answer.body
     found: list[dict[str, Any]] = answer.json["leases"]
@@ -68,7 +71,7 @@ def test_enqueue_answers_201_with_id_state_and_created(
     node: NodeProcess, document: dict[str, Any]
 ) -> None:
     queue, given = new_queue(), str(uuid4())
-    tasks = [{"payload": "a"}, {"id": given, "payload_base64": "AP8="}, {"delay_ms": 60_000}]
+    tasks = [{"payload": "a"}, {"id": given, "payload_base64": "AP8="}, {"delay_ms": 600_000}]
     answer = call(node, "POST", f"/v1/queues/{queue}/tasks", {"tasks": tasks})
     assert answer.status == 201
     assert answer.headers["content-type"] == "application/json"
@@ -113,7 +116,7 @@ def test_lease_answers_with_token_attempt_and_payload(
 ) -> None:
     queue = new_queue()
     (new,) = enqueue(node, queue, {"payload": "grüße"})
-    body = {"count": 2, "lease_ms": 5_000, "worker": "w1"}
+    body = {"count": 2, "lease_ms": 500_000, "worker": "w1"}
     answer = call(node, "POST", f"/v1/queues/{queue}/leases", body)
     assert answer.status == 200
     checked(answer, document, "post", "/v1/queues/{queue}/leases")
@@ -122,7 +125,7 @@ def test_lease_answers_with_token_attempt_and_payload(
     assert type(granted["token"]) is int and granted["token"] > 0
     assert granted["attempt"] == 1
     assert base64.b64decode(granted["payload_base64"]).decode() == "grüße"
-    assert granted["lease_ms"] == 5_000
+    assert granted["lease_ms"] == 500_000
 
 
 def test_fencing_tokens_increase_across_the_cluster(cluster: LocalCluster) -> None:
@@ -217,13 +220,13 @@ def test_requeue_uses_no_attempt(node: NodeProcess, document: dict[str, Any]) ->
     assert checked(answer, document, "post", "/v1/leases/{token}/requeue") == {"state": "ready"}
     (granted,) = lease(node, queue)
     assert granted["attempt"] == 1
-    delayed = settle(node, granted["token"], "requeue", {"delay_ms": 60_000})
+    delayed = settle(node, granted["token"], "requeue", {"delay_ms": 600_000})
     assert delayed.json == {"state": "scheduled"}
 
 
 def test_extend_keeps_the_lease(node: NodeProcess, document: dict[str, Any]) -> None:
     granted = leased(node)
-    answer = settle(node, granted["token"], "extend", {"lease_ms": 60_000})
+    answer = settle(node, granted["token"], "extend", {"lease_ms": 600_000})
     assert checked(answer, document, "post", "/v1/leases/{token}/extend") == {"state": "leased"}
 
 
@@ -293,7 +296,7 @@ def test_a_stale_read_reports_its_applied_index(node: NodeProcess) -> None:
 
 def test_a_queue_has_a_count_for_each_state(node: NodeProcess, document: dict[str, Any]) -> None:
     queue = new_queue()
-    enqueue(node, queue, {"payload": "1"}, {"payload": "2"}, {"delay_ms": 60_000})
+    enqueue(node, queue, {"payload": "1"}, {"payload": "2"}, {"delay_ms": 600_000})
     lease(node, queue)
     answer = call(node, "GET", f"/v1/queues/{queue}")
     fields = checked(answer, document, "get", "/v1/queues/{queue}")

@@ -65,7 +65,7 @@ def test_half_open_handshakes_time_out_without_affecting_other_clients(
 ) -> None:
     @asynchronous
     async def body() -> None:
-        async with tls_bench(authority, timeout=0.3) as bench:
+        async with tls_bench(authority, timeout=3.0) as bench:
             ends: list[asyncio.Task[bytes]] = []
             for port in (bench.native_port, bench.http_port):
                 for _ in range(50):

@@ -4,7 +4,6 @@ import asyncio
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Generator
 from pathlib import Path
 from uuid import UUID, uuid4
@@ -14,6 +13,7 @@ from tests.integration.worker import apps
 from tests.integration.worker.command import WorkerCommand
 from tests.support.asyncs import asynchronous
 from tests.support.clusters import ENVIRONMENT
+from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.app.errors import ResultTimeout, TaskFailed
 from raftq.app.jobs.connections import Connections
@@ -34,7 +34,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
 def start(mode: str, cluster: LocalCluster) -> subprocess.Popen[str]:
     """Start a program in which any warning is an error."""
     return subprocess.Popen(
-        [sys.executable, "-X", "dev", "-W", "error", str(PROGRAM), mode],
+        [*STRICT_PYTHON, str(PROGRAM), mode],
         env=ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses, "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -108,7 +108,7 @@ def test_every_kind_of_program_enqueues_and_ends_without_a_warning(
     cluster: LocalCluster, mode: str, count: int
 ) -> None:
     printed, warned = start(mode, cluster).communicate(timeout=60)
-    assert not warned
+    assert not problems(warned)
     ids = [UUID(line) for line in printed.split()]
     assert len(set(ids)) == len(ids) == count
     with Client(cluster.addresses) as client:

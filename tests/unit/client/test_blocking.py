@@ -14,6 +14,7 @@ from uuid import uuid4
 import pytest
 from tests.support.fake_node import Received, Silent, success
 from tests.support.node_thread import node
+from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.client import AsyncClient, Client
 from raftq.protocol.commands import Enqueue
@@ -250,13 +251,13 @@ assert client.enqueue("q", b"x").created
 def test_a_program_ends_without_a_warning(end: str) -> None:
     with node() as address:
         ended = subprocess.run(
-            [sys.executable, "-X", "dev", "-W", "error", "-c", PROGRAM.format(end=end), address],
+            [*STRICT_PYTHON, "-c", PROGRAM.format(end=end), address],
             capture_output=True,
             text=True,
             timeout=60,
             check=False,
         )
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "", "")
+    assert (ended.returncode, ended.stdout, problems(ended.stderr)) == (0, "", "")
 
 
 def test_interrupting_a_caller_cancels_its_call() -> None:
@@ -280,9 +281,9 @@ client.close()
 """
     with node(Silent()) as address:
         ended = subprocess.run(
-            [sys.executable, "-X", "dev", "-W", "error", "-c", program, address],
+            [*STRICT_PYTHON, "-c", program, address],
             capture_output=True,
             text=True,
             timeout=30,
         )
-    assert (ended.stdout, ended.stderr) == ("interrupted True\nended True\n", "")
+    assert (ended.stdout, problems(ended.stderr)) == ("interrupted True\nended True\n", "")

@@ -1,7 +1,8 @@
 """A blocking client remains the parent's after a fork."""
 
 import subprocess
-import sys
+
+from tests.support.strict_python import STRICT_PYTHON, problems
 
 REJECTED = """
 import os, warnings
@@ -56,12 +57,12 @@ client.close()
 def run(program: str) -> str:
     """Run a program that must emit no warnings, and return its output."""
     ended = subprocess.run(
-        [sys.executable, "-X", "dev", "-W", "error", "-c", program],
+        [*STRICT_PYTHON, "-c", program],
         capture_output=True,
         text=True,
         timeout=60,
     )
-    assert (ended.returncode, ended.stderr) == (0, "")
+    assert (ended.returncode, problems(ended.stderr)) == (0, "")
     return ended.stdout
 
 

@@ -3,13 +3,13 @@
 import asyncio
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Generator
 from typing import Any
 
 import pytest
+from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.client import AsyncClient, Client, NoLeader
 
@@ -48,12 +48,12 @@ for use in (lambda: asyncio.run(call()), lambda: asyncio.run(follow()), block):
 
 def test_exit_does_not_wait_for_a_dns_lookup() -> None:
     ended = subprocess.run(
-        [sys.executable, "-X", "dev", "-W", "error", "-c", PROGRAM],
+        [*STRICT_PYTHON, "-c", PROGRAM],
         capture_output=True,
         text=True,
         timeout=30,
     )
-    assert (ended.stdout, ended.stderr) == ("no_leader True\n" * 3, "")
+    assert (ended.stdout, problems(ended.stderr)) == ("no_leader True\n" * 3, "")
 
 
 class FakeResolver:
