@@ -484,7 +484,7 @@ _dependent = weighted(
 deaths = st.builds(
     lambda token, error: Fail([FailItem(token, error, is_final=True)]),
     _tokens,
-    st.sampled_from(["x", "WaitTimeout: x"]),
+    st.sampled_from(["x", "WaitTimeout: x", "TaskFailed: x"]),
 )
 _retries = weighted(OF_HISTORY[RetryTask], st.just(Sweep(SweepAction.REDRIVE, TaskFilter())))
 _step_leases = st.builds(

@@ -203,8 +203,8 @@ def redrive(world: World, task: SlowTask, from_step: str | None = None) -> bool:
         del task.steps[[each.name for each in task.steps].index(from_step) :]
         task.restarts += 1
     elif task.steps and task.steps[-1].kind in ("timeout", "tasks"):
-        is_uncaught = task.history[-1].error.split(":")[0].endswith("WaitTimeout")
-        if is_uncaught or task.steps[-1].kind == "tasks":
+        raised = "WaitTimeout" if task.steps[-1].kind == "timeout" else "TaskFailed"
+        if task.history[-1].error.split(":")[0].endswith(raised):
             task.steps.pop()
     world.over.append(task)
     task.failures = task.crashes = task.finished_at_ms = 0

@@ -550,6 +550,38 @@ def test_join_raises_the_failure_of_a_child_and_the_others_have_results(app, tes
     assert job.result() == ["ZeroDivisionError", 0.5]
 
 
+@pytest.mark.parametrize(("is_caught", "result"), [(True, "refunded"), (False, "shipped")])
+def test_a_retry_joins_again_only_if_the_task_died_of_the_join(app, testing, is_caught, result):
+    repairs, children = [], []
+
+    @app.task(max_attempts=1)
+    def charge() -> float:
+        return 1 / len(repairs)
+
+    def finish(outcome):
+        return outcome * (1 // len(repairs))
+
+    def body(run):
+        children.append(run.spawn("start", charge.s()))
+        try:
+            run.join("charged", children[-1])
+        except TaskFailed:
+            if not is_caught:
+                raise
+            return run.step("finish", finish, "refunded")
+        return run.step("finish", finish, "shipped")
+
+    job = app.task(max_attempts=1)(_task(body)).enqueue()
+    testing.run_pending(fail_fast=False)
+    assert job.status().state is TaskState.DEAD
+    repairs.append("fixed")
+    with testing.client() as client:
+        for each in (children[0], job):
+            client.retry(each.id)
+            testing.run_pending()
+    assert app.job(job.id).result() == result
+
+
 def test_join_times_out_and_reads_large_results_from_the_tasks(app, testing):
     @app.task(delay="1h")
     def large() -> bytes:

@@ -1,6 +1,7 @@
 """Finishes tasks: releases their keys, notifies their relatives and retains their outcomes."""
 
 from collections.abc import Sequence
+from typing import Final
 
 from google_crc32c import value as crc32c
 
@@ -27,6 +28,9 @@ from raftq.protocol.fields import FINISHED_STATES, OnParentFailure, TaskState
 from raftq.protocol.replies import Attempt
 from raftq.protocol.steps import StepKind
 from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_WITH_IDEMPOTENCY
+
+_WAIT_ERRORS: Final = {StepKind.TIMEOUT: "WaitTimeout", StepKind.TASKS: "TaskFailed"}
+"""The exception that a task can receive from a wait, by the kind of step that ended the wait."""
 
 
 def cancel(table: Table, task: TaskRecord) -> None:
@@ -171,13 +175,12 @@ def retry_dead(table: Table, task: TaskRecord, *, is_restart: bool = False) -> N
 
 
 def _repeats_wait(task: TaskRecord, last_step: StepKind) -> bool:
-    """Return whether a retry starts the last wait again, because its end may have killed the task.
+    """Return whether a retry starts the last wait again, because the task died of how it ended.
 
-    A timeout that the task caught is kept, because the task may already have acted on it.
+    An error that the task caught is kept, because the task may already have acted on it.
     """
-    if last_step is StepKind.TIMEOUT and task.history:
-        return task.history[-1].error.partition(":")[0].endswith("WaitTimeout")
-    return last_step is StepKind.TASKS
+    error_type = task.history[-1].error.partition(":")[0] if task.history else ""
+    return last_step in _WAIT_ERRORS and error_type.endswith(_WAIT_ERRORS[last_step])
 
 
 def release_keys(table: Table, task: TaskRecord, queue: ReadyQueue) -> None:
