@@ -145,6 +145,31 @@ def test_a_queue_is_deleted_once_no_group_has_its_tasks(client, queue):
     assert not any(client.group(each).groups().spread(queue) for each in GROUPS)
 
 
+@pytest.mark.parametrize("obstacle", ["task at home", "task in group 2", "schedule"])
+def test_a_rejected_deletion_leaves_the_queue_in_every_group(client, queue, obstacle):
+    client.pause(queue)
+    if obstacle == "schedule":
+        client.set_schedule(queue, queue=queue, payload=b"", cron="0 0 1 1 *")
+    else:
+        put(client, queue, 0 if obstacle == "task at home" else 2)
+    with pytest.raises(Conflict):
+        client.delete_queue(queue)
+    for group in GROUPS:
+        put(client, queue, group)
+        assert not lease(client, queue, group)
+
+
+def test_a_rejected_deletion_leaves_cancelled_steps_resumable(client, queue):
+    later = new_queue(client)
+    parent = put(client, queue, 1)
+    child = put(client, later, 1, depends_on=[parent])
+    client.fail(lease(client, queue, 1)[0].token, "outage", is_final=True)
+    put(client, later, 0)
+    with pytest.raises(Conflict, match="unfinished"):
+        client.delete_queue(later)
+    assert client.task(child).is_resumable
+
+
 def test_a_task_expires_in_its_group(client, queue):
     assert client.result(put(client, queue, 1, expires=0.05), wait=30).state == "expired"
 

@@ -6,15 +6,18 @@ change or a later one, and repeating a call that failed halfway completes it.
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final, cast
 
 from raftq.client.groups.by_task import Handler, from_all
 from raftq.client.groups.directory import Directory, RaftGroup
+from raftq.protocol.calls import QueueCall
 from raftq.protocol.commands import DeleteQueue, GroupDeleteQueue, GroupSetQueue, SetQueue
-from raftq.protocol.errors import CommitTimeout, Conflict, UnavailableError
+from raftq.protocol.errors import CommitTimeout, Conflict, RaftqError, UnavailableError
+from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.groups import NEEDS_ALL_GROUPS, CopySettings, GroupState, SpreadSettings
 from raftq.protocol.options import QueueChanges
-from raftq.protocol.replies import Done
+from raftq.protocol.replies import Done, QueueStatus
 
 
 async def copy_settings(
@@ -78,9 +81,27 @@ async def _delete_queue(directory: Directory, call: DeleteQueue, timeout: float)
     if (reply := await _if_only_home(directory, call, timeout)) is not None:
         return reply
     await directory.refresh(timeout)
+    await from_all([_check_is_empty(group, call.queue, timeout) for group in directory.live])
     deletion = GroupDeleteQueue(call.queue)
-    await from_all([group.call(deletion, timeout) for group in _unretired(directory)])
-    return await directory.home.call(deletion, timeout)
+    try:
+        await from_all([group.call(deletion, timeout) for group in _unretired(directory)])
+        return await directory.home.call(deletion, timeout)
+    except Conflict:
+        # A new task or a schedule keeps the queue in use, and a group without it rejects its tasks.
+        with suppress(RaftqError):  # The queue's workers then copy the settings.
+            if (kept := (await directory.refresh(timeout)).spread(call.queue)) is not None:
+                await from_all(
+                    [copy_settings(directory, each, kept, timeout) for each in directory.live[1:]]
+                )
+        raise
+
+
+async def _check_is_empty(group: RaftGroup, queue: str, timeout: float) -> None:
+    """Raise the Conflict with which a group would reject a deletion, before others execute it."""
+    counts = cast(QueueStatus, await group.call(QueueCall(queue), timeout)).counts
+    if left := sum(count for state, count in counts.items() if state not in TERMINAL_STATES):
+        text = f"queue {queue} has unfinished or dead tasks ({left}); cancel or move them first"
+        raise group.named(Conflict(text))
 
 
 HANDLERS: Final[Mapping[type, Handler]] = {SetQueue: _set_queue, DeleteQueue: _delete_queue}
