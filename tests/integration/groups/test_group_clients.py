@@ -11,7 +11,7 @@ from tests.support.installations import clusters, installation
 
 from raftq import AsyncClient, Client, Conflict, InvalidRequest, RaftqError
 from raftq.protocol.commands import AckItem, ExtendItem
-from raftq.protocol.errors import CommitTimeout, ForgottenTask, QueueFull, UnknownTask
+from raftq.protocol.errors import CommitTimeout, ForgottenTask, LeaseLost, QueueFull, UnknownTask
 from raftq.protocol.options import NewTask
 from raftq.protocol.placement import in_group, spread_group, token_group
 
@@ -274,6 +274,21 @@ def test_leases_of_an_extra_group_are_extended_while_the_home_group_is_down(tmp_
         with pytest.raises(RaftqError):
             client.extend_many(items, timeout=1)
         wait_until(lambda: client.task(ids[1]).progress == b"half", 10)
+
+
+def test_calls_for_a_retired_group_that_is_gone_get_a_final_answer(tmp_path):
+    """A worker would otherwise retry them forever, and a durable task would keep its slot."""
+    with installation(tmp_path, 2, "q") as (home, extra), Client(home.addresses) as client:
+        ids = [put(client, "q", group) for group in (0, 1)]
+        tokens = [lease(client, "q", group)[0].token for group in (0, 1)]
+        client.drain_group(1)
+        client.retire_group(1, force=True)
+        extra.kill_all()
+        extended = client.extend_many([ExtendItem(each, 60_000) for each in tokens])
+        assert [each.error_code for each in extended] == ["", "lease_lost"]
+        with pytest.raises(LeaseLost, match="retired"):
+            client.checkpoint(tokens[1], "step", b"", timeout=0.2)
+        assert [each.error_code for each in client.cancel_many(ids)] == ["", "forgotten_task"]
 
 
 def test_a_change_is_repeated_after_an_outage_and_a_wiped_group_is_replaced(tmp_path):

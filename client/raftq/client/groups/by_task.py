@@ -28,16 +28,17 @@ from raftq.protocol.errors import (
     CommitTimeout,
     ForgottenTask,
     InvalidRequest,
+    LeaseLost,
     RaftqError,
     UnavailableError,
     UnknownTask,
 )
 from raftq.protocol.fields import Consistency
-from raftq.protocol.groups import OTHER_GROUP, GroupState
+from raftq.protocol.groups import OTHER_GROUP, GroupsCall, GroupState
 from raftq.protocol.history import Erase, RecordCall, ReportAttempts, RetryTask, WorkflowCall
 from raftq.protocol.options import NewTask
 from raftq.protocol.placement import HOME, home_option, spread_group, token_group
-from raftq.protocol.replies import Done, Enqueued, Settled, TaskStatus
+from raftq.protocol.replies import Done, Enqueued, Settled, SettledTask, TaskStatus
 from raftq.protocol.steps import StepsCall
 
 T = TypeVar("T")
@@ -47,6 +48,7 @@ SEQUENCE_BITS: Final = 47
 """A task's sequence number, which is also a page cursor, has its group's number above these."""
 _SHORT_SECONDS: Final = 2.0
 """The time limit for asking a group that probably does not have the task."""
+_GONE: Final = "which is retired and no longer running"
 _ID_FIELDS: Final[Mapping[type, str]] = {
     **dict.fromkeys((TaskCall, ResultCall, WhyCall, PayloadCall, StepsCall), "task_id"),
     **dict.fromkeys((RecordCall, WorkflowCall), "task_id"),
@@ -104,8 +106,8 @@ async def _one_task(directory: Directory, call: Any, timeout: float) -> object:
         without_index = {"min_index": 0} if hasattr(call, "min_index") else {}
         sent = structs.replace(call, consistency=Consistency.LINEARIZABLE, **without_index)
     try:
-        if group.state is GroupState.RETIRED:
-            await _check_is_running(group, task_id, timeout)
+        if await _is_gone(group, timeout):
+            raise ForgottenTask(f"task {UUID(bytes=task_id)} was in group {group.number}, {_GONE}")
         reply = await group.call(call if group is directory.home else sent, timeout)
     except UnknownTask:
         if not await _is_at_home(directory, group, task_id, timeout):
@@ -120,14 +122,15 @@ async def _one_task(directory: Directory, call: Any, timeout: float) -> object:
     return localized(reply, group)
 
 
-async def _check_is_running(group: RaftGroup, task_id: bytes, timeout: float) -> None:
+async def _is_gone(group: RaftGroup, timeout: float) -> bool:
+    """Return whether a group is retired and does not answer, so that a retry would be useless."""
+    if group.state is not GroupState.RETIRED:
+        return False
     try:
-        await group.call(TaskCall(task_id), min(timeout, _SHORT_SECONDS))
+        await group.call(GroupsCall(), min(timeout, _SHORT_SECONDS))
     except UnavailableError:
-        raise ForgottenTask(
-            f"task {UUID(bytes=task_id)} was in group {group.number}, which is retired and no "
-            "longer running"
-        ) from None
+        return True
+    return False
 
 
 async def _is_at_home(
@@ -145,6 +148,8 @@ async def _is_at_home(
 
 async def _checkpoint(directory: Directory, call: Checkpoint, timeout: float) -> object:
     group = await _group_of(directory, token_group(call.token), timeout)
+    if await _is_gone(group, timeout):
+        raise LeaseLost(f"the lease was granted by group {group.number}, {_GONE}")
     return await group.call(call, timeout)
 
 
@@ -154,10 +159,12 @@ async def _split(
     timeout: float,
     part: Callable[[list[int]], Call],
     is_home_first: bool = True,
+    gone_code: str = "",
 ) -> tuple[list[Any], int]:
     """Send each group a call with its items. Return their results in order, and the home index.
 
     By default the home group goes first, because it is the one that rejects calls for their keys.
+    With `gone_code`, that error is the result of the items of a retired group that is not running.
     """
     groups = {each: await _group_of(directory, each, timeout) for each in sorted(set(numbers))}
     places: dict[RaftGroup, list[int]] = {}
@@ -167,6 +174,10 @@ async def _split(
     indexes: dict[int, int] = {}
 
     async def send(group: RaftGroup) -> None:
+        if gone_code and await _is_gone(group, timeout):
+            for place in places[group]:
+                results[place] = SettledTask(None, gone_code)
+            return
         reply: Any = await group.call(part(places[group]), timeout)
         indexes[group.number] = reply.index
         own = getattr(reply, "tasks", None) or getattr(reply, "items", ())
@@ -191,7 +202,9 @@ async def _by_tokens(directory: Directory, call: Any, timeout: float) -> object:
         return cast(Call, structs.replace(call, items=[call.items[at] for at in places]))
 
     numbers = [token_group(each.token) for each in call.items]
-    items, index = await _split(directory, numbers, timeout, part, is_home_first=False)
+    items, index = await _split(
+        directory, numbers, timeout, part, is_home_first=False, gone_code=LeaseLost.code
+    )
     return Done(True, index) if isinstance(call, ReportAttempts) else Settled(items, index)
 
 
@@ -200,7 +213,7 @@ async def _by_ids(directory: Directory, call: Cancel | Confirm, timeout: float) 
         return type(call)([call.ids[at] for at in places])
 
     numbers = [spread_group(each) or HOME for each in call.ids]
-    items, index = await _split(directory, numbers, timeout, part)
+    items, index = await _split(directory, numbers, timeout, part, gone_code=ForgottenTask.code)
     for at, task_id in enumerate(call.ids):
         if items[at].error_code == UnknownTask.code:
             asked = await _group_of(directory, numbers[at], timeout)
