@@ -136,6 +136,29 @@ def test_an_installation_grows_and_shrinks_under_load_without_a_failed_call(tmp_
         assert jobs[-1].result(60) == 2 * (len(jobs) - 1)
 
 
+def test_an_idle_producer_sends_no_drafts_to_a_group_that_was_retired_meanwhile(
+    tmp_path, monkeypatch
+):
+    with (
+        installation(tmp_path, 2, "q") as (home, _),
+        App(home.addresses, spread=["q"]) as app,
+        Client(home.addresses) as operator,
+    ):
+
+        @app.task(queue="q", name="nothing")
+        def task() -> None: ...
+
+        one_per_group(lambda: app.enqueue_many([task.draft()])[0], {1})
+        directory = app.spreading._directory
+        monkeypatch.setattr(directory._random, "choice", lambda among: among[-1])
+        wait_until(lambda: all(each.probe.done() for each in directory.all))
+        operator.purge("q")
+        operator.drain_group(1)
+        operator.retire_group(1)
+        wait_until(lambda: directory.home.endpoints.have_groups_changed)
+        assert group_of(app.enqueue_many([task.draft()])[0]) == 0
+
+
 def test_an_enqueue_on_the_callers_thread_may_learn_of_groups_meanwhile(tmp_path, monkeypatch):
     with clusters(tmp_path, 1) as (home,), App(home.addresses, spread=["q"]) as app:
 

@@ -192,7 +192,11 @@ class Directory:
 
     def choose(self, queues: Collection[str], tasks: int = 1) -> RaftGroup:
         """Return the group for new tasks: the previous one for a while, then the least busy one."""
-        now, group = self._clock(), self._chosen
+        now = self._clock()
+        if self.home.endpoints.have_groups_changed and not self.home.is_failing:
+            # Sending the tasks reads the table again. Until then, any extra group may be retired.
+            self._chosen, self._stay_until, self._stay_tasks = self.home, now + _STAY_SECONDS, 0
+        group = self._chosen
         is_over = now >= self._stay_until or self._stay_tasks >= _STAY_TASKS
         if is_over or not self._takes(group, queues):
             groups = self.candidates(queues) or [self.home]
