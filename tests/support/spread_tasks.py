@@ -31,6 +31,13 @@ async def hand_over(number: int) -> str:
 
 
 @app.task(queue="thumbs")
+def plan_ahead() -> list[str]:
+    distant = double.options(delay="30d")
+    jobs = [distant.draft(1).enqueue(), *app.enqueue_many([distant.draft(2)])]
+    return [str(job.id) for job in jobs]
+
+
+@app.task(queue="thumbs")
 def order(number: int) -> int:
     run = current()
     children = run.spawn("children", app.group(double.s(each) for each in range(number)))

@@ -77,6 +77,10 @@ class TestOneSlotForThreeGroups:
             follow_up = tasks.app.job(job.result(60))
             assert (group_of(follow_up), follow_up.result(60)) == (group, 5)
 
+    def test_distant_drafts_of_a_running_task_wait_in_the_home_group(self):
+        for job in one_per_group(tasks.plan_ahead.enqueue, ALL).values():
+            assert [group_of(tasks.app.job(each)) for each in job.result(60)] == [0, 0]
+
     def test_durable_steps_children_and_signals(self):
         jobs = one_per_group(lambda: tasks.order.enqueue(3), ALL)
         for job in jobs.values():

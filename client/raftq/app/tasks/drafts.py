@@ -53,6 +53,8 @@ class Draft(Generic[R_co]):
 
     is_movable = False
     """Whether it is a spread task whose id nobody has seen, so that any group can take it."""
+    is_far = False
+    """Whether it is a spread task that starts so late that it should wait in the home group."""
 
     def __init__(
         self,
@@ -186,7 +188,9 @@ async def enqueue_drafts(
     # The drafts that can still move join the others, so that the call stays atomic if possible.
     fixed = next((each for each in drafts if not each.is_movable), None)
     queues = {each.queue for each in drafts}
-    if fixed is None:
+    if any(each.is_far and each.is_movable for each in drafts):
+        group = HOME
+    elif fixed is None:
         group = spreading.group_for(client, queues, len(drafts))
     else:
         group = spread_group(fixed.new_task.id) or HOME

@@ -197,7 +197,8 @@ class Enqueueable(Generic[P, R]):
         """Return a call to enqueue later, on its own or with `App.enqueue_many`."""
         draft = self.make_draft(args, kwargs)
         # Hooks have seen the id.
-        draft.is_movable = self.is_spread and not self.app.hooks and not is_far(self.policy)
+        draft.is_movable = self.is_spread and not self.app.hooks
+        draft.is_far = draft.is_movable and is_far(self.policy)
         return draft
 
     def s(self, *args: Any, **kwargs: Any) -> Step[R]:
