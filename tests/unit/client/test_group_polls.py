@@ -105,6 +105,20 @@ async def test_a_backlog_is_leased_only_for_the_slots_that_are_not_reserved():
 
 
 @asynchronous
+async def test_a_batch_is_leased_whole_after_one_that_was_not_full():
+    world, counts = Installation(), []
+    async with asyncio.timeout(20):
+        for group in 2 * world.groups:
+            request = asyncio.create_task(world.leases.lease(Demand(SLOTS, 0, True, 200)))
+            call = await group.calls.get()
+            counts.append(call.count)
+            call.grant(0)
+            await request
+        await world.leases.close()
+    assert counts == [SLOTS] * 4
+
+
+@asynchronous
 async def test_closing_requeues_leases_that_wait_for_the_next_request():
     async with polling() as (world, request, calls):
         calls[0].grant(1)

@@ -146,7 +146,8 @@ class GroupLeases:
         sources = self._sources.values()
         free = demand.count - sum([x.reserved for x in sources if x.reserved_until > now])
         part = (demand.count - demand.prefetch) // (len(sources) + 1)
-        may_poll = demand.may_wait and not any([each.has_backlog for each in sources])
+        may_split = demand.may_wait and not demand.linger_ms  # A batch comes from one group.
+        may_poll = may_split and not any([each.has_backlog for each in sources])
         for source in [each for each in sources if each.call is None]:
             if not source.may_have_tasks:
                 self._start(source, self._watch(source, demand))
