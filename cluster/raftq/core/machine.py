@@ -28,7 +28,7 @@ from raftq.core.queries.statuses import (
 from raftq.core.queries.why import cause_of, reasons
 from raftq.core.snapshots.dump import content_hash, dump
 from raftq.core.snapshots.load import load
-from raftq.core.snapshots.new_cluster import begin_new_cluster
+from raftq.core.snapshots.new_cluster import begin_new_cluster, drop_extra_groups
 from raftq.core.state.bindings import Bindings
 from raftq.core.state.effects import Applied, AppliedReply, Created, Granted, GrantedTask
 from raftq.core.state.groups import Groups
@@ -528,14 +528,17 @@ class Machine:
         load(machine._table, chunks)
         return machine
 
-    def begin_new_cluster(self, cluster_id: str) -> None:
+    def begin_new_cluster(self, cluster_id: str, *, keeps_groups: bool = True) -> None:
         """Make this the initial state of a new cluster, in which all existing leases are void.
 
         This is not a command. Use it only on a state that was loaded from a backup and is not
         replicated yet. The state hash does not change, so it can be compared with the backup's.
-        `cluster_id` is the new cluster's id as 32 hex digits.
+        `cluster_id` is the new cluster's id as 32 hex digits. Without `keeps_groups`, a home group
+        no longer lists its extra groups, and that does change the hash.
         """
         begin_new_cluster(self._table, cluster_id)
+        if not keeps_groups:
+            drop_extra_groups(self._table)
 
     def content_hash(self) -> str:
         """Return a hash of the whole state, by a full scan; for tests and verification."""

@@ -57,18 +57,21 @@ def restore(
     cluster: Mapping[str, Address],
     cluster_id: str,
     history: Path | None = None,
+    *,
+    keeps_groups: bool = True,
 ) -> None:
     """Write a backup's state to `directories`, which maps some of the new members to empty paths.
 
     `cluster` has the peer addresses of all members, and `cluster_id` must be the same for all.
-    `history` is the backup's history file, which has been verified.
+    `history` is the backup's history file, which has been verified. Without `keeps_groups`, a home
+    group no longer lists its extra groups.
 
     Raises:
         UnsupportedFormat: A directory is not empty.
         DataDirLocked: A node is using a directory.
         OSError: A write failed. Empty the partly written directory before retrying.
     """
-    machine.begin_new_cluster(cluster_id)
+    machine.begin_new_cluster(cluster_id, keeps_groups=keeps_groups)
     snapshot = first_snapshot(machine, first_index(meta.index, cluster_id), cluster)
     addresses = {node: address_text(address) for node, address in cluster.items()}
     for node, directory in directories.items():
@@ -109,7 +112,16 @@ def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
         cluster_id = _cluster_id(options.cluster_id, meta)
         history = {} if options.no_history else _verified_history(options.file, meta)
         history_file = backup_file.history_path(options.file) if history else None
-        restore(RealFiles(), meta, machine, directories, cluster, cluster_id, history_file)
+        restore(
+            RealFiles(),
+            meta,
+            machine,
+            directories,
+            cluster,
+            cluster_id,
+            history_file,
+            keeps_groups=not options.no_groups,
+        )
     except RestoreError as error:
         return _fail(str(error), EXIT_USAGE)
     except (OSError, StorageError) as error:
@@ -117,7 +129,7 @@ def main(arguments: Sequence[str] | None = None, output: Print = print) -> int:
     summary: dict[str, object] = {
         "cluster_id": cluster_id,
         "index": meta.index,
-        "state_hash": meta.state_hash,
+        "state_hash": machine.state_hash,
         "restored": ", ".join(f"{node}={directory}" for node, directory in directories.items()),
         **group_fields(machine),
         **history,
@@ -156,6 +168,7 @@ def _next_steps(
             f"    raftq restore {options.file} --cluster-id {summary['cluster_id']} "
             f"--cluster {options.cluster} --node-id {node} --data-dir DIR"
             + (" --no-history" if options.no_history else "")
+            + (" --no-groups" if options.no_groups else "")
         )
     lines += [
         "`raftq inspect DIR` should show the state hash above for each directory's snapshot.",
@@ -165,6 +178,11 @@ def _next_steps(
     if "group" in summary:
         which = "this group" if summary["group"] else "each extra group"
         lines.append(f"Finally, run `raftq group add ADDRESSES --force` for {which}.")
+    if summary.get("extra_groups"):
+        lines += [
+            "Clients and workers of this cluster will act on the real extra groups. If this is",
+            "only a drill, empty the directories and restore again with --no-groups.",
+        ]
     return lines
 
 
@@ -226,6 +244,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--node", action="append")
     parser.add_argument("--cluster-id")
     parser.add_argument("--no-history", action="store_true")
+    parser.add_argument("--no-groups", action="store_true")
     parser.add_argument("--json", action="store_true")
     return parser
 

@@ -153,6 +153,28 @@ def test_each_group_is_backed_up_and_can_be_restored_alone(groups, tmp_path):
         fill(home)  # Both groups take new tasks.
 
 
+def test_a_restore_drill_does_not_reach_the_real_extra_groups(groups, tmp_path, capfd):
+    home, _ = groups
+    counts, _ = fill(home)
+    shell, file = Shell(home), str(tmp_path / "b")
+    saved = shell.json("backup", file, "--group", "0")
+    drill = LocalCluster(tmp_path / "drill", 1)
+    (node,) = drill.nodes
+    target = ("--cluster", f"n1={node.peer}", "--node", f"n1={node.directory}")
+    assert shell("restore", file, *target, "--no-groups", "--json").code == 0
+    restored = json.loads(capfd.readouterr().out)
+    # A member that was restored without the option has other data, and so must have another hash.
+    assert restored["state_hash"] != saved["state_hash"]
+    assert (
+        restored["state_hash"] in shell("inspect", str(node.directory)).out + capfd.readouterr().out
+    )
+    with ExitStack() as stack:
+        stack.callback(drill.kill_all)
+        drill.start()
+        assert stack.enter_context(Client(drill.addresses)).purge("q") == counts[0]
+    assert [x["unfinished"] for x in shell.json("group", "list")["groups"]] == counts
+
+
 def test_doctor_finds_settings_that_differ_and_group_add_repairs_them(groups):
     home, extra = groups
     shell = Shell(home)

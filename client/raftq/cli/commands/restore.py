@@ -39,6 +39,12 @@ def restore(
     no_history: Annotated[
         bool, typer.Option("--no-history", help="Do not restore FILE.history, even if it exists.")
     ] = False,
+    no_groups: Annotated[
+        bool,
+        typer.Option(
+            "--no-groups", help="Omit the list of extra groups, so that a drill cannot act on them."
+        ),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Restore a backup into the empty data directories of a new cluster.
@@ -57,6 +63,7 @@ def restore(
     options = [f"{name}={value}" for name, value in named.items() if value]
     options += [f"--node={each}" for each in node or ()]
     options += ["--no-history"] if no_history else []
+    options += ["--no-groups"] if no_groups else []
     _run("restore", [*options, *_json(as_json), "--", str(file)])
 
 

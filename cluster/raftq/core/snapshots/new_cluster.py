@@ -44,6 +44,14 @@ def begin_new_cluster(table: Table, cluster_id: str) -> None:
     table.became_ready.clear()
 
 
+def drop_extra_groups(table: Table) -> None:
+    """Turn a home group into a cluster of its own, whose clients cannot find the extra groups."""
+    if table.groups.extra:
+        table.groups.extra, table.groups.installation = {}, ""
+        # A member that was restored with its extra groups must not appear to have the same state.
+        table.mix_string("no extra groups")
+
+
 def _settled_tasks(table: Table) -> dict[int, TaskRecord]:
     """Return the tasks that a worker finished by settling their lease, by token."""
     if table.entry_version < ENTRY_VERSION_WITH_IDEMPOTENCY:
