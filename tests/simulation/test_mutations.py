@@ -142,10 +142,10 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "group-lease-timeout": ("group-outage", 3, 0),
     "group-avoidance": ("home-outage", 3, 0),
     "group-isolation": ("group-suspect", 3, 1),
-    "group-pause": ("group-settings", 3, 0),
+    "group-pause": ("group-settings", 3, 1),
     "group-revision": ("group-settings", 3, 2),
     "group-joining": ("group-joins", 3, 0),
-    "group-retire-empty": ("group-retires", 3, 0),
+    "group-retire-empty": ("group-retires", 3, 9),
     "group-retire-closed": ("group-retires", 3, 0),
     "group-tokens": ("group-hosts", 3, 0),
 }
