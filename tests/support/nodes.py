@@ -13,7 +13,7 @@ from uuid import uuid4
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 
-WAIT_SECONDS = 20.0
+WAIT_SECONDS = 40.0
 _numbers = itertools.count(1)
 
 

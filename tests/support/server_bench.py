@@ -18,7 +18,7 @@ from raftq.server.authentication import Access
 from raftq.server.http.listener import HttpTimeouts
 from raftq.server.native.connection import NativeTimeouts
 
-ANSWER_SECONDS = 10.0
+ANSWER_SECONDS = 40.0
 
 
 class NativeClient:

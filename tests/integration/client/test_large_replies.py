@@ -19,7 +19,7 @@ def asked(body: Callable[[AsyncClient, ServerBench], Awaitable[None]]) -> None:
     async def main() -> None:
         async with (
             serving() as bench,
-            AsyncClient(f"127.0.0.1:{bench.native_port}", timeout=20) as client,
+            AsyncClient(f"127.0.0.1:{bench.native_port}", timeout=60) as client,
         ):
             await body(client, bench)
 

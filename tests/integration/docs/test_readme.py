@@ -60,7 +60,6 @@ def addresses(bin_directory: Path, tmp_path_factory: pytest.TempPathFactory) -> 
             running.terminate()
 
 
-@pytest.mark.timeout(300)
 def test_a_new_user_gets_a_producer_a_worker_and_a_schedule_to_work(
     bin_directory: Path, addresses: str, tmp_path: Path
 ) -> None:

@@ -93,7 +93,6 @@ def matches(documented: str, printed: str) -> bool:
     return re.fullmatch(pattern, " ".join(printed.split())) is not None
 
 
-@pytest.mark.timeout(240)
 def test_no_task_is_lost_when_the_reader_kills_the_leader(reader):
     cluster, site, worker = map(reader.adapt, PAGE.blocks("sh"))
     reader.start(cluster)

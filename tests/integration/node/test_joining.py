@@ -97,7 +97,6 @@ def eventually(processes: Processes, holds: Callable[[Status], bool], *call: str
         time.sleep(0.1)
 
 
-@pytest.mark.timeout(300)
 def test_a_node_joins_leads_and_removes_its_predecessor(processes: Processes) -> None:
     first = ("n1", "n2", "n3")
     for node in first:

@@ -365,10 +365,13 @@ def test_wait_beyond_the_nodes_limit_is_split_into_several_calls(
         await asyncio.sleep(received.call.wait_ms / 1_000)
         return task_status(received.call.task_id)
 
-    (found,), calls = talk(lambda c: c.result(ID, wait=0.25), answers=[not_yet] * 9)
-    assert getattr(found, "state", None) is STATES.READY
+    done = task_status(bytes(16), STATES.DONE, b"r")
+    (found,), calls = talk(lambda c: c.result(ID, wait=30), answers=[not_yet, not_yet, done])
+    assert getattr(found, "state", None) is STATES.DONE
     waits = [call.wait_ms for call in calls if isinstance(call, ResultCall)]
-    assert len(waits) == len(calls) >= 3 and all(wait <= 100 for wait in waits)
+    assert len(waits) == len(calls) == 3 and all(wait <= 100 for wait in waits)
+    (found,), _ = talk(lambda c: c.result(ID, wait=0.25), answers=[not_yet] * 9)
+    assert getattr(found, "state", None) is STATES.READY
 
 
 def test_last_index_is_the_highest_received() -> None:
