@@ -46,5 +46,9 @@ class SkippingLoop(asyncio.SelectorEventLoop):
         running.add_done_callback(self._on_thread_done)
         return running
 
+    async def shutdown_default_executor(self, *args: Any) -> None:
+        self._waits.running_threads += 1  # Newer Pythons join the threads with a timeout.
+        await super().shutdown_default_executor(*args)
+
     def _on_thread_done(self, _: "asyncio.Future[Any]") -> None:
         self._waits.running_threads -= 1

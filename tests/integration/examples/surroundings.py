@@ -54,7 +54,8 @@ def flask() -> None:
     def use() -> None:
         client, path = site.test_client(), f"/mails/{uuid4()}"
         assert client.put(path, data=MAIL).json == {"created": True}
-        print(poll(lambda: client.get(path).get_json(), "done")["result"], flush=True)
+        result = poll(lambda: client.get(path).get_json(), "done")["result"]
+        print(f"{result}\n", end="", flush=True)  # One write, because the children share stdout.
 
     use()
     children: list[int] = []

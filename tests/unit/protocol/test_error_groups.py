@@ -1,5 +1,6 @@
 """Errors with real tracebacks, as a worker stores them and as Python prints them."""
 
+import io
 import json
 import os
 import traceback
@@ -54,7 +55,8 @@ def with_note(number):
 
 
 def http(code):
-    raise HTTPError("http://example.org", code, "no", None, None)
+    with HTTPError("http://example.org", code, "no", None, io.BytesIO()) as error:
+        raise error
 
 
 def stored(error):
