@@ -51,6 +51,7 @@ FOUND: Final = (
     ("takeovers", 3, 13),  # The same, across a leader change.
     ("events", 3, 5),  # A node was mistaken for another cluster's, and events for lost.
     ("clock-steps", 3, 7005),  # A new cluster started with the wrong one of two clocks.
+    ("early-outage", 3, 7260002),  # The recovery check waited for an invalid command to commit.
     ("membership", 3, 20008),  # A clock reading arrived late, and a delay ended early.
     ("heavy", 5, 0),  # Unrecorded clients caused outcomes to be evicted.
     ("membership", 3, 930005),  # A single voter committed an entry whose sync had not finished.

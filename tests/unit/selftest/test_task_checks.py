@@ -11,6 +11,7 @@ from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire import codec
 from raftq.protocol.wire.entries import Entry
 from raftq.selftest.checks import Bounds
+from raftq.selftest.history import Outcome
 from raftq.selftest.observations import ClusterObservations
 
 NOTHING: set[str] = set()
@@ -425,6 +426,16 @@ def test_a_healed_cluster_commits_within_the_bound(
     bounds = Bounds(healed_at_ms=2_000, recovery_ms=3_000)
     assert rules(script, bounds=bounds) == expected
     assert rules(script, bounds=Bounds(healed_at_ms=8_500, recovery_ms=3_000)) <= {"slow-recovery"}
+
+
+@pytest.mark.parametrize(("at", "expected"), [(8_000, {"slow-recovery"}), (2_500, NOTHING)])
+def test_an_invalid_command_only_needs_its_rejection_in_time(script, at, expected):
+    script.enqueue(1_000, A, lost=True)
+    (invalid,) = script.operations
+    invalid.ended_at_ms, invalid.error_code = at, "invalid_request"
+    invalid.outcome = Outcome.REFUSED
+    script.enqueue(9_000, B)
+    assert rules(script, bounds=Bounds(healed_at_ms=2_000, recovery_ms=3_000)) == expected
 
 
 def test_idle_healed_cluster_is_not_slow(script: Script) -> None:

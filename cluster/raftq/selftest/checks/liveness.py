@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from math import inf
 
 from raftq.protocol.calls import ClusterCall, LeaseCall, MembersCall, QueueCall, TaskCall
+from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.replies import Leased
 from raftq.selftest.checks.timeline import Timeline
 from raftq.selftest.checks.violations import Violation
@@ -22,6 +23,8 @@ def check_recovery(timeline: Timeline) -> Iterator[Violation]:
         if not isinstance(each.call, TaskCall | QueueCall | ClusterCall | MembersCall | LeaseCall)
         and each.invoked_at_ms <= late_ms
         and (each.ended_at_ms is None or each.ended_at_ms >= healed_at_ms)
+        # An invalid command is never committed, so its rejection is all that can be expected.
+        and not (each.error_code == InvalidRequest.code and (each.ended_at_ms or inf) <= late_ms)
     ]
     committed = [each.ended_at_ms for each in timeline.operations if _is_committed(each)]
     first_ms = min((at_ms for at_ms in committed if at_ms and at_ms >= healed_at_ms), default=inf)
