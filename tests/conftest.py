@@ -3,15 +3,22 @@
 import gc
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from tests.support import forked_nodes
 
 # A normal run uses fixed seeds, so that a change fails only for its own faults. The thorough
 # profile of `make test-properties` explores new examples. A failure prints how to reproduce it.
 settings.register_profile(
-    "default", max_examples=50, print_blob=True, deadline=None, derandomize=True
+    "default",
+    max_examples=50,
+    print_blob=True,
+    deadline=None,
+    derandomize=True,
+    suppress_health_check=[HealthCheck.too_slow],
 )
+# Hypothesis selects a profile of its own if CI is set, so CI would run other examples than you do.
+settings.load_profile("default")
 settings.register_profile("thorough", max_examples=2_000, derandomize=False)
 settings.register_profile("quick", max_examples=20)
 
