@@ -19,6 +19,7 @@ from raftq.protocol.commands import (
     Lease,
     Requeue,
     RequeueItem,
+    SetQueue,
     SetTimeBack,
     Signal,
     StepTime,
@@ -27,7 +28,7 @@ from raftq.protocol.commands import (
     WorkerLease,
 )
 from raftq.protocol.history import RetryTask
-from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.options import NewTask, QueueChanges, TaskOptions
 from raftq.protocol.wire.entries import encode_entry
 
 
@@ -90,6 +91,18 @@ def test_retrying_a_dead_task_resumes_its_descendants_with_their_arguments(clust
     cluster.one(RetryTask(task_id(1)))
     assert [cluster.succeed() for _ in range(4)] == [b"call 1", b"call 2", b"call 3", b"call 4"]
     assert cluster.take() is None and cluster.machine.live_tasks == 0
+
+
+def test_a_resumable_task_counts_against_the_quota_of_its_queue(cluster):
+    cluster.one(SetQueue("small", QueueChanges(tasks_max=1)))
+    cluster.add(1), cluster.add(2, "small", after=[1])
+    cluster.kill()
+    assert cluster.add(3, "small").code == "queue_full"
+    cluster.one(RetryTask(task_id(1)))
+    assert cluster.add(3, "small").code == "queue_full"
+    cluster.kill()
+    cluster.one(Cancel([task_id(1)]))
+    assert cluster.add(3, "small").tasks[0].created
 
 
 def test_a_join_resumes_only_when_all_its_dead_parents_are_retried(cluster):

@@ -176,6 +176,13 @@ def test_a_group_retires_only_without_unfinished_and_dead_tasks(extra):
     assert not extra.one(enqueue).tasks[0].created, "a retry finds its task"
 
 
+def test_a_resumable_task_keeps_its_group_from_retiring(extra):
+    extra.accept(Enqueue("q", [new(1), new(2, options=TaskOptions(depends_on=[new(1).id]))]))
+    extra.accept(Fail([FailItem(extra.lease()[0].token, "x", is_final=True)]))
+    assert "(2)" in extra.rejection(RetireGroup())
+    extra.accept(Cancel([new(1).id]), RetireGroup())
+
+
 def test_a_task_that_was_moved_or_whose_queue_was_deleted_is_counted_once(extra):
     extra.accept(spread("p"), Enqueue("q", [new(1)]))
     extra.accept(GroupSweep(SweepAction.MOVE, TaskFilter(queue="q"), to_queue="p"))

@@ -8,7 +8,6 @@ from raftq.core.state.table import Table
 from raftq.protocol import limits
 from raftq.protocol.commands import GroupCommand, SetQueue
 from raftq.protocol.errors import Conflict, InvalidRequest
-from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.groups import (
     CopySettings,
     GroupTable,
@@ -104,11 +103,7 @@ def _retire(table: Table) -> bool | Rejected:
     groups = table.groups
     if not groups.number:
         return _conflict("only an extra group can be retired")
-    left = sum([queue.enqueued for queue in table.queues.values()])
-    for state in sorted(TERMINAL_STATES):
-        left -= sum([queue.counts[state] for queue in table.queues.values()])
-    table.work += len(table.queues)
-    if left:
+    if left := table.live_tasks:
         return _conflict(
             f"group {groups.number} has unfinished or dead tasks ({left}); wait for its workers, "
             "and retry or discard the dead ones"

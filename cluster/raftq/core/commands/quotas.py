@@ -63,7 +63,8 @@ def _check_queue(
     table: Table, queue: ReadyQueue, tasks: int, payload_bytes: int
 ) -> Rejected | None:
     settings, counts = queue.settings, queue.counts
-    live = queue.enqueued - counts[DONE] - counts[CANCELLED] - counts[EXPIRED]
+    # A resumable task counts, because no quota is checked when it resumes.
+    live = queue.enqueued - counts[DONE] - counts[CANCELLED] - counts[EXPIRED] + queue.resumable
     held = _Usage(f"queue {queue.name}", live, queue.payload_bytes)
     return held.check(
         tasks, payload_bytes, settings.tasks_max, settings.payload_bytes_max

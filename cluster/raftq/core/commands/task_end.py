@@ -97,15 +97,12 @@ def has_failed_parent(table: Table, child: TaskRecord) -> bool:
 
 def cancel_resumably(table: Table, task: TaskRecord) -> None:
     """Cancel a task without a place until its dead ancestor is retried or discarded."""
-    assert task.extras is not None
-    task.extras.is_resumable = True
-    table.resumable[task.sequence] = task
+    table.add_resumable(task)
     end(table, task, CANCELLED)
 
 
 def _cancel_permanently(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
-    extras.is_resumable = False
-    del table.resumable[task.sequence]
+    table.remove_resumable(task)
     table.work += 10
     table.mix(task.sequence)
     _drop_contents(table, task, None)
@@ -119,8 +116,7 @@ def _resume(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
     if key is not None and not table.unique_keys.reacquire(key, task.sequence, task.id):
         _cancel_permanently(table, task, extras)
         return
-    extras.is_resumable = False
-    del table.resumable[task.sequence]
+    table.remove_resumable(task)
     task.finished_at_ms = 0
     readiness.place(table, task)
     if task.children:

@@ -66,6 +66,7 @@ class ReadyQueue:
         "number",
         "payload_bytes",
         "ready",
+        "resumable",
         "settings",
     )
 
@@ -79,6 +80,8 @@ class ReadyQueue:
         self.counts: dict[TaskState, int] = dict.fromkeys(TaskState, 0)
         self.leased = 0
         """The number of active leases, including those of cancelled tasks. Commands update it."""
+        self.resumable = 0
+        """The number of its cancelled tasks that resume if a dead ancestor is retried."""
         self.payload_bytes = 0
         """The payload size of its unfinished and dead tasks. Commands update it."""
         self.bucket: Bucket | None = None

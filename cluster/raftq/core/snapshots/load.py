@@ -265,9 +265,8 @@ def _load_task_parts(table: Table, chunk: DurableChunk | DebouncedChunk | Resuma
                 table.add_debounced(task)
     else:
         for task in map(task_of, chunk.sequences):
-            assert task.extras is not None and task.state is CANCELLED
-            task.extras.is_resumable = True
-            table.resumable[task.sequence] = task
+            assert task.state is CANCELLED
+            table.add_resumable(task)
             table.live_tasks += 1
             table.live_payload_bytes += task.payload_bytes
             table.queues[task.queue].payload_bytes += task.payload_bytes

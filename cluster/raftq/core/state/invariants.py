@@ -97,6 +97,8 @@ def _check_counts(table: Table, tasks: list[TaskRecord]) -> None:
         assert queue.payload_bytes == held, f"{queue.name} miscounts its payload bytes"
         is_needed = any(not is_final(task) for task in own)
         assert not (queue.is_deleted and is_needed), f"{queue.name} is deleted, with tasks in it"
+        resumable = sum(map(is_resumable, own))
+        assert queue.resumable == resumable, f"{queue.name} miscounts its resumable tasks"
         leased = sum(task.lease is not None for task in own)
         assert queue.leased == leased, f"{queue.name} miscounts its leases"
 

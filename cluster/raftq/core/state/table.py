@@ -392,6 +392,18 @@ class Table:
         self.tasks.add_references(task)
         self.mix(task.sequence, new.number)
 
+    def add_resumable(self, task: TaskRecord) -> None:
+        assert task.extras is not None
+        task.extras.is_resumable = True
+        self.resumable[task.sequence] = task
+        self.queues[task.queue].resumable += 1
+
+    def remove_resumable(self, task: TaskRecord) -> None:
+        assert task.extras is not None
+        task.extras.is_resumable = False
+        del self.resumable[task.sequence]
+        self.queues[task.queue].resumable -= 1
+
     def set_home_queue(self, task: TaskRecord, home_queue: str | None) -> None:
         assert task.extras is not None
         self.tasks.remove_references(task)
