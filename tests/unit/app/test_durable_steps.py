@@ -582,6 +582,40 @@ def test_a_retry_joins_again_only_if_the_task_died_of_the_join(app, testing, is_
     assert app.job(job.id).result() == result
 
 
+@pytest.mark.parametrize("others", [0, 1])
+def test_a_second_join_does_not_change_what_the_first_one_replays(app, testing, others):
+    repairs, children = [], []
+
+    @app.task(max_attempts=1)
+    def charge() -> float:
+        children.append(current().task_id)
+        return 1 / len(repairs)
+
+    @app.task
+    def parent() -> list[str]:
+        run, outcomes = current(), []
+        jobs = [run.spawn("charge", charge.s())]
+        for name in ("first", "second"):
+            try:
+                run.join(name, jobs)
+                outcomes.append("paid")
+            except TaskFailed:
+                outcomes.append("failed")
+            run.sleep(f"after {name}", "1d")
+            jobs += [run.spawn(f"more after {name}", charge.s()) for _ in range(others)]
+        return outcomes
+
+    job = parent.enqueue()
+    testing.run_pending(fail_fast=False)
+    repairs.append("fixed")
+    with testing.client() as client:
+        client.retry(children[0])
+    for _ in range(2):
+        testing.advance("1d")
+        testing.run_pending()
+    assert job.result() == ["failed", "failed"]
+
+
 def test_join_times_out_and_reads_large_results_from_the_tasks(app, testing):
     @app.task(delay="1h")
     def large() -> bytes:

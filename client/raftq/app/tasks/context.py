@@ -420,7 +420,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         """
         wanted = self._joinable(name, jobs)
         if wanted:
-            durable_waits.for_jobs(self.journal, name, wanted, timeout).end()
+            if waiting := durable_waits.for_jobs(self.journal, name, wanted, timeout):
+                waiting.end()
             durable_waits.fill_outcomes(self.journal, name, wanted)
         results = [job.result() for job in wanted]
         return results[0] if isinstance(jobs, Job) else results
@@ -443,7 +444,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         """Async version of `join`. It first lets the task's running steps finish."""
         wanted = self._joinable(name, jobs)
         if wanted:
-            await durable_waits.for_jobs(self.journal, name, wanted, timeout).aend()
+            if waiting := durable_waits.for_jobs(self.journal, name, wanted, timeout):
+                await waiting.aend()
             durable_waits.fill_outcomes(self.journal, name, wanted)
         results = [await job.aresult() for job in wanted]
         return results[0] if isinstance(jobs, Job) else results

@@ -117,7 +117,12 @@ def as_jobs(jobs: Any) -> list[Job[Any]]:
 
 def for_jobs(
     journal: StepJournal, name: str, jobs: Sequence[Job[Any]], timeout: Duration | datetime | None
-) -> Waiting:
+) -> Waiting | None:
+    """Return the wait for the jobs that this run has not joined yet, or None if there are none.
+
+    The cluster keeps one outcome for each task, and a wait reads it again. Waiting twice for a task
+    that was retried in between would therefore change what the first join returns in later runs.
+    """
     name = journal.checked_name(name)
     ids = dict.fromkeys([job.id.bytes for job in jobs])
     if journal.task_id.bytes in ids:
@@ -131,8 +136,10 @@ def for_jobs(
         raise InvalidStep(
             f"step {name!r} waits for {len(ids)} tasks; the limit is {limits.STEP_CHILDREN_MAX}"
         )
-    item = SuspendItem(journal.token, name, *_limit(timeout), tasks=list(ids))
-    return Waiting(journal, item, StepKind.TASKS, StepKind.TIMEOUT)
+    awaited = [each for each in ids if each not in journal.joined]
+    item = SuspendItem(journal.token, name, *_limit(timeout), tasks=awaited)
+    waiting = Waiting(journal, item, StepKind.TASKS, StepKind.TIMEOUT)
+    return waiting if awaited else None
 
 
 def fill_outcomes(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> None:
@@ -147,6 +154,7 @@ def fill_outcomes(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> 
                 f"step {name!r} waited for other tasks than {job.id}, so this run has enqueued its "
                 "tasks again; start them with `spawn`, which does that once"
             )
+        journal.joined.add(job.id.bytes)
         if outcome.state is not None and not outcome.is_result_omitted:
             job.end(_status_of(outcome, outcome.state, _cause_of(journal, job, outcome)))
 

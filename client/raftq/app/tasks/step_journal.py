@@ -100,6 +100,8 @@ class StepJournal:
         self.spawned: Final[set[UUID]] = set()
         """The ids of the children that `spawn` has returned in this attempt."""
         self.children: Mapping[bytes, ChildOutcome] = {}
+        self.joined: Final[set[bytes]] = set()
+        """The ids of the tasks whose outcomes a `join` of this run has already read."""
         self.wait_numbers: dict[str, int] = {}
         """By the names of some signals, the number of this run's latest wait for them."""
         self.restarts = 0
