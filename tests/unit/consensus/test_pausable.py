@@ -73,3 +73,12 @@ def test_finished_job_keeps_no_references() -> None:
     owner = ref(worker)
     del worker
     assert owner() is None, "a node that ended would stay in memory"
+
+
+def test_idle_job_does_not_keep_what_its_first_function_used() -> None:
+    worker: PausableJob[str] = PausableJob()
+    held = Held()
+    gone = ref(held)
+    assert worker.resume(held.__repr__) and worker.take()
+    del held
+    assert gone() is None, "a state machine that a snapshot replaced would stay in memory"

@@ -33,6 +33,7 @@ class PausableJob(Generic[Result]):
         """
         if self._stack is None:
             self._stack = _Stack(_serve)
+            self._stack.switch()
         if self._do is None:
             self._do = do
         self._stack.parent = getcurrent()  # The caller may itself be a pausable job.
@@ -60,12 +61,16 @@ class _Stack(greenlet):
     """Distinguishes our greenlets from those of other libraries."""
 
 
-def _serve(do: Callable[[], object]) -> NoReturn:
-    """Run one function after another, keeping no reference to them or their callers."""
+def _serve() -> NoReturn:
+    """Run one function after another, keeping no reference to them or their callers.
+
+    The first one is not an argument, because a greenlet keeps its arguments until it ends.
+    """
+    results: list[object] = []
     while True:
+        do = cast("Callable[[], object]", _switch_back(results))
         results = [do()]  # `take` empties this list.
         del do
-        do = cast("Callable[[], object]", _switch_back(results))
 
 
 def _switch_back(results: list[object] | None) -> object:
