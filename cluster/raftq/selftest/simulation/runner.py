@@ -5,7 +5,7 @@ import traceback
 from collections.abc import Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from dataclasses import dataclass, field, replace
-from itertools import chain, islice, takewhile
+from itertools import takewhile
 from math import inf
 from time import process_time
 from typing import Final
@@ -17,8 +17,6 @@ from raftq.selftest.simulation.scenarios import SCENARIOS
 
 SCENARIO_FAILED: Final = "scenario-failed"
 """The rule that is reported when a scenario itself raises an exception."""
-_RUNS_PER_PROCESS: Final = 50
-"""A run leaves about 15 MB that the garbage collector cannot free, so processes are replaced."""
 _TRACE_LINES: Final = 25
 _AFTERWARDS_SECONDS: Final = 0.3
 _AT_MS: Final = re.compile(r"([0-9.]+) ms")
@@ -106,12 +104,6 @@ def play_all(jobs: Iterable[RunSpec], processes: int) -> Iterator[Report]:
     if processes == 1:
         yield from map(play, jobs)
         return
-    for first in jobs:
-        rest = islice(jobs, processes * _RUNS_PER_PROCESS - 1)
-        yield from _play_in_new_processes(chain([first], rest), processes)
-
-
-def _play_in_new_processes(jobs: Iterable[RunSpec], processes: int) -> Iterator[Report]:
     with _pool(processes) as pool:
         running: set[Future[Report]] = set()
         try:
