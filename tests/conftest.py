@@ -1,6 +1,7 @@
 """Settings and fixtures for all tests."""
 
 import gc
+import signal
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -53,6 +54,15 @@ def _collect_once():
     yield
     gc.collect()
     gc.freeze()
+
+
+def pytest_configure():
+    """Let the programs that tests start react to Ctrl-C.
+
+    A shell script starts background commands with SIGINT ignored, and their children inherit that.
+    """
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.hookimpl(wrapper=True)
