@@ -616,6 +616,34 @@ def test_a_second_join_does_not_change_what_the_first_one_replays(app, testing, 
     assert job.result() == ["failed", "failed"]
 
 
+def test_a_recorded_timeout_is_replayed_after_another_join_of_the_same_child(app, testing):
+    order = ["quick", "patient", "again"]
+
+    @app.task(delay="1h")
+    def child() -> str:
+        return "done"
+
+    @app.task
+    async def parent() -> dict[str, str]:
+        run, outcomes = current(), {}
+        job = await run.aspawn("child", child.s())
+        for name in order:
+            try:
+                outcomes[name] = await run.ajoin(name, job, timeout=1 if name == "quick" else None)
+            except WaitTimeout:
+                outcomes[name] = "timed out"
+        return outcomes
+
+    job = parent.enqueue()
+    testing.run_pending()
+    testing.advance("1m")
+    testing.run_pending()
+    order[:2] = "patient", "quick"  # Concurrent coroutines can reach their joins in any order.
+    testing.advance("1h")
+    testing.run_pending()
+    assert job.result() == {"quick": "timed out", "patient": "done", "again": "done"}
+
+
 def test_join_times_out_and_reads_large_results_from_the_tasks(app, testing):
     @app.task(delay="1h")
     def large() -> bytes:

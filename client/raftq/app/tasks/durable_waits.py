@@ -44,6 +44,10 @@ class Waiting:
         self._item: Final = item
         self._found: Final = journal.claim(item.name, *kinds)
 
+    @property
+    def is_recorded(self) -> bool:
+        return self._found is not None
+
     def end(self) -> RecordedStep:
         """Return what ended the wait, or suspend the task if it has not ended.
 
@@ -118,7 +122,7 @@ def as_jobs(jobs: Any) -> list[Job[Any]]:
 def for_jobs(
     journal: StepJournal, name: str, jobs: Sequence[Job[Any]], timeout: Duration | datetime | None
 ) -> Waiting | None:
-    """Return the wait for the jobs that this run has not joined yet, or None if there are none.
+    """Return the wait for the jobs that this run has not joined yet, or None if none is needed.
 
     The cluster keeps one outcome for each task, and a wait reads it again. Waiting twice for a task
     that was retried in between would therefore change what the first join returns in later runs.
@@ -139,7 +143,7 @@ def for_jobs(
     awaited = [each for each in ids if each not in journal.joined]
     item = SuspendItem(journal.token, name, *_limit(timeout), tasks=awaited)
     waiting = Waiting(journal, item, StepKind.TASKS, StepKind.TIMEOUT)
-    return waiting if awaited else None
+    return waiting if awaited or waiting.is_recorded else None
 
 
 def fill_outcomes(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> None:
