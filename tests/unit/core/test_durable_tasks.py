@@ -97,9 +97,11 @@ def test_a_resumable_task_counts_against_the_quota_of_its_queue(cluster):
     cluster.one(SetQueue("small", QueueChanges(tasks_max=1)))
     cluster.add(1), cluster.add(2, "small", after=[1])
     cluster.kill()
-    assert cluster.add(3, "small").code == "queue_full"
+    rejected = cluster.add(3, "small")
+    assert rejected.code == "queue_full" and "retry or discard" in rejected.message
     cluster.one(RetryTask(task_id(1)))
-    assert cluster.add(3, "small").code == "queue_full"
+    rejected = cluster.add(3, "small")
+    assert rejected.code == "queue_full" and "retry or discard" not in rejected.message
     cluster.kill()
     cluster.one(Cancel([task_id(1)]))
     assert cluster.add(3, "small").tasks[0].created

@@ -176,7 +176,7 @@ def test_a_group_retires_only_without_unfinished_and_dead_tasks(extra):
     assert not extra.one(enqueue).tasks[0].created, "a retry finds its task"
 
 
-def test_a_resumable_task_keeps_its_group_from_retiring(extra):
+def test_a_rejected_retirement_counts_resumable_tasks(extra):
     extra.accept(Enqueue("q", [new(1), new(2, options=TaskOptions(depends_on=[new(1).id]))]))
     extra.accept(Fail([FailItem(extra.lease()[0].token, "x", is_final=True)]))
     assert "(2)" in extra.rejection(RetireGroup())

@@ -53,7 +53,7 @@ def check_quotas(table: Table, new: Iterable[tuple[str, int, int]]) -> Rejected 
 
 def _check_cluster(table: Table, tasks: int, payload_bytes: int) -> Rejected | None:
     quota = table.quota
-    held = _Usage("the cluster", table.live_tasks, table.live_payload_bytes)
+    held = _Usage("the cluster", table.live_tasks, table.live_payload_bytes, len(table.resumable))
     return held.check(
         tasks, payload_bytes, quota.tasks_max, quota.payload_bytes_max
     ) or _check_rate(held.owner, quota.enqueue_rate, table.quota_bucket, tasks, table.wall_now_ms)
@@ -65,7 +65,7 @@ def _check_queue(
     settings, counts = queue.settings, queue.counts
     # A resumable task counts, because no quota is checked when it resumes.
     live = queue.enqueued - counts[DONE] - counts[CANCELLED] - counts[EXPIRED] + queue.resumable
-    held = _Usage(f"queue {queue.name}", live, queue.payload_bytes)
+    held = _Usage(f"queue {queue.name}", live, queue.payload_bytes, queue.resumable)
     return held.check(
         tasks, payload_bytes, settings.tasks_max, settings.payload_bytes_max
     ) or _check_rate(
@@ -74,10 +74,11 @@ def _check_queue(
 
 
 class _Usage:
-    def __init__(self, owner: str, tasks: int, payload_bytes: int) -> None:
+    def __init__(self, owner: str, tasks: int, payload_bytes: int, resumable: int) -> None:
         self.owner = owner
         self._tasks = tasks
         self._payload_bytes = payload_bytes
+        self._resumable = resumable
 
     def check(
         self, tasks: int, payload_bytes: int, tasks_max: int | None, bytes_max: int | None
@@ -87,10 +88,15 @@ class _Usage:
             (self._payload_bytes, payload_bytes, bytes_max, "payload bytes of unfinished tasks"),
         ):
             if maximum is not None and held + more > maximum:
+                advice = "wait for workers to catch up"
+                if self._resumable:
+                    advice += (
+                        ", or retry or discard dead tasks, because their cancelled descendants "
+                        f"({self._resumable}) count too"
+                    )
                 return Rejected(
                     QueueFull.code,
-                    f"{self.owner} holds {held} {unit}; its quota is {maximum}: "
-                    "wait for workers to catch up",
+                    f"{self.owner} holds {held} {unit}; its quota is {maximum}: {advice}",
                     limits.RETRY_AFTER_MS,
                 )
         return None
