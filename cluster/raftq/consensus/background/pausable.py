@@ -33,7 +33,7 @@ class PausableJob(Generic[Result]):
         """
         if self._stack is None:
             self._stack = _Stack(_serve)
-            self._stack.switch()
+            self._stack.switch()  # It runs until it waits for its first function.
         if self._do is None:
             self._do = do
         self._stack.parent = getcurrent()  # The caller may itself be a pausable job.
