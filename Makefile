@@ -1,8 +1,12 @@
 # Run `make help` for the list of targets. They all use .venv, which `make setup` creates.
 # The system's Python is preferred because self-compiled builds, such as pyenv's, are slower.
-PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, tomllib' 2>/dev/null && echo /usr/bin/python3 || echo python3)
+PYTHONS := /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11
+IS_SUPPORTED := import sys; sys.exit(sys.version_info < (3, 11))
+PYTHON ?= $(shell for python in $(PYTHONS); do $$python -c 'import ensurepip; $(IS_SUPPORTED)' 2>/dev/null && echo $$python && break; done)
 BIN := .venv/bin
-PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint requirements-dev.txt
+# An environment that uv created has no pip.
+PIP_INSTALL := (test -x $(BIN)/pip || $(BIN)/python -m ensurepip --default-pip >/dev/null) && \
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements-dev.txt
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock'
 
 .PHONY: $(shell sed -n 's/^\([a-z][a-z-]*\):.*/\1/p' Makefile)
@@ -36,7 +40,7 @@ format: setup ## Format the code and fix what the linter can fix.
 docs: setup ## Build the manual into build/site.
 	.ci/build-docs
 
-demo: .venv/bin/raftq ## Run a job on three nodes and kill the leader halfway.
+demo: .venv/installed ## Run a job on three nodes and kill the leader halfway.
 	$(BIN)/python docs/examples/demo/main.py
 
 ## More tests
@@ -56,7 +60,7 @@ test-properties: setup ## Run the property tests on many new random examples.
 UPSTREAM := .venv-upstream$(CELERY:%=-%)
 UPSTREAM_PINS := $(CELERY:%=celery==%) $(addprefix --requirement ,$(wildcard tests/upstream/celery-$(basename $(CELERY)).txt))
 test-celery: setup ## Run Celery's and kombu's own integration tests (needs redis-server); CELERY=5.3.6 selects a version.
-	$(BIN)/uv venv --quiet --allow-existing $(UPSTREAM)
+	test -d $(UPSTREAM) || $(BIN)/uv venv --quiet --python $(BIN)/python $(UPSTREAM)
 	$(BIN)/uv pip install --quiet --python $(UPSTREAM) --editable . --group upstream $(UPSTREAM_PINS)
 	$(UPSTREAM)/bin/python -m tests.upstream $(ARGS) $(JUDGES)
 
@@ -86,7 +90,7 @@ bench-peers: setup ## Compare with other queues and the speed targets (needs red
 	$(BIN)/python -m tests.peers $(ARGS)
 
 bench-steps: setup ## Compare durable steps with DBOS; installs PostgreSQL from Debian if it is missing, which needs root.
-	$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python .venv-dbos
+	test -d .venv-dbos || $(BIN)/uv venv --quiet --python $(BIN)/python .venv-dbos
 	$(BIN)/uv pip install --quiet --python .venv-dbos --editable . dbos
 	@command -v initdb >/dev/null || test -d /usr/lib/postgresql || apt-get install --yes postgresql
 	.venv-dbos/bin/python -m tests.peers.steps $(ARGS)
@@ -127,12 +131,24 @@ page-pictures: screenshots
 sim: simulate
 worker-chaos: chaos-workers
 
-.venv/ready: pyproject.toml requirements-dev.txt
-	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "raftq needs Python 3.11 or newer")'
-	$(PYTHON) -m venv .venv
-	$(PIP_INSTALL) --editable '.[dev]'
-	touch $@
+.venv/ready: pyproject.toml requirements-dev.txt | venv
+	@echo "Installing raftq and the development tools into .venv."
+	@$(PIP_INSTALL) --editable '.[dev]'
+	@touch $@ .venv/installed
 
-.venv/bin/raftq:
-	$(PYTHON) -m venv .venv
-	$(PIP_INSTALL) --editable .
+.venv/installed: pyproject.toml requirements-dev.txt | venv
+	@echo "Installing raftq into .venv."
+	@$(PIP_INSTALL) --editable .
+	@touch $@
+
+# An existing environment keeps its Python: `-m venv` with another one would break its packages.
+venv:
+	@if [ -z "$$(ls -A .venv 2>/dev/null)" ]; then \
+		python='$(PYTHON)'; \
+		$$python -c 'import ensurepip; $(IS_SUPPORTED)' 2>/dev/null || { \
+			echo "raftq needs Python 3.11 or newer with the venv module (python3-venv on Debian and Ubuntu)." >&2; \
+			echo "Install it, or name yours with PYTHON=/path/to/python." >&2; exit 1; }; \
+		$$python -m venv .venv || { rm -rf .venv; exit 1; }; \
+	elif ! $(BIN)/python -c '$(IS_SUPPORTED)' 2>/dev/null; then \
+		echo ".venv has no working Python 3.11 or newer. Move it away, or run 'rm -r .venv', and try again." >&2; exit 1; \
+	fi
