@@ -20,6 +20,7 @@ from raftq.local_cluster import LocalCluster, NodeProcess
 
 COMMIT: Final = "32d3526"
 SECOND_COMMIT: Final = "2cbff38"
+THIRD_COMMIT: Final = "8a254926"
 _REPOSITORY: Final = Path(__file__).parents[2]
 _SOURCES: Final = ("cluster", "storage", "client")
 _ALONE: Final = "-S"
