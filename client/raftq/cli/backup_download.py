@@ -22,7 +22,7 @@ from raftq.cli import output
 from raftq.cli.config_file import client_settings
 from raftq.cli.readiness import http_connection
 from raftq.protocol import limits
-from raftq.protocol.errors import RaftqError, UnavailableError, error_from_code
+from raftq.protocol.errors import NoLeader, NotReady, RaftqError, UnavailableError, error_from_code
 
 Choice: TypeAlias = list[str]
 """The HTTP addresses of the nodes to try, in order."""
@@ -34,7 +34,18 @@ _METADATA_FIELDS: Final = ("index", "state_hash", "cluster_id", "node", "taken_a
 
 
 class _TryAgain(Exception):
-    """This download failed, but another one may succeed."""
+    """This download failed, but another one may succeed. If none does, `kind` is reported."""
+
+    def __init__(self, reason: str, kind: type[UnavailableError] = NotReady) -> None:
+        super().__init__(reason)
+        self.kind: Final = kind
+
+
+class _NoResponse(_TryAgain):
+    """The node did not respond. As for any other read, this is reported as `no_leader`."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason, NoLeader)
 
 
 def download(
@@ -95,17 +106,22 @@ def _try_until(
         credentials = client_settings(address, os.environ).credentials(os.environ)
     except RaftqError as error:
         output.fail(error)
+    last = ""
+    kind: type[UnavailableError] = NoLeader
     while True:
-        last = "no reachable node reports an HTTP address"
         for http in choose():
             try:
                 return _attempt(target, temporary, http, consistency, deadline, credentials)
             except _TryAgain as error:
-                last = f"{http}: {error}"
+                # An attempt that the deadline cut short explains less than an earlier one.
+                is_cut_short = isinstance(error, _NoResponse) and time.monotonic() >= deadline
+                if not (last and is_cut_short):
+                    last, kind = f"{http}: {error}", error.kind
             except RaftqError as error:
                 output.fail(error)
         if time.monotonic() + _PAUSE_SECONDS >= deadline:
-            output.fail(UnavailableError(f"no backup could be taken in time; last error: {last}"))
+            last = last or "no reachable node reports an HTTP address"
+            output.fail(kind(f"no backup could be taken in time; last error: {last}"))
         time.sleep(_PAUSE_SECONDS)
 
 
@@ -120,14 +136,15 @@ def _attempt(
     """Download and verify a backup from one node. A `RaftqError` means that retrying is futile."""
     left = deadline - time.monotonic()
     if left <= 0:
-        raise _TryAgain("there was no time left")
+        raise _NoResponse("there was no time left")
     token, tls_ca = credentials
     try:
         connection = http_connection(http, min(_READ_TIMEOUT_SECONDS, left), tls_ca)
     except (ValueError, HTTPException) as error:
-        raise _TryAgain(str(error)) from None
+        raise _NoResponse(str(error)) from None
     try:
-        response = _request(connection, consistency, min(_BARRIER_SECONDS, left), token)
+        # The node must give up first, so that its reason arrives before the connection times out.
+        response = _request(connection, consistency, min(_BARRIER_SECONDS, left / 2), token)
         received = _receive(response, target, deadline)
     except (HTTPException, ConnectionError, TimeoutError, OSError) as error:
         if isinstance(error, _DiskError):
@@ -151,8 +168,11 @@ def _request(
 ) -> HTTPResponse:
     query = f"consistency={consistency}&timeout_ms={max(int(timeout * 1_000), 1)}"
     headers = {} if token is None else {"Authorization": f"Bearer {token}"}
-    connection.request("GET", f"/v1/backup?{query}", headers=headers)
-    response = connection.getresponse()
+    try:
+        connection.request("GET", f"/v1/backup?{query}", headers=headers)
+        response = connection.getresponse()
+    except (HTTPException, OSError) as error:
+        raise _NoResponse(str(error) or type(error).__name__) from None
     if response.status != 200:
         raise _response_error(response)
     return response
@@ -166,8 +186,9 @@ def _response_error(response: HTTPResponse) -> Exception:
         error = error_from_code(str(problem["code"]), str(problem["detail"]), {})
     except (ValueError, LookupError, TypeError):
         return _TryAgain(f"HTTP status {response.status}")
-    is_final = 400 <= response.status < 500 and not isinstance(error, UnavailableError)
-    return error if is_final else _TryAgain(f"{error.code}: {error.message}")
+    if isinstance(error, UnavailableError):
+        return _TryAgain(error.message, type(error))
+    return error if 400 <= response.status < 500 else _TryAgain(f"{error.code}: {error.message}")
 
 
 def _receive(response: HTTPResponse, target: int, deadline: float) -> int:

@@ -55,6 +55,11 @@ def error_response(status: int, code: str) -> Answer:
     return answer
 
 
+def silent(handler: BaseHTTPRequestHandler) -> None:
+    handler.rfile.read()  # This returns when the command disconnects.
+    handler.close_connection = True
+
+
 def send_chunks(handler: BaseHTTPRequestHandler, data: bytes, *, is_ended: bool) -> None:
     handler.send_response(200)
     handler.send_header("Transfer-Encoding", "chunked")
@@ -141,6 +146,27 @@ def test_timeout_leaves_no_file(
     assert caught.value.exit_code == 4
     assert "no backup could be taken in time; last error" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("answers", "words"),
+    [
+        ([silent], "timed out [no_leader]"),
+        ([error_response(429, "rate_limited"), silent], "detail of rate_limited [rate_limited]"),
+        ([cut, silent], "[not_ready]"),
+    ],
+)
+def test_the_deadline_does_not_hide_why_the_backup_failed(node, tmp_path, capsys, answers, words):
+    node.answers = answers
+    with pytest.raises(typer.Exit):
+        fetch(node, tmp_path / "a", timeout=1.5)
+    assert words in " ".join(capsys.readouterr().err.split())
+
+
+def test_the_node_gives_up_before_the_command_does(node, tmp_path):
+    node.answers = [whole]
+    fetch(node, tmp_path / "a", timeout=8.0)
+    assert int(node.requests[0][0].partition("timeout_ms=")[2]) <= 4_000
 
 
 def test_permanent_error_is_not_retried(
