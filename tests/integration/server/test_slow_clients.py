@@ -108,7 +108,8 @@ async def test_a_poll_ends_when_its_http_client_disconnects() -> None:
         writer.close()
         await until(lambda: bench.server.service.waiters.waiting == 0)
         await until(lambda: bench.server.service.calls_running == 0)
-        assert b'code="client_gone"' in bench.server.metrics.page()
+        # The handler counts the request one event-loop iteration after its call has ended.
+        await until(lambda: b'code="client_gone"' in bench.server.metrics.page())
 
 
 @asynchronous
