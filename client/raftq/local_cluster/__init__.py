@@ -15,6 +15,8 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final, Self
 
+from raftq.common.interpreter import module_command
+
 NODE_PROGRAM: Final = ("-m", "raftq.node.main")
 _POLL_SECONDS: Final = 0.02
 _STOP_SECONDS: Final = 15.0
@@ -87,7 +89,11 @@ class NodeProcess:
             "cluster": members,
             **self._cluster.settings,
         }
-        command = [sys.executable, *self._cluster.program]
+        match self._cluster.program:
+            case ["-m", module, *arguments]:
+                command = [*module_command(module), *arguments]
+            case program:
+                command = [sys.executable, *program]
         for name, value in settings.items():
             command += [f"--{name}", value]
         return command

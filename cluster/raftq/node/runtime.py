@@ -15,6 +15,7 @@ from typing import Final
 
 import google_crc32c
 
+from raftq.common.interpreter import module_command
 from raftq.protocol import limits
 
 _log = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ def reexec_with_asserts(program: str) -> None:
     if __debug__:
         return
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONOPTIMIZE"}
-    os.execve(sys.executable, [sys.executable, "-m", program, *sys.argv[1:]], environment)
+    os.execve(sys.executable, [*module_command(program), *sys.argv[1:]], environment)
 
 
 def warn_of_slow_checksums() -> None:

@@ -4,13 +4,13 @@ The session normally stops the nodes itself. If it is killed, a watchdog process
 """
 
 import subprocess
-import sys
 import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from raftq.common.interpreter import module_command
 from raftq.local_cluster import LocalCluster
 from raftq.testing.watch import ENDED
 
@@ -42,7 +42,7 @@ def _watch(cluster: LocalCluster) -> "subprocess.Popen[str]":
     """Start the watchdog that kills the nodes if this process dies."""
     nodes = [str(node.process.pid) for node in cluster.nodes if node.process is not None]
     return subprocess.Popen(
-        [sys.executable, "-P", "-m", "raftq.testing.watch", str(cluster.directory), *nodes],
+        [*module_command("raftq.testing.watch", safe_path=True), str(cluster.directory), *nodes],
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,

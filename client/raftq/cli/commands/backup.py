@@ -1,7 +1,6 @@
 """`raftq backup`: take and verify backups."""
 
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Annotated, Final, cast
@@ -13,6 +12,7 @@ from raftq.cli import output
 from raftq.cli.options import Addresses, AsJson, Group, connected
 from raftq.client import Consistency
 from raftq.client.arguments.times import seconds
+from raftq.common.interpreter import module_command
 
 _WITHOUT_HISTORY: Final = (
     "not included: without --history, a restore loses the records of finished tasks, evicted "
@@ -146,6 +146,6 @@ def verify(
     file: Annotated[Path, typer.Argument(help="The backup.")], as_json: AsJson = False
 ) -> None:
     """Check and summarize a backup and any FILE.history. Exits with status 1 if one is damaged."""
-    command = [sys.executable, "-m", "raftq.node.verify", *(["--json"] if as_json else [])]
+    command = [*module_command("raftq.node.verify"), *(["--json"] if as_json else [])]
     finished = subprocess.run([*command, "--", str(file)], check=False)
     raise typer.Exit(finished.returncode)

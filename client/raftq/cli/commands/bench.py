@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from raftq.common.interpreter import module_command
+
 
 def bench(
     case: Annotated[
@@ -88,7 +90,7 @@ def bench(
         "--profile": profile,
     }
     switches = {"--framework": framework, "--list": names, "--json": as_json}
-    command = [sys.executable, "-m", "raftq.selftest.bench"]
+    command = module_command("raftq.selftest.bench")
     command += [f"{flag}={value}" for flag, value in values.items() if value is not None]
     command += [f"--case={each}" for each in case or []]
     command += [f"--set={each}" for each in setting or []]

@@ -1,13 +1,13 @@
 """`raftq inspect`: run `raftq.storage.inspect` in a subprocess."""
 
 import subprocess
-import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from raftq.cli.options import AsJson
+from raftq.common.interpreter import module_command
 
 
 def inspect(
@@ -15,6 +15,6 @@ def inspect(
     as_json: AsJson = False,
 ) -> None:
     """Print the contents of a node's files without changing them."""
-    command = [sys.executable, "-m", "raftq.storage.inspect", *(["--json"] if as_json else [])]
+    command = [*module_command("raftq.storage.inspect"), *(["--json"] if as_json else [])]
     finished = subprocess.run([*command, "--", str(path)], check=False)
     raise typer.Exit(finished.returncode)

@@ -1,13 +1,13 @@
 """`raftq restore` and `raftq recover`, which run modules of `raftq.node` in a subprocess."""
 
 import subprocess
-import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from raftq.cli.options import AsJson
+from raftq.common.interpreter import module_command
 
 
 def restore(
@@ -93,5 +93,5 @@ def _json(as_json: bool) -> list[str]:
 
 
 def _run(program: str, arguments: list[str]) -> None:
-    command = [sys.executable, "-m", f"raftq.node.{program}", *arguments]
+    command = [*module_command(f"raftq.node.{program}"), *arguments]
     raise typer.Exit(subprocess.run(command, check=False).returncode)

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from raftq.cli.options import AsJson
+from raftq.common.interpreter import module_command
 
 
 def sim(
@@ -43,7 +44,7 @@ def sim(
         "--budget": budget,
         "--jobs": jobs,
     }
-    command = [sys.executable, "-m", "raftq.selftest.simulation"]
+    command = module_command("raftq.selftest.simulation")
     for name, value in wanted.items():
         command += [] if value is None else [name, str(value)]
     command += ["--json"] if as_json else []
@@ -91,7 +92,7 @@ def chaos(
         "--seed": seed,
         "--keep": keep,
     }
-    command = [sys.executable, "-m", "raftq.selftest.chaos"]
+    command = module_command("raftq.selftest.chaos")
     for name, value in wanted.items():
         command += [] if value is None else [name, str(value)]
     for each in fault or []:

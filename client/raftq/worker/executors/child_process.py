@@ -5,7 +5,6 @@ import json
 import os
 import signal
 import socket
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from raftq.app.execution.logs import Level, Style
 from raftq.app.execution.outcomes import RequeueTask, RunCrashed, RunStopped
 from raftq.app.execution.run import Run
 from raftq.app.tasks.task import Invocation
+from raftq.common.interpreter import module_command
 from raftq.worker.executors import child_log, child_messages, started_programs
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.timed_run import Interrupted, TimedRun, limit_seconds
@@ -83,9 +83,7 @@ class ChildProcess:
             }
             reader, self._writer = await asyncio.open_connection(sock=ours)
             self._process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-m",
-                "raftq.worker.executors.child",
+                *module_command("raftq.worker.executors.child"),
                 json.dumps(settings),
                 stdin=asyncio.subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(), child_commands, *filter(None, [self._log_fd])),

@@ -6,7 +6,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from raftq.common.interpreter import module_command
 from raftq.worker.executors import started_programs
 from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
@@ -64,7 +64,7 @@ class WorkerProcess:
         # it. The subprocesses of tasks can also be killed together with it.
         try:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", module, settings, str(theirs.fileno()), str(self.number)],
+                [*module_command(module), settings, str(theirs.fileno()), str(self.number)],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,

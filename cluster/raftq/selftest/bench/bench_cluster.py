@@ -2,12 +2,12 @@
 
 import json
 import subprocess
-import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from raftq.common.interpreter import module_command
 from raftq.local_cluster import LocalCluster, NodeProcess, interrupts_held
 from raftq.selftest.bench import machine
 from raftq.selftest.bench.load import READY, LoadResult, LoadSpec
@@ -128,9 +128,9 @@ class BenchCluster:
         started: list[subprocess.Popen[str]] = []
         try:
             for load in loads:
-                words = ["-m", load.module, self.cluster.addresses, json.dumps(asdict(load))]
+                words = [self.cluster.addresses, json.dumps(asdict(load))]
                 with interrupts_held():
-                    started.append(_start([sys.executable, *words]))
+                    started.append(_start([*module_command(load.module), *words]))
             for process in started:
                 assert process.stdout is not None
                 if process.stdout.readline().strip() != READY:

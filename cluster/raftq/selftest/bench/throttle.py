@@ -15,6 +15,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
+from raftq.common.interpreter import module_command
 from raftq.local_cluster import interrupts_held, raise_keyboard_interrupts
 from raftq.selftest.bench import machine
 
@@ -83,7 +84,7 @@ class _ThrottledNode:
 @contextmanager
 def throttled(nodes: Sequence[int], share: float) -> Generator[None]:
     """Limit each of these processes, which the caller has started, to `share` of a core."""
-    command = [sys.executable, "-m", __name__, str(share), *map(str, nodes)]
+    command = [*module_command(__name__), str(share), *map(str, nodes)]
     with interrupts_held():
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True

@@ -4,7 +4,6 @@ import os
 import select
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -12,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from raftq.common.interpreter import module_command
 from raftq.local_cluster import interrupts_held
 from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
@@ -52,7 +52,7 @@ def running_worker(settings: WorkerSettings, addresses: str) -> Generator[int]:
 
 def _command(settings: WorkerSettings, parent: int) -> list[str]:
     words = [msgspec.json.encode(settings).decode(), str(parent), "bench"]
-    return [sys.executable, "-m", _MODULE, *words]
+    return [*module_command(_MODULE), *words]
 
 
 def _wait_ready(process: socket.socket) -> None:

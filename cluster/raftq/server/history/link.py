@@ -5,7 +5,6 @@ import logging
 import os
 import socket
 import subprocess
-import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq.common.interpreter import module_command
 from raftq.history.messages import FRAME_HEAD, Answer, Batch, HistoryStatus, Request, encode
 from raftq.protocol import limits
 
@@ -156,7 +156,7 @@ class HistoryLink:
                 arguments = (theirs.fileno(), os.getpid(), config.kept_ms, config.bytes_max)
                 process = subprocess.Popen(
                     [
-                        *(sys.executable, "-P", "-m", "raftq.history.process"),
+                        *module_command("raftq.history.process", safe_path=True),
                         *map(str, (*arguments, config.directory)),
                     ],
                     stdin=subprocess.DEVNULL,

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.keeper import process
 from raftq.client.consuming.keeper.process import END, FIRST_SLOT, HEARTBEAT, TABLE_BYTES
+from raftq.common.interpreter import module_command
 
 _log = logging.getLogger(__name__)
 _RESTART_SECONDS: Final = 5.0
@@ -117,11 +118,12 @@ class LeaseKeeper:
     def _spawn(self) -> None:
         self._spawned_at = self._loop.time()
         is_python = os.path.basename(sys.executable).lower().startswith(("python", "pypy"))
-        if getattr(sys, "frozen", False) or not is_python or not os.path.isfile(process.__file__):
+        if getattr(sys, "frozen", False) or not is_python:
             raise OSError("this program is frozen, or embeds Python")
-        self._helper = subprocess.Popen(
-            [sys.executable, "-P", process.__file__], stdin=self._file, stdout=subprocess.DEVNULL
-        )
+        command = [sys.executable, "-P", process.__file__]
+        if not os.path.isfile(process.__file__):  # raftq is imported from a zip file.
+            command = module_command(process.__name__, safe_path=True)
+        self._helper = subprocess.Popen(command, stdin=self._file, stdout=subprocess.DEVNULL)
 
     def _beat(self, table: memoryview, previous_at: float) -> None:
         table[HEARTBEAT] += 1

@@ -2,10 +2,10 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any, Final
 
+from raftq.common.interpreter import module_command
 from raftq.selftest.chaos.faults.fault import Fault
 from raftq.selftest.chaos.harness.arena import Arena
 from raftq.selftest.chaos.harness.poller import poll_status
@@ -42,7 +42,7 @@ def _take(arena: Arena, name: str) -> None:
 def _start(arena: Arena, name: str) -> "subprocess.Popen[str]":
     command = ["backup", "take", str(_file(arena, name)), "--address", arena.cluster.addresses]
     return subprocess.Popen(
-        [sys.executable, "-m", "raftq.cli.main", *command, "--timeout", "30s", "--json"],
+        [*module_command("raftq.cli.main"), *command, "--timeout", "30s", "--json"],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -58,7 +58,7 @@ def _finish(arena: Arena, name: str, taking: "subprocess.Popen[str]") -> int:
     manifest: dict[str, Any] = json.loads(out)
     index, state_hash = manifest["index"], manifest["state_hash"]
     arena.note(f"backup {name} is at index {index}")
-    command = [sys.executable, "-m", "raftq.cli.main", "backup", "verify", "--json"]
+    command = [*module_command("raftq.cli.main"), "backup", "verify", "--json"]
     checked = subprocess.run(
         [*command, str(_file(arena, name))], capture_output=True, text=True, check=False
     )

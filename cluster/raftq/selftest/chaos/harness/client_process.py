@@ -3,12 +3,12 @@
 import os
 import signal
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from raftq.common.interpreter import module_command
 from raftq.selftest.chaos.harness.client import TOKEN_VARIABLE
 from raftq.selftest.chaos.harness.security import Secrets
 from raftq.selftest.workload import Load
@@ -42,7 +42,7 @@ class ClientProcess:
         if secrets is not None:
             options["tls-ca"] = str(secrets.ca)
             environment[TOKEN_VARIABLE] = secrets.token
-        command = [*prefix, sys.executable, "-m", "raftq.selftest.chaos.harness.client"]
+        command = [*prefix, *module_command("raftq.selftest.chaos.harness.client")]
         for option, value in options.items():
             command += [f"--{option}", value]
         self.log = directory / f"{name}.log"

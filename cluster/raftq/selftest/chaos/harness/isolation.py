@@ -10,10 +10,11 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
+
+from raftq.common.interpreter import module_command
 
 _INSIDE: Final = "RAFTQ_CHAOS_INSIDE"
 
@@ -64,7 +65,7 @@ def directory_inside() -> Path | None:
 
 def run_inside(arguments: Sequence[str], directory: Path) -> int:
     """Re-execute this program in new namespaces, and return its exit status."""
-    command = [*_UNSHARE, sys.executable, "-m", "raftq.selftest.chaos", *arguments]
+    command = [*_UNSHARE, *module_command("raftq.selftest.chaos"), *arguments]
     environment = {**os.environ, _INSIDE: str(directory)}
     process = subprocess.Popen(command, env=environment, preexec_fn=_die_with_parent)
     try:

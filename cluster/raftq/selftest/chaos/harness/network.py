@@ -1,13 +1,13 @@
 """The nodes' network: one namespace per node, connected by a switch."""
 
 import subprocess
-import sys
 from collections.abc import Iterable
 from itertools import permutations
 from typing import Final
 
 import msgspec
 
+from raftq.common.interpreter import module_command
 from raftq.selftest.chaos.harness.isolation import NAMED_NAMESPACES, run
 from raftq.selftest.chaos.harness.switch import LinkRule, Rules, mac_of
 
@@ -28,7 +28,7 @@ class NamespaceNetwork:
         self._ports = [*names, _HARNESS]
         self._rules: Rules = {}
         self._switch = subprocess.Popen(
-            [sys.executable, "-m", "raftq.selftest.chaos.harness.switch", *self._ports],
+            [*module_command("raftq.selftest.chaos.harness.switch"), *self._ports],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )

@@ -3,9 +3,10 @@
 import json
 import ssl
 import subprocess
-import sys
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from raftq.common.interpreter import module_command
 
 _CLIENT = "chaos"
 
@@ -44,5 +45,5 @@ def new_secrets(directory: Path, hosts: dict[str, str]) -> Secrets:
 
 
 def _raftq(*arguments: str) -> str:
-    command = [sys.executable, "-m", "raftq.cli.main", *arguments]
+    command = [*module_command("raftq.cli.main"), *arguments]
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout

@@ -3,7 +3,6 @@
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq.common.interpreter import module_command
 from raftq.selftest.chaos.workers.processes import FoundProcess, find_processes
 from raftq.selftest.chaos.workers.tasks.attempt_log import DIRECTORY_VARIABLE
 
@@ -58,7 +58,7 @@ class WorkerCommand:
             "--child-memory-max": _MEMORY_MIB,
             "--log-style": "json",
         }
-        command = [sys.executable, "-m", "raftq.cli.main", "worker", TARGET]
+        command = [*module_command("raftq.cli.main"), "worker", TARGET]
         command += [str(part) for option in options.items() for part in option]
         command += ["--reload"] if self.reloads else []
         with self.log.open("ab") as log:

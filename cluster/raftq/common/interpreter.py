@@ -1,0 +1,60 @@
+"""Builds the command that runs one of raftq's modules in a new Python process.
+
+The launcher of a zipapp (shiv, pex) puts the packages on `sys.path` of its own process only, so
+`python -m` would not find them. Such a process passes its path on the command line. PYTHONPATH
+would skip the packages' `.pth` files, and would reach every Python program that a task starts.
+"""
+
+import os
+import site
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+_PATH: Final = [os.path.abspath(entry) for entry in sys.path]
+"""The search path as the launcher left it, before an App could change it."""
+_PACKAGE_ROOTS: Final = {
+    os.path.abspath(Path(__file__).parents[2]),
+    os.path.abspath(Path(msgspec.__file__).parents[1]),
+}
+"""Where raftq and its dependencies were found."""
+_BOOTSTRAP: Final = (
+    "import runpy, site, sys; "
+    "end = sys.argv.index('-m'); path = sys.argv[1:end]; del sys.argv[:end + 1]; "
+    "[site.addsitedir(entry) for entry in path if entry not in sys.path]; "
+    "sys.path[:] = path; "
+    "runpy.run_module(sys.argv[0], run_name='__main__', alter_sys=True)"
+)
+
+
+def module_command(module: str, *, safe_path: bool = False) -> list[str]:
+    """Return the equivalent of `python -m module` that finds the packages of this process.
+
+    With `safe_path`, as with Python's `-P`, the working directory is not searched for modules.
+    """
+    if not _has_launcher():
+        return [sys.executable, *(["-P"] if safe_path else []), "-m", module]
+    unsafe = {os.getcwd()} - _PACKAGE_ROOTS if safe_path else set[str]()
+    path = [entry for entry in _PATH if entry not in unsafe]
+    return [sys.executable, "-P", "-c", _BOOTSTRAP, *path, "-m", module]
+
+
+def _has_launcher() -> bool:
+    """Return whether packages or an archive are on the path that a new process would not have."""
+    needed = {entry for entry in _PATH if entry in _PACKAGE_ROOTS or os.path.isfile(entry)}
+    return bool(needed - _configured_path())
+
+
+def _configured_path() -> set[str]:
+    """Return the entries that Python adds by itself: PYTHONPATH, sites and their `.pth` files."""
+    entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    user_sites = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
+    for directory in (*site.getsitepackages(), *user_sites):
+        entries.append(directory)
+        for file in Path(directory).glob("*.pth"):
+            with suppress(OSError, UnicodeError):
+                entries += [os.path.join(directory, x) for x in file.read_text().splitlines()]
+    return {os.path.abspath(entry) for entry in entries if entry}
