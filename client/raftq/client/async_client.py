@@ -24,7 +24,13 @@ from raftq.client.methods.settings import SettingsMethods
 from raftq.client.methods.steps import StepMethods
 from raftq.client.methods.topics import TopicMethods
 from raftq.client.methods.values import ValueMethods
-from raftq.client.transport.credentials import SYSTEM_CA, ClientCredentials, credentials
+from raftq.client.transport.credentials import (
+    SYSTEM_CA,
+    ClientCredentials,
+    credentials,
+    default_addresses,
+    url_credentials,
+)
 from raftq.client.transport.endpoints import Endpoints
 from raftq.client.transport.event_loops import PerLoopTransport
 from raftq.client.transport.retries import CallTransport, ClusterTransport
@@ -89,7 +95,9 @@ class AsyncClient(
     Args:
         addresses: Any of the nodes, as `"raftq://:TOKEN@host:port,host:port?tls_ca=FILE"` or as a
             list of `host:port`. The arguments `token` and `tls_ca` override those of the URL. The
-            URL's prefix, `timeout` and `lease` apply only to the bridges.
+            URL's prefix, `timeout` and `lease` apply only to the bridges. Without this argument,
+            the client connects as `App()` does: to `RAFTQ_ADDRESSES` or else to `raftq dev`, with
+            `RAFTQ_TOKEN`, `RAFTQ_TOKEN_FILE` and `RAFTQ_TLS_CA` as the defaults of its credentials.
         timeout: The time limit of a call, not counting its `wait`. Defaults to 10 seconds.
         connect_timeout: How long a call is retried while no node is reachable, not counting DNS
             lookups. Defaults to `timeout`. It does not apply to calls that wait for tasks or
@@ -108,7 +116,7 @@ class AsyncClient(
 
     def __init__(
         self,
-        addresses: str | Sequence[str],
+        addresses: str | Sequence[str] | None = None,
         *,
         timeout: Duration = 10.0,
         name: str = "python",
@@ -120,7 +128,10 @@ class AsyncClient(
     ) -> None:
         connect_seconds = None if connect_timeout is None else seconds(connect_timeout)
         random = random or SystemRandom()
-        url = parse_url(addresses)
+        url = parse_url(default_addresses(os.environ) if addresses is None else addresses)
+        if addresses is None:  # The environment's token is not sent to any other cluster.
+            default_token, default_ca = url_credentials(url, os.environ)
+            token, tls_ca = token or default_token, tls_ca or default_ca
         seeds, secrets = url.addresses(), credentials(token or url.token, tls_ca or url.tls_ca)
         authority = tls_ca or url.tls_ca
         self.connection_arguments = {

@@ -80,7 +80,7 @@ class Client:
 
     def __init__(
         self,
-        addresses: str | Sequence[str],
+        addresses: str | Sequence[str] | None = None,
         *,
         timeout: Duration = 10.0,
         name: str = "python",

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol, Self, TypedDict, TypeVar
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient, now_ms
 from raftq.client.blocking_client import Client
-from raftq.client.transport.credentials import DEFAULT_ADDRESSES, url_credentials
+from raftq.client.transport.credentials import default_addresses, url_credentials
 from raftq.client.transport.task_ids import TaskIds
 from raftq.client.transport.urls import parse_url
 from raftq.protocol.errors import InvalidRequest, NoLeader
@@ -270,7 +270,7 @@ class ClusterConnection:
             )
 
     def _addresses(self) -> str | Sequence[str]:
-        return self.addresses or os.environ.get("RAFTQ_ADDRESSES") or DEFAULT_ADDRESSES
+        return self.addresses or default_addresses(os.environ)
 
     def _credentials(self) -> tuple[str | None, str | os.PathLike[str] | None]:
         url = parse_url(self._addresses())

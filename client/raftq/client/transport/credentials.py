@@ -56,6 +56,11 @@ TLS_CA_VARIABLE: Final = "RAFTQ_TLS_CA"
 _TOKEN_FILE_BYTES_MAX: Final = 4_096
 
 
+def default_addresses(environment: Mapping[str, str]) -> str:
+    """Return the cluster of a program that names none: RAFTQ_ADDRESSES, or else `raftq dev`."""
+    return environment.get("RAFTQ_ADDRESSES") or DEFAULT_ADDRESSES
+
+
 def client_credentials(environment: Mapping[str, str]) -> tuple[str | None, str | None]:
     """Return (token, tls_ca) from the environment. RAFTQ_TOKEN overrides RAFTQ_TOKEN_FILE.
 
