@@ -300,9 +300,7 @@ def test_an_object_of_a_local_class_is_stored_as_its_fields() -> None:
     [
         (mark_safe("a"), r"SafeString .*send str\(value\)"),
         ({"a": [mark_safe("a")]}, r"SafeString .*send str\(value\)"),
-        (np.int64(3), r"int64 .*send value.tolist\(\)"),
-        (np.float64(3), r"float64 .*send float\(value\)"),
-        (np.arange(3), r"ndarray .*send value.tolist\(\)"),
+        (np.arange(3), r"ndarray as list: annotate it"),
         (range(3), r"range .*send list\(value\)"),
     ],
 )

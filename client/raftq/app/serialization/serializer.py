@@ -16,6 +16,7 @@ from raftq.app.serialization.annotations import (
     is_pydantic_model,
     load_pydantic,
 )
+from raftq.app.serialization.arrays import dump_numeric
 from raftq.app.serialization.standard_types import (
     dump_standard,
     is_standard,
@@ -115,6 +116,8 @@ class MsgpackSerializer:
         if is_pydantic_model(type(value)):
             return dump_pydantic(value)
         if (plain := dump_standard(value)) is not None:
+            return plain
+        if (plain := dump_numeric(value)) is not None:
             return plain
         raise TypeError(
             f"{type(value).__qualname__} is not a type that can be stored: {_advice(value)}"

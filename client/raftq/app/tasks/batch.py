@@ -20,6 +20,7 @@ from raftq.app.errors import InvalidTask, UnstorableResult
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.serialization import envelope
 from raftq.app.serialization.annotations import shown
+from raftq.app.serialization.arrays import array_rows, is_array_type
 from raftq.app.serialization.secrets import Secret, SecretMask, is_secret
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.tasks.arguments import Arguments
@@ -39,6 +40,7 @@ R = TypeVar("R")
 _CALL_FORMAT: Final = "raftq.batch"
 """The serializer name in the envelope of a batch call."""
 _ITEM: Final = "item"
+_RESULT: Final = "its result"
 _SIGNATURE: Final = inspect.Signature(
     [inspect.Parameter(_ITEM, inspect.Parameter.POSITIONAL_OR_KEYWORD)]
 )
@@ -213,8 +215,7 @@ class BatchCall:
 
     def _encode(self, returned: object) -> bytes:
         count = len(self._items)
-        if returned is None:
-            returned = [None] * count
+        returned = [None] * count if returned is None else array_rows(returned)
         problem = f"is {type(returned).__qualname__}"
         if isinstance(returned, list | tuple):
             results = cast("Sequence[object]", returned)
@@ -283,7 +284,7 @@ class _ItemArguments(Arguments):
         items = hints.get(required[-1] if required else next(iter(parameters)).name, Any)
         item = self._element(items, "its parameter")
         returned = _without(hints.get("return", Any), type(None))
-        result = None if returned is None else self._element(returned, "its result")
+        result = None if returned is None else self._element(returned, _RESULT)
         return {
             _ITEM: cast(Any, Secret)[item] if is_secret(items) and not is_secret(item) else item,
             "return": _without(result, BaseException),
@@ -294,7 +295,7 @@ class _ItemArguments(Arguments):
             annotation = get_args(annotation)[0]
         annotation = getattr(annotation, "__value__", annotation)  # A `type` statement.
         kind = get_origin(annotation) or annotation
-        if kind is Any or kind is object:
+        if kind is Any or kind is object or (what == _RESULT and is_array_type(kind)):
             return Any
         if not (isinstance(kind, type) and issubclass(list, kind)):
             raise InvalidTask(
