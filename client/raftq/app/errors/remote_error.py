@@ -8,6 +8,7 @@ import re
 import traceback
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import islice
 from types import TracebackType
 from typing import Final
 
@@ -20,6 +21,8 @@ _SEPARATOR: Final = re.compile(rf"\n\n(?={_HEADLINE}\n)")
 _LOOKALIKE: Final = re.compile(rf"\n{{2,}}(?={_HEADLINE}(?:\n|\Z))")
 """A part of a message that could be mistaken for the separator."""
 _MESSAGE_CHARACTERS_MAX: Final = limits.ERROR_TEXT_CHARACTERS_MAX // 4
+_GROUP_MEMBERS_MAX: Final = 5
+"""The message of a group lists this many of its exceptions."""
 _HEAD: Final = re.compile(r"([^\W\d]\w*(?:\.(?:[^\W\d]\w*|<locals>))*)(?:: |\Z)")
 
 
@@ -34,15 +37,16 @@ class RemoteError:
 
     @classmethod
     def of(cls, error: BaseException) -> "RemoteError":
-        return cls(type_name(type(error)), _message_of(error), _traceback_of(error))
+        shown, message = headline(error)
+        return cls(type_name(type(shown)), message, _traceback_of(error))
 
     def masked(self, mask: Callable[[str], str]) -> "RemoteError":
         """Return this error with `mask` applied to its message and its traceback.
 
         The headline of the traceback is kept, because `parse` needs it.
         """
-        headline = re.match(_HEADLINE, self.traceback)
-        kept = headline.end() if headline else 0
+        first_line = re.match(_HEADLINE, self.traceback)
+        kept = first_line.end() if first_line else 0
         frames = self.traceback[:kept] + mask(self.traceback[kept:])
         return RemoteError(self.type, mask(self.message), frames)
 
@@ -64,6 +68,22 @@ class RemoteError:
         if match is None:
             return cls("", text)
         return cls(match[1], head[match.end() :], *frames)
+
+
+def headline(error: BaseException) -> tuple[BaseException, str]:
+    """Return the exception whose type is recorded for `error`, and the message to record.
+
+    Python's message of a group only counts its exceptions, so they are appended.
+    """
+    if not issubclass(type(error), BaseExceptionGroup):
+        return error, _message_of(error)
+    from raftq.app.errors.groups import leaves, representative  # It depends on this module.
+
+    shown = representative(error)
+    if shown is not error:
+        return shown, _message_of(shown)
+    members = dict.fromkeys(f"{type_name(type(x))}: {_message_of(x)}" for x in leaves(error))
+    return error, f"{_message_of(error)}: {'; '.join(islice(members, _GROUP_MEMBERS_MAX))}"
 
 
 def type_name(kind: type[BaseException]) -> str:
@@ -90,7 +110,7 @@ def _message_of(error: BaseException) -> str:
     try:
         return str(error)
     except Exception:
-        return "(its text cannot be shown)"
+        return "(the exception could not be converted to a string)"
 
 
 def _traceback_of(error: BaseException) -> str:

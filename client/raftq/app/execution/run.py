@@ -15,7 +15,7 @@ from raftq.app.errors import (
     RetryLater,
     RunFailed,
 )
-from raftq.app.errors.remote_error import RemoteError, type_name
+from raftq.app.errors.remote_error import RemoteError, headline, type_name
 from raftq.app.execution.lease_group import LeaseGroup
 from raftq.app.execution.outcomes import RequeueTask, StillRunning
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
@@ -209,11 +209,8 @@ def failure(run: Run, error: BaseException) -> FailItem:
     if isinstance(error, RunFailed):
         return FailItem(run.token, error_text(error.text), error.delay_ms, error.is_final)
     delay_ms, is_final = terms(error)
-    kind = type(error).__name__
-    try:
-        text = f"{kind}: {run.secrets.text(str(error))}"
-    except Exception:
-        text = f"{kind}: (the exception could not be converted to a string)"
+    shown, message = headline(error)
+    text = f"{type(shown).__name__}: {run.secrets.text(message)}"
     return FailItem(run.token, error_text(text), delay_ms, is_final)
 
 

@@ -3,17 +3,10 @@
 from dataclasses import dataclass
 from typing import Final, TypeAlias, cast
 
-from raftq.app.errors import (
-    DoNotRetry,
-    InvalidStep,
-    InvalidTask,
-    RetryLater,
-    UnstorableResult,
-    WaitTimeout,
-)
+from raftq.app.errors import InvalidTask, RetryLater
+from raftq.app.errors.groups import FINAL_ERRORS, paths
 
 Exceptions: TypeAlias = type[BaseException] | tuple[type[BaseException], ...]
-_FINAL: Final = (DoNotRetry, UnstorableResult, InvalidStep, WaitTimeout)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +22,20 @@ class RetryRules:
         return cls(only, _classes("fail_on", fail_on))
 
     def is_final(self, error: BaseException) -> bool:
-        """Return whether an exception makes the task dead immediately."""
-        if isinstance(error, self.fail_on):
+        """Return whether an exception, or any exception in a group, makes the task dead at once."""
+        return any(self._is_final(path) for path in paths(error))
+
+    def _is_final(self, path: tuple[BaseException, ...]) -> bool:
+        """Classify one exception. A class that matches a group around it also matches it."""
+
+        def matches(classes: Exceptions) -> bool:
+            return any(isinstance(each, classes) for each in path)
+
+        if matches(RetryLater):
+            return False
+        if matches(FINAL_ERRORS) or matches(self.fail_on):
             return True
-        return self.retry_for is not None and not isinstance(error, self.retry_for)
+        return self.retry_for is not None and not matches(self.retry_for)
 
 
 ALWAYS: Final = RetryRules()
@@ -50,7 +53,12 @@ def _classes(name: str, given: Exceptions) -> tuple[type[BaseException], ...]:
 
 
 def terms(error: BaseException, retrying: RetryRules = ALWAYS) -> tuple[int | None, bool]:
-    """Return the retry delay in milliseconds for an exception, and whether the failure is final."""
-    if isinstance(error, RetryLater):
-        return error.delay_ms, False
-    return None, isinstance(error, _FINAL) or retrying.is_final(error)
+    """Return the retry delay in milliseconds for an exception, and whether the failure is final.
+
+    A group is retried only if each of its exceptions would be, after the longest requested delay.
+    """
+    if retrying.is_final(error):
+        return None, True
+    requests = [each for path in paths(error) for each in path if isinstance(each, RetryLater)]
+    delays_ms = [each.delay_ms for each in requests if each.delay_ms is not None]
+    return max(delays_ms, default=None), False

@@ -8,6 +8,7 @@ from typing import Final
 from uuid import UUID
 
 from raftq.app.errors import InvalidStep
+from raftq.app.errors.groups import leaves
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.outcomes import RunStopped
 from raftq.app.execution.perform import aperform, perform
@@ -98,7 +99,9 @@ class InlineAttempt:
                 self._stored = perform(self.invocation, self._context)
         except RunStopped as stop:
             self._stop = stop
-        except _FAILURES as error:
+        except BaseException as error:
+            if not _is_failure(error):
+                raise
             self._error = error
 
     async def arun(self) -> None:
@@ -110,7 +113,9 @@ class InlineAttempt:
                 self._stored = await asyncio.to_thread(perform, self.invocation, self._context)
         except RunStopped as stop:
             self._stop = stop
-        except _FAILURES as error:
+        except BaseException as error:
+            if not _is_failure(error):
+                raise
             test = asyncio.current_task()
             if isinstance(error, asyncio.CancelledError) and test is not None and test.cancelling():
                 raise  # The test itself was cancelled.
@@ -174,6 +179,10 @@ class InlineAttempt:
             self._stored,
             suspension.name if suspension else None,
         )
+
+
+def _is_failure(error: BaseException) -> bool:
+    return all(isinstance(each, _FAILURES) for each in leaves(error))
 
 
 class _Control:
