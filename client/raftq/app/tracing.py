@@ -5,15 +5,15 @@ attributes follow OpenTelemetry's semantic conventions for messaging, and raftq'
 start with `raftq.`. Arguments and results are never recorded.
 """
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-from raftq.app.errors.remote_error import RemoteError
+from raftq.app.errors.remote_error import RemoteError, headline
 from raftq.app.hooks import Hook, Outgoing
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
-from raftq.app.tasks.context import Context
+from raftq.app.tasks.context import BatchItem, Context
 
 try:
     from opentelemetry import context as contexts
@@ -42,38 +42,31 @@ class Tracing(Hook):
             attributes["messaging.batch.message_count"] = count
         name = f"send {queue}" if queue else "send"
         with self._span(name, SpanKind.PRODUCER, attributes) as span:
-            before = _send.set(span)
+            drafted: list[Outgoing] = []
+            before = _drafted.set(drafted)
             try:
                 yield
             finally:
-                _send.reset(before)
+                _drafted.reset(before)
+                span.set_attributes(_shared_attributes(drafted, count))
 
     def enqueuing(self, outgoing: Outgoing) -> None:
-        if span := _send.get():
-            span.set_attribute("messaging.message.id", str(outgoing.task_id))
-            span.set_attribute("raftq.task.name", outgoing.name)
+        if (drafted := _drafted.get()) is not None:
+            drafted.append(outgoing)
         propagate.inject(outgoing.headers)
 
     @contextmanager
     def running(self, context: Context) -> Generator[None]:
-        attributes: _Attributes = {
-            **_attributes("process", context.queue),
-            "messaging.message.id": str(context.task_id),
-            "raftq.task.name": context.name,
-            "raftq.attempt": context.attempt,
-            "raftq.token": context.token,
-        }
+        attributes = _attributes("process", context.queue)
+        attributes["raftq.task.name"] = context.name
         if len(context.batch) > 1:
             attributes["messaging.batch.message_count"] = len(context.batch)
-        sender = propagate.extract(context.headers)
-        token = contexts.attach(sender)
+        else:
+            attributes |= _attempt_attributes(context)
+        token = contexts.attach(propagate.extract(context.headers))
         try:
-            # A span has one parent, so only links connect a batch to all of its producers.
-            senders = [propagate.extract(each.headers) for each in context.batch] or [sender]
-            origins = [trace.get_current_span(each).get_span_context() for each in senders]
-            links = [Link(each) for each in _distinct(origins) if each.is_valid]
             name = f"process {context.queue}"
-            with self._span(name, SpanKind.CONSUMER, attributes, links, context.secrets):
+            with self._span(name, SpanKind.CONSUMER, attributes, _links(context), context.secrets):
                 yield
         finally:
             contexts.detach(token)
@@ -100,7 +93,7 @@ class Tracing(Hook):
             try:
                 yield span
             except BaseException as error:
-                kind_of_error = type(error)
+                kind_of_error = type(headline(error)[0])
                 masked = RemoteError.of(error).masked(secrets.text)
                 texts = {
                     "exception.message": masked.message,
@@ -114,12 +107,42 @@ class Tracing(Hook):
                 raise
 
 
-_send: ContextVar[Span | None] = ContextVar("raftq_send", default=None)
-"""The `send` span of the enqueue in progress."""
+_drafted: ContextVar[list[Outgoing] | None] = ContextVar("raftq_drafted", default=None)
+"""The tasks that were drafted inside the `send` span of the enqueue in progress."""
 
 
-def _distinct(origins: list[SpanContext]) -> list[SpanContext]:
-    return list({(each.trace_id, each.span_id): each for each in origins}.values())
+def _shared_attributes(drafted: list[Outgoing], count: int) -> _Attributes:
+    """Return the attributes that describe all `count` tasks of a request."""
+    attributes: _Attributes = {}
+    if len({each.name for each in drafted}) == 1:
+        attributes["raftq.task.name"] = drafted[0].name
+    # A task that moves to another group is drafted again. A published call has the nil id, because
+    # each listener gets a task of its own.
+    if count == 1 and drafted and drafted[-1].task_id.int:
+        attributes["messaging.message.id"] = str(drafted[-1].task_id)
+    return attributes
+
+
+def _attempt_attributes(attempt: Context | BatchItem) -> _Attributes:
+    return {
+        "messaging.message.id": str(attempt.task_id),
+        "raftq.attempt": attempt.attempt,
+        "raftq.token": attempt.token,
+    }
+
+
+def _links(context: Context) -> list[Link]:
+    """Link to each producer's span, because a span has one parent and a batch has many."""
+    by_origin: dict[tuple[int, int], tuple[SpanContext, list[Context | BatchItem]]] = {}
+    attempts: Sequence[Context | BatchItem] = context.batch or [context]
+    for attempt in attempts:
+        origin = trace.get_current_span(propagate.extract(attempt.headers)).get_span_context()
+        if origin.is_valid:
+            by_origin.setdefault((origin.trace_id, origin.span_id), (origin, []))[1].append(attempt)
+    return [
+        Link(origin, _attempt_attributes(sent[0]) if len(sent) == 1 else None)
+        for origin, sent in by_origin.values()
+    ]
 
 
 def _attributes(operation: str, queue: str | None) -> _Attributes:

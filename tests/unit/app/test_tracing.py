@@ -147,6 +147,22 @@ def test_the_span_of_a_batch_links_to_the_producer_of_each_item() -> None:
     linked = [(link.context.trace_id, link.context.span_id) for link in processed.links]
     assert linked == [ids(each) for each in spans("send")]
     assert attributes(processed)["messaging.batch.message_count"] == 3
+    assert not {"messaging.message.id", "raftq.attempt", "raftq.token"} & set(attributes(processed))
+    assert [link.attributes["messaging.message.id"] for link in processed.links] == [
+        attributes(each)["messaging.message.id"] for each in spans("send")
+    ]
+
+
+def test_a_request_with_many_tasks_has_only_the_attributes_that_they_share() -> None:
+    app = made()
+    send, asend = app.tasks["send"], app.tasks["asend"]
+    with app.testing():
+        app.group(send.s("a"), send.s("b")).enqueue()
+        app.group(send.s("a"), asend.s("b")).enqueue()
+        app.publish("order.paid", 7)
+    sent = [attributes(each) for each in spans("send")]
+    assert [each.get("raftq.task.name") for each in sent] == ["send", None, "order.paid"]
+    assert not any("messaging.message.id" in each for each in sent)
 
 
 def test_each_attempt_has_a_span_with_its_exception() -> None:
