@@ -28,6 +28,7 @@ from raftq.protocol.commands import (
     Sweep,
     new_tasks,
 )
+from raftq.protocol.cron_syntax import portable_cron
 from raftq.protocol.errors import (
     Conflict,
     DiskFull,
@@ -50,7 +51,6 @@ from raftq.protocol.versions import (
     ENTRY_VERSION_WITH_TOPICS,
 )
 from raftq.server.schedules import first_tick
-from raftq.server.schedules.cron import five_fields
 
 ClientCommand: TypeAlias = Enqueue | Settlement | Checkpoint | ControlCommand
 """The calls that go into the log directly. A lease arrives as a `LeaseCall`, and only the leader
@@ -149,7 +149,7 @@ def admit(
         case SetSchedule(schedule=schedule):
             now_ms = max(wall_ms(), machine.wall_now_ms)
             if schedule.cron is not None:  # Store the expanded form, which every version reads.
-                schedule = structs.replace(schedule, cron=five_fields(schedule.cron))
+                schedule = structs.replace(schedule, cron=portable_cron(schedule.cron))
             return structs.replace(
                 command, schedule=schedule, next_at_ms=first_tick(schedule, now_ms)
             )

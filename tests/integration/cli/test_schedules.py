@@ -90,6 +90,7 @@ def test_expression_is_tried_out_without_a_cluster() -> None:
     year = datetime.now(UTC).year
     shown = raftq_inside("schedule", "next", "--cron", "0 0 29 2 *").out
     assert all(int(line[:4]) >= year and "-02-29 00:00" in line for line in shown.splitlines())
+    assert "-01-01 00:00" in raftq_inside("schedule", "next", "--cron", "@yearly").out
 
 
 @pytest.mark.parametrize(

@@ -304,6 +304,14 @@ async def test_the_leader_computes_the_first_tick_by_the_clusters_time() -> None
 
 
 @asynchronous
+async def test_a_cron_expression_is_stored_in_a_form_that_older_leaders_evaluate() -> None:
+    bench = Bench()
+    await bench.execute(SetSchedule("s", Schedule("q", b"p", cron="0 9 * * sat-sun")))
+    (status,) = bench.replica.machine.schedule_list("s").schedules
+    assert status.schedule.cron == "0 9 * * sat-7"
+
+
+@asynchronous
 async def test_a_first_tick_sent_by_a_client_is_ignored() -> None:
     bench = Bench()
     await bench.execute(SetSchedule("s", HOURLY, 1))

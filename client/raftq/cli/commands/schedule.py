@@ -15,6 +15,7 @@ from raftq.cli.task_text import call_fields, call_json, error_line, options_fiel
 from raftq.client import AsyncClient, MissedRuns, OnConflict, Overlap, Schedule, ScheduleStatus
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.protocol import limits
+from raftq.protocol.cron_syntax import portable_cron
 from raftq.protocol.errors import UnknownSchedule
 from raftq.protocol.history import ScheduleRuns
 
@@ -241,7 +242,7 @@ def show_next(
         found = connected(address, timeout, lambda client: _require_schedule(client, name))
         asked, following = found.schedule, found.next_at_ms or 0
     else:
-        asked = Schedule(queue="q", payload=b"", cron=cron, timezone=timezone)
+        asked = Schedule(queue="q", payload=b"", cron=portable_cron(cron or ""), timezone=timezone)
         with output.exit_on_error():
             following = first_tick(asked, times.now_ms())
     with output.exit_on_error():

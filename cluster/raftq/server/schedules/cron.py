@@ -20,6 +20,7 @@ from typing import Final
 from cronsim import CronSim, CronSimError
 
 from raftq.protocol import limits
+from raftq.protocol.cron_syntax import with_sunday_as_7
 from raftq.protocol.errors import InvalidRequest
 from raftq.server.schedules.timezones import zone_of
 
@@ -34,20 +35,6 @@ _EXAMPLE: Final = (
     "write five fields (minute, hour, day of the month, month, day of the week), "
     "such as '30 8 * * MON-FRI', or @hourly, @daily, @weekly, @monthly or @yearly"
 )
-_NICKNAMES: Final = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-}
-
-
-def five_fields(text: str) -> str:
-    """Expand a nickname such as `@daily`, and return any other string unchanged."""
-    return _NICKNAMES.get(text.strip().lower(), text)
 
 
 class Cron:
@@ -55,6 +42,7 @@ class Cron:
 
     Args:
         text: Five fields, with cronsim's syntax for names, ranges, lists, steps, `L`, `LW` and `#`.
+            A range of weekdays may also end on Sunday.
         timezone: An IANA time zone name.
 
     Raises:
@@ -63,12 +51,12 @@ class Cron:
 
     def __init__(self, text: str, timezone: str) -> None:
         self._zone = zone_of(timezone)
-        self._text = text
-        fields = text.split()
+        self._text = with_sunday_as_7(text)
+        fields = self._text.split()
         if len(fields) != _FIELDS:
             raise _invalid(text, f"it has {len(fields)} fields")
         try:
-            matches = CronSim(text, _EPOCH)
+            matches = CronSim(self._text, _EPOCH)
         except CronSimError as error:
             raise _invalid(text, str(error).lower()) from None
         if next(matches, None) is None:

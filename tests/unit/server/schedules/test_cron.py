@@ -53,6 +53,31 @@ def test_next_tick_is_the_next_time_that_matches(cron: str, first: str) -> None:
     assert next(Cron(cron, "UTC").after(at("UTC", "2026-11-24T16:05:30"))) == at("UTC", first)
 
 
+@pytest.mark.parametrize(
+    ("weekdays", "days"),
+    [
+        ("SAT-SUN", [6, 7]),
+        ("fri-Sun", [5, 6, 7]),
+        ("MON-SUN", [1, 2, 3, 4, 5, 6, 7]),
+        ("MON-SUN/2", [1, 3, 5, 7]),
+        ("TUE-SUN/2", [2, 4, 6]),
+        ("SAT-SUN,WED", [3, 6, 7]),
+        ("1,6-0 ", [1, 6, 7]),
+        ("SUN-SUN", [7]),
+        ("0-0", [7]),
+    ],
+)
+def test_a_range_of_weekdays_may_end_on_sunday(weekdays: str, days: list[int]) -> None:
+    ticks = shown(f"0 9 * * {weekdays}", "UTC", "2026-06-01T00:00", len(days) + 1)  # A Monday.
+    assert [int(each[:2]) for each in ticks] == [*days, days[0] + 7]
+
+
+@pytest.mark.parametrize("cron", ["5-0 9 * * *", "0 9 * 6-0 SUN", "0 9 * * FRI-MON"])
+def test_other_descending_ranges_are_rejected(cron: str) -> None:
+    with pytest.raises(InvalidRequest, match="not a valid cron expression"):
+        Cron(cron, "UTC")
+
+
 def test_tick_is_strictly_after_the_given_time() -> None:
     noon = at("UTC", "2026-11-24T12:00")
     cron = Cron("0 12 * * *", "UTC")
