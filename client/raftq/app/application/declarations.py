@@ -9,6 +9,7 @@ from raftq.app.application.registry import Registry
 from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.tasks.batch import AsyncBatchTask, Batching, SyncBatchTask
+from raftq.app.tasks.functions import without_staticmethod
 from raftq.app.tasks.options import TASK_OPTIONS, DeclarationOptions, checked_options
 from raftq.app.tasks.task import AsyncTask, Invocation, SyncTask, Task
 from raftq.client.arguments.times import Duration
@@ -54,6 +55,9 @@ class Declarations:
 
         Put other decorators below this one. If one of them supplies the function's first arguments,
         such as a database session, callers omit those arguments.
+
+        A static method can be a task, with the two decorators in either order, and so can a bound
+        method, as in `app.task(mailer.send)`. Instance and class methods cannot.
 
         A duration is a number of seconds, a `timedelta` or a string such as "30s". A key is a
         format string over the arguments, such as "user-{user_id}", or a function of the arguments
@@ -112,7 +116,7 @@ class Declarations:
             serializer: Encodes arguments and results. Defaults to the App's serializer.
 
         Raises:
-            InvalidTask: A value is invalid, or another task has the same name.
+            InvalidTask: The function or a value is invalid, or another task has the same name.
             InvalidRequest: An option is unknown, or was passed together with its alias.
         """
         declaring = TaskDecorator(self, checked_options(options, TASK_OPTIONS, "@app.task"))
@@ -163,6 +167,7 @@ class Declarations:
     ) -> Task[..., Any]:
         """Register a function as a task. `task` and `batch` are the decorator forms."""
         options = checked_options(options, TASK_OPTIONS, "a task")
+        function = without_staticmethod(function)
         task: Task[..., Any]
         if batching is not None:
             is_async = inspect.iscoroutinefunction(function)

@@ -12,11 +12,13 @@ from msgspec import structs
 
 from raftq.app.errors import InvalidTask, UnreadablePayload
 from raftq.app.serialization.envelope import unpack
+from raftq.app.tasks.functions import without_staticmethod
 from raftq.app.tasks.task import Task
 from raftq.client.arguments.error_messages import checked_name
 from raftq.client.arguments.times import Duration, milliseconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.methods.settings import MissedName, OverlapName
+from raftq.protocol.cron_syntax import portable_cron
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import MissedRuns, Overlap
 from raftq.protocol.options import Schedule
@@ -52,6 +54,7 @@ def timing(
     except InvalidRequest as error:
         raise InvalidTask(f"a schedule: {error}") from None
     every_ms = None if every is None else milliseconds(every)
+    cron = None if cron is None else portable_cron(cron)  # The leader may be an older node.
     return Timing(cron, every_ms, timezone, missed, overlap, milliseconds(jitter))
 
 
@@ -116,6 +119,7 @@ class ScheduleDecorator:
         self._kwargs: Final = kwargs
 
     def __call__(self, task: T, /) -> T:
+        task = without_staticmethod(task)
         _check_task(task)
         try:
             task.arguments.named(self._args, self._kwargs)

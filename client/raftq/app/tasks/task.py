@@ -27,6 +27,7 @@ from raftq.app.tasks.decorated_arguments import arguments_of
 from raftq.app.tasks.drafts import Draft, DraftBatch, Producer, around_sending
 from raftq.app.tasks.enqueue_hooks import Outgoing
 from raftq.app.tasks.flows import Step, not_a_workflow
+from raftq.app.tasks.functions import check_function, check_not_method, without_staticmethod
 from raftq.app.tasks.limits import limit_of
 from raftq.app.tasks.options import (
     CALL_OPTIONS,
@@ -314,7 +315,8 @@ class Task(Enqueueable[P, R]):
         options: DeclarationOptions,
         serializer: Serializer,
     ) -> None:
-        _check_function(function)
+        function = without_staticmethod(function)
+        check_function(function)
         self.declarer: Final = app
         self.function: Final = function
         try:
@@ -337,6 +339,8 @@ class Task(Enqueueable[P, R]):
         self.retrying: Final = RetryRules.of(options.get("retry_for"), options.get("fail_on", ()))
         self.keeps_logs: Final = bool(options.get("keep_logs"))
         self.serializer: Final = options.get("serializer", serializer)
+        if self.serializer.name == MSGPACK:  # Another format may be able to send the object.
+            check_not_method(function, arguments_of(function, self.name, self.serializer).signature)
         self.arguments: Final = self._make_arguments()
         for rule in self.policy.rules:
             rule.check(self.name, self.arguments.names)
@@ -523,13 +527,6 @@ def _check_headers(headers: Mapping[Any, Any]) -> None:
     for name, value in headers.items():
         if not (isinstance(name, str) and isinstance(value, str)):
             raise InvalidRequest(f"header {name!r} is {value!r}; names and values must be str")
-
-
-def _check_function(function: Callable[..., object]) -> None:
-    if not inspect.isroutine(function):
-        raise InvalidTask(f"a task must be a function, not {type(function).__qualname__}")
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise InvalidTask(f"{function.__qualname__} yields; a task returns one result")
 
 
 def _execution(name: str, declared: str, is_async: bool) -> ExecutionKind:
