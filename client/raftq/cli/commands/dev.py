@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output
+from raftq.cli.dev_worker import DevWorker
 from raftq.local_cluster import (
     SIGNALS,
     LocalCluster,
@@ -44,9 +45,14 @@ def dev(
         int,
         typer.Option(min=1, max=8, help="Number of Raft groups. Each one's ports are 100 higher."),
     ] = 1,
+    app: Annotated[
+        str | None,
+        typer.Argument(help="Also run a worker for this App, such as mail:app for mail.py."),
+    ] = None,
 ) -> None:
-    """Start a local cluster and run it until Ctrl-C.
+    """Start a local cluster, and optionally a worker, and run them until Ctrl-C.
 
+    The worker restarts when a Python file changes, if the extra `reload` is installed.
     A node that is killed is restarted after two seconds, so you can try out a failover.
     """
     if nodes not in (1, 3, 5):
@@ -66,19 +72,26 @@ def dev(
             output.abort(
                 f"port {port} is taken; choose others with --base-port", code=output.EXIT_FAILED
             )
+        worker = None if app is None else DevWorker(app, clusters[0].addresses, as_json)
         try:
             for cluster in clusters:
                 cluster.start()
             if groups > 1:
                 output.run(lambda: _join(clusters))
-            _print_instructions(clusters, as_json)
-            _watch(clusters)
+            if worker is not None:
+                worker.check()
+            _print_instructions(clusters, worker, as_json)
+            if worker is not None:
+                worker.start()
+            _watch(clusters, worker)
         except KeyboardInterrupt:
             output.notify("stopping; a second Ctrl-C kills the nodes")
+        except typer.Exit:  # It is a RuntimeError, but its message has been printed.
+            raise
         except RuntimeError as error:
             output.abort(str(error), code=output.EXIT_FAILED)
         finally:
-            _stop(clusters)
+            _stop(clusters, worker)
 
 
 async def _join(clusters: list[LocalCluster]) -> None:
@@ -92,14 +105,18 @@ async def _join(clusters: list[LocalCluster]) -> None:
                 await client.add_group(cluster.addresses)
 
 
-def _stop(clusters: list[LocalCluster]) -> None:
-    """Stop every node. A second interrupt kills them."""
+def _stop(clusters: list[LocalCluster], worker: DevWorker | None) -> None:
+    """Stop the worker and then the nodes, which it needs until then. A second interrupt kills."""
     try:
+        if worker is not None:
+            worker.stop()
         for cluster in clusters:
             cluster.stop()
     except KeyboardInterrupt:
         for number in SIGNALS:
             signal.signal(number, signal.SIG_IGN)
+        if worker is not None:
+            worker.kill()
         for cluster in clusters:
             cluster.kill_all()
 
@@ -112,7 +129,9 @@ def _fields(cluster: LocalCluster) -> dict[str, object]:
     return {"addresses": cluster.addresses, "leader": cluster.wait_leader().id, "nodes": nodes}
 
 
-def _print_instructions(clusters: list[LocalCluster], as_json: bool) -> None:
+def _print_instructions(
+    clusters: list[LocalCluster], worker: DevWorker | None, as_json: bool
+) -> None:
     cluster = clusters[0]
     if as_json:
         groups = [{"group": number, **_fields(each)} for number, each in enumerate(clusters)]
@@ -137,7 +156,22 @@ Connect from another shell:
   export RAFTQ_ADDRESSES={cluster.addresses}
   raftq cluster status
 
-With an App, such as mail.py in the README:
+{_examples(http) if worker is None else _worker_summary(worker)}
+""",
+        flush=True,
+    )
+
+
+def _worker_summary(worker: DevWorker) -> str:
+    if worker.reloads:
+        return f"A worker runs {worker.target}, and restarts when a Python file changes."
+    return (
+        f"A worker runs {worker.target}. To restart it on changes, install the package watchfiles."
+    )
+
+
+def _examples(http: str) -> str:
+    return f"""With an App, such as mail.py in the README:
 
   raftq worker mail:app
   raftq call send a@example.org --app mail:app --wait 10s
@@ -147,10 +181,7 @@ Without one:
   raftq enqueue notes "hello"
   raftq lease notes
   raftq ack TOKEN --result "done"
-  curl -s -X POST http://{http}/v1/queues/notes/tasks -d '{{"tasks":[{{"payload":"hello"}}]}}'
-""",
-        flush=True,
-    )
+  curl -s -X POST http://{http}/v1/queues/notes/tasks -d '{{"tasks":[{{"payload":"hello"}}]}}'"""
 
 
 class NodeRestarter:
@@ -195,10 +226,12 @@ class NodeRestarter:
             output.notify(f"{node.id}{self._group} {how}; restarting it in {delay}")
 
 
-def _watch(clusters: list[LocalCluster]) -> None:
+def _watch(clusters: list[LocalCluster], worker: DevWorker | None) -> None:
     """Restart killed nodes until Ctrl-C."""
     restarters = [NodeRestarter(node, n) for n, each in enumerate(clusters) for node in each.nodes]
     while True:
         time.sleep(0.2)
         for restarter in restarters:
             restarter.poll(time.monotonic())
+        if worker is not None:
+            worker.poll()
