@@ -10,7 +10,7 @@ def greet(name: str, excited: bool = False) -> dict[str, str]:
     return {"greeting": f"Hello, {name}{'!' if excited else '.'}"}
 
 
-# These two only declare the names and types of the tasks that worker.ts runs.
+# These only declare the names and types of the tasks that worker.ts runs.
 @app.task(queue="node")
 def split(text: str, separator: str = " ") -> list[str]:
     raise NotImplementedError
@@ -18,6 +18,11 @@ def split(text: str, separator: str = " ") -> list[str]:
 
 @app.task(queue="node")
 def wait_for_file(path: str) -> None:
+    raise NotImplementedError
+
+
+@app.task(queue="node")
+def throw(message: str) -> None:
     raise NotImplementedError
 
 

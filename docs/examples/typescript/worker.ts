@@ -28,6 +28,15 @@ tasks.set("wait_for_file", async ({ args: [path] }, run) => {
   return null;
 });
 
+tasks.set("throw", async ({ args: [message] }) => {
+  throw new Error(String(message));
+});
+
+/** Shortens an error by code points, because the cluster rejects half of a surrogate pair. */
+function shorten(error: string): string {
+  return [...error].slice(0, 1_000).join("").replace(/\p{Surrogate}/gu, "\uFFFD");
+}
+
 /** Extends a lease until `finished` aborts, and throws if the lease is lost. */
 async function renew({ token }: Lease, run: Run, finished: AbortSignal): Promise<never> {
   while (true) {
@@ -48,7 +57,7 @@ async function settle(lease: Lease, run: Run) {
   const fail = (error: string, is_final: boolean) =>
     api.POST("/v1/leases/{token}/fail", {
       params,
-      body: { error: error.slice(0, 1_000), is_final },
+      body: { error: shorten(error), is_final },
     });
 
   if (!call) return fail(call_error ?? "the payload is not a call", true);

@@ -67,6 +67,12 @@ def test_both_directions_work_while_the_leader_is_killed(example, tmp_path, monk
         client.enqueue("node", b"not a call")
         wait_until(lambda: client.queue("node").counts["dead"] == 1, 60)
 
+        # The worker shortens this error, whose 1,000th UTF-16 unit is the first half of an emoji.
+        message = "x" * (999 - len("Error: ")) + "😀😀"
+        failing = python["throw"].options(max_attempts=1).enqueue(message)
+        wait_until(lambda: failing.status().state == "dead", 60)
+        assert client.task(failing.id).errors == [f"Error: {message[:-1]}"]
+
         worker = start(next_to_python("raftq"), "worker", "polyglot:app", "-q", "python")
         stack.callback(worker.wait, 60)
         stack.callback(worker.terminate)
