@@ -5,6 +5,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
+DOCUMENTS = sorted(
+    path
+    for path in ROOT.rglob("*.md")
+    if not any(
+        part.startswith(".") or part in ("node_modules", "build")
+        for part in path.relative_to(ROOT).parts
+    )
+)
 
 
 class Page:
@@ -12,7 +20,8 @@ class Page:
 
     A `python` block whose first line is a comment with a file name, such as `# shop.py`, is a
     file that the reader saves. Any other `python` block is a program that the reader runs. A `py`
-    block is a fragment that needs something outside the page, such as a database.
+    block is a fragment that needs something outside the page, such as a database. All of them are
+    type-checked by tests/integration/docs/test_python_blocks.py.
     """
 
     def __init__(self, name: str) -> None:

@@ -4,18 +4,10 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.support.manual import DOCS, ROOT
+from tests.support.manual import DOCS, DOCUMENTS, ROOT
 
 import raftq
 
-DOCUMENTS = sorted(
-    path
-    for path in ROOT.rglob("*.md")
-    if not any(
-        part.startswith(".") or part in ("node_modules", "build")
-        for part in path.relative_to(ROOT).parts
-    )
-)
 LINK = re.compile(r"\]\(([^)#]+?)(?:#[^)]*)?\)")
 
 

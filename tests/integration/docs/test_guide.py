@@ -1,6 +1,5 @@
-"""The programs of the guide print the documented output and pass the type checker."""
+"""The programs of the guide print the documented output."""
 
-import re
 import signal
 import subprocess
 import sys
@@ -53,25 +52,10 @@ def test_programs_print_the_documented_output(cluster, tmp_path, page):
 
 
 @pages(lambda page: page.files)
-def test_examples_are_formatted_and_typed(tmp_path, page):
+def test_examples_are_formatted(tmp_path, page):
     page.save_files(tmp_path)
     for number, program in enumerate(page.programs):
         (tmp_path / f"program{number}.py").write_text(program)
-    mypy = ["mypy", "--strict", "--cache-dir", str(tmp_path.parent / "mypy")]
-    ruff = ["ruff", "format", "--check", "--config", str(ROOT / "pyproject.toml")]
-    for tool in (mypy, ruff):
-        result = subprocess.run(
-            [sys.executable, "-m", *tool, "."], cwd=tmp_path, capture_output=True, text=True
-        )
-        assert result.returncode == 0, result.stdout + result.stderr
-
-
-def test_fragments_on_all_pages_compile():
-    fragments = [
-        (path, fragment)
-        for path in DOCS.rglob("*.md")
-        for fragment in re.findall(r"^```py\n(.*?)^```$", path.read_text("utf-8"), re.M | re.S)
-    ]
-    assert fragments
-    for path, fragment in fragments:
-        compile(fragment, str(path), "exec")
+    ruff = [sys.executable, "-m", "ruff", "format", "--check", "--config", ROOT / "pyproject.toml"]
+    result = subprocess.run([*ruff, "."], cwd=tmp_path, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
