@@ -16,6 +16,7 @@ import typer
 from raftq.cli import output
 from raftq.client.transport.credentials import TLS_CA_VARIABLE, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftq.client.transport.endpoints import parse_addresses
+from raftq.common.interpreter import module_command
 from raftq.local_cluster import interrupts_held
 from raftq.protocol.errors import RaftqError
 
@@ -41,12 +42,12 @@ class DevWorker:
 
     def check(self) -> None:
         """Exit with an error if the App cannot be imported or belongs to another cluster."""
-        command = [sys.executable, "-m", __name__, self.target]
+        command = [*module_command(__name__, safe_path=True), self.target]
         if subprocess.run(command, env=self._environment, stdout=subprocess.DEVNULL).returncode:
             raise typer.Exit(output.EXIT_USAGE)
 
     def start(self) -> None:
-        command = [sys.executable, "-m", "raftq", "worker", self.target, "--log-runs"]
+        command = [*module_command("raftq", safe_path=True), "worker", self.target, "--log-runs"]
         with interrupts_held():
             self._process = subprocess.Popen(
                 [*command, "--reload"] if self.reloads else command,
