@@ -1,4 +1,4 @@
-"""docs/guide/schedules.md: its commands work in order, and its daylight saving table is true."""
+"""docs/guide/schedules.md: its commands work in order, and its tables of ticks are true."""
 
 import re
 import subprocess
@@ -73,3 +73,14 @@ def test_daylight_saving_table_is_true() -> None:
             assert shown[start : start + len(documented)] == documented, (cron, day, shown)
             if "*" not in cron.split()[1]:
                 assert shown == documented, (cron, day)
+
+
+def test_table_of_days_is_true() -> None:
+    rows = re.findall(r"^\| `([^`]+)` \| [^|]* \| ([\d, ]+) \|$", PAGE, re.M)
+    assert any("*/2" in cron for cron, _ in rows)
+    start_ms = int(datetime(2026, 6, 1, tzinfo=BERLIN).timestamp()) * 1_000
+    for cron, documented in rows:
+        ticks = Cron(cron, "Europe/Berlin").after(start_ms)
+        dates = (datetime.fromtimestamp(tick / 1_000, BERLIN) for tick in ticks)
+        days = [str(date.day) for date in takewhile(lambda date: date.month == 6, dates)]
+        assert ", ".join(days) == documented, cron

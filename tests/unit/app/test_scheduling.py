@@ -65,6 +65,13 @@ async def test_an_unchanged_schedule_is_not_sent_again() -> None:
     assert [type(each) for each in access.controls] == [SetSchedule]
 
 
+def test_an_app_sends_cron_expressions_that_older_leaders_accept_once() -> None:
+    app, access = made()
+    app.schedule("0 9 * * SAT-SUN")(app.task(name="a")(lambda: None))
+    assert (app.sync_schedules(), app.sync_schedules()) == (["a"], [])
+    assert access.schedules["a"].cron == "0 9 * * SAT-7"
+
+
 def test_an_app_without_schedules_makes_no_request() -> None:
     app, access = made()
     assert app.sync_schedules() == [] and access.calls == 0

@@ -11,14 +11,14 @@ from typing import Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
 from raftq.app.application.backoff import pause_ms
 from raftq.app.application.builtin_tasks import join, when_failed
 from raftq.app.application.declarations import Declarations, shared
-from raftq.app.application.discovery import TaskModules
-from raftq.app.application.registry import is_interactive_redefinition
-from raftq.app.application.schedules import (
+from raftq.app.application.declared_schedules import (
     DeclaredSchedule,
     ScheduleDecorator,
-    sync_schedules,
     timing,
 )
+from raftq.app.application.discovery import TaskModules
+from raftq.app.application.registry import is_interactive_redefinition
+from raftq.app.application.schedules import sync_schedules
 from raftq.app.application.topics import Topic, sync_bindings
 from raftq.app.errors import InvalidTask, TimeLimitExceeded
 from raftq.app.hooks import Hook
@@ -182,7 +182,8 @@ class App(Declarations, ClusterConnection):
         """Enqueue a task periodically. Write this decorator above `@app.task`.
 
         Workers register the schedules when they start. The cluster then enqueues one task per tick,
-        however many workers there are. The task's own options apply, except `delay`.
+        however many workers there are. The task's own options apply, except `delay`, and
+        `current().scheduled_at` is the time of its tick.
 
         Changing the task or its arguments keeps the pending tick; new timing starts with its first
         future tick. With `overlap="replace"`, the previous task continues if the new one is
@@ -207,7 +208,8 @@ class App(Declarations, ClusterConnection):
             overlap: What to do if the previous tick's task has not finished: "allow" (default),
                 "skip" or "replace".
             jitter: The maximum extra delay of each task. Defaults to 0.
-            name: The schedule's name in the cluster. Defaults to the task's name.
+            name: The schedule's name in the cluster. Defaults to the task's name, or to
+                `NAME.QUEUE` if a service with another queue already has a schedule of that name.
             args: The task's positional arguments on every tick.
             kwargs: The task's keyword arguments on every tick.
             tz: An alias of `timezone`.

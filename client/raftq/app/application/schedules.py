@@ -1,181 +1,206 @@
-"""An App's schedules, which workers register with the cluster when they start.
+"""Registers an App's schedules with the cluster, without taking over those of other services.
 
 Registration is idempotent, and a paused schedule stays paused. A schedule that is no longer
 declared stays in the cluster until it is deleted, because an older worker may still need it.
+
+An App has no name, so the queue identifies the service to which a schedule belongs. If the default
+name of a schedule is taken for another queue, it is stored as a stand-in named `NAME.QUEUE`.
 """
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+import asyncio
+import logging
+from collections.abc import Container, Iterable, Sequence
+from hashlib import blake2b
+from typing import Final
 
 from msgspec import structs
 
-from raftq.app.errors import InvalidTask, UnreadablePayload
-from raftq.app.serialization.envelope import unpack
-from raftq.app.tasks.functions import without_staticmethod
-from raftq.app.tasks.task import Task
-from raftq.client.arguments.error_messages import checked_name
-from raftq.client.arguments.times import Duration, milliseconds
+from raftq.app.application.declared_schedules import DeclaredSchedule
 from raftq.client.async_client import AsyncClient
-from raftq.client.methods.settings import MissedName, OverlapName
-from raftq.protocol.cron_syntax import portable_cron
-from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.fields import MissedRuns, Overlap
+from raftq.protocol.errors import Forbidden, InvalidRequest
 from raftq.protocol.options import Schedule
-from raftq.protocol.vocabulary import one_of
+from raftq.protocol.wire.envelope import call_of
+from raftq.protocol.wire.scheduled_calls import declared_name
 
-T = TypeVar("T", bound=Task[..., Any])
-
-
-@dataclass(frozen=True, slots=True)
-class Timing:
-    cron: str | None
-    every_ms: int | None
-    timezone: str
-    missed: MissedRuns
-    overlap: Overlap
-    jitter_ms: int
-
-
-def timing(
-    cron: str | None,
-    every: Duration | None,
-    timezone: str,
-    missed: MissedName,
-    overlap: OverlapName,
-    jitter: Duration,
-) -> Timing:
-    """Validate the timing arguments of `App.schedule`, or raise InvalidTask."""
-    if (cron is None) == (every is None):
-        raise InvalidTask("a schedule needs either cron='0 9 * * 1-5' or every='5m', but not both")
-    try:
-        missed = one_of(MissedRuns, missed, "choice of missed")
-        overlap = one_of(Overlap, overlap, "choice of overlap")
-    except InvalidRequest as error:
-        raise InvalidTask(f"a schedule: {error}") from None
-    every_ms = None if every is None else milliseconds(every)
-    cron = None if cron is None else portable_cron(cron)  # The leader may be an older node.
-    return Timing(cron, every_ms, timezone, missed, overlap, milliseconds(jitter))
-
-
-class DeclaredSchedule:
-    def __init__(
-        self,
-        name: str,
-        task: Task[..., Any],
-        timing: Timing,
-        args: Sequence[object],
-        kwargs: Mapping[str, object],
-    ) -> None:
-        checked_name("the name of a schedule", name)
-        if task.policy.debouncing is not None:
-            raise InvalidRequest(
-                "a debounced task cannot be scheduled; schedule another task that enqueues it"
-            )
-        self.name: Final = name
-        self.task: Final = task
-        self._timing: Final = timing
-        self._args: Final = tuple(args)
-        self._kwargs: Final = dict(kwargs)
-
-    def __repr__(self) -> str:
-        return f"<schedule {self.name!r} of {self.task!r}>"
-
-    def definition(self) -> Schedule:
-        task, timing = self.task, self._timing
-        return Schedule(
-            queue=task.queue,
-            payload=task.payload(self._args, self._kwargs, {}),
-            cron=timing.cron,
-            timezone=timing.timezone,
-            every_ms=timing.every_ms,
-            missed=timing.missed,
-            overlap=timing.overlap,
-            jitter_ms=timing.jitter_ms,
-            priority=task.priority,
-            attempts_max=task.attempts_max,
-            options=task.policy.wire_options(self._args, self._kwargs, self._named, None),
-        )
-
-    def _named(self) -> dict[str, object]:
-        return self.task.arguments.named(self._args, self._kwargs)
-
-
-class ScheduleDecorator:
-    """The decorator that `App.schedule` returns."""
-
-    def __init__(
-        self,
-        register: Callable[[DeclaredSchedule], None],
-        name: str | None,
-        timing: Timing,
-        args: Sequence[object],
-        kwargs: Mapping[str, object],
-    ) -> None:
-        self._register: Final = register
-        self._name: Final = name
-        self._timing: Final = timing
-        self._args: Final = args
-        self._kwargs: Final = kwargs
-
-    def __call__(self, task: T, /) -> T:
-        task = without_staticmethod(task)
-        _check_task(task)
-        try:
-            task.arguments.named(self._args, self._kwargs)
-            declared = DeclaredSchedule(
-                self._name or task.name, task, self._timing, self._args, self._kwargs
-            )
-        except InvalidRequest as error:
-            raise InvalidTask(f"the schedule of task {task.name!r}: {error}") from None
-        self._register(declared)
-        return task
+_log = logging.getLogger(__name__)
+_NAME_CHARACTERS_MAX: Final = 128
+_RECHECK_SECONDS: Final = 0.5
+"""Two services that start together can both find a name free, and the later write wins. Each
+therefore checks its new schedules again after this time."""
 
 
 async def sync_schedules(client: AsyncClient, declared: Sequence[DeclaredSchedule]) -> list[str]:
-    """Register schedules with the cluster and return the names of those that changed."""
+    """Register schedules with the cluster and return the stored names of those that changed."""
     if not declared:
         return []
-    known = {each.name: each.schedule for each in await client.schedules()}
-    changed: list[str] = []
-    for each in declared:
-        wanted = each.definition()
-        existing = known.get(each.name)
-        if existing is not None and existing.paused:
-            wanted = structs.replace(wanted, paused=True)  # Keep an operator's pause.
-        if wanted == existing:
-            continue
-        try:
-            is_changed = await client.put_schedule(each.name, wanted)
-        except InvalidRequest as error:
-            raise InvalidRequest(f"schedule {each.name!r}: {error.message}") from None
-        if is_changed:
-            changed.append(each.name)
+    names = {each.name for each in declared}
+    first = await _Registration.read(client, names)
+    changed = [name for each in declared for name in await first.register(each)]
+    if not first.created or not declared[0].task.app.access.is_live:
+        return changed
+    await asyncio.sleep(_RECHECK_SECONDS)
+    second = await _Registration.read(client, names)
+    for each in filter(second.is_displaced, first.created):
+        changed.remove(each.name)
+        changed += await second.register(each)
     return changed
+
+
+class _Registration:
+    """Registers the schedules named `declared`, given those that the cluster has `stored`."""
+
+    def __init__(
+        self, client: AsyncClient, declared: Container[str], stored: dict[str, Schedule]
+    ) -> None:
+        self._client = client
+        self._declared = declared
+        self._stored = stored
+        self._namesakes: dict[str, dict[str, Schedule]] = {}
+        """The stored schedules by their declared name, and then by their stored name."""
+        for name, schedule in stored.items():
+            self._namesakes.setdefault(declared_name(name, schedule.payload), {})[name] = schedule
+        self.created: Final[list[DeclaredSchedule]] = []
+        """The schedules that were created under their default name."""
+
+    @classmethod
+    async def read(cls, client: AsyncClient, declared: Container[str]) -> "_Registration":
+        return cls(client, declared, {x.name: x.schedule for x in await client.schedules()})
+
+    def is_displaced(self, declared: DeclaredSchedule) -> bool:
+        stored = self._stored.get(declared.name)
+        return stored is not None and stored.queue != declared.task.queue
+
+    async def register(self, declared: DeclaredSchedule) -> list[str]:
+        """Store one schedule, and return the names that changed."""
+        if declared.is_named:
+            return await self._put(declared, declared.name)
+        namesakes = self._namesakes.get(declared.name, {})
+        own = [name for name, each in namesakes.items() if each.queue == declared.task.queue]
+        own = own or [name for name, each in namesakes.items() if _has_moved(declared, each)][:1]
+        others = {name: each for name, each in namesakes.items() if name not in own}
+        if own:
+            changed = [each for name in own for each in await self._put(declared, name)]
+        else:
+            # The task may have moved, and a deployment must not resume what an operator paused.
+            is_paused = any(x.paused and _has_same_module(declared, x) for x in others.values())
+            name, changed = await self._create(declared, is_paused)
+            own = [name]
+            if is_paused:
+                advice = "a schedule of the same name and module is paused on another queue; "
+                advice += f"start this one with `raftq schedule resume {name}`"
+                _log.warning("schedule_starts_paused", extra={"schedule": name, "advice": advice})
+        is_first_owner = own == [declared.name] and declared.name in self._stored
+        for name, other in others.items():
+            if not is_first_owner or other.queue in _queues(declared):
+                _log_namesake(own[0], name, f"queue {other.queue}")
+        return changed
+
+    async def _create(self, declared: DeclaredSchedule, is_paused: bool) -> tuple[str, list[str]]:
+        """Store a new schedule under a free name, and return that name and the changed ones."""
+        is_hidden = False
+        if declared.name not in self._stored:
+            try:
+                changed = await self._put(declared, declared.name, is_paused)
+            except Forbidden:
+                is_hidden = True  # A token for some queues sees only their schedules.
+            else:
+                self.created.extend([declared] if changed else [])
+                return declared.name, changed
+        name = _stand_in_name(declared)
+        existing = self._stored.get(name)
+        if name in self._declared or (existing and existing.queue != declared.task.queue):
+            raise InvalidRequest(
+                f"other schedules are named {declared.name!r} and {name!r}; choose a name with "
+                "@app.schedule(…, name='…')"
+            )
+        changed = await self._put(declared, name, is_paused)
+        if is_hidden:
+            _log_namesake(name, declared.name, "a queue that this token may not use")
+        return name, changed
+
+    async def _put(
+        self, declared: DeclaredSchedule, name: str, is_paused: bool = False
+    ) -> list[str]:
+        """Store a schedule under a name, and return that name if anything changed."""
+        existing = self._stored.get(name)
+        is_paused = is_paused if existing is None else existing.paused
+        wanted = structs.replace(declared.definition(name), paused=is_paused)
+        if wanted == existing:
+            return []
+        try:
+            is_changed = await self._client.put_schedule(name, wanted)
+        except InvalidRequest as error:
+            raise InvalidRequest(f"schedule {name!r}: {error.message}") from None
+        if existing is not None:
+            _log_if_moved(declared, name, existing)
+        return [name] if is_changed else []
+
+
+def _stand_in_name(declared: DeclaredSchedule) -> str:
+    name = f"{declared.name}.{declared.task.queue}"
+    if len(name) <= _NAME_CHARACTERS_MAX:
+        return name
+    digest = blake2b(name.encode(), digest_size=4).hexdigest()
+    return name[: _NAME_CHARACTERS_MAX - len(digest)] + digest
+
+
+def _queues(declared: DeclaredSchedule) -> set[str]:
+    return {task.queue for task in declared.task.app.tasks.values()}
+
+
+def _has_moved(declared: DeclaredSchedule, stored: Schedule) -> bool:
+    """Return whether a schedule on another queue is an earlier version of this one.
+
+    The module alone does not show that, because many services have one named `tasks`.
+    """
+    return stored.queue in _queues(declared) and _has_same_module(declared, stored)
+
+
+def _has_same_module(declared: DeclaredSchedule, stored: Schedule) -> bool:
+    """Return False only if both modules are known and differ."""
+    call = call_of(stored.payload)
+    modules = {declared.task.module, None if call is None else call.extras.module}
+    return len(modules - {None}) <= 1
+
+
+def _log_if_moved(declared: DeclaredSchedule, name: str, before: Schedule) -> None:
+    if before.queue == declared.task.queue and _has_same_module(declared, before):
+        return
+    call = call_of(before.payload)
+    where = f" in module {call.extras.module}" if call and call.extras.module else ""
+    advice = (
+        f"it replaces the schedule of a task{where} on queue {before.queue}; if that task did not "
+        "move but belongs to another service, give each service its own queue and schedule name"
+    )
+    _log.warning("schedule_replaced", extra={"schedule": name, "advice": advice})
+
+
+def _log_namesake(own: str, name: str, place: str) -> None:
+    advice = (
+        f"the schedule {name} on {place} is declared with the same name, and both "
+        f"exist; if the task has moved, run `raftq schedule delete {name}`; if that schedule "
+        f"belongs to another service, pass name={own!r} to @app.schedule to end this warning"
+    )
+    _log.warning("schedule_name_shared", extra={"schedule": own, "advice": advice})
 
 
 async def left_over(
     client: AsyncClient, declared: Iterable[str], queues: Container[str]
 ) -> list[str]:
-    """Return the schedules on the App's `queues` that an App wrote but that are not `declared`."""
+    """Return the schedules on the App's `queues` that an App wrote but that are not `declared`.
+
+    A stand-in is left over too if its queue also has the schedule with the declared name.
+    """
     names = set(declared)
+    stored = {each.name: each.schedule for each in await client.schedules()}
+
+    def is_needed(name: str, schedule: Schedule) -> bool:
+        original = declared_name(name, schedule.payload)
+        is_duplicate = original in stored and stored[original].queue == schedule.queue
+        return name in names or (original in names and not is_duplicate)
+
     return [
-        each.name
-        for each in await client.schedules()
-        if each.name not in names
-        and each.schedule.queue in queues
-        and _is_app_payload(each.schedule.payload)
+        name
+        for name, schedule in stored.items()
+        if schedule.queue in queues and call_of(schedule.payload) and not is_needed(name, schedule)
     ]
-
-
-def _is_app_payload(payload: bytes) -> bool:
-    try:
-        unpack(payload)
-    except UnreadablePayload:
-        return False
-    return True
-
-
-def _check_task(given: object) -> None:
-    if not isinstance(given, Task):
-        raise InvalidTask("only a task can be scheduled: write @app.schedule(…) above @app.task")

@@ -28,6 +28,7 @@ from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.placement import spread_group, token_group
+from raftq.protocol.wire.scheduled_calls import tick_time
 
 J = TypeVar("J")
 P = ParamSpec("P")
@@ -52,6 +53,11 @@ class BatchItem(Struct, frozen=True):
     token: int
     """The item's fencing token."""
     headers: Mapping[str, str]
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time of the item's tick. See `Context.scheduled_at`."""
+        return tick_time(self.task_id, self.headers)
 
 
 class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 us as a dataclass.
@@ -82,6 +88,16 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
     def __repr__(self) -> str:
         return f"<run of task {self.name!r} {self.task_id}, attempt {self.attempt}>"
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time of the tick that enqueued this task, in UTC, or None if no schedule did.
+
+        It is the same in every attempt, and does not include jitter or any other delay. If the
+        schedule was run by hand, as with "Run now" in the dashboard, it is the time of that
+        request. In a batch function it is that of the first item.
+        """
+        return tick_time(self.task_id, self.batch[0].headers if self.batch else self.headers)
 
     @property
     def max_attempts(self) -> int:

@@ -4,6 +4,7 @@ They are stored in the cluster as the limit of a limit key, which defaults to th
 Workers set these limits when they start, before they lease anything.
 """
 
+import logging
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, Protocol
 
@@ -13,6 +14,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.options import KeyLimit
 
+_log = logging.getLogger(__name__)
 _OPTIONS: Final = ("concurrency", "rate")
 
 
@@ -55,9 +57,20 @@ def declared_limits(tasks: Iterable[LimitedTask]) -> dict[str, KeyLimit]:
 
 
 async def sync_limits(client: AsyncClient, limits: Mapping[str, KeyLimit]) -> list[str]:
-    """Set the limits in the cluster and return the keys whose limit changed."""
-    return [
-        key
-        for key, limit in limits.items()
-        if await client.set_limit(key, concurrency=limit.concurrency, rate=limit.rate)
-    ]
+    """Set the limits in the cluster and return the keys whose limit changed.
+
+    Keys are shared by all services, so replacing a different limit is logged as a warning.
+    """
+    if not limits:
+        return []
+    stored = {each.key: each.limit for each in await client.limits()}
+    changed: list[str] = []
+    for key, limit in limits.items():
+        if await client.set_limit(key, concurrency=limit.concurrency, rate=limit.rate):
+            changed.append(key)
+            if (before := stored.get(key, KeyLimit())) != KeyLimit():
+                advice = "if a task of another service declares this key too, they share one "
+                advice += "limit; give each its own limit_key"
+                fields = {"key": key, "before": repr(before), "advice": advice}
+                _log.warning("limit_replaced", extra=fields)
+    return changed

@@ -19,7 +19,7 @@ from raftq.app.jobs.connections import shorten_traceback
 from raftq.app.jobs.job import Job
 from raftq.app.serialization import envelope
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
-from raftq.app.serialization.serializer import Serializer
+from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.tasks.arguments import Arguments
 from raftq.app.tasks.context import BatchItem
 from raftq.app.tasks.debounce import Debouncing, default_key
@@ -49,6 +49,7 @@ from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, NoLeader
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.wire.envelope import MSGPACK, json_value
+from raftq.protocol.wire.scheduled_calls import SCHEDULE_HEADER
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -228,6 +229,8 @@ class Enqueueable(Generic[P, R]):
                 hook.enqueuing(outgoing)
             headers = outgoing.headers
         _check_headers(headers)
+        if SCHEDULE_HEADER in headers:  # A task that forwards its headers does not enqueue a tick.
+            headers = {name: each for name, each in headers.items() if name != SCHEDULE_HEADER}
         task.check_keys(policy)
         payload = task.payload(
             args,
@@ -339,7 +342,7 @@ class Task(Enqueueable[P, R]):
         self.retrying: Final = RetryRules.of(options.get("retry_for"), options.get("fail_on", ()))
         self.keeps_logs: Final = bool(options.get("keep_logs"))
         self.serializer: Final = options.get("serializer", serializer)
-        if self.serializer.name == MSGPACK:  # Another format may be able to send the object.
+        if isinstance(self.serializer, MsgpackSerializer):  # Another one may send the object.
             check_not_method(function, arguments_of(function, self.name, self.serializer).signature)
         self.arguments: Final = self._make_arguments()
         for rule in self.policy.rules:

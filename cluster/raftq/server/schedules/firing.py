@@ -12,14 +12,16 @@ from hashlib import blake2b
 from typing import Final
 
 from google_crc32c import value as crc32c
+from msgspec import structs
 
 from raftq.consensus.contract import Replica
-from raftq.core.state.schedules import ScheduleEntry
+from raftq.core.state.schedules import ScheduleEntry, Schedules
 from raftq.protocol import limits
 from raftq.protocol.commands import FireSchedule
 from raftq.protocol.errors import InvalidRequest, UnavailableError
 from raftq.protocol.options import NewTask, Schedule
 from raftq.protocol.replies import Reply
+from raftq.protocol.wire.scheduled_calls import declared_name, marked
 from raftq.server.schedules.ticks import decide_ticks
 
 _log = logging.getLogger(__name__)
@@ -94,7 +96,20 @@ class Firing:
             )
             return []
         self._unreadable.pop(entry.name, None)
+        if _is_duplicate(entry, self._replica.machine.schedules):
+            return [structs.replace(each, task=None) for each in commands]
         return commands
+
+
+def _is_duplicate(entry: ScheduleEntry, schedules: Schedules) -> bool:
+    """Return whether this is a stand-in whose queue also has the schedule that it stands in for.
+
+    An older worker knows no stand-ins, and stores its schedule under the declared name again.
+    """
+    original = schedules.get(declared_name(entry.name, entry.schedule.payload))
+    if original is None or original is entry:
+        return False
+    return original.schedule.queue == entry.schedule.queue
 
 
 def fire_commands(
@@ -123,7 +138,7 @@ def _task(cluster_id: str, entry: ScheduleEntry, tick_at_ms: int) -> NewTask:
     schedule = entry.schedule
     return NewTask(
         tick_task_id(cluster_id, entry.name, entry.revision, tick_at_ms),
-        schedule.payload,
+        marked(entry.name, schedule.payload),  # Older workers and the CLI store it unmarked.
         schedule.priority,
         _jitter_ms(schedule, entry.name, tick_at_ms),
         schedule.attempts_max,

@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec import structs
+from msgspec import msgpack, structs
 from tests.support.asyncs import asynchronous, turns
 from tests.support.fake_replica import FakeReplica
 
@@ -17,6 +17,8 @@ from raftq.protocol.errors import NotLeader
 from raftq.protocol.fields import MissedRuns, Overlap, TaskState
 from raftq.protocol.options import Schedule, TaskOptions
 from raftq.protocol.replies import ScheduleStatus
+from raftq.protocol.wire.envelope import call_payload
+from raftq.protocol.wire.scheduled_calls import SCHEDULE_HEADER, schedule_headers, tick_time
 from raftq.server.schedules import Firing, fire_commands, tick_task_id
 
 EVERY_MINUTE = Schedule("q", b"now", every_ms=60_000)
@@ -65,6 +67,31 @@ async def test_due_tick_enqueues_its_task() -> None:
     task = bench.replica.machine.task(status.last_task)
     assert task is not None
     assert (task.queue, task.state) == ("q", TaskState.READY)
+
+
+@asynchronous
+async def test_ticks_of_an_unmarked_call_are_marked_and_keep_their_times_when_caught_up() -> None:
+    bench = Bench()
+    call = [1, "report", [7], {}, {"headers": {"a": "b"}, "of_a_newer_client": 1}]
+    bench.set("a", Schedule("q", msgpack.encode(call), every_ms=60_000, missed=MissedRuns.ALL))
+    await bench.fire_at(121_000)
+    headers = {"a": "b", SCHEDULE_HEADER: "a"}
+    tasks = [each.task for each in bench.fired()]
+    assert msgpack.decode(tasks[0].payload) == [*call[:4], call[4] | {"headers": headers}]
+    times_ms = [round(tick_time(each.uuid, headers).timestamp() * 1_000) for each in tasks]
+    assert [each - bench.begin_ms for each in times_ms] == [1_000, 61_000, 121_000]
+
+
+@pytest.mark.parametrize(("queue_of_a", "runs"), [("other", 1), ("q", 0)])
+@asynchronous
+async def test_stand_in_does_not_fire_if_its_queue_has_the_declared_name(queue_of_a, runs) -> None:
+    bench = Bench()
+    payload = call_payload("a", [], {}, headers=schedule_headers("a.q", "a"))
+    bench.set("a", structs.replace(EVERY_MINUTE, queue=queue_of_a))
+    for name in ("a.q", "copy"):
+        bench.set(name, structs.replace(EVERY_MINUTE, payload=payload))
+    await bench.fire_at(1_000)
+    assert [bench.status(name).runs for name in ("a", "a.q", "copy")] == [1, runs, 1]
 
 
 @asynchronous

@@ -1,0 +1,66 @@
+"""Real workers run the schedules of a service that shares its cluster with another one."""
+
+import signal
+from datetime import UTC, datetime
+
+from tests.integration.worker.command import WorkerCommand
+from tests.support.clusters import wait_until
+
+from raftq.client import Client
+from raftq.local_cluster import LocalCluster
+from raftq.protocol.auth.credentials import token_line
+
+SERVICE = """
+from raftq import App, current
+
+app = App(token="search")
+
+def note():
+    with open("marks", "a") as file:
+        file.write(f"{current().name} {current().scheduled_at.isoformat()}\\n")
+
+@app.schedule(every="1s", jitter="500ms")
+@app.task(queue="search")
+def cleanup() -> None:
+    note()
+
+@app.schedule(every="1s")
+@app.task(queue="search")
+async def on_loop() -> None:
+    note()
+
+class Jobs:
+    @app.schedule(every="1s")
+    @app.task(queue="search", execution="process")
+    @staticmethod
+    def in_child() -> None:
+        note()
+"""
+
+
+def test_a_service_with_a_limited_token_gets_its_own_schedule_and_its_ticks(tmp_path):
+    (tmp_path / "search.py").write_text(SERVICE)
+    tokens = tmp_path / "tokens"
+    tokens.write_text(
+        f"{token_line('ops', 'ops')}\n{token_line('search', 'search')}:queue=search\n"
+    )
+    with (
+        LocalCluster(tmp_path / "nodes", size=1, settings={"tokens-file": str(tokens)}) as cluster,
+        Client(cluster.addresses, token="ops") as client,
+    ):
+        client.set_schedule("cleanup", "billing", b"", every="1d")
+        worker = WorkerCommand(tmp_path, cluster.addresses)
+        worker.start_and_wait("search:app")
+        try:
+            for name in ("cleanup.search", "on_loop", "in_child"):
+                wait_until(lambda name=name: client.schedule(name).runs)
+                tick = datetime.fromtimestamp(client.schedule(name).last_tick_at_ms / 1_000, UTC)
+                mark = f"{name.partition('.')[0]} {tick.isoformat()}"
+                wait_until(lambda mark=mark: worker.marks(mark))
+        finally:
+            worker.send(signal.SIGTERM)
+            worker.wait()
+        assert client.schedule("cleanup").schedule.queue == "billing"
+        assert [each["schedule"] for each in worker.events("schedule_name_shared")] == [
+            "cleanup.search"
+        ]
