@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
+from raftq.app.errors.groups import never_retried, represents_group
 from raftq.app.errors.remote_error import RemoteError
 from raftq.client.arguments.times import Duration, milliseconds
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge, RaftqError
@@ -42,6 +43,7 @@ class ArgumentChangedWarning(UserWarning):
     """An argument was enqueued, but the task will receive part of it as another type or value."""
 
 
+@never_retried
 class UnstorableResult(InvalidArguments, PayloadTooLarge):
     """A task's result cannot be stored because of its type or size.
 
@@ -98,6 +100,7 @@ class ResultTimeout(RaftqError, TimeoutError):
         self.state: Final = state
 
 
+@represents_group
 class TaskFailed(RaftqError):
     """The task finished without a result: it is dead, cancelled or expired.
 
@@ -147,6 +150,7 @@ class TaskFailed(RaftqError):
         return self.__cause__
 
 
+@never_retried
 class InvalidStep(InvalidRequest):
     """A durable step is used wrongly or exceeds a limit.
 
@@ -157,6 +161,7 @@ class InvalidStep(InvalidRequest):
     __module__ = _ERRORS_MODULE
 
 
+@never_retried
 class WaitTimeout(RaftqError, TimeoutError):
     """`wait_signal` or `join` reached its timeout.
 
@@ -177,6 +182,7 @@ class Suspended(BaseException):
     __module__ = _ERRORS_MODULE
 
 
+@represents_group
 class RetryLater(Exception):
     """Raise this in a task to fail the attempt and choose when it is retried.
 
@@ -200,6 +206,7 @@ class RetryLater(Exception):
         self.delay_ms: Final = None if delay is None else milliseconds(delay)
 
 
+@never_retried
 class DoNotRetry(Exception):
     """Raise this in a task when a retry cannot succeed. The task is dead immediately."""
 

@@ -1,19 +1,27 @@
 """Looks inside exception groups, such as those that `asyncio.TaskGroup` raises."""
 
 from collections.abc import Iterator
-from typing import Final, cast
+from typing import Final, TypeVar, cast
 
-from raftq.app.errors import (
-    DoNotRetry,
-    InvalidStep,
-    RetryLater,
-    TaskFailed,
-    UnstorableResult,
-    WaitTimeout,
-)
+E = TypeVar("E", bound=type[Exception])
+_FINAL: Final[list[type[Exception]]] = []
+_UNANIMOUS: Final[list[type[Exception]]] = []
 
-FINAL_ERRORS: Final = (DoNotRetry, UnstorableResult, InvalidStep, WaitTimeout)
-"""The exceptions that make a task dead under any retry rules."""
+
+def never_retried(kind: E) -> E:
+    """Declare that an exception makes a task dead under any retry rules, even from a group."""
+    _FINAL.append(kind)
+    return kind
+
+
+def represents_group(kind: E) -> E:
+    """Declare that a group of only such exceptions is recorded as the first of them."""
+    _UNANIMOUS.append(kind)
+    return kind
+
+
+def is_never_retried(error: BaseException) -> bool:
+    return isinstance(error, tuple(_FINAL))
 
 
 def paths(error: BaseException) -> Iterator[tuple[BaseException, ...]]:
@@ -40,9 +48,9 @@ def representative(error: BaseException) -> BaseException:
     """
     members = leaves(error)
     for member in members:
-        if isinstance(member, FINAL_ERRORS):
+        if is_never_retried(member):
             return member
-    for kind in (RetryLater, TaskFailed):
+    for kind in _UNANIMOUS:
         if all(isinstance(member, kind) for member in members):
             return members[0]
     return error

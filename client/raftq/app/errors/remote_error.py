@@ -12,6 +12,7 @@ from itertools import islice
 from types import TracebackType
 from typing import Final
 
+from raftq.app.errors.groups import leaves, representative
 from raftq.protocol import limits
 
 _TRACEBACK: Final = "Traceback (most recent call last):\n"
@@ -77,8 +78,6 @@ def headline(error: BaseException) -> tuple[BaseException, str]:
     """
     if not issubclass(type(error), BaseExceptionGroup):
         return error, _message_of(error)
-    from raftq.app.errors.groups import leaves, representative  # It depends on this module.
-
     shown = representative(error)
     if shown is not error:
         return shown, _message_of(shown)

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias, cast
 
 from raftq.app.errors import InvalidTask, RetryLater
-from raftq.app.errors.groups import FINAL_ERRORS, paths
+from raftq.app.errors.groups import is_never_retried, paths
 
 Exceptions: TypeAlias = type[BaseException] | tuple[type[BaseException], ...]
 
@@ -33,7 +33,7 @@ class RetryRules:
 
         if matches(RetryLater):
             return False
-        if matches(FINAL_ERRORS) or matches(self.fail_on):
+        if any(map(is_never_retried, path)) or matches(self.fail_on):
             return True
         return self.retry_for is not None and not matches(self.retry_for)
 
