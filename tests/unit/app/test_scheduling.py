@@ -11,6 +11,7 @@ from raftq.protocol.commands import SetSchedule
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import MissedRuns, Overlap
 from raftq.protocol.options import Schedule, TaskOptions
+from raftq.protocol.wire.scheduled_calls import marked
 from raftq.worker import App
 
 
@@ -49,6 +50,7 @@ def test_a_schedule_carries_the_options_and_arguments_of_its_task() -> None:
         priority=1,
         options=TaskOptions(unique_key="report-daily"),
     )
+    assert payload == marked("report", report.payload(("daily",), {"pages": 3}, {}))
     invocation = app.read(payload)
     assert (invocation.task, invocation.args, invocation.kwargs) == (
         report, ["daily"], {"pages": 3},

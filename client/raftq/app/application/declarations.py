@@ -83,7 +83,8 @@ class Declarations:
             backoff: The delay before a retry: `backoff(…)`, or a first delay that then doubles.
                 Defaults to the App's backoff.
             retry_for: Retry only after these exceptions. Defaults to all exceptions.
-            fail_on: Never retry after these exceptions.
+            fail_on: Never retry after these exceptions. Both options look inside an
+                `ExceptionGroup`, which is retried only if each of its exceptions would be.
             timeout: The time limit of each attempt. Unlimited by default.
             delay: The earliest start, measured from the enqueue.
             expires: The latest start, measured from the enqueue.

@@ -19,6 +19,7 @@ from raftq.client import AsyncClient, EnqueuedTask, NewTask, Schedule, TaskStatu
 from raftq.client.arguments.times import milliseconds, seconds
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.wire.envelope import call_payload
+from raftq.protocol.wire.scheduled_calls import marked
 
 if TYPE_CHECKING:
     from raftq.app.tasks.task import Task
@@ -206,7 +207,9 @@ async def _set(
     client: AsyncClient, name: str, wanted: Schedule, *, may_replace: bool, as_json: bool
 ) -> None:
     for each in () if may_replace else await client.schedules():
-        if each.name == name and each.schedule.payload != wanted.payload:
+        if each.name == name and marked(name, each.schedule.payload) != marked(
+            name, wanted.payload
+        ):
             advice = f"--schedule NAME creates another schedule; --schedule {name} replaces it"
             output.abort(
                 f"the schedule {name} already exists with a different call",

@@ -50,9 +50,10 @@ def marked(name: str, payload: bytes) -> bytes:
     extras: dict[str, Raw] = {}
     if len(fields) > _EXTRAS:
         extras = msgspec.msgpack.decode(fields[_EXTRAS], type=dict[str, Raw])
+    extras.pop("headers", None)  # They come first, so that the bytes equal those of an App.
     headers = {**call.extras.headers, SCHEDULE_HEADER: name}
     return msgspec.msgpack.encode(
-        [*fields[:_EXTRAS], {**extras, "headers": headers}, *fields[_EXTRAS + 1 :]]
+        [*fields[:_EXTRAS], {"headers": headers, **extras}, *fields[_EXTRAS + 1 :]]
     )
 
 
