@@ -132,3 +132,24 @@ open('taken', 'w').write(take().payload.decode() + '\\n')
     project.client.enqueue("celery", b"fresh")
     wait_until(lambda: project.lines("taken"), 30)
     assert project.lines("taken") == ["fresh"]
+
+
+def test_consumer_that_stays_blocked_loses_its_lease_in_the_end(project):
+    task = project.client.enqueue("celery", b"")
+    limit = "from raftq.client.consuming.keeper import handle; handle.BLOCKED_SECONDS_MAX = 0\n"
+    start(project, limit + CONSUMER.replace("3s", "1s") + "take(); block('gate')", "shop")
+    wait_until_blocked(project)
+    wait_until(lambda: project.client.task(task.id).crashes, 60)
+    unblock(project)
+
+
+def test_blocked_dramatiq_process_loses_its_lease_after_its_main_process_was_killed(project):
+    code, command = WORKERS["dramatiq"]
+    limit = "from raftq.client.consuming.keeper import handle; handle.SILENT_SECONDS = 0\n"
+    main = start(project, limit + code.replace("3s", "1s"), command)
+    project.run("from shop import send; send('gate')")
+    wait_until_blocked(project)
+    (task,) = project.client.tasks(queue="celery")
+    main.kill()
+    wait_until(lambda: project.client.task(task.id).crashes, 60)
+    project.kill(main)

@@ -5,13 +5,14 @@ import fcntl
 import json
 import logging
 import mmap
+import multiprocessing
 import os
 import subprocess
 import sys
 import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import IO, Final
+from typing import IO, ClassVar, Final
 from weakref import WeakKeyDictionary
 
 from raftq.client.async_client import AsyncClient
@@ -20,6 +21,11 @@ from raftq.client.consuming.keeper.process import END, FIRST_SLOT, HEARTBEAT, TA
 from raftq.common.interpreter import module_command
 
 _log = logging.getLogger(__name__)
+SILENT_SECONDS: Final = 60.0
+"""A worker process that is blocked for this long is killed by its supervisor, or by the keeper if
+the supervisor has died."""
+BLOCKED_SECONDS_MAX: Final = 3_600.0
+"""Any other process loses its leases once it has been blocked for this long."""
 _RESTART_SECONDS: Final = 5.0
 _shared: Final = WeakKeyDictionary[AsyncClient, dict[float, "LeaseKeeper"]]()
 
@@ -30,6 +36,9 @@ class LeaseKeeper:
     Use it on the client's event loop. The helper starts with the first lease. Without
     `connection`, which holds the arguments of a `Client`, this class does nothing.
     """
+
+    supervisor_pid: ClassVar[int | None] = None
+    """The process that supervises this one. Defaults to the parent of a `multiprocessing` child."""
 
     def __init__(
         self, connection: dict[str, object] | None = None, lease_seconds: float = 0
@@ -90,6 +99,9 @@ class LeaseKeeper:
     def _start(self) -> None:
         settings = {
             "worker": os.getpid(),
+            "supervisor": self.supervisor_pid or _multiprocessing_parent(),
+            "orphan_seconds": max(SILENT_SECONDS, 2 * self._lease_seconds),
+            "blocked_seconds": max(BLOCKED_SECONDS_MAX, 2 * self._lease_seconds),
             "lease_seconds": self._lease_seconds,
             "connection": self._connection,
             "path": [str(each) for each in sys.path],
@@ -146,6 +158,12 @@ class LeaseKeeper:
         helper = self._helper
         helper.kill()
         helper.wait()
+
+
+def _multiprocessing_parent() -> int | None:
+    """Return the pid of the process that started this one, for example Dramatiq's main process."""
+    parent = multiprocessing.parent_process()
+    return None if parent is None else parent.pid
 
 
 def _anonymous_file() -> IO[bytes]:

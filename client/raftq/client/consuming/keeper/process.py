@@ -7,7 +7,9 @@ needs the cluster, so that an idle keeper takes little memory.
 import fcntl
 import importlib
 import json
+import math
 import mmap
+import os
 import signal
 import sys
 import time
@@ -29,6 +31,9 @@ _SHORT_LEASE_SECONDS: Final = 10.0
 _LAST_ACKS_SECONDS: Final = 3.0
 _IGNORED_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 """These are sent to whole process groups, and the worker may drain for a long time afterwards."""
+_SUSPENDED: Final = (b"T", b"t")
+"""The states of a process that SIGSTOP or a debugger has suspended, and that so does no work."""
+_ZOMBIE: Final = b"Z"
 
 
 def heartbeat_seconds(lease_seconds: float) -> float:
@@ -42,23 +47,69 @@ class _Keeper:
         self._worker: int = settings["worker"]
         self._lease_seconds: float = settings["lease_seconds"]
         self._connection: dict[str, Any] = settings["connection"]
+        # After an upgrade, an older worker starts this script without the next three settings.
+        self._supervisor: int | None = settings.get("supervisor")
+        self._orphan_seconds: float = settings.get("orphan_seconds", math.inf)
+        self._blocked_seconds_max: float = settings.get("blocked_seconds", math.inf)
         self._client: Any = None
         self._acked: set[int] = set()
+        self._extend_at = 0.0
+        self._has_given_up = False
 
     def run(self) -> None:
         """Stand in for the worker whenever it is blocked, until it exits."""
         interval = heartbeat_seconds(self._lease_seconds)
-        beat, beat_at, extend_at = self._table[HEARTBEAT], time.monotonic(), 0.0
+        beat, now, blocked_seconds = self._table[HEARTBEAT], time.monotonic(), 0.0
         while _is_worker_alive():
-            now = time.monotonic()
+            before, now = now, time.monotonic()
+            # A longer gap means that this process was frozen too, for example with its container.
+            elapsed = min(now - before, self._lease_seconds)
             if self._table[HEARTBEAT] != beat:
-                beat, beat_at = self._table[HEARTBEAT], now
-            elif now - beat_at >= 2 * interval and not _is_stopped(self._worker):
-                if now >= extend_at and self._extend():
-                    extend_at = now + self._lease_seconds / 6
-                self._ack(self._lease_seconds / 6)
+                beat, blocked_seconds, self._has_given_up = self._table[HEARTBEAT], 0.0, False
+            elif blocked_seconds + elapsed < 2 * interval:
+                blocked_seconds += elapsed
+            elif _state(self._worker) not in _SUSPENDED:
+                blocked_seconds += elapsed
+                self._stand_in(now, blocked_seconds)
             time.sleep(interval)
         self._ack(_LAST_ACKS_SECONDS)
+
+    def _stand_in(self, now: float, blocked_seconds: float) -> None:
+        """Do the work of a blocked worker, unless it has been blocked for too long."""
+        if blocked_seconds > self._orphan_seconds and self._is_orphaned():
+            self._report(blocked_seconds, "its supervisor has died, so it is killed")
+            self._ack(_LAST_ACKS_SECONDS)
+            self._kill_worker()
+        elif blocked_seconds > self._blocked_seconds_max:
+            if not self._has_given_up:
+                self._has_given_up = True
+                self._report(blocked_seconds, "its leases are no longer renewed")
+        elif now >= self._extend_at and self._extend():
+            self._extend_at = now + self._lease_seconds / 6
+        self._ack(self._lease_seconds / 6)
+
+    def _is_orphaned(self) -> bool:
+        if self._supervisor is None:
+            return False
+        try:
+            os.kill(self._supervisor, 0)
+        except OSError as error:
+            return isinstance(error, ProcessLookupError)
+        return _state(self._supervisor) == _ZOMBIE
+
+    def _kill_worker(self) -> None:
+        """Kill the worker, so that its tasks do not continue next to their next attempts.
+
+        If it leads a process group, that includes the subprocesses of its tasks and this process.
+        """
+        with suppress(OSError):
+            kill = os.killpg if os.getpgid(self._worker) == self._worker else os.kill
+            kill(self._worker, signal.SIGKILL)
+
+    def _report(self, blocked_seconds: float, consequence: str) -> None:
+        problem = f"worker process {self._worker} has been blocked for {blocked_seconds:.0f} s"
+        with suppress(OSError):  # The supervisor may have been the reader of stderr.
+            os.write(2, f"raftq: {problem}; {consequence}\n".encode())
 
     def _tokens(self, offset: int) -> set[int]:
         return set(self._table[FIRST_SLOT + offset : self._table[END] : 2].tolist()) - {0}
@@ -105,8 +156,8 @@ def _is_worker_alive() -> bool:
     return False
 
 
-def _is_stopped(pid: int) -> bool:
-    """Return whether a process is suspended by SIGSTOP or a debugger, and so does no work."""
+def _state(pid: int) -> bytes:
+    """Return the letter with which `ps` shows the state of a process, or nothing if unknown."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             state = file.read().rpartition(b")")[2]
@@ -118,7 +169,7 @@ def _is_stopped(pid: int) -> bool:
             state = subprocess.run(
                 ["ps", "-o", "state=", "-p", str(pid)], capture_output=True
             ).stdout
-    return state.strip()[:1] in (b"T", b"t")
+    return state.strip()[:1]
 
 
 def _main() -> None:
