@@ -8,12 +8,14 @@ reused, so that `CONN_MAX_AGE` applies to them as it does to the threads of `def
 
 import asyncio
 import os
+import threading
 from collections import deque
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from django.core.cache import caches
 from django.db import close_old_connections
 
 from raftq.app.tasks.durable_steps import step_thread_scope
@@ -22,6 +24,8 @@ _idle: Final[deque[ThreadSensitiveContext]] = deque()
 """Each context stands for one thread, which asgiref starts on first use. There are at most as many
 as there were concurrent attempts."""
 os.register_at_fork(after_in_child=_idle.clear)
+_thread_caches: Final = threading.local()
+"""The cache `clients` that earlier attempts have created in this thread, and their `owner`."""
 
 
 @contextmanager
@@ -29,7 +33,7 @@ def fresh_connections() -> Generator[None]:
     """Close stale connections before and after the block, without blocking an event loop."""
     token = step_thread_scope.set(_fresh_in_this_thread)
     try:
-        with _fresh_in_this_thread(), _own_orm_thread():
+        with _fresh_in_this_thread(), _own_orm_thread(), _reused_caches():
             yield
     finally:
         step_thread_scope.reset(token)
@@ -45,13 +49,38 @@ def _fresh_in_this_thread() -> Generator[None]:
 
 
 def _close_in_this_thread() -> None:
+    if not _is_on_event_loop():  # Django opens no connections on an event loop.
+        close_old_connections()
+
+
+def _is_on_event_loop() -> bool:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
-        pass
-    else:
-        return  # Django opens no connections on an event loop.
-    close_old_connections()
+        return False
+    return True
+
+
+@contextmanager
+def _reused_caches() -> Generator[None]:
+    """Pass a thread's cache clients from one attempt to the next.
+
+    Django keeps them in a context variable, so each attempt would otherwise connect again.
+    """
+    if _is_on_event_loop():
+        yield
+        return
+    # No public method returns the aliases that are in use. `override_settings` replaces this.
+    current = cast("Any", caches)._connections
+    if getattr(_thread_caches, "owner", None) is current:
+        for alias, client in _thread_caches.clients.items():
+            if not hasattr(current, alias):
+                caches[alias] = client
+    try:
+        yield
+    finally:
+        _thread_caches.owner = current
+        _thread_caches.clients = {x: getattr(current, x) for x in caches if hasattr(current, x)}
 
 
 @contextmanager

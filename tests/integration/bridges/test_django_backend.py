@@ -274,6 +274,28 @@ asyncio.run(main())
 """)
 
 
+def test_tasks_of_a_thread_share_its_cache_client_but_not_its_language(site):
+    site.run("""
+from django.core.cache import caches
+from django.utils import translation
+from raftq import App
+from raftq.django import DjangoHook
+
+app = App(hooks=[DjangoHook([])])
+seen = []
+
+@app.task
+def localize():
+    seen.append((caches["default"], translation.get_language()))
+    translation.activate("de")
+
+with app.testing() as testing:
+    localize.enqueue(), localize.enqueue()
+    testing.run_pending()
+assert seen == [(seen[0][0], "en-us")] * 2
+""")
+
+
 def test_the_hook_replaces_the_broken_connection_in_the_thread_of_an_async_step(site):
     site.run("""
 import asyncio

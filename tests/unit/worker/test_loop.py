@@ -4,6 +4,7 @@ import asyncio
 import gc
 import time
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from functools import partial
 from uuid import uuid4
 
@@ -127,6 +128,48 @@ def test_the_leases_of_a_draining_worker_are_extended_too() -> None:
         now.worker.stop()
 
     scene(body, for_ever, payloads(2), lease=0.3)
+
+
+def test_retired_worker_records_its_outcomes_after_an_outage_that_outlasts_the_drain(monkeypatch):
+    monkeypatch.setattr("raftq.worker.loop.worker._SETTLE_SECONDS", 0.01)
+    release, rejected = asyncio.Event(), []
+
+    async def wait(run):
+        await release.wait()
+
+    async def body(now):
+        def reject_acks(received):
+            if isinstance(received.call, Ack) and len(rejected) < 5:
+                rejected.append(received)
+                return NoLeader("away")
+            return now.queue(received)
+
+        await until(lambda: now.worker.runs_total)
+        now.cluster["n1"].fallback = reject_acks
+        now.worker.retire()
+        release.set()
+        await until(lambda: now.queue.done)
+        assert now.worker.unrecorded_total == 0
+
+    scene(body, wait, payloads(1), drain_timeout=0.01)
+
+
+def test_handler_that_starts_in_a_lent_slot_does_not_inherit_the_variables_of_the_lender():
+    tenant, release = ContextVar("tenant", default=b"nobody"), asyncio.Event()
+
+    async def lend(run):
+        if run.payload == b"0":
+            tenant.set(b"lender")
+            run.wait_for([uuid4()])
+            await release.wait()
+        release.set()
+        return tenant.get()
+
+    async def body(now):
+        await until(lambda: len(now.queue.done) == 2)
+        assert now.queue.done == {b"0": b"lender", b"1": b"nobody"}
+
+    scene(body, lend, payloads(2), concurrency=1, prefetch=1)
 
 
 def test_a_lost_lease_cancels_its_handler_and_records_nothing() -> None:

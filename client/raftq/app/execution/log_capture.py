@@ -16,11 +16,12 @@ from raftq.app.jobs.run_control import current_run
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.context import Context
 
-_OMITTED_FIELDS: Final = frozenset(
+_STANDARD_FIELDS: Final = frozenset(
     {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}
-    | {"task_id", "task_name", "queue", "attempt", "token"}
 )
-"""The standard attributes of a record, and those that are equal in all records of an attempt."""
+_STANDARD_AND_ID_FIELDS: Final = _STANDARD_FIELDS.union(
+    {"task_id", "task_name", "queue", "attempt", "token"}
+)
 
 
 @cache
@@ -39,11 +40,20 @@ def capture_attempt_logs() -> None:
     logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign]
 
 
+def extra_fields(record: logging.LogRecord, with_ids: bool = False) -> dict[str, object]:
+    """Return a record's `extra`. The ids are the fields that all records of an attempt share."""
+    omitted = _STANDARD_FIELDS if with_ids else _STANDARD_AND_ID_FIELDS
+    return {
+        key: value
+        for key, value in vars(record).items()
+        if key not in omitted and not key.startswith("_")
+    }
+
+
 def _line(record: logging.LogRecord, secrets: SecretMask) -> str:
     text = record.getMessage()
-    for key, value in vars(record).items():
-        if key not in _OMITTED_FIELDS and not key.startswith("_"):
-            text += f" {key}={secrets.value(value)}"
+    for key, value in extra_fields(record).items():
+        text += f" {key}={secrets.value(value)}"
     if record.exc_info and record.exc_info[1] is not None:
         calls = record.exc_text or "".join(traceback.format_exception(record.exc_info[1]))
         text += f"\n{calls.rstrip()}"

@@ -1,4 +1,4 @@
-"""Logging for worker processes, based on the standard library and formatted by structlog.
+"""The default log format of worker processes, which structlog renders.
 
 The output is JSON lines unless stderr is a terminal. Every line that is logged during an attempt
 carries the task's ids and has its secret arguments masked. The worker never logs arguments,
@@ -9,7 +9,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import MutableMapping
+from collections.abc import Mapping, MutableMapping
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 
@@ -36,7 +36,18 @@ _OMITTED_FROM_TEXT: Final = ("ts", "token", "message")
 
 
 def configure_logs(level: Level, style: Style, process: str) -> logging.Handler:
-    """Send this process's log to stderr, and return the handler.
+    """Send the whole log of a process without an App to stderr, and return the handler."""
+    handler = default_handler(level, style, process)
+    mask_log_records()
+    capture_attempt_logs()
+    root = logging.getLogger()
+    root.handlers = [handler]
+    root.setLevel(level.upper())
+    return handler
+
+
+def default_handler(level: Level, style: Style, process: str) -> logging.Handler:
+    """Return a handler that writes to stderr.
 
     The `auto` style is text on a terminal and JSON otherwise. Every line includes `process`.
     """
@@ -67,30 +78,34 @@ def configure_logs(level: Level, style: Style, process: str) -> logging.Handler:
     handler.set_name(_NAME)
     handler.setFormatter(formatter)
     handler.setLevel(level.upper())
-    mask_log_records()
-    capture_attempt_logs()
-    root = logging.getLogger()
-    root.handlers = [handler]
-    root.setLevel(level.upper())
     return handler
 
 
-def keep_logs(handler: logging.Handler) -> None:
-    """Keep the worker's log working after the App's module has configured logging.
-
-    `logging.config.dictConfig` disables existing loggers and replaces the root's handlers. An App
-    that configures the `raftq` logger explicitly keeps control of it. `handler` is the result of
-    `configure_logs`.
-    """
-    ours = logging.getLogger("raftq")
-    for name, logger in logging.root.manager.loggerDict.items():
-        if name.partition(".")[0] == ours.name and isinstance(logger, logging.Logger):
+def enable_worker_loggers() -> None:
+    """Enable raftq's loggers, which `dictConfig` and `fileConfig` disable by default."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if name.partition(".")[0] == "raftq" and isinstance(logger, logging.Logger):
             logger.disabled = False
+
+
+def keep_logs(handler: logging.Handler) -> None:
+    """Keep raftq's log on the `handler` of `configure_logs` after other code configured logging.
+
+    Code that configures the `raftq` logger explicitly keeps control of it.
+    """
+    enable_worker_loggers()
+    ours = logging.getLogger("raftq")
     is_configured = bool(ours.handlers) or ours.level != logging.NOTSET
     if handler not in logging.getLogger().handlers and not is_configured:
         ours.handlers = [handler]
         ours.setLevel(handler.level)
         ours.propagate = False
+
+
+def fields_as_text(fields: Mapping[str, object]) -> str:
+    """Format the fields of a record as the text that follows its message."""
+    sentences, shown, below = _split(dict(fields))
+    return "\n    ".join([f"{sentences}  {shown}".rstrip(), *below])
 
 
 def _as_text(has_colour: bool, _logger: object, _method: str, event: _Event) -> str:
@@ -99,24 +114,28 @@ def _as_text(has_colour: bool, _logger: object, _method: str, event: _Event) -> 
     def painted(text: str, colour: str | None) -> str:
         return f"\x1b[{colour}m{text}\x1b[0m" if has_colour and colour else text
 
-    level, name = event.pop("level"), event.pop("task_name", None)
-    below = str(event.pop("exception", None) or event.pop("stack_info", "")).splitlines()
-    message = str(event.pop("event"))
-    if sentences := [str(event.pop(key)) for key in _MESSAGE_FIELDS if event.get(key)]:
-        message += f": {'; '.join(sentences)}"
-    fields = {"task_name": name, **event}
-    shown = " ".join(
-        f"{key}={value}"
-        for key, value in fields.items()
-        if key not in _OMITTED_FROM_TEXT and str(value) not in ("None", "[]", "{}")
-    )
+    level, message = event.pop("level"), str(event.pop("event"))
+    sentences, shown, below = _split(event)
     parts = [
         painted(time.strftime("%T" if has_colour else "%F %T"), _DIM),
         painted(f"{level:7}", _COLOURS.get(level)),
-        _one_line(message),
-        painted(f" {_one_line(shown)}", _DIM),
+        _one_line(message) + sentences,
+        painted(f" {shown}", _DIM),
     ]
-    return "\n    ".join([" ".join(parts), *map(_one_line, below)])
+    return "\n    ".join([" ".join(parts), *below])
+
+
+def _split(event: _Event) -> tuple[str, str, list[str]]:
+    """Return the sentences that extend the message, the other fields, and the traceback's lines."""
+    name = event.pop("task_name", None)
+    below = str(event.pop("exception", None) or event.pop("stack_info", "")).splitlines()
+    sentences = "; ".join(str(event.pop(key)) for key in _MESSAGE_FIELDS if event.get(key))
+    shown = " ".join(
+        f"{key}={value}"
+        for key, value in {"task_name": name, **event}.items()
+        if key not in _OMITTED_FROM_TEXT and str(value) not in ("None", "[]", "{}")
+    )
+    return _one_line(sentences and f": {sentences}"), _one_line(shown), [*map(_one_line, below)]
 
 
 def _one_line(text: str) -> str:

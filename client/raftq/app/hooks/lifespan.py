@@ -11,6 +11,8 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
 )
+from contextvars import copy_context
+from functools import partial
 
 from raftq.app.hooks import Hook
 
@@ -25,8 +27,11 @@ async def open_in_worker(
             context = hook.working("worker")
             if isinstance(context, AbstractContextManager):
                 # Use a thread, so that a slow hook does not stall this loop's heartbeats.
-                await asyncio.to_thread(context.__enter__)
-                stack.push_async_callback(asyncio.to_thread, context.__exit__, None, None, None)
+                # A context variable can only be reset in the context in which it was set.
+                run = copy_context().run
+                await asyncio.to_thread(run, context.__enter__)
+                leave = partial(run, context.__exit__, None, None, None)
+                stack.push_async_callback(asyncio.to_thread, leave)
             else:
                 await stack.enter_async_context(_held(context, loop))
         yield

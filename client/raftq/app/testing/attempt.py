@@ -10,6 +10,7 @@ from uuid import UUID
 from raftq.app.errors import InvalidStep
 from raftq.app.errors.groups import leaves
 from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.outcomes import RunStopped
 from raftq.app.execution.perform import aperform, perform
 from raftq.app.execution.run import Run
@@ -92,11 +93,13 @@ class InlineAttempt:
 
     def run(self, runner: asyncio.Runner) -> None:
         """Run the function on this thread, using the runner's loop for a coroutine."""
+        variables = isolated_context()
         try:
             if self.task.is_async:
-                self._stored = runner.run(aperform(self.invocation, self._context))
+                work = aperform(self.invocation, self._context)
+                self._stored = runner.run(work, context=variables)
             else:
-                self._stored = perform(self.invocation, self._context)
+                self._stored = variables.run(perform, self.invocation, self._context)
         except RunStopped as stop:
             self._stop = stop
         except BaseException as error:
@@ -106,6 +109,9 @@ class InlineAttempt:
 
     async def arun(self) -> None:
         """Run a coroutine on this loop, or any other function in a thread, as a worker does."""
+        await asyncio.create_task(self._arun(), context=isolated_context())
+
+    async def _arun(self) -> None:
         try:
             if self.task.is_async:
                 self._stored = await aperform(self.invocation, self._context)
@@ -116,9 +122,9 @@ class InlineAttempt:
         except BaseException as error:
             if not _is_failure(error):
                 raise
-            test = asyncio.current_task()
-            if isinstance(error, asyncio.CancelledError) and test is not None and test.cancelling():
-                raise  # The test itself was cancelled.
+            task = asyncio.current_task()
+            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+                raise  # The test itself was cancelled, and has passed that on.
             self._error = error
 
     async def record(self, client: AsyncClient) -> RunRecord:

@@ -7,7 +7,8 @@ from typing import Annotated, cast
 
 import typer
 
-from raftq.app.execution.logs import Level, Style, configure_logs
+from raftq.app.execution.log_routing import LogRouting
+from raftq.app.execution.logs import Level, Style
 from raftq.cli import output
 from raftq.cli.options import option
 from raftq.client.arguments.sizes import size_bytes
@@ -119,6 +120,23 @@ def worker(
             "--child-memory-max",
         ),
     ] = None,
+    process_tasks_max: Annotated[
+        int | None,
+        typer.Option(
+            "--max-process-tasks",
+            min=1,
+            help="Replace a worker process after this many tasks. Its running tasks finish.",
+        ),
+    ] = None,
+    process_memory_max: Annotated[
+        str | None,
+        option(
+            "SIZE",
+            "Replace a worker process that uses this much memory, such as 2GiB. A plain "
+            "number is MiB. Its running tasks finish.",
+            "--max-process-memory",
+        ),
+    ] = None,
     reload: Annotated[
         bool, typer.Option("--reload", help="Restart when a Python file in this directory changes.")
     ] = False,
@@ -154,9 +172,9 @@ def worker(
             drain_seconds=read_option("--drain", drain, seconds),
             unread_seconds=read_option("--unread", unread, seconds),
             tasks_max=child_tasks_max,
-            memory_max_bytes=None
-            if child_memory_max is None
-            else read_option("--max-child-memory", child_memory_max, _memory_bytes),
+            memory_max_bytes=_memory_limit("--max-child-memory", child_memory_max),
+            process_tasks_max=process_tasks_max,
+            process_memory_max_bytes=_memory_limit("--max-process-memory", process_memory_max),
             log_level=cast(Level, log_level.value),
             log_style=cast(Style, log_style.value),
             log_runs=log_runs,
@@ -170,6 +188,10 @@ def worker(
 def _listed(given: list[str] | None) -> list[str]:
     """Split a repeatable option whose values may also be separated by commas, as in Celery."""
     return [name.strip() for each in given or [] for name in each.strip(", ").split(",")]
+
+
+def _memory_limit(flag: str, text: str | None) -> int | None:
+    return None if text is None else read_option(flag, text, _memory_bytes)
 
 
 def _memory_bytes(text: str) -> int:
@@ -187,5 +209,6 @@ def _run(settings: WorkerSettings, processes: int, reload: bool) -> int:
         main = supervise_and_reload(settings, processes, Path.cwd())
     else:
         main = supervise(settings, processes)
-    configure_logs(settings.log_level, settings.log_style, "parent")
+    # `manage.py` may have configured logging already.
+    LogRouting(settings.log_level, settings.log_style, "parent").finish_startup()
     return asyncio.run(main)

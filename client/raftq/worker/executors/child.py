@@ -15,14 +15,14 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from pathlib import Path
 from types import FrameType
 from typing import Final
 from uuid import UUID
 
 from raftq.app.application.app import App
 from raftq.app.application.loading import AppNotFound, load_app
-from raftq.app.execution.logs import configure_logs, keep_logs
+from raftq.app.execution.context_variables import isolated_context
+from raftq.app.execution.log_routing import LogRouting, restore_root_logger
 from raftq.app.execution.outcomes import RequeueTask, RunStopped
 from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
@@ -33,6 +33,7 @@ from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.options import NewTask
 from raftq.worker.executors import child_log, child_messages
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
+from raftq.worker.executors.memory import memory_bytes
 from raftq.worker.executors.thread_interrupts import LimitReached
 from raftq.worker.executors.timed_run import Interrupted, failed, limit_seconds, make_context
 
@@ -69,7 +70,7 @@ class Child:
         self.send(child_messages.ChildReady())
         while not self.is_stopping and (head := self._input.read(child_messages.LENGTH.size)):
             body = self._input.read(*child_messages.LENGTH.unpack(head))
-            self.send(self._run(app, child_messages.decode_request(body)))
+            self.send(isolated_context().run(self._run, app, child_messages.decode_request(body)))
 
     def send(self, message: child_messages.ChildMessage) -> None:
         """Send a message to the worker. This is thread-safe."""
@@ -116,6 +117,7 @@ class Child:
         # The interrupt arrived just after the task had finished.
         except (Interrupted, LimitReached) as late:
             failure = _failure(late, retrying, run.secrets)
+        restore_root_logger(run.token)
         follow_ups = run.follow_ups if failure is None else []
         return child_messages.RunFinished(
             result, failure, memory_bytes(), follow_ups, run.has_new_steps
@@ -196,15 +198,6 @@ def _ignore(_signal: int, _frame: FrameType | None) -> None:
     """Ignore a signal. Unlike SIG_IGN, this is not inherited by a task's subprocesses."""
 
 
-def memory_bytes() -> int:
-    """Return this process's resident memory, or 0 if the system does not report it."""
-    try:
-        pages = int(Path("/proc/self/statm").read_text().split()[1])
-    except OSError:
-        return 0
-    return pages * os.sysconf("SC_PAGE_SIZE")
-
-
 def main() -> None:
     settings = json.loads(sys.argv[1])
     log_fd = settings.get("log")  # An older worker passes none.
@@ -212,10 +205,9 @@ def main() -> None:
         os.set_inheritable(fd, False)  # A task's subprocesses must not keep them open.
     child = Child(socket.socket(fileno=settings["socket"]), settings["orders"], log_fd)
     child.listen()
-    log = configure_logs(settings["level"], settings["style"], settings["process"])
+    logs = LogRouting(settings["level"], settings["style"], settings["process"])
     try:
         app = load_app(settings["target"])
-        keep_logs(log)
     except AppNotFound as error:
         child.send(child_messages.StartupFailed(error.message))
         sys.exit(_EXIT_STARTUP_FAILED)
@@ -225,6 +217,7 @@ def main() -> None:
         except Exception as error:
             child.send(child_messages.StartupFailed(failed(error).text))
             sys.exit(_EXIT_STARTUP_FAILED)
+        logs.finish_startup()
         child.serve(app)
 
 

@@ -15,6 +15,8 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.app.errors import NotRunning
+from raftq.app.execution.context_variables import isolated_context
+from raftq.app.execution.log_routing import restore_root_logger
 from raftq.app.execution.outcomes import RequeueTask, RunStopped
 from raftq.app.execution.perform import aperform, register_task_loop, unregister_task_loop
 from raftq.app.execution.run import Run
@@ -182,7 +184,7 @@ class _LoopRun:
         self.timed.start_clock()
         self._limited = limited = Limited(aperform(self._invocation, self._context))
         self._task = self._executor.loop.create_task(
-            self._perform(limited), name=self._context.name
+            self._perform(limited), name=self._context.name, context=isolated_context()
         )
         self._task.add_done_callback(self._on_ended)
 
@@ -208,6 +210,7 @@ class _LoopRun:
             self._finish(task.result(), None)
 
     def _finish(self, result: bytes | None, error: BaseException | None) -> None:
+        restore_root_logger(self._run.token)
         self._executor.to_worker.call(partial(self.timed.end, result, error))
 
     def _interrupt(self) -> bool:

@@ -8,15 +8,21 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
 
 
 class LoopBridge:
-    """Runs functions on one event loop, in the order of their arrival."""
+    """Runs functions on one event loop, in the order of their arrival.
+
+    They run in the context in which the bridge was created. The context of whichever caller woke
+    the loop may be that of an unrelated task.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._calls: deque[Callable[[], None]] = deque()
         self._is_woken = False
+        self._context = copy_context()
 
     def call(self, *functions: Callable[[], None]) -> None:
         """Schedule functions from any thread. They are dropped if the loop is closed."""
@@ -24,13 +30,13 @@ class LoopBridge:
         if not self._is_woken:
             self._is_woken = True
             try:
-                self.loop.call_soon_threadsafe(self._call_all)
+                self.loop.call_soon_threadsafe(self._call_all, context=self._context)
             except RuntimeError:
                 self._calls.clear()  # The loop is closed.
             except BaseException:  # This thread was interrupted, for example at a time limit.
                 with suppress(RuntimeError):
                     # Other threads rely on the wake-up.
-                    self.loop.call_soon_threadsafe(self._call_all)
+                    self.loop.call_soon_threadsafe(self._call_all, context=self._context)
                 raise
 
     def _call_all(self) -> None:

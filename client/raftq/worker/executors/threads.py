@@ -14,6 +14,8 @@ from enum import Enum, auto
 from queue import SimpleQueue
 from typing import Final
 
+from raftq.app.execution.context_variables import isolated_context
+from raftq.app.execution.log_routing import restore_root_logger
 from raftq.app.execution.outcomes import RequeueTask, StillRunning
 from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
@@ -118,7 +120,7 @@ class ThreadExecutor:
     def _work(self) -> None:
         native_id = threading.get_native_id()
         while (run := self._runs.get()) is not None:
-            run.execute(native_id)
+            isolated_context().run(run.execute, native_id)
             del run  # Its arguments may be large, and the thread may be idle for long.
 
 
@@ -172,6 +174,7 @@ class _ThreadRun:
         except (Interrupted, LimitReached) as late:
             error = late
             self._disable_interrupts()
+        restore_root_logger(self._run.token)
         self.timed.finish(result, error)
 
     def _disable_interrupts(self) -> None:

@@ -18,6 +18,7 @@ from raftq.app.errors import (
     UnknownTaskName,
     UnreadablePayload,
 )
+from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.outcomes import ChildStartupFailed, LeaseEnded, RequeueTask, RunStopped
 from raftq.app.execution.parent_results import with_results
 from raftq.app.execution.run import Run, default_retry_delay
@@ -314,7 +315,7 @@ class FailureHooks:
             item.is_crash,
             is_last,
         )
-        self._thread.submit(self._call_hooks, failure)
+        self._thread.submit(lambda: isolated_context().run(self._call_hooks, failure))
 
     async def close(self) -> None:
         closing = asyncio.create_task(asyncio.to_thread(self._thread.shutdown))

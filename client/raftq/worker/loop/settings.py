@@ -43,6 +43,10 @@ class WorkerSettings(Struct, frozen=True, kw_only=True):
     """How long a task that this worker cannot decode is requeued before it is dead."""
     tasks_max: int | None = None
     memory_max_bytes: int | None = None
+    """With `tasks_max`, the limits at which a child process is replaced."""
+    process_tasks_max: int | None = None
+    process_memory_max_bytes: int | None = None
+    """With `process_tasks_max`, the limits at which the worker process itself is replaced."""
     log_level: Level = "info"
     log_style: Style = "auto"
     log_runs: bool = False

@@ -11,12 +11,14 @@ import os
 import signal
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
 from raftq.app.errors import InvalidStep
 from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.lease_group import LeaseGroup
 from raftq.app.execution.outcomes import (
     LeaseEnded,
@@ -175,7 +177,10 @@ class Worker:
         )
         self._waits = SlotLender(self._slots, self._leases, self._on_slot_free)
         self._stopping = asyncio.Event()
+        self._draining = asyncio.Event()
+        """Set once the drain timeout applies. A retired worker stops leasing before that."""
         self._abandoning = asyncio.Event()
+        self._is_retired = False
 
         terms = LeaseTerms(self.name, lease_seconds, takes_steps, clock)
         shared = [spread] if isinstance(spread, str) else spread
@@ -207,6 +212,8 @@ class Worker:
         self._settlements = Settlements(client, self._on_settled)
         self._reports = defaultdict[int, AttemptReports](lambda: AttemptReports(client))
         """By Raft group."""
+        self.on_activity: Callable[[], None] | None = None
+        """For `raftq worker`: called whenever an attempt starts or finishes."""
         self.runs_total = 0
         self.failures_total = 0
         self.crashes_total = 0
@@ -224,7 +231,7 @@ class Worker:
     @property
     def is_stopping(self) -> bool:
         """Whether the worker was asked to stop or has stopped by itself."""
-        return self._stopping.is_set()
+        return self._draining.is_set() if self._is_retired else self._stopping.is_set()
 
     def follow(self, queues: Sequence[str]) -> None:
         """Lease from these queues from now on. Tasks that are already leased still run.
@@ -238,13 +245,24 @@ class Worker:
 
     def stop(self) -> None:
         """Stop leasing and let running handlers finish. A second call acts like `abandon`."""
-        if self._stopping.is_set():
+        if self.is_stopping:
             self.abandon()
         self._stopping.set()
+        self._draining.set()
+
+    def retire(self) -> None:
+        """Stop leasing and let running handlers finish, however long they take.
+
+        The drain timeout only begins with a later call of `stop`.
+        """
+        if not self._stopping.is_set():
+            self._is_retired = True
+            self._stopping.set()
 
     def abandon(self) -> None:
         """Stop leasing, cancel running handlers and requeue their tasks immediately."""
         self._stopping.set()
+        self._draining.set()
         self._abandoning.set()
 
     def give_up(self, reason: str) -> None:
@@ -253,6 +271,7 @@ class Worker:
             self.given_up = reason
             _log.error("worker_gives_up", extra={"reason": reason})
         self._stopping.set()
+        self._draining.set()
 
     async def run(self) -> None:
         """Run tasks until the worker is stopped and every lease is settled.
@@ -269,15 +288,19 @@ class Worker:
 
     async def _run(self) -> None:
         self._loop = asyncio.get_running_loop()
+        self._variables = copy_context()
         leaser = asyncio.create_task(self._poller.run())
         extender = asyncio.create_task(self._leases.keep_alive())
         try:
             await asyncio.wait([leaser, extender], return_when=asyncio.FIRST_COMPLETED)
+            if self._is_retired:
+                await self._finish_all(extender)
         except asyncio.CancelledError:
-            self._abandoning.set()
+            self.abandon()
             raise
         finally:
             self._stopping.set()
+            self._draining.set()
             await asyncio.wait([leaser])
             await self._shut_down()
             extender.cancel()
@@ -396,7 +419,8 @@ class Worker:
             self._start(self._waiting.popleft())
 
     def _start(self, held: AttemptLease) -> None:
-        task = self._loop.create_task(self._handle(held))
+        # The current context may be that of another handler, which has just lent its slot.
+        task = self._loop.create_task(self._handle(held), context=isolated_context(self._variables))
         held.task = task
         self._running.add(task)
         if held.run.group is not None:
@@ -417,6 +441,8 @@ class Worker:
             self._settle(held, RequeueItem(held.token))
         self._on_waiting(held.token, ())
         self._release_slot(held.run)
+        if self.on_activity is not None:
+            self.on_activity()
         self._on_slot_free()
 
     def _on_slot_free(self) -> None:
@@ -427,6 +453,8 @@ class Worker:
         """Run the handler and queue its outcome, unless the lease is lost or being requeued."""
         run = held.run
         self.runs_total += 1
+        if self.on_activity is not None:
+            self.on_activity()
         try:
             # A task that waited for long may have been cancelled since the last extension.
             has_waited = self._loop.time() - held.received_at > PREFETCH_HOLD_SECONDS
@@ -578,6 +606,19 @@ class Worker:
         return FailItem(run.token, error_text(f"crashed: {error}"), is_crash=True)
 
     # ------------------------------------------------------------ stopping
+
+    async def _finish_all(self, extender: "asyncio.Task[None]") -> None:
+        """Wait until every attempt has finished and is recorded, or until the worker is stopped."""
+        while self._waiting:
+            self._requeue(self._waiting.pop())
+        draining = asyncio.create_task(self._draining.wait())
+        try:
+            while not (draining.done() or extender.done()):
+                if not (work := [*self._running, *self._settlements.senders]):
+                    return
+                await asyncio.wait([draining, extender, *work], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            draining.cancel()
 
     async def _shut_down(self) -> None:
         """Wait for handlers up to the drain timeout, record outcomes, and requeue the rest."""

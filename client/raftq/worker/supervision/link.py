@@ -9,6 +9,10 @@ DRAIN: Final = b"d"
 """To the process: stop leasing and let attempts finish."""
 STOP: Final = b"s"
 """To the process: requeue all tasks immediately."""
+MAY_RETIRE: Final = b"m"
+"""To a process with limits: there is capacity for a successor next to it."""
+RETIRED: Final = b"x"
+"""To the supervisor: the process has reached a limit and stopped leasing, and needs a successor."""
 LOADED: Final = b"l"
 """To the supervisor: the App is imported, the settings are valid and the hooks have started."""
 READY: Final = b"r"
@@ -23,7 +27,7 @@ EXIT_UNRECORDED: Final = 4
 """Some outcomes could not be recorded, so their tasks will run again."""
 EXIT_NOT_ALLOWED: Final = 5
 EXIT_RECYCLE: Final = 75
-"""The process needs a restart, because it runs code that cannot be stopped otherwise."""
+"""The process needs a restart, because it has retired or runs code that cannot be stopped."""
 PERMANENT_EXITS: Final = (EXIT_USAGE, EXIT_NOT_ALLOWED)
 """A restart would not help."""
 EXIT_SECONDS: Final = 5.0

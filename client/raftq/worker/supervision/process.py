@@ -11,6 +11,7 @@ import socket
 import sys
 import threading
 import time
+from contextlib import suppress
 from types import FrameType
 from typing import Final, NoReturn
 
@@ -19,9 +20,10 @@ import msgspec
 from raftq.app.application.app import App
 from raftq.app.application.loading import load_app
 from raftq.app.application.schedules import left_over, sync_schedules
-from raftq.app.execution.logs import configure_logs, keep_logs
+from raftq.app.execution.log_routing import LogRouting
 from raftq.app.tasks.limits import declared_limits, sync_limits
 from raftq.client.async_client import AsyncClient
+from raftq.client.consuming.keeper.handle import LeaseKeeper
 from raftq.client.consuming.spread_queues import declare
 from raftq.protocol.errors import Forbidden, RaftqError, RequestError
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
@@ -30,6 +32,7 @@ from raftq.worker.loop.settings import QueuePlan, WorkerSettings, plan_queues
 from raftq.worker.loop.worker import Worker
 from raftq.worker.supervision import link
 from raftq.worker.supervision.garbage_collection import tune_garbage_collector
+from raftq.worker.supervision.recycling import Recycling
 from raftq.worker.supervision.subscriptions import Subscriptions
 
 _log = logging.getLogger(__name__)
@@ -42,12 +45,18 @@ class WorkerRuntime:
     """Runs an App's tasks, and handles signals and the messages on the `parent` socket."""
 
     def __init__(
-        self, app: App, settings: WorkerSettings, plan: QueuePlan, parent: socket.socket
+        self,
+        app: App,
+        settings: WorkerSettings,
+        plan: QueuePlan,
+        parent: socket.socket,
+        logs: LogRouting | None = None,
     ) -> None:
         self._app = app
         self._settings = settings
         self._plan = plan
         self._parent = parent
+        self._logs = logs
         self._limits = declared_limits(app.tasks.values())
         self._signals = 0
         self._rejection: RequestError | None = None
@@ -66,12 +75,16 @@ class WorkerRuntime:
             for number in (signal.SIGTERM, signal.SIGINT):
                 loop.add_signal_handler(number, self._on_signal, worker)
             reset_handlers_on_fork((signal.SIGTERM, signal.SIGINT))
+            recycling = Recycling(self._settings, worker, lambda: writer.write(link.RETIRED))
             background = [
-                asyncio.create_task(_listen(reader, worker)),
-                asyncio.create_task(_send_heartbeats(writer)),
+                asyncio.create_task(self._listen(reader, worker, recycling)),
+                asyncio.create_task(_send_heartbeats(writer, recycling)),
             ]
 
             async def on_started() -> None:
+                if self._logs is not None:
+                    self._logs.finish_startup()
+                recycling.start()
                 writer.write(link.LOADED)
                 subscriptions = Subscriptions(client, self._app.tasks, self._plan.queues)
                 registering = asyncio.create_task(
@@ -94,7 +107,7 @@ class WorkerRuntime:
                 writer.close()
         if self._rejection is not None:
             return _report_error(self._rejection)
-        if worker.given_up is not None:
+        if worker.given_up is not None or (recycling.has_retired and not worker.unrecorded_total):
             return link.EXIT_RECYCLE
         return link.EXIT_UNRECORDED if worker.unrecorded_total else link.EXIT_STOPPED
 
@@ -102,6 +115,24 @@ class WorkerRuntime:
         """Wait until the cluster has the App's limits, if it has any, or the worker stops."""
         while self._limits and not registering.done() and not worker.is_stopping:
             await asyncio.wait([registering], timeout=_POLL_SECONDS)
+
+    async def _listen(
+        self, reader: asyncio.StreamReader, worker: Worker, recycling: Recycling
+    ) -> None:
+        """Follow the supervisor's commands, and drain if it dies."""
+        with suppress(ConnectionError):
+            while command := await reader.read(1):
+                if command == link.MAY_RETIRE:
+                    recycling.allow()
+                    continue
+                worker.crash_reason = None
+                if command == link.STOP:
+                    worker.abandon()
+                else:
+                    _drain(worker)
+        _drain(worker)
+        # No supervisor is left to kill this process if its shutdown hangs, for example in a hook.
+        _force_exit_after(self._settings.drain_seconds + link.EXTRA_SECONDS, link.EXIT_FAILED)
 
     def _on_signal(self, worker: Worker) -> None:
         self._signals += 1
@@ -170,23 +201,10 @@ def _drain(worker: Worker) -> None:
         worker.stop()
 
 
-async def _listen(reader: asyncio.StreamReader, worker: Worker) -> None:
-    """Follow the supervisor's commands, and drain if it dies."""
-    try:
-        while command := await reader.read(1):
-            worker.crash_reason = None
-            if command == link.STOP:
-                worker.abandon()
-            else:
-                _drain(worker)
-    except ConnectionError:
-        pass
-    _drain(worker)
-
-
-async def _send_heartbeats(writer: asyncio.StreamWriter) -> None:
+async def _send_heartbeats(writer: asyncio.StreamWriter, recycling: Recycling) -> None:
     while True:
         writer.write(link.ALIVE)
+        recycling.check()  # Memory also grows during a long attempt.
         await asyncio.sleep(_ALIVE_SECONDS)
 
 
@@ -206,13 +224,16 @@ def _exit(code: int) -> NoReturn:
 
     Exit handlers get to run, and a thread that cannot be stopped does not keep the process alive.
     """
+    _force_exit_after(link.EXIT_SECONDS, code)
+    sys.exit(code)
 
+
+def _force_exit_after(seconds: float, code: int) -> None:
     def force_exit() -> None:
-        time.sleep(link.EXIT_SECONDS)
+        time.sleep(seconds)
         os._exit(code)
 
     threading.Thread(target=force_exit, name="raftq-exit", daemon=True).start()
-    sys.exit(code)
 
 
 def main() -> None:
@@ -221,10 +242,10 @@ def main() -> None:
     os.set_inheritable(parent.fileno(), False)
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, _exit_while_loading)
-    log = configure_logs(settings.log_level, settings.log_style, sys.argv[3])
+    LeaseKeeper.supervisor_pid = os.getppid()
+    logs = LogRouting(settings.log_level, settings.log_style, sys.argv[3])
     try:
         app = load_app(settings.target)
-        keep_logs(log)
         plan = plan_queues(app, settings)
         for task in app.tasks.values():
             task.validate()
@@ -234,7 +255,7 @@ def main() -> None:
     for warning in plan.warnings:
         _log.warning("queue_without_tasks", extra={"advice": warning})
     tune_garbage_collector()
-    _exit(asyncio.run(WorkerRuntime(app, settings, plan, parent).run()))
+    _exit(asyncio.run(WorkerRuntime(app, settings, plan, parent, logs).run()))
 
 
 if __name__ == "__main__":

@@ -7,6 +7,9 @@ code. The supervisor also reaps orphans, because it may be process 1 of a contai
 A worker under `nohup` ignores SIGHUP. A process that receives a signal without its supervisor is
 drained and replaced. The attempts that it interrupts count as crashes, because one of them probably
 sent the signal.
+
+A process that retires at its limit on tasks or memory gets a successor immediately, and finishes
+its attempts next to it.
 """
 
 import asyncio
@@ -15,9 +18,10 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
+from raftq.client.consuming.keeper.handle import SILENT_SECONDS
 from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
 from raftq.worker.supervision.worker_process import WorkerProcess
@@ -28,9 +32,12 @@ _BACKOFF_MAX_SECONDS: Final = 30.0
 _HEALTHY_SECONDS: Final = 60.0
 """The restart backoff is reset for a process that has lived this long."""
 _CHECK_SECONDS: Final = 5.0
-_SILENT_SECONDS: Final = 60.0
+_SILENT_SECONDS: Final = SILENT_SECONDS
 """A process without a heartbeat for this long is killed. The timeout is at least two lease
 durations, so that its leases have expired by then."""
+_DRAINING_MAX: Final = 3
+"""A process does not retire while this many of its predecessors still run. Without a bound, long
+tasks would accumulate processes, and with them memory and concurrency."""
 
 
 class Supervisor:
@@ -45,7 +52,7 @@ class Supervisor:
         self._settings = settings
         self._waits_for_changes = waits_for_changes
         self._processes = [
-            WorkerProcess(number, settings, self._start_rest) for number in range(1, processes + 1)
+            self._new_process(number, self._start_rest) for number in range(1, processes + 1)
         ]
         self._next: list[WorkerProcess] = []
         """The replacements, which take over once the first of them has imported the App."""
@@ -58,6 +65,9 @@ class Supervisor:
         self._code = link.EXIT_STOPPED
         self._finished = asyncio.Event()
         self._timers: list[asyncio.TimerHandle] = []
+
+    def _new_process(self, number: int, on_loaded: Callable[[], None]) -> WorkerProcess:
+        return WorkerProcess(number, self._settings, on_loaded, self._on_retired)
 
     async def run(self) -> int:
         """Run until all processes have stopped, and return the exit status."""
@@ -148,18 +158,31 @@ class Supervisor:
             self._finish_if_stopped()
         elif process in self._draining:
             self._draining.remove(process)
-            _log.info("worker_process_replaced", extra=fields)
+            if code in (link.EXIT_STOPPED, link.EXIT_RECYCLE) or process.was_asked_to_stop:
+                _log.info("worker_process_replaced", extra=fields)
+            else:
+                _log.error("worker_process_died", extra=fields)
+            self._allow_retirements()
         elif process in self._next:
             self._next = []
             advice = "the old processes keep running; fix the code, then send SIGHUP again"
             _log.error("reload_failed", extra={**fields, "advice": advice})
-        elif code in link.PERMANENT_EXITS and not any(each.is_ready for each in self._processes):
+        elif code in link.PERMANENT_EXITS and not self._has_worked:
             self._on_permanent_exit(code)
         elif process.was_asked_to_stop or code == link.EXIT_RECYCLE:
             _log.info("worker_process_replaced", extra=fields)
+            process.follows_retirement = not process.was_asked_to_stop
             self._start(process)
         else:
             self._restart_later(process, fields)
+
+    @property
+    def _has_worked(self) -> bool:
+        """Whether the configuration has worked, so that an error in it may be temporary.
+
+        A routine replacement must not stop the worker, even if it happens during a deployment.
+        """
+        return any(each.is_ready or each.follows_retirement for each in self._processes)
 
     def _on_permanent_exit(self, code: int) -> None:
         """Handle a configuration error, which every other process would also have."""
@@ -185,6 +208,7 @@ class Supervisor:
         for process in self._processes:
             if not process.is_running and process.number not in self._starts:
                 self._start(process)
+        self._allow_retirements()
 
     def _start(self, process: WorkerProcess) -> None:
         self._starts.pop(process.number, None)
@@ -194,6 +218,7 @@ class Supervisor:
             process.start()
         except OSError as error:  # The system is temporarily out of resources.
             self._restart_later(process, {"number": process.number, "error": str(error)})
+        self._allow_retirements()
 
     def restart(self, drain_seconds: float) -> None:
         """Restart every process after a code change, giving attempts `drain_seconds` to finish."""
@@ -223,7 +248,7 @@ class Supervisor:
             process.kill()
         self._draining += [process for process in self._next if process.is_running]
         replacements = [
-            WorkerProcess(process.number, self._settings, lambda: self._replace(replacements))
+            self._new_process(process.number, lambda: self._replace(replacements))
             for process in self._processes
         ]
         self._next = replacements
@@ -262,13 +287,31 @@ class Supervisor:
         if process.pid == pid:
             process.request_stop(link.STOP)
 
+    # ------------------------------------------------------------ processes that retire
+
+    def _allow_retirements(self) -> None:
+        for process in self._processes:
+            if sum(old.number == process.number for old in self._draining) < _DRAINING_MAX:
+                process.allow_retirement()
+
+    def _on_retired(self, process: WorkerProcess) -> None:
+        """Start a successor, without a drain timeout for the process that it replaces."""
+        if process.was_asked_to_stop or process not in self._processes:
+            return
+        successor = self._new_process(process.number, self._start_rest)
+        successor.follows_retirement = True
+        self._processes[self._processes.index(process)] = successor
+        self._draining.append(process)
+        self._backoffs[process.number] = _BACKOFF_SECONDS
+        self._start(successor)
+
     # ------------------------------------------------------------ processes that hang
 
     async def _check_heartbeats(self) -> None:
         """Kill processes whose event loop has stalled.
 
         Code that holds the GIL blocks time limits and signal handlers, while the lease keeper
-        would renew its leases forever.
+        keeps renewing its leases.
         """
         limit = max(_SILENT_SECONDS, 2 * self._settings.lease_seconds)
         while True:

@@ -28,15 +28,21 @@ _KILL_ROUND_SECONDS: Final = 0.01
 class WorkerProcess:
     """One of the supervisor's numbered processes. The same object is reused for restarts.
 
-    `on_loaded` is called when the process has imported the App.
+    `on_loaded` is called when the process has imported the App, and `on_retired` when it has
+    reached a limit and stopped leasing.
     """
 
     def __init__(
-        self, number: int, settings: WorkerSettings, on_loaded: Callable[[], None]
+        self,
+        number: int,
+        settings: WorkerSettings,
+        on_loaded: Callable[[], None],
+        on_retired: Callable[["WorkerProcess"], None] = lambda _: None,
     ) -> None:
         self.number: Final = number
         self._settings = settings
         self._on_loaded = on_loaded
+        self._on_retired = on_retired
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self.started_at = 0.0
@@ -44,6 +50,8 @@ class WorkerProcess:
         """When the process last sent a message, or None if it has not yet."""
         self.is_ready = False
         self.was_asked_to_stop = False
+        self.follows_retirement = False
+        """Whether it was started in place of a retired process, and has not been ready yet."""
 
     @property
     def is_running(self) -> bool:
@@ -82,6 +90,14 @@ class WorkerProcess:
     def request_stop(self, command: bytes) -> None:
         """Send `link.DRAIN` or `link.STOP`."""
         self.was_asked_to_stop = True
+        self._send(command)
+
+    def allow_retirement(self) -> None:
+        """Let the process retire when it reaches a limit, if it has any."""
+        if self._settings.process_tasks_max or self._settings.process_memory_max_bytes:
+            self._send(link.MAY_RETIRE)
+
+    def _send(self, command: bytes) -> None:
         if self._socket is not None:
             with suppress(OSError):
                 self._socket.send(command)
@@ -113,9 +129,12 @@ class WorkerProcess:
             self._close()
             return
         self.heartbeat_at = time.monotonic()
-        self.is_ready = self.is_ready or link.READY in received
+        if link.READY in received:
+            self.is_ready, self.follows_retirement = True, False
         if link.LOADED in received:
             self._on_loaded()
+        if link.RETIRED in received:
+            self._on_retired(self)
 
     def _close(self) -> None:
         if self._socket is not None:

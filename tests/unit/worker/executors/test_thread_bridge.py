@@ -54,7 +54,7 @@ async def test_interrupted_caller_does_not_block_later_calls(
     bridge = LoopBridge(loop)
     received: list[str] = []
 
-    def interrupted(*_: object) -> None:
+    def interrupted(*_: object, **_options: object) -> None:
         monkeypatch.setattr(loop, "call_soon_threadsafe", wake)
         raise Interrupted
 
