@@ -8,11 +8,12 @@ import errno
 import fcntl
 import json
 import os
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable
-from http.client import HTTPConnection, HTTPException, HTTPResponse
+from http.client import HTTP_PORT, HTTPS_PORT, HTTPConnection, HTTPException, HTTPResponse
 from pathlib import Path
 from typing import Final, TypeAlias, cast
 
@@ -20,7 +21,7 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.config_file import client_settings
-from raftq.cli.readiness import http_connection
+from raftq.client.transport.credentials import ClientCredentials
 from raftq.protocol import limits
 from raftq.protocol.errors import NoLeader, NotReady, RaftqError, UnavailableError, error_from_code
 
@@ -103,7 +104,7 @@ def _try_until(
 ) -> dict[str, object]:
     deadline = time.monotonic() + timeout
     try:
-        credentials = client_settings(address, os.environ).credentials(os.environ)
+        credentials = client_settings(address, os.environ).dial_settings(os.environ)
     except RaftqError as error:
         output.fail(error)
     last = ""
@@ -131,20 +132,20 @@ def _attempt(
     http: str,
     consistency: str,
     deadline: float,
-    credentials: tuple[str | None, str | None],
+    credentials: ClientCredentials,
 ) -> dict[str, object]:
     """Download and verify a backup from one node. A `RaftqError` means that retrying is futile."""
     left = deadline - time.monotonic()
     if left <= 0:
         raise _NoResponse("there was no time left")
-    token, tls_ca = credentials
     try:
-        connection = http_connection(http, min(_READ_TIMEOUT_SECONDS, left), tls_ca)
+        connection = _NodeConnection(http, min(_READ_TIMEOUT_SECONDS, left), credentials)
     except (ValueError, HTTPException) as error:
         raise _NoResponse(str(error)) from None
     try:
         # The node must give up first, so that its reason arrives before the connection times out.
-        response = _request(connection, consistency, min(_BARRIER_SECONDS, left / 2), token)
+        barrier_seconds = min(_BARRIER_SECONDS, left / 2)
+        response = _request(connection, consistency, barrier_seconds, credentials.token)
         received = _receive(response, target, deadline)
     except (HTTPException, ConnectionError, TimeoutError, OSError) as error:
         if isinstance(error, _DiskError):
@@ -157,6 +158,21 @@ def _attempt(
     if extra := response.getheader("Raftq-Extra-Groups"):
         metadata["extra_groups"] = [int(each) for each in extra.split(",")]
     return metadata
+
+
+class _NodeConnection(HTTPConnection):
+    """A connection that follows the address map, and verifies the node's own name with TLS."""
+
+    def __init__(self, address: str, timeout: float, credentials: ClientCredentials) -> None:
+        self.default_port = HTTP_PORT if credentials.tls is None else HTTPS_PORT
+        super().__init__(address, timeout=timeout)
+        self._credentials = credentials
+
+    def connect(self) -> None:
+        target, tls = self._credentials.target((self.host, self.port)), self._credentials.tls
+        self.sock = socket.create_connection(target, self.timeout)
+        if tls is not None:
+            self.sock = tls.wrap_socket(self.sock, server_hostname=self.host)
 
 
 class _DiskError(OSError):

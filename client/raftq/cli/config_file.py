@@ -16,20 +16,21 @@ from raftq.cli.config_location import find
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.client.transport.credentials import (
     DEFAULT_ADDRESSES,
-    SYSTEM_CA,
     TLS_CA_VARIABLE,
     TOKEN_FILE_VARIABLE,
     TOKEN_VARIABLE,
+    ClientCredentials,
     client_credentials,
+    credentials,
 )
-from raftq.client.transport.urls import parse_url
+from raftq.client.transport.urls import SYSTEM_CA, UrlParts, is_url_file, parse_url
 from raftq.common.text_files import NotUtf8, decode_text, read_settings
 from raftq.protocol.errors import InvalidRequest
 
 ADDRESSES_VARIABLE: Final = "RAFTQ_ADDRESSES"
 KEYS: Final = {
-    "addresses": 'Any nodes: `"host:port,host:port"`, a list of `"host:port"`, or a URL such as '
-    '`"raftq://:TOKEN@host:port"`.',
+    "addresses": 'Any nodes: `"host:port,host:port"`, a list of `"host:port"`, a URL such as '
+    '`"raftq://:TOKEN@host:port"`, or the path of a file with a URL, such as `"./host.url"`.',
     "token_file": "A file with the token that `raftq token new` printed.",
     "tls_ca": 'A file with the CA that signed the nodes\' certificates, or `"system"`; turns TLS '
     "on.",
@@ -55,8 +56,14 @@ class ClientSettings:
     addresses: SourcedValue
     token_file: SourcedValue
     tls_ca: SourcedValue
+    url: UrlParts
+    """The parsed addresses, with their address map."""
     url_token: str = field(default="", repr=False)
     """The token of the cluster URL, if no other token overrides it."""
+
+    def dial_settings(self, environment: Mapping[str, str]) -> ClientCredentials:
+        """Return what a direct connection to a node needs, or raise InvalidRequest."""
+        return credentials(*self.credentials(environment), self.url.address_map)
 
     def credentials(self, environment: Mapping[str, str]) -> tuple[str | None, str | None]:
         """Return (token, tls_ca). Raises InvalidRequest if the token file cannot be read."""
@@ -100,7 +107,7 @@ def client_settings(option: str, environment: Mapping[str, str]) -> ClientSettin
         url = parse_url(addresses.value or "")
     except InvalidRequest as error:
         raise InvalidRequest(f"{addresses.origin}: {error.message}") from None
-    if url.token or url.options or url.prefix:
+    if url.token or url.options or url.prefix or is_url_file(addresses.value or ""):
         addresses = SourcedValue(",".join(url.hosts), addresses.origin)
     in_url = f"the URL in {addresses.origin}"
     token_file, url_token = _token_file(from_file, where, environment), ""
@@ -113,7 +120,7 @@ def client_settings(option: str, environment: Mapping[str, str]) -> ClientSettin
         tls_ca = SourcedValue(
             url.tls_ca if url.tls_ca == SYSTEM_CA else _resolve(path, url.tls_ca), in_url
         )
-    return ClientSettings(addresses, token_file, tls_ca, url_token)
+    return ClientSettings(addresses, token_file, tls_ca, url, url_token)
 
 
 def app_of(environment: Mapping[str, str]) -> str | None:
@@ -168,6 +175,8 @@ def _checked(key: str, value: object, path: Path, text: str) -> str:
             shown = "a list or a table"
         raise InvalidRequest(f"{where}: {key} is {shown}; it must be {kind}")
     if key == "addresses":
+        if is_url_file(value):  # It is read only if it is used, because it may not exist yet.
+            return _resolve(path.absolute(), value)
         try:
             parse_url(value).addresses()
         except InvalidRequest as error:

@@ -15,7 +15,6 @@ from raftq.cli.backup_download import check_reserve, open_private
 from raftq.cli.config_file import client_settings
 from raftq.cli.options import connected
 from raftq.client.transport.connection import Connection, open_connection
-from raftq.client.transport.credentials import credentials
 from raftq.client.transport.endpoints import parse_addresses
 from raftq.history import backup_file
 from raftq.history.messages import (
@@ -79,7 +78,7 @@ class _Download:
         seconds: float,
     ) -> None:
         self._header = header
-        self._secrets = credentials(*client_settings(address, os.environ).credentials(os.environ))
+        self._secrets = client_settings(address, os.environ).dial_settings(os.environ)
         self._target = target
         self._sources = sources
         self._seconds = seconds

@@ -24,8 +24,8 @@ Addresses = Annotated[
         metavar="HOST:PORT",
         envvar="RAFTQ_ADDRESSES",
         show_default=False,
-        help="The addresses of any nodes, separated by commas, or a raftq:// URL. Defaults "
-        "to raftq.toml, then to local ports 7601 to 7603.",
+        help="The addresses of any nodes, separated by commas, a raftq:// URL, or the path of a "
+        ".url file that contains one. Defaults to raftq.toml, then to local ports 7601 to 7603.",
     ),
 ]
 Timeout = Annotated[
@@ -70,7 +70,7 @@ def connected(
         settings = client_settings(addresses, os.environ)
         token, tls_ca = settings.credentials(os.environ)
         async with AsyncClient(
-            settings.addresses.value or "",
+            settings.url.locations,
             timeout=timeout,
             name="raftq-cli",
             token=token,

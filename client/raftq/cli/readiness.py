@@ -19,7 +19,9 @@ own listen address, and no certificate is valid for a wildcard."""
 def quick_ready(arguments: Sequence[str], environment: Mapping[str, str]) -> int | None:
     """Run `raftq node ready` and return its exit status, or None if it needs the full parser."""
     tls_ca = environment.get("RAFTQ_TLS_CA") or None
-    if tls_ca is None and find(environment) is not None:
+    addresses = environment.get("RAFTQ_ADDRESSES", "")
+    may_name_ca = "tls_ca" in addresses or addresses.endswith(".url")
+    if tls_ca is None and (may_name_ca or find(environment) is not None):
         return None
     if list(arguments) not in ([], ["--json"]):
         if len(arguments) != 2 or arguments[0] != "--http":

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, cast
 
 from raftq.cli.config_file import client_settings
 from raftq.client.transport.connection import open_connection
-from raftq.client.transport.credentials import ClientCredentials, credentials
+from raftq.client.transport.credentials import ClientCredentials
 from raftq.client.transport.endpoints import parse_addresses
 from raftq.common.addresses import Address, address_text
 from raftq.protocol.calls import ClusterCall
@@ -32,7 +32,7 @@ class Survey(NamedTuple):
 async def survey(addresses: str, nodes: Sequence[str] = ()) -> Survey:
     """Query `nodes` or else the configured ones, and then any other members that they report."""
     settings = client_settings(addresses, os.environ)
-    secrets = credentials(*settings.credentials(os.environ))
+    secrets = settings.dial_settings(os.environ)
     given = parse_addresses(nodes or settings.addresses.value or "")
     responses = await asyncio.gather(*(_query_node(each, secrets) for each in given))
     answers = [each for each in responses if isinstance(each, ClusterStatus)]

@@ -25,7 +25,6 @@ from raftq.client.methods.steps import StepMethods
 from raftq.client.methods.topics import TopicMethods
 from raftq.client.methods.values import ValueMethods
 from raftq.client.transport.credentials import (
-    SYSTEM_CA,
     ClientCredentials,
     credentials,
     default_addresses,
@@ -34,7 +33,7 @@ from raftq.client.transport.credentials import (
 from raftq.client.transport.endpoints import Endpoints
 from raftq.client.transport.event_loops import PerLoopTransport
 from raftq.client.transport.retries import CallTransport, ClusterTransport
-from raftq.client.transport.urls import parse_url
+from raftq.client.transport.urls import SYSTEM_CA, parse_url
 from raftq.protocol.calls import (
     AddMember,
     ChangesCall,
@@ -93,10 +92,11 @@ class AsyncClient(
         ['ready']
 
     Args:
-        addresses: Any of the nodes, as `"raftq://:TOKEN@host:port,host:port?tls_ca=FILE"` or as a
-            list of `host:port`. The arguments `token` and `tls_ca` override those of the URL. The
-            URL's prefix, `timeout` and `lease` apply only to the bridges. Without this argument,
-            the client connects as `App()` does: to `RAFTQ_ADDRESSES` or else to `raftq dev`, with
+        addresses: Any of the nodes, as `"raftq://:TOKEN@host:port,host:port?tls_ca=FILE"`, as the
+            path of a file that contains such a URL, such as `"./host.url"`, or as a list of
+            `host:port`. The arguments `token` and `tls_ca` override those of the URL. The URL's
+            prefix, `timeout` and `lease` apply only to the bridges. Without this argument, the
+            client connects as `App()` does: to `RAFTQ_ADDRESSES` or else to `raftq dev`, with
             `RAFTQ_TOKEN`, `RAFTQ_TOKEN_FILE` and `RAFTQ_TLS_CA` as the defaults of its credentials.
         timeout: The time limit of a call, not counting its `wait`. Defaults to 10 seconds.
         connect_timeout: How long a call is retried while no node is reachable, not counting DNS
@@ -132,10 +132,11 @@ class AsyncClient(
         if addresses is None:  # The environment's token is not sent to any other cluster.
             default_token, default_ca = url_credentials(url, os.environ)
             token, tls_ca = token or default_token, tls_ca or default_ca
-        seeds, secrets = url.addresses(), credentials(token or url.token, tls_ca or url.tls_ca)
         authority = tls_ca or url.tls_ca
+        seeds = url.addresses()
+        secrets = credentials(token or url.token, authority, url.address_map)
         self.connection_arguments = {
-            "addresses": list(url.hosts),
+            "addresses": url.locations,
             "token": secrets.token,
             "tls_ca": authority
             if authority in (None, "", SYSTEM_CA)

@@ -13,7 +13,7 @@ from msgspec import ValidationError
 
 from raftq.client import AsyncClient, InvalidRequest, TaskStatus, UnknownTask
 from raftq.client.arguments.error_messages import checked_name
-from raftq.client.transport.endpoints import parse_addresses
+from raftq.client.transport.urls import parse_url
 from raftq.django.app import DjangoApp
 from raftq.django.interface import READY, BaseTaskBackend, TaskResultDoesNotExist, task_enqueued
 from raftq.django.json_values import plain_json
@@ -139,7 +139,7 @@ class RaftqBackend(BaseTaskBackend):
         try:
             app = self.app
             if app.addresses:
-                parse_addresses(app.addresses)
+                parse_url(app.addresses).addresses()
             for queue in self.queues:
                 checked_name("a queue", queue)
             if app.database not in connections:

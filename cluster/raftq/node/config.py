@@ -24,7 +24,7 @@ _KEYS: Final = {setting.key: setting for setting in SETTINGS}
 _CONFIG_VARIABLE: Final = "RAFTQ_CONFIG"
 _OTHER_PROGRAMS: Final = re.compile(
     "RAFTQ_(ADDRESSES|TOKEN|TOKEN_FILE|TLS_CA|APP"  # Clients.
-    "|IMAGE|BASE|PUBLISH|MUTATION|CHAOS_.*"  # Docker Compose and `raftq chaos`.
+    "|IMAGE|BASE|PUBLISH|SECRETS|PORT_PREFIX|MUTATION|CHAOS_.*"  # Docker Compose and `raftq chaos`.
     "|(.*_)?(SERVICE_(HOST|PORT.*)|PORT(_[0-9].*)?))"  # Kubernetes services named raftq….
 )
 

@@ -11,6 +11,7 @@ from raftq import App
 from raftq.cli.config_file import client_settings
 from raftq.client import AsyncClient, Client
 from raftq.client.consuming.cluster_url import ClusterUrl
+from raftq.client.transport.endpoints import parse_addresses
 from raftq.client.transport.urls import parse_url
 from raftq.common.addresses import parse_address
 from raftq.protocol.errors import InvalidRequest
@@ -116,3 +117,58 @@ def test_the_command_line_does_not_repeat_a_token(words: tuple[str, ...]) -> Non
     ended = raftq(*words)
     assert "127.0.0.1:1" in ended.out + ended.err
     assert TOKEN not in ended.out + ended.err
+
+
+def url_file(directory: Path, text: str) -> str:
+    directory.mkdir(exist_ok=True)
+    (directory / "host.url").write_text(text)
+    return str(directory / "host.url")
+
+
+def test_a_url_file_has_a_ca_relative_to_itself(tmp_path: Path) -> None:
+    url_file(tmp_path / "me@work", f"# A comment.\r\n{URL}?tls_ca=ca.crt\r\n")
+    parts = parse_url("me@work/host.url")
+    assert (parts.addresses(), parts.token) == ([("127.0.0.1", 1)], TOKEN)
+    assert parts.tls_ca == str(tmp_path / "me@work" / "ca.crt")
+
+
+def test_a_name_without_a_slash_is_a_host_and_not_a_file(tmp_path: Path) -> None:
+    url_file(tmp_path, URL)
+    assert parse_url("host.url").addresses() == [("host.url", 7601)]
+
+
+def test_an_address_from_a_node_is_never_read_as_a_file(tmp_path: Path) -> None:
+    with pytest.raises(InvalidRequest):
+        parse_addresses(url_file(tmp_path, URL))
+
+
+@pytest.mark.parametrize("text", ["", "./host.url", TOKEN + "/x", f"{URL}?address_map={TOKEN}"])
+def test_an_invalid_url_file_is_named_but_not_quoted(tmp_path: Path, text: str) -> None:
+    with pytest.raises(InvalidRequest, match=r"host\.url") as caught:
+        Client(url_file(tmp_path, text))
+    assert TOKEN not in "".join(traceback.format_exception(caught.value))
+
+
+def test_a_missing_url_file_is_named() -> None:
+    with pytest.raises(InvalidRequest, match=r"'\./host\.url' cannot be read: No such file"):
+        Client("./host.url")
+
+
+def test_a_url_file_in_the_configuration_file_is_relative_to_it(tmp_path: Path) -> None:
+    url_file(tmp_path / "raftq", f"{URL}?address_map=a:1=b:2")
+    (tmp_path / "raftq" / "config.toml").write_text('addresses = "./host.url"')
+    settings = client_settings("", {"XDG_CONFIG_HOME": str(tmp_path)}).dial_settings({})
+    assert (settings.token, settings.target(("a", 1))) == (TOKEN, ("b", 2))
+
+
+def test_the_locations_keep_the_address_map_and_drop_the_token() -> None:
+    locations = parse_url(f"{URL}/shop?tls_ca=x&address_map=a=[::1]:2,b:3=c:4").locations
+    parts = parse_url(locations)
+    assert parts.address_map == {("a", 7601): ("::1", 2), ("b", 3): ("c", 4)}
+    assert (parts.hosts, parts.token, parts.tls_ca) == (("127.0.0.1:1",), "", None)
+
+
+@pytest.mark.parametrize("pairs", ["a:1", "a:1=", "=b:2", "a:1=b:0", "a:1=b:2=c:3"])
+def test_a_malformed_address_map_is_rejected(pairs: str) -> None:
+    with pytest.raises(InvalidRequest, match="invalid address_map"):
+        parse_url(f"{URL}?address_map={pairs}")

@@ -28,6 +28,8 @@ def show(address: Addresses = "", as_json: AsJson = False) -> None:
         "token_file": settings.token_file,
         "tls_ca": settings.tls_ca,
     }
+    if address_map := settings.url.options.get("address_map"):
+        found["address_map"] = SourcedValue(address_map, f"the URL in {settings.addresses.origin}")
     if as_json:
         output.print_json(
             {key: {"value": each.value, "from": each.origin} for key, each in found.items()}

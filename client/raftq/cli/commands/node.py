@@ -25,8 +25,8 @@ def ready(
 ) -> None:
     """Exit with status 0 if a node is ready to serve requests, and 1 otherwise.
 
-    Intended for health checks, so no token is needed. Uses TLS if RAFTQ_TLS_CA or tls_ca in
-    raftq.toml is set.
+    Intended for health checks, so no token is needed. Uses TLS if RAFTQ_TLS_CA is set, or
+    tls_ca in raftq.toml or in the URL of RAFTQ_ADDRESSES.
     """
     with output.exit_on_error():
         tls_ca = client_settings("", os.environ).tls_ca.value

@@ -15,7 +15,6 @@ from raftq.cli.top.groups import Sampler
 from raftq.cli.top.sampling import NodeConnections, TopView, as_json
 from raftq.client import AsyncClient, RaftqError
 from raftq.client.arguments.times import seconds
-from raftq.client.transport.credentials import credentials
 
 _TIMEOUT_SECONDS: Final = 2.0
 _PIPE_COLUMNS: Final = 1_000
@@ -43,7 +42,7 @@ def top(
     with output.exit_on_error():
         pause = max(seconds(interval), _INTERVAL_MIN_SECONDS)
         settings = client_settings(address, os.environ)
-        nodes = NodeConnections(credentials(*settings.credentials(os.environ)))
+        nodes = NodeConnections(settings.dial_settings(os.environ))
     is_live = not once and not json and sys.stdout.isatty()
 
     async def body(client: AsyncClient) -> None:

@@ -32,6 +32,7 @@ class ClusterUrl:
     tls_ca: str = ""
     timeout: Duration = "30s"
     lease: Duration = "30s"
+    address_map: str = ""
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -62,8 +63,10 @@ class ClusterUrl:
                 self.addresses or os.environ.get("RAFTQ_ADDRESSES") or DEFAULT_ADDRESSES
             )
             token, tls_ca = url_credentials(replace(url, token=self.token or url.token), os.environ)
+            if self.address_map:
+                url = replace(url, options={"address_map": self.address_map})
             made = Client(
-                url.hosts,
+                url.locations,
                 token=token,
                 tls_ca=self.tls_ca or tls_ca,
                 timeout=self.timeout,

@@ -1,4 +1,4 @@
-"""A client's API token and TLS settings, and the environment variables that provide them.
+"""A client's API token, TLS settings and address map, and the variables that provide them.
 
 No command has a flag for the token, because arguments appear in shell histories and are visible to
 every user of the host.
@@ -11,32 +11,40 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from raftq.client.transport.urls import UrlParts
+from raftq.client.transport.urls import SYSTEM_CA, UrlParts
+from raftq.common.addresses import Address
 from raftq.common.text_files import BYTE_ORDER_MARK, NotUtf8, content_lines, decode_text
 from raftq.protocol.errors import InvalidRequest
-
-SYSTEM_CA: Final = "system"
-"""The value of `tls_ca` that selects the system's trust store."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientCredentials:
     token: str | None = field(default=None, repr=False)
     tls: ssl.SSLContext | None = None
+    address_map: Mapping[Address, Address] = field(default_factory=dict[Address, Address])
+
+    def target(self, address: Address) -> Address:
+        """Return where to connect for a node's address. TLS still verifies the original host."""
+        return self.address_map.get(address, address)
 
     def connection_arguments(self, host: str) -> dict[str, Any]:
         """Return the TLS arguments of asyncio's `create_connection` for a host."""
         return {} if self.tls is None else {"ssl": self.tls, "server_hostname": host}
 
 
-def credentials(token: str | None, tls_ca: "str | os.PathLike[str] | None") -> ClientCredentials:
+def credentials(
+    token: str | None,
+    tls_ca: "str | os.PathLike[str] | None",
+    address_map: Mapping[Address, Address] | None = None,
+) -> ClientCredentials:
     """Validate a token and load a CA file or "system"; raise InvalidRequest if either is
     invalid."""
     token = token and token.removeprefix(BYTE_ORDER_MARK)
     if token is not None and not (token.isascii() and token.isprintable() and " " not in token):
         # Do not quote the token: even a malformed one is a secret.
         raise InvalidRequest("the token has invalid characters; check that it was copied exactly")
-    return ClientCredentials(token or None, None if tls_ca is None else _tls(tls_ca))
+    tls = None if tls_ca is None else _tls(tls_ca)
+    return ClientCredentials(token or None, tls, address_map or {})
 
 
 def _tls(tls_ca: "str | os.PathLike[str]") -> ssl.SSLContext:

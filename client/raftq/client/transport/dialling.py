@@ -36,14 +36,17 @@ async def dial(
     try:
         return await _dial(address, credentials, timeout, start)
     except OSError as error:
-        reason = str(error)
+        reason, target = str(error), credentials.target(address)
         if isinstance(error, TimeoutError):
-            reason = timeout_reason(address[0])
+            reason = timeout_reason(target[0])
         elif isinstance(error, ssl.SSLError) and "WRONG_VERSION_NUMBER" in reason:
             reason = "it does not speak TLS, and this client has tls_ca"
         elif isinstance(error, ConnectionError) and error.errno:
             reason = os.strerror(error.errno)
-        raise unreachable(address, reason or "it closed the connection") from None
+        reason = reason or "it closed the connection"
+        if target != address:
+            reason += f" (mapped to {address_text(target)})"
+        raise unreachable(address, reason) from None
 
 
 async def _dial(
@@ -52,7 +55,8 @@ async def _dial(
     timeout: float,
     start: Callable[..., Awaitable[T]],
 ) -> T:
-    host, port = address
+    host, port = credentials.target(address)
+    tls = credentials.connection_arguments(address[0])
     if type(asyncio.get_running_loop()).getaddrinfo is asyncio.AbstractEventLoop.getaddrinfo:
         async with asyncio.timeout(timeout):  # A simulated loop has no sockets or DNS.
             return await start(host=host, port=port)
@@ -68,7 +72,7 @@ async def _dial(
         addresses.remove(winner)
         try:
             async with asyncio.timeout(timeout):
-                return await start(sock=connected, **credentials.connection_arguments(host))
+                return await start(sock=connected, **tls)
         except OSError as error:  # For example, a proxy has no backend for this address.
             if not addresses or isinstance(error, TimeoutError):
                 raise

@@ -5,7 +5,7 @@ from random import Random
 from typing import Final
 
 from raftq.client.transport.dialling import HttpPort
-from raftq.client.transport.urls import host_and_port, parse_url
+from raftq.client.transport.urls import host_and_port, parse_url_text
 from raftq.protocol.errors import InvalidRequest, RaftqError
 from raftq.protocol.replies import NodeStatus
 
@@ -15,8 +15,11 @@ Address = tuple[str, int]
 
 
 def parse_addresses(addresses: str | Sequence[str]) -> list[Address]:
-    """Return the (host, port) pairs of a URL or an address list, or raise InvalidRequest."""
-    return parse_url(addresses).addresses()
+    """Return the (host, port) pairs of a URL or an address list, or raise InvalidRequest.
+
+    This never reads a URL file, so it is safe for addresses that a node has sent.
+    """
+    return parse_url_text(addresses).addresses()
 
 
 class Endpoints:

@@ -2,22 +2,31 @@
 
     raftq://:TOKEN@n1:7601,n2:7601/PREFIX?tls_ca=FILE&timeout=30s&lease=30s
 
-Every part is optional. In a malformed URL any part can be a piece of the token, so no error of
-this module quotes a URL.
+Every part is optional. The option `address_map=n1:7601=127.0.0.1:7601,…` lists where to connect for
+addresses that the client cannot reach directly. A URL can also be given as the path of a file that
+contains it, such as `secrets/host.url`.
+
+In a malformed URL any part can be a piece of the token, so no error of this module quotes a URL.
 """
 
+import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Final
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import parse_qsl, unquote, urlencode
 
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.common.addresses import Address, bare_address, is_safe_to_quote
+from raftq.common.text_files import NotUtf8, content_lines, decode_text
 from raftq.protocol.errors import InvalidRequest
 
 DEFAULT_PORT: Final = 7601
-_OPTIONS: Final = ("tls_ca", "timeout", "lease")
+SYSTEM_CA: Final = "system"
+"""The value of `tls_ca` that selects the system's trust store."""
+_OPTIONS: Final = ("tls_ca", "timeout", "lease", "address_map")
+_FILE_BYTES_MAX: Final = 65_536
 _EXPECTED: Final = (
     "expected raftq://:TOKEN@HOST:PORT,HOST:PORT, such as raftq://127.0.0.1:7601, with / ? @ ; in "
     "the token written as %2F %3F %40 %3B"
@@ -46,6 +55,19 @@ class UrlParts:
     def tls_ca(self) -> str | None:
         return self.options.get("tls_ca")
 
+    @property
+    def address_map(self) -> dict[Address, Address]:
+        """Where to connect for each address that is not reachable directly."""
+        return _address_map(self.options.get("address_map", ""))
+
+    @property
+    def locations(self) -> list[str]:
+        """The hosts and the address map alone, in a form that a client accepts."""
+        if not self.hosts or "address_map" not in self.options:
+            return list(self.hosts)
+        query = urlencode({"address_map": self.options["address_map"]})
+        return [f"raftq://{','.join(self.hosts)}?{query}"]
+
     def addresses(self) -> list[Address]:
         """Return the (host, port) pair of each node, or raise InvalidRequest if there are none."""
         if not self.hosts:
@@ -54,6 +76,41 @@ class UrlParts:
 
 
 def parse_url(url: str | Sequence[str], *, any_scheme: bool = False) -> UrlParts:
+    """Parse a setting, which is the path of a URL file or anything that `parse_url_text` accepts.
+
+    Raises:
+        InvalidRequest: The file cannot be read, or the URL is malformed.
+    """
+    if isinstance(url, str) and is_url_file(url):
+        return _read_url_file(url)
+    return parse_url_text(url, any_scheme=any_scheme)
+
+
+def is_url_file(text: str) -> bool:
+    """Return whether a setting is the path of a URL file. A bare `host.url` is a host name."""
+    return text.endswith(".url") and "/" in text and "://" not in text
+
+
+def _read_url_file(name: str) -> UrlParts:
+    """Parse the URL in a file. Its `tls_ca` is relative to the file's directory."""
+    path = Path(os.path.expanduser(name))
+    try:
+        with path.open("rb") as file:
+            lines = content_lines(decode_text(file.read(_FILE_BYTES_MAX)))
+        url = parse_url_text([line for _, line in lines])
+        url.addresses()
+    except (OSError, NotUtf8) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise InvalidRequest(f"the URL file {name!r} cannot be read: {reason}") from None
+    except InvalidRequest as error:
+        raise InvalidRequest(f"the URL file {name!r}: {error.message}") from None
+    if url.tls_ca is None or url.tls_ca == SYSTEM_CA:
+        return url
+    tls_ca = path.resolve().parent / url.tls_ca
+    return replace(url, options={**url.options, "tls_ca": str(tls_ca)})
+
+
+def parse_url_text(url: str | Sequence[str], *, any_scheme: bool = False) -> UrlParts:
     """Parse a URL, a plain `host:port,host:port`, or several of them for one cluster.
 
     Args:
@@ -126,4 +183,18 @@ def _options(query: str) -> dict[str, str]:
                 f"the cluster URL has {unknown}; the options are {', '.join(_OPTIONS)}, and a "
                 "token is written as raftq://:TOKEN@HOST:PORT"
             )
+    _address_map(options.get("address_map", ""))
     return options
+
+
+def _address_map(text: str) -> dict[Address, Address]:
+    targets: dict[Address, Address] = {}
+    for pair in filter(None, text.split(",")):
+        source, _, target = (host_and_port(each.strip()) for each in pair.partition("="))
+        if source is None or target is None:
+            raise InvalidRequest(
+                "invalid address_map in the cluster URL: expected HOST:PORT=HOST:PORT, separated "
+                "by commas, such as n1:7601=127.0.0.1:7601,n2:7601=127.0.0.1:7602"
+            )
+        targets[source] = target
+    return targets
