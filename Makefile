@@ -43,6 +43,9 @@ docs: setup ## Build the manual into build/site.
 demo: .venv/installed ## Run a job on three nodes and kill the leader halfway.
 	$(BIN)/python docs/examples/demo/main.py
 
+demo-compose: .venv/installed ## Run a job on three nodes in Docker, and kill their containers.
+	@$(BIN)/python docs/examples/demo/compose.py
+
 ## More tests
 
 check: setup ## Run the linters and the unit tests of the packages that you changed.
@@ -64,8 +67,8 @@ test-celery: setup ## Run Celery's and kombu's own integration tests (needs redi
 	$(BIN)/uv pip install --quiet --python $(UPSTREAM) --editable . --group upstream $(UPSTREAM_PINS)
 	$(UPSTREAM)/bin/python -m tests.upstream $(ARGS) $(JUDGES)
 
-test-compose: setup ## Test the image and the compose file (needs root).
-	tests/install-tools.sh
+test-compose: setup ## Test the image, the Compose file and their documented commands (needs root).
+	tests/install-tools.sh docker.io docker-compose mmdebstrap iproute2 util-linux
 	$(BIN)/pytest -m compose -rs tests/compose
 
 test-dependencies: setup ## Test the oldest and the newest versions of the dependencies.

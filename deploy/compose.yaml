@@ -1,8 +1,7 @@
-# Three nodes on one machine, secured; for compose 1.29 and 2. See docs/operating/deploying.md.
+# Three nodes on one machine, secured; for Compose 1.29 and newer. The commands work here and in the
+# repository's root. See docs/getting-started/docker-compose.md.
 #
-#     docker compose build
-#     docker compose run --rm secrets                    once: certificates and tokens
-#     docker compose up --detach
+#     docker compose up --detach                         builds, creates the secrets and starts
 #     docker compose run --rm raftq cluster status
 #     docker compose --profile example up --detach       a worker and a producer, too
 #     docker compose --profile monitoring up --detach    Prometheus with rules and alerts, too
@@ -10,13 +9,6 @@
 
 x-image: &image
   image: ${RAFTQ_IMAGE:-raftq:latest}
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
-    args:
-      BASE: ${RAFTQ_BASE:-python:3.11-slim-bookworm}
-      PIP_NO_INDEX: ${PIP_NO_INDEX:-}
-      PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
   init: true
   read_only: true
   cap_drop:
@@ -29,8 +21,16 @@ x-image: &image
       max-size: 10m
       max-file: "3"
 
+# Each service mounts only its own secret files. They are bind mounts in the short syntax, whose
+# source must exist only when the container starts. Compose's own `secrets` must exist when it is
+# created, which is before the service `secrets` has run.
+x-after-secrets: &after-secrets
+  secrets:
+    condition: service_completed_successfully
+
 x-node: &node
   <<: *image
+  depends_on: *after-secrets
   tmpfs:
     - /tmp
   restart: unless-stopped
@@ -80,11 +80,8 @@ x-example: &example
     - example
   volumes:
     - ../docs/examples/checksums.py:/examples/checksums.py:ro
-  secrets:
-    - source: ca
-      target: ca.crt
-    - source: example-token
-      target: token
+    - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+    - ${RAFTQ_SECRETS:-./secrets}/example.token:/run/secrets/token:ro
   depends_on:
     n1:
       condition: service_healthy
@@ -94,30 +91,52 @@ x-example: &example
       condition: service_healthy
 
 services:
+  # This runs before the other services, and creates the certificates and tokens that are missing.
+  # It is root so that it can give them to the owner of the clone, and it has no network.
+  secrets:
+    <<: *client
+    # Only one service builds the image, because parallel builds of one tag can fail.
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+      args:
+        BASE: ${RAFTQ_BASE:-python:3.11-slim-bookworm}
+        PIP_NO_INDEX: ${PIP_NO_INDEX:-}
+        PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
+    user: "0:0"
+    cap_add:
+      - CHOWN
+      - DAC_OVERRIDE
+      - FOWNER
+    network_mode: none
+    command: ["sh", "/make-secrets.sh", "/secrets"]
+    environment:
+      RAFTQ_PUBLISH: ${RAFTQ_PUBLISH:-127.0.0.1}
+      RAFTQ_PORT_PREFIX: ${RAFTQ_PORT_PREFIX:-7}
+      SECRETS_OWNER_LIKE: /make-secrets.sh
+    volumes:
+      - ./make-secrets.sh:/make-secrets.sh:ro
+      - ${RAFTQ_SECRETS:-./secrets}:/secrets
+
   n1:
     <<: *node
     environment:
       <<: *node-settings
       RAFTQ_NODE_ID: n1
       RAFTQ_STARTED_FILE: /var/lib/raftq-started/n1
-      # What clients in this network are told. Clients outside use the published ports.
+      # The address_map in secrets/host.url translates these for clients on the host.
       RAFTQ_ADVERTISE_NATIVE: n1:7601
       RAFTQ_ADVERTISE_HTTP: n1:7611
     ports:
-      - "${RAFTQ_PUBLISH:-127.0.0.1}:7601:7601"
-      - "${RAFTQ_PUBLISH:-127.0.0.1}:7611:7611"
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}601:7601"
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}611:7611"
     volumes:
       - n1:/var/lib/raftq
       - started:/var/lib/raftq-started
-    secrets:
-      - source: ca
-        target: ca.crt
-      - source: n1-certificate
-        target: node.crt
-      - source: n1-key
-        target: node.key
-      - source: tokens
-        target: tokens
+      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/n1.crt:/run/secrets/node.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/n1.key:/run/secrets/node.key:ro
+      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
 
   n2:
     <<: *node
@@ -128,20 +147,15 @@ services:
       RAFTQ_ADVERTISE_NATIVE: n2:7601
       RAFTQ_ADVERTISE_HTTP: n2:7611
     ports:
-      - "${RAFTQ_PUBLISH:-127.0.0.1}:7602:7601"
-      - "${RAFTQ_PUBLISH:-127.0.0.1}:7612:7611"
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}602:7601"
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}612:7611"
     volumes:
       - n2:/var/lib/raftq
       - started:/var/lib/raftq-started
-    secrets:
-      - source: ca
-        target: ca.crt
-      - source: n2-certificate
-        target: node.crt
-      - source: n2-key
-        target: node.key
-      - source: tokens
-        target: tokens
+      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/n2.crt:/run/secrets/node.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/n2.key:/run/secrets/node.key:ro
+      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
 
   n3:
     <<: *node
@@ -152,22 +166,17 @@ services:
       RAFTQ_ADVERTISE_NATIVE: n3:7601
       RAFTQ_ADVERTISE_HTTP: n3:7611
     ports:
-      - "${RAFTQ_PUBLISH:-127.0.0.1}:7603:7601"
-      - "${RAFTQ_PUBLISH:-127.0.0.1}:7613:7611"
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}603:7601"
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}613:7611"
     volumes:
       - n3:/var/lib/raftq
       - started:/var/lib/raftq-started
-    secrets:
-      - source: ca
-        target: ca.crt
-      - source: n3-certificate
-        target: node.crt
-      - source: n3-key
-        target: node.key
-      - source: tokens
-        target: tokens
+      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/n3.crt:/run/secrets/node.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/n3.key:/run/secrets/node.key:ro
+      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
 
-  # A second Raft group. It publishes no ports, because clients use the names that it advertises.
+  # A second Raft group, whose published ports are 100 higher.
   g1-n1:
     <<: *node
     profiles:
@@ -179,18 +188,16 @@ services:
       RAFTQ_STARTED_FILE: /var/lib/raftq-started/g1-n1
       RAFTQ_ADVERTISE_NATIVE: g1-n1:7601
       RAFTQ_ADVERTISE_HTTP: g1-n1:7611
+    ports:
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}701:7601"
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}711:7611"
     volumes:
       - g1-n1:/var/lib/raftq
       - started:/var/lib/raftq-started
-    secrets:
-      - source: ca
-        target: ca.crt
-      - source: g1-n1-certificate
-        target: node.crt
-      - source: g1-n1-key
-        target: node.key
-      - source: tokens
-        target: tokens
+      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/g1-n1.crt:/run/secrets/node.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/g1-n1.key:/run/secrets/node.key:ro
+      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
 
   g1-n2:
     <<: *node
@@ -203,18 +210,16 @@ services:
       RAFTQ_STARTED_FILE: /var/lib/raftq-started/g1-n2
       RAFTQ_ADVERTISE_NATIVE: g1-n2:7601
       RAFTQ_ADVERTISE_HTTP: g1-n2:7611
+    ports:
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}702:7601"
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}712:7611"
     volumes:
       - g1-n2:/var/lib/raftq
       - started:/var/lib/raftq-started
-    secrets:
-      - source: ca
-        target: ca.crt
-      - source: g1-n2-certificate
-        target: node.crt
-      - source: g1-n2-key
-        target: node.key
-      - source: tokens
-        target: tokens
+      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/g1-n2.crt:/run/secrets/node.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/g1-n2.key:/run/secrets/node.key:ro
+      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
 
   g1-n3:
     <<: *node
@@ -227,18 +232,16 @@ services:
       RAFTQ_STARTED_FILE: /var/lib/raftq-started/g1-n3
       RAFTQ_ADVERTISE_NATIVE: g1-n3:7601
       RAFTQ_ADVERTISE_HTTP: g1-n3:7611
+    ports:
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}703:7601"
+      - "${RAFTQ_PUBLISH:-127.0.0.1}:${RAFTQ_PORT_PREFIX:-7}713:7611"
     volumes:
       - g1-n3:/var/lib/raftq
       - started:/var/lib/raftq-started
-    secrets:
-      - source: ca
-        target: ca.crt
-      - source: g1-n3-certificate
-        target: node.crt
-      - source: g1-n3-key
-        target: node.key
-      - source: tokens
-        target: tokens
+      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/g1-n3.crt:/run/secrets/node.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/g1-n3.key:/run/secrets/node.key:ro
+      - ${RAFTQ_SECRETS:-./secrets}/tokens:/run/secrets/tokens:ro
 
   # The command is idempotent, but it also reopens a group that is draining.
   add-group:
@@ -249,11 +252,9 @@ services:
     restart: on-failure:5
     environment:
       <<: *client-settings
-    secrets:
-      - source: ca
-        target: ca.crt
-      - source: operator-token
-        target: token
+    volumes:
+      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/operator.token:/run/secrets/token:ro
     depends_on:
       n1:
         condition: service_healthy
@@ -274,25 +275,12 @@ services:
     profiles:
       - tools
     entrypoint: ["raftq"]
+    depends_on: *after-secrets
     environment:
       <<: *client-settings
-    secrets:
-      - source: ca
-        target: ca.crt
-      - source: operator-token
-        target: token
-
-  # Root only to write into a folder of the host's root; it has no network and no capability.
-  secrets:
-    <<: *client
-    profiles:
-      - tools
-    user: "0:0"
-    network_mode: none
-    command: ["sh", "/make-secrets.sh", "/secrets"]
     volumes:
-      - ./make-secrets.sh:/make-secrets.sh:ro
-      - ./secrets:/secrets
+      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/operator.token:/run/secrets/token:ro
 
   worker:
     <<: *example
@@ -315,53 +303,28 @@ services:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
     profiles:
       - monitoring
+    depends_on: *after-secrets
     restart: unless-stopped
     ports:
       - "${RAFTQ_PUBLISH:-127.0.0.1}:9090:9090"
     volumes:
       - ./prometheus:/etc/prometheus:ro
       - prometheus:/prometheus
-    secrets:
-      - source: ca
-        target: ca.crt
-      - source: prometheus-token
-        target: token
+      - ${RAFTQ_SECRETS:-./secrets}/ca.crt:/run/secrets/ca.crt:ro
+      - ${RAFTQ_SECRETS:-./secrets}/prometheus.token:/run/secrets/token:ro
 
+# These are for services that you add, for example in compose.override.yaml.
 secrets:
   ca:
-    file: ./secrets/ca.crt
-  n1-certificate:
-    file: ./secrets/n1.crt
-  n1-key:
-    file: ./secrets/n1.key
-  n2-certificate:
-    file: ./secrets/n2.crt
-  n2-key:
-    file: ./secrets/n2.key
-  n3-certificate:
-    file: ./secrets/n3.crt
-  n3-key:
-    file: ./secrets/n3.key
-  g1-n1-certificate:
-    file: ./secrets/g1-n1.crt
-  g1-n1-key:
-    file: ./secrets/g1-n1.key
-  g1-n2-certificate:
-    file: ./secrets/g1-n2.crt
-  g1-n2-key:
-    file: ./secrets/g1-n2.key
-  g1-n3-certificate:
-    file: ./secrets/g1-n3.crt
-  g1-n3-key:
-    file: ./secrets/g1-n3.key
+    file: ${RAFTQ_SECRETS:-./secrets}/ca.crt
   tokens:
-    file: ./secrets/tokens
+    file: ${RAFTQ_SECRETS:-./secrets}/tokens
   operator-token:
-    file: ./secrets/operator.token
+    file: ${RAFTQ_SECRETS:-./secrets}/operator.token
   example-token:
-    file: ./secrets/example.token
+    file: ${RAFTQ_SECRETS:-./secrets}/example.token
   prometheus-token:
-    file: ./secrets/prometheus.token
+    file: ${RAFTQ_SECRETS:-./secrets}/prometheus.token
 
 volumes:
   n1:

@@ -4,12 +4,10 @@
 can run.
 """
 
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 import pytest
 from tests.support.compose_project import NODES, ComposeProject, patiently
-from tests.support.docker_engine import CannotRun, DockerEngine
 
 from raftq.protocol.auth.credentials import new_token
 
@@ -24,33 +22,12 @@ IMAGE = "raftq:latest"
 
 
 @pytest.fixture(scope="module")
-def engine(tmp_path_factory: pytest.TempPathFactory) -> Generator[DockerEngine]:
-    own = DockerEngine(tmp_path_factory.mktemp("docker") / "engine")
-    try:
-        own.__enter__()
-    except CannotRun as reason:
-        pytest.skip(f"no Docker engine here: {reason}")
-    with own_end(own):
-        yield own
-
-
-@contextmanager
-def own_end(engine: DockerEngine) -> Generator[None]:
-    """Stop the engine, and check that it left nothing behind."""
-    try:
-        yield
-    finally:
-        engine.__exit__()
-    assert engine.leftovers() == []
-
-
-@pytest.fixture(scope="module")
-def project(engine: DockerEngine, tmp_path_factory: pytest.TempPathFactory) -> ComposeProject:
-    own = ComposeProject(engine, tmp_path_factory.mktemp("project"))
-    own.build()
-    own.compose("up", "--detach")
-    own.wait_healthy()
-    return own
+def project(clone: ComposeProject) -> ComposeProject:
+    """The project, started step by step in deploy/."""
+    clone.compose("build")
+    clone.compose("run", "--rm", "secrets")
+    clone.compose("up", "--detach")
+    return clone
 
 
 @pytest.fixture
@@ -101,10 +78,26 @@ def test_up_gives_healthy_nodes_and_a_status_with_a_leader(whole: ComposeProject
 def test_clients_without_a_token_or_tls_are_rejected(whole: ComposeProject) -> None:
     forged = whole.secrets / "forged.token"
     forged.write_text(new_token())
+    forged.chmod(0o644)
+
+    def list_queues(token: str, ca: str, timeout: str):
+        return whole.try_raftq(
+            *("queue", "list", "--timeout", timeout),
+            RAFTQ_TOKEN_FILE=token and str(whole.secrets / token),
+            RAFTQ_TLS_CA=ca and str(whole.secrets / ca),
+        )
+
     for token, ca in (("", "ca.crt"), ("forged.token", "ca.crt"), ("operator.token", "")):
-        rejected = whole.try_raftq("queue", "list", "--timeout", "2s", token=token, ca=ca)
+        rejected = list_queues(token, ca, "2s")
         assert rejected.returncode != 0 and not rejected.stdout, (token, ca, rejected)
-    assert whole.try_raftq("queue", "list").returncode == 0
+    assert list_queues("operator.token", "ca.crt", "30s").returncode == 0
+
+
+def test_an_edit_of_the_tokens_file_reaches_the_running_nodes(whole: ComposeProject) -> None:
+    made = whole.raftq("token", "new", "late")
+    whole.shell(f"echo '{made['line']}' >>deploy/secrets/tokens")
+    variables = {"RAFTQ_TOKEN": made["token"], "RAFTQ_TLS_CA": str(whole.secrets / "ca.crt")}
+    patiently(lambda: whole.try_raftq("queue", "list", **variables).returncode == 0, "the token")
 
 
 def test_no_secret_reaches_a_log_or_an_environment(whole: ComposeProject) -> None:

@@ -1,11 +1,10 @@
 """deploy/compose.yaml matches docs/operating/deploying.md."""
 
-import re
 from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.deployment import DEPLOY, installed, load_yaml, passes, started_with
+from tests.support.deployment import DEPLOY, ROOT, installed, load_yaml, passes, started_with
 
 from raftq.node.settings import SETTINGS
 
@@ -24,10 +23,11 @@ def seconds(text: str) -> float:
 
 def secret_files(service: str) -> dict[str, str]:
     """Return path in the container → file of each secret of a service."""
-    return {
-        f"/run/secrets/{each['target']}": COMPOSE["secrets"][each["source"]]["file"]
-        for each in SERVICES[service]["secrets"]
-    }
+    prefix = "${RAFTQ_SECRETS:-./secrets}/"
+    volumes = (each for each in SERVICES[service]["volumes"] if each.startswith(prefix))
+    mounts = [each.removeprefix(prefix).split(":") for each in volumes]
+    assert all(mode == "ro" for _, _, mode in mounts)
+    return {target: file for file, target, _ in mounts}
 
 
 @pytest.mark.parametrize("node", NODES)
@@ -40,12 +40,13 @@ def test_a_node_is_watched_restarted_and_given_time_to_stop(node: str) -> None:
     assert seconds(service["stop_grace_period"]) * 1_000 >= 2 * int(drain.default or "0")
 
 
-@pytest.mark.parametrize("node", NODES)
+@pytest.mark.parametrize("node", [*NODES, *GROUP_1])
 def test_a_node_has_a_volume_and_ports_of_its_own(node: str) -> None:
-    assert SERVICES[node]["volumes"] == [f"{node}:/var/lib/raftq", "started:/var/lib/raftq-started"]
+    volumes = SERVICES[node]["volumes"][:2]
+    assert volumes == [f"{node}:/var/lib/raftq", "started:/var/lib/raftq-started"]
     assert node in COMPOSE["volumes"]
-    published = [port for each in NODES for port in SERVICES[each]["ports"]]
-    assert len(set(published)) == len(published) == 2 * len(NODES)
+    published = [port for each in (*NODES, *GROUP_1) for port in SERVICES[each]["ports"]]
+    assert len({port.split(":")[-2] for port in published}) == 2 * len(NODES + GROUP_1)
     assert all(port.startswith("${RAFTQ_PUBLISH:-127.0.0.1}:") for port in published)
 
 
@@ -73,17 +74,15 @@ def test_every_secret_that_a_service_refers_to_is_mounted(service: str) -> None:
 @pytest.mark.parametrize("node", [*NODES, *GROUP_1])
 def test_a_node_gets_its_own_key_and_no_other(node: str) -> None:
     files = secret_files(node)
-    assert files["/run/secrets/node.key"] == f"./secrets/{node}.key"
+    assert files["/run/secrets/node.key"] == f"{node}.key"
     assert sum(file.endswith(".key") for file in files.values()) == 1
 
 
-def test_make_secrets_makes_every_file_that_compose_mounts() -> None:
-    script = (DEPLOY / "make-secrets.sh").read_text()
-    nodes, names = re.findall(r"^for \w+ in (.*); do$", script, re.MULTILINE)
-    made = {"ca.crt", "tokens", *(f"{name}.token" for name in names.split())}
-    made |= {f"{node}.{kind}" for node in nodes.split() for kind in ("crt", "key")}
-    mounted = {Path(each["file"]).name for each in COMPOSE["secrets"].values()}
-    assert mounted == made
+def test_one_service_builds_the_image_and_all_others_wait_for_it() -> None:
+    assert [name for name, each in SERVICES.items() if "build" in each] == ["secrets"]
+    for name in SERVICES.keys() - {"secrets"}:
+        needs = SERVICES[name]["depends_on"]
+        assert "n1" in needs or needs["secrets"]["condition"] == "service_completed_successfully"
 
 
 @pytest.mark.parametrize("service", [*NODES, *GROUP_1, *CLIENTS, "secrets"])
@@ -92,11 +91,17 @@ def test_a_container_has_no_unnecessary_privileges(service: str) -> None:
     assert given["read_only"] is True
     assert given["cap_drop"] == ["ALL"]
     assert given["security_opt"] == ["no-new-privileges:true"]
-    assert "privileged" not in given and "cap_add" not in given
+    assert "privileged" not in given
+    if service == "secrets":
+        assert given["cap_add"] == ["CHOWN", "DAC_OVERRIDE", "FOWNER"]
+        assert given["network_mode"] == "none"
+    else:
+        assert "cap_add" not in given
 
 
-def test_only_nodes_run_unless_a_profile_is_asked_for() -> None:
-    assert {name for name, each in SERVICES.items() if "profiles" not in each} == set(NODES)
+def test_only_nodes_and_their_setup_run_unless_a_profile_is_asked_for() -> None:
+    default = {name for name, each in SERVICES.items() if "profiles" not in each}
+    assert default == {"secrets", *NODES}
 
 
 def test_the_second_group_has_its_own_volumes_and_is_added_once_all_nodes_are_healthy() -> None:
@@ -115,5 +120,6 @@ def test_the_example_program_is_where_compose_looks_for_it() -> None:
         assert (DEPLOY / file).is_file()
 
 
-def test_docker_compose_accepts_the_file() -> None:
-    passes(installed("docker-compose"), "--profile=groups", "config", "--quiet", cwd=DEPLOY)
+def test_docker_compose_reads_the_same_project_in_the_root_and_in_deploy() -> None:
+    command = (installed("docker-compose"), "--profile=groups", "config")
+    assert passes(*command, cwd=ROOT) == passes(*command, cwd=DEPLOY)

@@ -30,7 +30,7 @@ def test_the_image_runs_as_a_numeric_user_and_stops_on_sigterm() -> None:
 
 def test_the_default_base_is_the_one_that_compose_names() -> None:
     base = re.findall(r"^ARG BASE=(\S+)$", DOCKERFILE, re.MULTILINE)
-    named = load_yaml(DEPLOY / "compose.yaml")["x-image"]["build"]["args"]["BASE"]
+    named = load_yaml(DEPLOY / "compose.yaml")["services"]["secrets"]["build"]["args"]["BASE"]
     assert named == f"${{RAFTQ_BASE:-{base[0]}}}"
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -10,18 +11,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, cast
 
-from tests.support.docker_engine import DockerEngine
+from tests.support.docker_engine import DockerEngine, give_to_user
 from tests.support.nodes import wait_until
 
 ROOT: Final = Path(__file__).parents[2]
 NODES: Final = ("n1", "n2", "n3")
 BASE: Final = "raftq-base:bookworm"
 _CACHE: Final = ROOT / "build" / "compose-test"
-_COPIED: Final = ("cluster", "storage", "client", "deploy", "docs/examples")
 _BUILD_SECONDS: Final = 600.0
 _WAIT_SECONDS: Final = 60.0
 _PAUSE_SECONDS: Final = 0.25
-_HOST_ADDRESSES: Final = "127.0.0.1:7601,127.0.0.1:7602,127.0.0.1:7603"
 
 
 def patiently(condition: Callable[[], bool], what: str) -> None:
@@ -44,8 +43,8 @@ def fetch_wheels() -> Path:
     """Return a directory with the build's wheels, which are fetched again if the list has
     changed."""
     wheels = _CACHE / "wheels"
-    stamp = _CACHE / "pyproject.toml"
-    wanted = (ROOT / "pyproject.toml").read_text()
+    stamp = _CACHE / "wheels.stamp"
+    wanted = (ROOT / "pyproject.toml").read_text() + (ROOT / "deploy/requirements.txt").read_text()
     if not stamp.exists() or stamp.read_text() != wanted:
         shutil.rmtree(wheels, ignore_errors=True)
         wheels.mkdir(parents=True)
@@ -64,36 +63,58 @@ def _script(name: str, *arguments: str) -> None:
     )
 
 
+def copy_working_tree(directory: Path) -> None:
+    """Copy the files that a fresh clone would have if everything were committed."""
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    for name in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
+        if (ROOT / name).is_file():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, directory / name)
+
+
 class ComposeProject:
-    """A copy of the repository's deployment files in `directory`, on a running engine."""
+    """A clone in `directory`, in which an unprivileged user runs commands."""
 
     def __init__(self, engine: DockerEngine, directory: Path) -> None:
         self.engine = engine
-        self._directory = directory
+        self.directory = directory
+        self.secrets = directory / "deploy" / "secrets"
         engine.environment.update(
             RAFTQ_BASE=BASE, PIP_NO_INDEX="1", PIP_FIND_LINKS="/offline", COMPOSE_ANSI="never"
         )
 
-    def build(self) -> None:
-        """Import the base and build the image."""
-        ignored = shutil.ignore_patterns("__pycache__", "wheels")
-        for path in _COPIED:
-            shutil.copytree(ROOT / path, self._directory / path, ignore=ignored)
-        for name in ("pyproject.toml", "hatch_build.py", "README.md", ".dockerignore"):
-            shutil.copy(ROOT / name, self._directory / name)
-        shutil.copytree(fetch_wheels(), self._directory / "deploy" / "offline" / "wheels")
+    def prepare(self) -> None:
+        """Create the clone with the .venv of `make demo`, and provide what needs the network."""
+        copy_working_tree(self.directory)
+        wheels = self.directory / "deploy" / "offline" / "wheels"
+        shutil.copytree(fetch_wheels(), wheels, dirs_exist_ok=True)
+        install = ["make", ".venv/installed"]
+        subprocess.run(install, cwd=self.directory, check=True, timeout=_BUILD_SECONDS)
+        give_to_user(self.directory)
         self.engine.docker("import", str(fetch_base()), BASE, timeout=_BUILD_SECONDS)
-        self.compose("build", timeout=_BUILD_SECONDS)
-        self.compose("run", "--rm", "secrets")
 
-    @property
-    def secrets(self) -> Path:
-        """The directory that the documented setup step fills."""
-        return self._directory / "deploy" / "secrets"
+    def try_shell(self, script: str, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Run commands in the clone's root until one fails. A background job ends with them."""
+        script = f"trap 'jobs -p | xargs -r kill 2>/dev/null || true' EXIT\n{script}"
+        return subprocess.run(
+            self.engine.as_user("bash", "-e", "-c", script),
+            cwd=self.directory,
+            env=self.engine.environment | variables,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=_BUILD_SECONDS,
+        )
 
-    def compose(self, *arguments: str, timeout: float = 120.0) -> str:
-        """Run docker-compose and return its output."""
-        return self.engine.run(["docker-compose", *arguments], self._directory / "deploy", timeout)
+    def shell(self, script: str, **variables: str) -> str:
+        """Run commands that must succeed, and return their output."""
+        done = self.try_shell(script, **variables)
+        assert done.returncode == 0, f"{script}\n{done.stdout[-3_000:]}{done.stderr[-3_000:]}"
+        return done.stdout.strip()
+
+    def compose(self, *arguments: str) -> str:
+        """Run Compose in deploy/, and return its output."""
+        return self.shell(f"cd deploy\ndocker compose {shlex.join(arguments)}")
 
     def container(self, service: str) -> str:
         return self.compose("ps", "--quiet", service)
@@ -120,21 +141,10 @@ class ComposeProject:
         assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
         return cast("dict[str, Any]", json.loads(done.stdout))
 
-    def try_raftq(
-        self, *arguments: str, token: str = "operator.token", ca: str = "ca.crt"
-    ) -> subprocess.CompletedProcess[str]:
-        """Run the command line outside the containers with these secret files, or none if empty."""
-        command = [str(Path(sys.executable).with_name("raftq")), *arguments]
-        command += ["--address", _HOST_ADDRESSES, "--json"]
-        environment = dict(self.engine.environment)
-        if token:
-            environment["RAFTQ_TOKEN_FILE"] = str(self.secrets / token)
-        if ca:
-            environment["RAFTQ_TLS_CA"] = str(self.secrets / ca)
-        return subprocess.run(
-            self.engine.inside(*command), env=environment, capture_output=True, text=True,
-            timeout=60.0,
-        )  # fmt: skip
+    def try_raftq(self, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Run the command line on the host, with these variables or else with host.url."""
+        variables = variables or {"RAFTQ_ADDRESSES": str(self.secrets / "host.url")}
+        return self.try_shell(f".venv/bin/raftq {shlex.join(arguments)} --json", **variables)
 
     def leader(self) -> str:
         """Wait for a leader and return it."""

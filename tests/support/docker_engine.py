@@ -17,10 +17,25 @@ _PROGRAMS: Final = (
 _START_SECONDS: Final = 60.0
 _STOP_SECONDS: Final = 60.0
 _POLL_SECONDS: Final = 0.1
+USER_ID: Final = 4321
+"""The user and group id of an unprivileged user who may use the engine."""
+_COMPOSE_PLUGIN: Final = """#!/bin/sh
+if [ "$1" = docker-cli-plugin-metadata ]; then
+    exec echo '{"SchemaVersion": "0.1.0", "Vendor": "raftq tests"}'
+fi
+shift
+unset DOCKER_CLI_PLUGIN_ORIGINAL_CLI_COMMAND
+exec docker-compose "$@"
+"""
+"""Makes `docker compose` run the `docker-compose` on PATH, so that any version can be tested."""
 
 
 class CannotRun(Exception):
     """No engine can run on this machine. The message explains why."""
+
+
+def give_to_user(directory: Path) -> None:
+    subprocess.run(["chown", "-hR", f"{USER_ID}:{USER_ID}", directory], check=True)
 
 
 class DockerEngine:
@@ -32,7 +47,12 @@ class DockerEngine:
         self._log = directory / "dockerd.log"
         self._daemon: subprocess.Popen[bytes] | None = None
         self.environment: Final = {
-            **{name: value for name, value in os.environ.items() if not name.startswith("RAFTQ_")},
+            **{
+                name: value
+                for name, value in os.environ.items()
+                if not name.startswith(("RAFTQ_", "DOCKER_", "COMPOSE_", "XDG_", "MAKE"))
+            },
+            "HOME": str(directory / "home"),
             "DOCKER_HOST": f"unix://{directory / 'docker.sock'}",
             # The legacy builder needs nothing except the engine.
             "DOCKER_BUILDKIT": "0",
@@ -47,6 +67,11 @@ class DockerEngine:
         if os.geteuid() != 0:
             raise CannotRun("a Docker engine and a network namespace need root")
         self._directory.mkdir(parents=True)
+        plugin = Path(self.environment["HOME"], ".docker", "cli-plugins", "docker-compose")
+        plugin.parent.mkdir(parents=True)
+        plugin.write_text(_COMPOSE_PLUGIN)
+        plugin.chmod(0o755)
+        give_to_user(Path(self.environment["HOME"]))
         try:
             self._start()
         except BaseException:
@@ -60,6 +85,11 @@ class DockerEngine:
     def inside(self, *command: str) -> list[str]:
         """Return a command that runs in the engine's network, where published ports are."""
         return ["nsenter", f"--net=/var/run/netns/{self._namespace}", *command]
+
+    def as_user(self, *command: str) -> list[str]:
+        """Return a command that the unprivileged user runs in the engine's network."""
+        ids = (f"--reuid={USER_ID}", f"--regid={USER_ID}", "--clear-groups")
+        return self.inside("setpriv", *ids, *command)
 
     def docker(self, *arguments: str, timeout: float = 60.0) -> str:
         """Run a docker command and return its output without white space around."""
@@ -88,11 +118,15 @@ class DockerEngine:
             "--pidfile": "dockerd.pid",
         }
         arguments = [f"{name}={self._directory / path}" for name, path in options.items()]
-        daemon = self.inside("dockerd", *arguments, f"--host={self.environment['DOCKER_HOST']}")
+        arguments += [f"--host={self.environment['DOCKER_HOST']}", f"--group={USER_ID}"]
+        # Compose tries to pull an image before it builds it. That ends at a closed loopback port.
+        no_registry = {"HTTPS_PROXY": "http://127.0.0.1:9", "HTTP_PROXY": "http://127.0.0.1:9"}
+        daemon = self.inside("dockerd", *arguments)
         with self._log.open("wb") as log:
             self._daemon = subprocess.Popen(
                 # If the tests are killed, the engine stops its containers and exits too.
                 ["setpriv", "--pdeathsig", "TERM", *daemon],
+                env={"PATH": os.environ["PATH"], **no_registry},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

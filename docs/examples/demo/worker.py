@@ -5,6 +5,7 @@ of each accepted ack to ACK_LOG, so that the demo can detect a task that was rec
 """
 
 import asyncio
+import logging
 import signal
 import sys
 from collections.abc import Sequence
@@ -39,7 +40,7 @@ class AckLoggingClient(AsyncClient):
 
 
 async def main(address: str, ack_log_file: str) -> None:
-    """Run tasks until SIGTERM."""
+    """Run tasks until SIGTERM or Ctrl-C."""
     with open(ack_log_file, "a") as ack_log:
         client = AckLoggingClient(address, ack_log)
 
@@ -49,9 +50,11 @@ async def main(address: str, ack_log_file: str) -> None:
 
         async with client:
             worker = Worker(client, QUEUE, handle, concurrency=4)
-            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop)
+            for number in (signal.SIGTERM, signal.SIGINT):
+                asyncio.get_running_loop().add_signal_handler(number, worker.stop)
             await worker.run()
 
 
 if __name__ == "__main__":
+    logging.basicConfig(level=logging.ERROR)  # Warnings about killed nodes are expected.
     asyncio.run(main(sys.argv[1], sys.argv[2]))
