@@ -10,7 +10,6 @@ import json
 import os
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from http.client import HTTP_PORT, HTTPS_PORT, HTTPConnection, HTTPException, HTTPResponse
@@ -22,6 +21,7 @@ import typer
 from raftq.cli import output
 from raftq.cli.config_file import client_settings
 from raftq.client.transport.credentials import ClientCredentials
+from raftq.common.interpreter import module_command
 from raftq.protocol import limits
 from raftq.protocol.errors import NoLeader, NotReady, RaftqError, UnavailableError, error_from_code
 
@@ -235,7 +235,7 @@ def check_reserve(target: int, size: int) -> None:
 
 def _verified(path: Path) -> dict[str, object]:
     """Check every record and the trailer of a backup, and return its metadata."""
-    command = [sys.executable, "-m", "raftq.storage.inspect", "--json", "--", str(path)]
+    command = [*module_command("raftq.storage.inspect"), "--json", "--", str(path)]
     done = subprocess.run(command, capture_output=True, check=False)
     try:
         (report,) = cast("list[dict[str, dict[str, object]]]", json.loads(done.stdout))
