@@ -152,3 +152,28 @@ def test_logging_configuration_of_a_task_ends_with_it_and_silences_nothing(send,
         with Client(worker.addresses) as client:
             wait_until(lambda: "about migration" in attempt_log(client, migration), 60)
             wait_until(lambda: f"about {kind}" in attempt_log(client, later), 60)
+
+
+def test_worker_uses_the_logging_that_a_startup_hook_configures(worker, tmp_path):
+    (tmp_path / "configured.py").write_text("""
+import contextlib, logging, logging.config
+from raftq import App, Hook
+
+logging.config.dictConfig({"version": 1})
+
+class Logs(Hook):
+    @contextlib.contextmanager
+    def working(self, place):
+        logging.basicConfig(level="ERROR", format="APP %(message)s")
+        yield
+
+app = App(hooks=[Logs()])
+app.task(name="idle", queue="idle")(lambda: None)
+""")
+    configured = WorkerCommand(tmp_path, worker.addresses)
+    configured.start("configured:app")
+    try:
+        wait_until(lambda: "APP worker_ready" in configured.log, 60)
+        assert not configured.events("worker_ready")
+    finally:
+        configured.end()

@@ -35,7 +35,7 @@ from raftq.worker.supervision.garbage_collection import tune_garbage_collector
 from raftq.worker.supervision.recycling import Recycling
 from raftq.worker.supervision.subscriptions import Subscriptions
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("raftq.worker.supervision.process")  # `__name__` is "__main__".
 _ALIVE_SECONDS: Final = 1.0
 _PROBE_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.1
