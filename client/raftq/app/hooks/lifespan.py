@@ -30,8 +30,8 @@ async def open_in_worker(
                 # A context variable can only be reset in the context in which it was set.
                 run = copy_context().run
                 await asyncio.to_thread(run, context.__enter__)
-                leave = partial(run, context.__exit__, None, None, None)
-                stack.push_async_callback(asyncio.to_thread, leave)
+                leave = partial(context.__exit__, None, None, None)
+                stack.push_async_callback(asyncio.to_thread, partial(run, leave))
             else:
                 await stack.enter_async_context(_held(context, loop))
         yield
