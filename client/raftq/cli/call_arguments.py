@@ -8,6 +8,8 @@ import msgspec
 
 from raftq.cli import usage
 from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.wire.envelope import UNREADABLE, json_argument
+from raftq.protocol.wire.json_numbers import parse_exact
 
 if TYPE_CHECKING:
     from raftq.app.tasks.arguments import Arguments, Parameter
@@ -58,7 +60,7 @@ def json_or_text(word: Given) -> object:
     if isinstance(word, Parsed):
         return word.value
     try:
-        return msgspec.json.decode(word)
+        return parse_exact(word)
     except (msgspec.DecodeError, UnicodeError):
         return word
 
@@ -89,7 +91,16 @@ def as_annotated(
 
 
 def _value(parameter: "Parameter", word: Given) -> object:
-    for candidate in [word.value] if isinstance(word, Parsed) else [json_or_text(word), word]:
-        with suppress(Exception):  # Any serializer error means that the value does not fit.
-            return parameter.from_json(candidate)
-    return json_or_text(word)  # The App rejects it later with a better message.
+    value = json_or_text(word)
+    try:
+        return parameter.typed.from_json(value)
+    except Exception as error:  # Any serializer error means that the value does not fit.
+        problem = error
+    if not isinstance(word, Parsed):
+        with suppress(Exception):
+            return parameter.typed.from_json(word)
+    with suppress(*UNREADABLE):
+        if json_argument(value)[1] is None:
+            return value  # The App rejects it with a better message, or its serializer accepts it.
+    # The App would round the number, and might then accept it.
+    raise InvalidRequest(f"argument {parameter.name!r} is not {parameter.expected(problem)}")

@@ -10,6 +10,7 @@ import msgspec
 from raftq.cli import output
 from raftq.cli.options import given_bytes
 from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.wire.json_numbers import parse_exact
 
 _END_OF_FILE: Final = b"\x1a"
 """Some Windows tools append this character."""
@@ -26,7 +27,7 @@ class Line(NamedTuple):
         The message does not quote the line, which may contain a secret.
         """
         try:
-            return msgspec.json.decode(self.text.decode())
+            return parse_exact(self.text.decode())
         except UnicodeError:
             raise InvalidRequest("invalid UTF-8; save the file as UTF-8") from None
         except (msgspec.DecodeError, RecursionError) as error:

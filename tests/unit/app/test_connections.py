@@ -70,7 +70,9 @@ def test_the_default_addresses_are_those_of_raftq_dev(
 ) -> None:
     async def body() -> None:
         async with FakeCluster(1) as cluster:
-            monkeypatch.setattr("raftq.app.jobs.connections.DEFAULT_ADDRESSES", cluster.addresses)
+            monkeypatch.setattr(
+                "raftq.client.transport.credentials.DEFAULT_ADDRESSES", cluster.addresses
+            )
             async with App() as app:
                 await ause(app)
 

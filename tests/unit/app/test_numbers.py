@@ -1,10 +1,75 @@
 """Numbers that convert without loss are accepted, and so is an array as the result of a batch."""
 
+from dataclasses import dataclass
+from decimal import Decimal
+from fractions import Fraction
+from typing import Any
+
 import numpy as np
 import numpy.typing as npt
+import pydantic
 import pytest
+from tests.support.value_routes import argument, result, step
 
-from raftq import App, TaskFailed
+from raftq import App, InvalidArguments, TaskFailed
+
+
+@dataclass(frozen=True)
+class Row:
+    count: int
+
+
+class Report(pydantic.BaseModel):
+    figures: dict[str, Any]
+
+
+@pytest.mark.parametrize("through", [argument, result, step])
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (float, np.float64(0.1), 0.1),
+        (float, np.float32(0.1), 0.10000000149011612),
+        (float, np.float32("nan"), float("nan")),
+        (float, np.longdouble(0.5), 0.5),
+        (float, np.int64(3), 3.0),
+        (float, Fraction(1, 4), 0.25),
+        (float, Decimal("0.5"), 0.5),
+        (int, np.uint64(2**64 - 1), 2**64 - 1),
+        (int, np.float64(3), 3),
+        (int, 3.0, 3),
+        (int | None, Decimal(2**60 + 1), 2**60 + 1),
+        (bool, np.True_, True),
+        (str, np.str_("cat"), "cat"),
+        (Any, {np.int8(1): [np.float16(2)]}, {1: [2.0]}),
+        (list[int], np.array([1.0, 2.0]), [1, 2]),
+        (list[list[float]], np.eye(2), [[1.0, 0.0], [0.0, 1.0]]),
+        (dict[str, int], {"a": 3.0}, {"a": 3}),
+        (Row, Row(np.float64(3)), Row(3)),
+        (Report, Report(figures={"sum": np.int64(3)}), Report(figures={"sum": 3})),
+        (np.float32, np.float32(0.1), np.float32(0.1)),
+    ],
+)
+def test_a_number_that_converts_without_loss_is_accepted(through, annotation, value, expected):
+    assert repr(through(annotation, value)) == repr(expected)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (int, 3.5),
+        (int, np.float64("nan")),
+        (int, float(2**53 + 1)),
+        (int, np.True_),
+        (int, np.timedelta64(3, "ns")),
+        (float, Decimal("0.1")),
+        (float, Fraction(1, 3)),
+        (np.float32, 0.1),
+        (np.int8, 300),
+    ],
+)
+def test_a_number_that_would_change_is_rejected(annotation, value):
+    with pytest.raises(InvalidArguments, match="argument 'value'"):
+        argument(annotation, value)
 
 
 @pytest.mark.parametrize("annotation", [list[float], np.ndarray, npt.NDArray[np.float64]])

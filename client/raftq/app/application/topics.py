@@ -13,6 +13,8 @@ from msgspec import Raw, structs
 
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job
+from raftq.app.serialization.marks import tag_name
+from raftq.app.serialization.records import is_record
 from raftq.app.serialization.serializer import MsgpackSerializer
 from raftq.app.tasks.drafts import Producer, around_sending
 from raftq.app.tasks.enqueue_hooks import Outgoing
@@ -82,6 +84,11 @@ class Topic:
             has_backoff="backoff" in self._options,
             secret=list(secret),
             is_json=True,
+            classes={
+                place: tag_name(type(each))
+                for place, each in envelope.by_place(args, kwargs).items()
+                if is_record(type(each))
+            },
         )
         return envelope.packed(
             envelope.Envelope(envelope.VERSION, self._name, stored, named, extras)

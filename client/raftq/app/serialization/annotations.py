@@ -2,7 +2,6 @@
 
 import dataclasses
 import inspect
-import json
 import sys
 from collections import deque
 from collections.abc import Callable
@@ -81,23 +80,6 @@ def is_pydantic_model(kind: type[Any]) -> bool:
     """Return whether a class is a pydantic model, without importing pydantic."""
     pydantic = sys.modules.get("pydantic")
     return pydantic is not None and issubclass(kind, pydantic.BaseModel)
-
-
-def dump_pydantic(model: Any) -> object:
-    dumped: object = model.model_dump(mode="json", by_alias=True, round_trip=True)
-    return dumped
-
-
-def load_pydantic(kind: Any, stored: object) -> object:
-    """Build a model from plain values, or raise ValueError."""
-    # Go through JSON, because strict models accept a string for a datetime only from JSON. The
-    # standard library's encoder also handles non-finite numbers.
-    try:
-        text = json.dumps(stored)
-    except TypeError:  # A dict that was passed for a model can contain bytes or a datetime.
-        text = json.dumps(msgspec.to_builtins(stored))
-    model: object = kind.model_validate_json(text)
-    return model
 
 
 def field_names(kind: type[Any]) -> list[str]:

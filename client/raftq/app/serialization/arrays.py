@@ -2,6 +2,8 @@
 
 import math
 import numbers
+import sys
+from contextlib import suppress
 from typing import Any, Final
 
 _PLAIN_DTYPE_KINDS: Final = tuple("biufUSOT")
@@ -33,6 +35,24 @@ def dump_numeric(value: Any) -> object:
         rounded = float(value)
         return rounded if math.isnan(rounded) or value == rounded else None
     return None
+
+
+def is_scalar_type(kind: object) -> bool:
+    """Return whether a class is a number or the boolean of numpy, such as `numpy.float32`."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not isinstance(kind, type):
+        return False
+    return issubclass(kind, (numpy.integer, numpy.floating, numpy.bool_))
+
+
+def load_scalar(kind: Any, stored: object) -> object:
+    """Convert a number to a scalar of numpy, or raise ValueError if that would change it."""
+    if isinstance(stored, int | float):
+        with suppress(OverflowError), sys.modules["numpy"].errstate(all="ignore"):
+            scalar = kind(stored)
+            if scalar.item() == stored or (math.isnan(stored) and math.isnan(scalar)):
+                return scalar
+    raise ValueError(f"Expected a number that {kind.__name__} holds exactly")
 
 
 def _has_plain_items(value: object) -> bool:

@@ -5,14 +5,19 @@ from typing import Final
 
 import msgspec
 from msgspec import Raw, structs
+from msgspec.msgpack import Ext
 
 from raftq.app.errors import UnreadablePayload
+from raftq.app.serialization.marks import class_tag, untag
 from raftq.protocol.wire.envelope import MSGPACK as MSGPACK
 from raftq.protocol.wire.envelope import VERSION
 from raftq.protocol.wire.envelope import Envelope as Envelope
 from raftq.protocol.wire.envelope import Extras as Extras
 from raftq.protocol.wire.envelope import packed as packed
+from raftq.protocol.wire.json_numbers import parse_exact
 
+_JSON_TEXT_EXTENSION: Final = 32
+"""The code of an argument that is JSON text. It never leaves the worker."""
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(Envelope)
 
@@ -31,9 +36,36 @@ def with_first(envelope: Envelope, first: bytes) -> Envelope:
         [each + 1 if isinstance(each, int) else each for each in places]
         for places in (envelope.extras.secret, envelope.extras.edited)
     )
-    extras = structs.replace(envelope.extras, takes=None, secret=secret, edited=edited)
+    exact = {
+        place + 1 if isinstance(place, int) else place: text
+        for place, text in envelope.extras.exact.items()
+    }
+    extras = structs.replace(envelope.extras, takes=None, secret=secret, edited=edited, exact=exact)
     args = [_stored(first, extras.serializer == MSGPACK), *envelope.args]
     return structs.replace(envelope, args=args, extras=extras)
+
+
+def with_details(envelope: Envelope) -> Envelope:
+    """Move the exact texts and the classes of JSON arguments from the metadata into them."""
+    extras = envelope.extras
+
+    def detailed(place: int | str, stored: Raw) -> Raw:
+        if place in extras.exact:
+            return Raw(_encoder.encode(Ext(_JSON_TEXT_EXTENSION, extras.exact[place].encode())))
+        if place in extras.classes:
+            return Raw(_encoder.encode(class_tag(extras.classes[place], bytes(stored))))
+        return stored
+
+    args = [detailed(at, each) for at, each in enumerate(envelope.args)]
+    kwargs = {key: detailed(key, each) for key, each in envelope.kwargs.items()}
+    return structs.replace(envelope, args=args, kwargs=kwargs)
+
+
+def json_of(stored: bytes) -> object:
+    """Decode an argument that is a JSON value, also after `with_details`."""
+    value = msgspec.msgpack.decode(untag(stored)[1])
+    is_text = isinstance(value, Ext) and value.code == _JSON_TEXT_EXTENSION
+    return parse_exact(value.data) if is_text else value
 
 
 def without_module(payload: bytes) -> bytes:

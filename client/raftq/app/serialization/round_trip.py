@@ -1,7 +1,7 @@
 """Checks whether a value survives serialization, by comparing it with its decoded copy.
 
 Usually `==` settles the question. Otherwise this module searches for the difference, because some
-unequal values are equivalent (NaN, models with private attributes) and because an error must name
+unequal values are equivalent (NaN, models that hold a lock) and because an error must name
 the field that would be lost.
 """
 
@@ -15,9 +15,12 @@ from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
 from raftq.app.serialization.annotations import field_names, is_pydantic_model
+from raftq.app.serialization.arrays import dump_numeric
 
 KEPT: Final = frozenset({type(None), bool, int, float, str, bytes})
 """Types whose values always survive serialization unchanged."""
+EXACT: Final = KEPT - {float}
+"""Those that are never converted either. A float may have to become an int."""
 MISSING: Final = object()
 _SEQUENCES: Final = (list, tuple, set, frozenset)
 _SCALARS: Final = (UUID, Decimal, date, time, timedelta, Enum)
@@ -63,8 +66,8 @@ class ValueChange(NamedTuple):
         if given == read:
             return (
                 f"would arrive with another {self.place or 'value'}, such as a masked "
-                "secret, the default of an excluded field, or a value that is validated "
-                "twice: send the plain value as a separate argument or field"
+                "secret, the default of an excluded field or private attribute, or a value that is "
+                "validated twice: send the plain value as a separate argument or field"
             )
         if self.read is MISSING:
             lost = f"without {self.place}"
@@ -83,6 +86,9 @@ def changed(given: object, read: object, is_open: bool) -> ValueChange | None:
     if given is read or are_equal(given, read):
         return None
     if type(given) is not type(read):
+        plain = None if type(given) in KEPT else dump_numeric(given)
+        if plain is not None and not (is_open and isinstance(plain, list)):
+            return changed(plain, read, is_open)
         if is_open or not _is_converted(given, read):
             return ValueChange("", given, read)
         if not all(isinstance(each, list | tuple) for each in (given, read)):
@@ -120,3 +126,7 @@ def _parts(given: object, read: Any) -> Iterator[tuple[str, object, object]]:
             yield f".{name}", getattr(given, name, MISSING), getattr(read, name, MISSING)
         if is_pydantic_model(type(given)):
             yield ".model_extra", getattr(given, "model_extra", None), read.model_extra
+            private: dict[str, object] = getattr(given, "__pydantic_private__", None) or {}
+            for name, value in private.items():
+                if is_kept(value):  # A lock or a connection is expected to be a new one.
+                    yield f".{name}", value, getattr(read, name, MISSING)

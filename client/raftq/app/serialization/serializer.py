@@ -6,17 +6,25 @@ then run arbitrary code in the workers.
 
 import os
 from collections.abc import Callable, Iterable
-from functools import partial
+from contextlib import suppress
+from functools import cache
 from typing import Any, Final, Protocol
 
 import msgspec
 
-from raftq.app.serialization.annotations import (
-    dump_pydantic,
-    is_pydantic_model,
-    load_pydantic,
+from raftq.app.serialization.annotations import is_pydantic_model
+from raftq.app.serialization.arrays import dump_numeric, is_scalar_type, load_scalar
+from raftq.app.serialization.exact_numbers import fit_numbers
+from raftq.app.serialization.marks import (
+    decode_marked,
+    may_have_marks,
+    unmarked,
+    untag,
+    without_tags,
 )
-from raftq.app.serialization.arrays import dump_numeric
+from raftq.app.serialization.pydantic_models import ModelForm, dump_pydantic, load_pydantic
+from raftq.app.serialization.record_reader import Format, RecordReader, has_pydantic_dataclasses
+from raftq.app.serialization.slots import Slot
 from raftq.app.serialization.standard_types import (
     dump_standard,
     is_standard,
@@ -24,6 +32,8 @@ from raftq.app.serialization.standard_types import (
     with_readable_unions,
 )
 from raftq.app.serialization.type_tags import read_typed
+
+_OWN_FORM: Final = ModelForm()
 
 
 class Serializer(Protocol):
@@ -55,13 +65,14 @@ class MsgpackSerializer:
 
     It supports None, bool, int, float, str, bytes, list, tuple, set, dict, datetime, date, time,
     timedelta, UUID, Decimal, enums, dataclasses, TypedDicts, NamedTuples, msgspec structs and
-    pydantic models. With an annotation it also supports `pathlib` paths, `ipaddress` types,
-    Fraction, complex, ZoneInfo, deque, Counter, OrderedDict, defaultdict and ChainMap.
+    pydantic models. With an annotation it also supports unions of these classes, `pathlib` paths,
+    `ipaddress` types, Fraction, complex, ZoneInfo, deque, Counter, OrderedDict, defaultdict and
+    ChainMap. A numpy scalar is stored as the equal built-in value, and an array as a list.
 
     `enqueue` rejects an argument that would lose data: a pydantic `SecretStr`, an excluded field
     that is not at its default, a field that only a subclass has, or a value that a validator would
-    change again. Convert Django's `SafeString` with `str(value)`, and numpy values with
-    `value.tolist()`. A result that would change is stored, and the worker logs `result_changes`.
+    change again. Convert Django's `SafeString` with `str(value)`. A result that would change is
+    stored, and the worker logs `result_changes`.
 
     Args:
         encode_hook: Converts a value of a custom type to a supported one. It raises
@@ -99,7 +110,34 @@ class MsgpackSerializer:
             raise ValueError("it contains itself, or is nested too deeply") from None
 
     def decoder(self, annotation: object) -> Callable[[bytes], object]:
-        return self._decode_any if annotation is Any else self._new_decoder(annotation)
+        if annotation is Any:
+            return self._decode_any
+        slot = Slot(annotation)
+        stored_as = Format(self._part_decoder, self.encode, untag)
+        if _needs_record_reader(slot, annotation):
+            return RecordReader(annotation, stored_as)
+        decode = self._new_decoder(annotation)
+        if not slot.reads_marks:
+            return decode
+        marked = cache(lambda: RecordReader(annotation, stored_as))
+        return lambda stored: (marked() if may_have_marks(stored) else decode)(stored)
+
+    def _part_decoder(self, annotation: Any) -> Callable[[bytes], object]:
+        """Return the decoder of a part of a value, which ignores tags that it cannot use."""
+        if isinstance(annotation, type) and is_pydantic_model(annotation):
+            return lambda stored: self._load_model(annotation, decode_marked(stored))
+        decode = self._new_decoder(annotation)
+
+        def read(stored: bytes) -> object:
+            try:
+                return decode(stored)
+            except msgspec.ValidationError:
+                plain = without_tags(stored)
+                if plain == stored:
+                    raise
+                return decode(plain)
+
+        return read
 
     def _new_decoder(self, annotation: object) -> Callable[[bytes], object]:
         kind = with_readable_unions(annotation)
@@ -114,7 +152,7 @@ class MsgpackSerializer:
             except NotImplementedError:
                 pass
         if is_pydantic_model(type(value)):
-            return dump_pydantic(value)
+            return dump_pydantic(value, _OWN_FORM)
         if (plain := dump_standard(value)) is not None:
             return plain
         if (plain := dump_numeric(value)) is not None:
@@ -122,6 +160,18 @@ class MsgpackSerializer:
         raise TypeError(
             f"{type(value).__qualname__} is not a type that can be stored: {_advice(value)}"
         )
+
+    def _dump_model(self, model: object, form: ModelForm) -> object:
+        if self._encode_hook is not None:
+            with suppress(NotImplementedError):
+                return self._encode_hook(model)
+        return dump_pydantic(model, form)
+
+    def _load_model(self, kind: type[Any], node: object) -> object:
+        if self._decode_hook is not None:
+            with suppress(NotImplementedError):
+                return self._decode_hook(kind, unmarked(node))
+        return load_pydantic(kind, node)
 
     def _decode_other(self, kind: type[Any], stored: object) -> object:
         if self._decode_hook is not None:
@@ -133,6 +183,8 @@ class MsgpackSerializer:
             return load_standard(kind, stored, self._convert)
         if is_pydantic_model(kind):
             return load_pydantic(kind, stored)
+        if is_scalar_type(kind):
+            return load_scalar(kind, stored)
         raise TypeError(f"{kind.__qualname__} is not a type that can be read")
 
     def _convert(self, annotation: object, plain: object) -> object:
@@ -142,10 +194,10 @@ class MsgpackSerializer:
 def _advice(value: object) -> str:
     """Suggest what to send instead of an unsupported value."""
     for kind in (str, int, float, bytes):
-        if isinstance(value, kind):  # For example, Django's SafeString or numpy's float64.
+        if isinstance(value, kind):  # For example, Django's SafeString.
             return f"it is a subclass of {kind.__name__}, so send {kind.__name__}(value)"
     if hasattr(value, "tolist"):
-        return "send value.tolist()"  # numpy and pandas offer this, even for scalars.
+        return "send value.tolist()"  # For example, a series of pandas.
     if isinstance(value, os.PathLike):
         return "send str(value)"
     if isinstance(value, Iterable):
@@ -153,8 +205,25 @@ def _advice(value: object) -> str:
     return "send its fields as plain values"
 
 
-def from_json(serializer: Serializer, annotation: Any, value: object) -> object:
-    """Convert a JSON value to its annotated type, such as a date or bytes, or raise ValueError."""
+def is_native(annotation: Any) -> bool:
+    """Return whether msgspec can read an annotation as a whole."""
+    try:
+        msgspec.msgpack.Decoder(with_readable_unions(annotation))
+    except TypeError:
+        return False
+    return True
+
+
+def _needs_record_reader(slot: Slot, annotation: Any) -> bool:
+    return slot.has_records and (has_pydantic_dataclasses(slot) or not is_native(annotation))
+
+
+def json_decoder(serializer: Serializer, annotation: Any) -> Callable[[object], object]:
+    """Return a function that converts a JSON value to its annotated type, or raises ValueError.
+
+    For example, a string becomes a date or bytes, and 3.0 becomes an int.
+    """
+    slot = Slot(annotation)
 
     def decode_other(kind: Any, part: object) -> object:
         try:
@@ -163,8 +232,22 @@ def from_json(serializer: Serializer, annotation: Any, value: object) -> object:
             if not is_standard(kind):
                 raise
             # The items of a collection may be in their JSON form too, for example integer keys.
-            return load_standard(kind, part, partial(from_json, serializer))
+            return load_standard(kind, part, convert)
 
-    return msgspec.json.decode(
-        msgspec.json.encode(value), type=with_readable_unions(annotation), dec_hook=decode_other
-    )
+    def convert(kind: Any, part: object) -> object:
+        return json_decoder(serializer, kind)(part)
+
+    def part_decoder(part: Any) -> Callable[[bytes], object]:
+        return msgspec.json.Decoder(with_readable_unions(part), dec_hook=decode_other).decode
+
+    decode: Callable[[bytes], object]
+    if _needs_record_reader(slot, annotation):
+        stored_as = Format(part_decoder, msgspec.json.encode, _json_has_no_tag)
+        decode = RecordReader(annotation, stored_as)
+    else:
+        decode = part_decoder(annotation)
+    return lambda value: decode(msgspec.json.encode(fit_numbers(slot, value)))
+
+
+def _json_has_no_tag(text: bytes) -> tuple[None, bytes]:
+    return None, text

@@ -10,15 +10,18 @@ from typing import Any, Final, cast, get_args, get_origin, get_type_hints
 import msgspec
 
 from raftq.app.errors import InvalidArguments, InvalidStep, UnreadableResult
-from raftq.app.serialization.annotations import is_open, shown, signature_of
+from raftq.app.serialization.annotations import shown, signature_of
+from raftq.app.serialization.marks import without_tags
+from raftq.app.serialization.round_trip import is_kept
 from raftq.app.serialization.secrets import SecretMask, is_secret
-from raftq.app.serialization.serializer import MsgpackSerializer, Serializer, from_json
+from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import (
     decode_tagged,
     encode_kept,
     hints_as_tags,
     log_change,
 )
+from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
 from raftq.protocol import limits
 from raftq.protocol.errors import PayloadTooLarge
 from raftq.protocol.steps import SECRET_VALUE_PREFIX
@@ -33,7 +36,7 @@ class ValueType:
     def __init__(self, serializer: Serializer, annotation: Any) -> None:
         self._serializer = serializer
         self._annotation = annotation
-        self._reading = serializer.decoder(annotation), is_open(annotation)
+        self._typed = TypedValues(serializer, annotation)
         self._is_secret = is_secret(annotation)
 
     def encode(self, step: str, value: object, task: str, secrets: SecretMask) -> bytes:
@@ -41,9 +44,7 @@ class ValueType:
         if value is None:
             return b""
         try:
-            stored, change = encode_kept(
-                self._serializer, value, lambda: self._reading, limits.STEP_BYTES_MAX
-            )
+            stored, change = encode_kept(self._typed, value, limits.STEP_BYTES_MAX)
         except Exception as error:  # A custom serializer may raise anything.
             kind = type(value).__qualname__
             raise InvalidStep(
@@ -64,12 +65,11 @@ class ValueType:
         plain = stored.removeprefix(SECRET_VALUE_PREFIX)
         try:
             tagged = hints_as_tags(self._serializer, plain)
-            return decode_tagged(self._serializer, self._reading[0], tagged)
+            return decode_tagged(self._serializer, self._typed.decode, tagged)
         except Exception as error:
             if kind == "signal":  # The CLI and HTTP send JSON, in which bytes and keys are strings.
                 with suppress(Exception):
-                    value = msgspec.msgpack.decode(plain)
-                    return from_json(self._serializer, self._annotation, value)
+                    return self._typed.from_json(msgspec.msgpack.decode(without_tags(plain)))
             reason = "" if self._is_secret or plain != stored else f": {error}"
             raise UnreadableResult(
                 f"the value of {kind} {name!r} is not {shown(self._annotation)}{reason}", plain
@@ -101,9 +101,7 @@ def encode_signal(serializer: Serializer, name: str, value: object) -> bytes:
         return b""
     used = _for_signals(serializer)
     try:
-        stored, _ = encode_kept(
-            used, value, lambda: (used.decoder(Any), True), limits.SIGNAL_BYTES_MAX
-        )
+        stored = _encode_signal(used, value)
     except Exception as error:
         kind = type(value).__qualname__
         raise InvalidArguments(
@@ -117,7 +115,17 @@ def encode_signal(serializer: Serializer, name: str, value: object) -> bytes:
     return stored
 
 
-def _for_signals(serializer: Serializer) -> Serializer:
+def _encode_signal(serializer: MsgpackSerializer, value: object) -> bytes:
+    """The sender does not know the receiver's annotation, so records get class tags if they fit."""
+    untyped, limit = value_type(serializer, Any), limits.SIGNAL_BYTES_MAX
+    stored, _ = encode_kept(untyped, value, limit)
+    if serializer.tag_results or is_kept(value):
+        return stored
+    tagged, _ = encode_kept(untyped, value, limit, with_class_tags(serializer, value))
+    return tagged if len(tagged) <= limit else stored
+
+
+def _for_signals(serializer: Serializer) -> MsgpackSerializer:
     """Signals are always MessagePack, because programs without the App send them too."""
     return serializer if isinstance(serializer, MsgpackSerializer) else _MSGPACK
 

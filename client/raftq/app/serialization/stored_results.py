@@ -6,33 +6,34 @@ stored anyway and the change is logged.
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from contextlib import suppress
+from typing import Any, Final
 
 from raftq.app.errors import InvalidArguments
-from raftq.app.serialization.round_trip import ValueChange, changed, is_kept
+from raftq.app.serialization.marks import ClassMismatch
+from raftq.app.serialization.round_trip import EXACT, MISSING, ValueChange, changed, is_kept
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.type_hints import decode_with_hints, encode_with_hints, has_hints
 from raftq.app.serialization.type_tags import with_types
+from raftq.app.serialization.typed_values import TypedValues, value_type
 from raftq.protocol import limits
 from raftq.protocol.errors import PayloadTooLarge
 
 _log = logging.getLogger(__name__)
-Reading: TypeAlias = tuple[Callable[[bytes], object], bool]
-"""The decoder for an annotation, and whether the annotation leaves the type unspecified."""
 _logged_changes: Final[set[tuple[str, str]]] = set()
 """The events and task names that this process has logged a change for."""
 
 
 def encode_kept(
-    serializer: Serializer, value: object, reading: Callable[[], Reading], bytes_max: int
+    typed: TypedValues, value: object, bytes_max: int, form: object = None
 ) -> tuple[bytes, ValueChange | None]:
     """Encode a value so that as much as possible of it is restored.
 
     Args:
-        serializer: Encodes the value.
-        value: A result or a progress value.
-        reading: Returns how the value will be read.
-        bytes_max: The size limit. Type information is omitted if it would exceed the limit.
+        typed: The type as which the value will be read.
+        value: A result, or the value of a step, a signal or a progress report.
+        bytes_max: The size limit. Type hints are omitted if they would exceed the limit.
+        form: What to encode in place of the value. By default, `typed` decides.
 
     Returns:
         The bytes, and the first difference that a reader will see.
@@ -40,25 +41,30 @@ def encode_kept(
     Raises:
         TypeError, ValueError: The value cannot be encoded.
     """
-    stored = serializer.encode(value)
-    if is_kept(value) or not isinstance(serializer, MsgpackSerializer):
+    serializer = typed.serializer
+    form = typed.adjusted(value) if form is None else form
+    stored = serializer.encode(form)
+    if not isinstance(serializer, MsgpackSerializer):
         return stored, None  # A custom format decides for itself what it preserves.
-    decode, is_open = reading()
-    try:
-        change = changed(value, decode(stored), is_open)
-    except Exception:  # The value does not fit its annotation, which is reported to the reader.
+    if type(value) in EXACT or (not typed.has_integers and is_kept(value)):
         return stored, None
-    if change is None or not is_open:
+    read, change = MISSING, None
+    with suppress(Exception):  # A value that does not fit its annotation is reported to the reader.
+        read = typed.decode(stored)
+        if (change := changed(value, read, typed.is_open)) is None:
+            return stored, None
+    form, stored, change = typed.repaired(value, read) or (form, stored, change)
+    if change is None or not typed.is_open:
         return stored, change
     try:
         if serializer.tag_results:
-            typed = serializer.encode(with_types(value, serializer.encode))
+            hinted = serializer.encode(with_types(form, serializer.encode))
         else:
-            typed = encode_with_hints(value, serializer.encode)
-        if len(typed) > bytes_max:
+            hinted = encode_with_hints(form, serializer.encode)
+        if len(hinted) > bytes_max:
             return stored, change
-        read = decode_tagged(serializer, decode, hints_as_tags(serializer, typed))
-        return typed, changed(value, read, is_open)
+        read = decode_tagged(serializer, typed.decode, hints_as_tags(serializer, hinted))
+        return hinted, changed(value, read, typed.is_open)
     except Exception:  # For example, a constructor failed. The plain form is known to be readable.
         return stored, change
 
@@ -76,6 +82,8 @@ def decode_tagged(
     """Decode by an annotation, without the type tags if the annotation does not accept them."""
     try:
         return decode(stored)
+    except ClassMismatch:
+        raise
     except Exception:
         plain = serializer.encode(serializer.decoder(Any)(stored))
         if plain == stored:
@@ -93,9 +101,7 @@ def log_change(event: str, task: str, change: ValueChange) -> None:
 def pack_progress(serializer: Serializer, value: object, task: str = "") -> bytes:
     """Encode a progress value, or raise InvalidArguments or PayloadTooLarge."""
     try:
-        stored, change = encode_kept(
-            serializer, value, lambda: (serializer.decoder(Any), True), limits.PROGRESS_BYTES_MAX
-        )
+        stored, change = encode_kept(value_type(serializer, Any), value, limits.PROGRESS_BYTES_MAX)
     except Exception as error:  # A custom serializer may raise anything.
         kind = type(value).__qualname__
         raise InvalidArguments(f"the progress ({kind}) cannot be stored: {error}") from None

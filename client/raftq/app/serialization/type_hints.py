@@ -10,7 +10,6 @@ Other readers see an ordinary array or string. See docs/decisions/0017-plain-res
 """
 
 import re
-import struct
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -21,17 +20,22 @@ from uuid import UUID
 import msgspec
 from msgspec import Raw
 
+from raftq.app.serialization.marks import (
+    ARRAY_32,
+    ARRAY_HEADERS,
+    HEADER_32,
+    MAP_HEADER_BYTES,
+    is_unset_key,
+    may_have_marks,
+    split_array,
+    split_map,
+)
 from raftq.app.serialization.round_trip import is_kept
 
 _STR_32: Final = 0xDB
-_ARRAY_32: Final = 0xDD
-_HEADER_32: Final = struct.Struct(">BI")
 _HINT: Final = re.compile(rb"[\xdb\xdd]\x00\x00")
 """The start of a 32-bit header whose length fits 16 bits."""
 _STRING_TYPES: Final = (Decimal, UUID, date, datetime, time, timedelta)
-_ARRAY_HEADER_BYTES: Final = {**dict.fromkeys(range(0x90, 0xA0), 1), 0xDC: 3, _ARRAY_32: 5}
-_MAP_HEADER_BYTES: Final = {**dict.fromkeys(range(0x80, 0x90), 1), 0xDE: 3, 0xDF: 5}
-_split_array: Final = msgspec.msgpack.Decoder(list[Raw]).decode
 
 
 def encode_with_hints(value: object, encode: Callable[[object], bytes]) -> bytes:
@@ -39,16 +43,16 @@ def encode_with_hints(value: object, encode: Callable[[object], bytes]) -> bytes
     kind = type(value)
     if kind in _STRING_TYPES and not (isinstance(value, datetime) and value.tzinfo):
         text: bytes = msgspec.to_builtins(value).encode()
-        return _HEADER_32.pack(_STR_32, len(text)) + text
+        return HEADER_32.pack(_STR_32, len(text)) + text
     if kind is dict and not is_kept(value):
         entries = cast("dict[object, object]", value)
         parts = [encode_with_hints(each, encode) for pair in entries.items() for each in pair]
         header = encode(dict.fromkeys(range(len(entries))))
-        return header[: _MAP_HEADER_BYTES[header[0]]] + b"".join(parts)
+        return header[: MAP_HEADER_BYTES[header[0]]] + b"".join(parts)
     if kind in (list, tuple, set, frozenset) and not is_kept(value):
         parts = [encode_with_hints(each, encode) for each in cast("Collection[object]", value)]
         if kind is tuple:
-            return _HEADER_32.pack(_ARRAY_32, len(parts)) + b"".join(parts)
+            return HEADER_32.pack(ARRAY_32, len(parts)) + b"".join(parts)
         return encode([Raw(each) for each in parts])
     return encode(value)
 
@@ -64,25 +68,20 @@ def has_hints(stored: bytes) -> bool:
 
 
 def decode_with_hints(stored: bytes) -> object:
-    """Decode valid MessagePack and restore the hinted types."""
-    if _HINT.search(stored) is None:
+    """Decode valid MessagePack and restore the hinted types. A part with marks stays encoded."""
+    if _HINT.search(stored) is None and not may_have_marks(stored):
         return msgspec.msgpack.decode(stored)
     is_hinted = _HINT.match(stored) is not None
-    if stored[0] in _ARRAY_HEADER_BYTES:
-        items = [decode_with_hints(bytes(each)) for each in _split_array(stored)]
+    if stored[0] in ARRAY_HEADERS:
+        items = [*map(decode_with_hints, split_array(stored))]
         return tuple(items) if is_hinted else items
-    if stored[0] in _MAP_HEADER_BYTES:
-        parts = [decode_with_hints(bytes(each)) for each in _split_map(stored)]
-        return dict(zip(map(_hashable, parts[::2]), parts[1::2], strict=True))
+    if stored[0] in MAP_HEADER_BYTES:
+        pairs = split_map(stored)
+        if any(is_unset_key(key) for key, _ in pairs):
+            return Raw(stored)
+        return {_hashable(decode_with_hints(key)): decode_with_hints(each) for key, each in pairs}
     value = msgspec.msgpack.decode(stored)
     return _parse(value) if is_hinted else value
-
-
-def _split_map(stored: bytes) -> list[Raw]:
-    """Return the keys and values of a map in turn, by reading its body as an array."""
-    header_bytes = _MAP_HEADER_BYTES[stored[0]]
-    pairs = int.from_bytes(stored[1:header_bytes]) if header_bytes > 1 else stored[0] & 0x0F
-    return _split_array(_HEADER_32.pack(_ARRAY_32, 2 * pairs) + stored[header_bytes:])
 
 
 def _hashable(key: object) -> object:

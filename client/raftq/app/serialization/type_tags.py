@@ -20,7 +20,9 @@ from uuid import UUID
 import msgspec
 from msgspec.msgpack import Ext
 
-from raftq.app.serialization.annotations import field_names, is_pydantic_model, load_pydantic
+from raftq.app.serialization.annotations import field_names, is_pydantic_model
+from raftq.app.serialization.marks import decode_marked
+from raftq.app.serialization.pydantic_models import load_pydantic
 from raftq.protocol.wire.envelope import OBJECT_EXTENSION, PAIRS_EXTENSION
 
 _CODES: Final[dict[type[Any], int]] = {
@@ -73,7 +75,7 @@ def _read_object(module: str, name: str, stored: msgspec.Raw) -> object:
     if not isinstance(kind, type) or not _has_fields(kind):
         return msgspec.msgpack.decode(stored, ext_hook=read_typed)
     if is_pydantic_model(kind):
-        return load_pydantic(kind, msgspec.msgpack.decode(stored, ext_hook=read_typed))
+        return load_pydantic(kind, decode_marked(bytes(stored)))
     return msgspec.msgpack.decode(stored, type=kind, ext_hook=read_typed)
 
 

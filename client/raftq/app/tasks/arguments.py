@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, get_type_hints
 
 import msgspec
@@ -23,17 +23,18 @@ from raftq.app.errors import (
     UnreadableResult,
     UnstorableResult,
 )
-from raftq.app.serialization.annotations import is_open, is_untyped, shown, signature_of
+from raftq.app.serialization.annotations import is_untyped, shown, signature_of
 from raftq.app.serialization.data_loss import lost_data
-from raftq.app.serialization.round_trip import KEPT, ValueChange, changed
+from raftq.app.serialization.round_trip import EXACT, KEPT, MISSING, ValueChange, changed
 from raftq.app.serialization.secrets import is_secret
-from raftq.app.serialization.serializer import Serializer, from_json
+from raftq.app.serialization.serializer import Serializer
 from raftq.app.serialization.stored_results import (
     decode_tagged,
     encode_kept,
     hints_as_tags,
     log_change,
 )
+from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
 from raftq.app.tasks.options import CALL_OPTIONS, documented_name
 from raftq.client.arguments.error_messages import translate_option_name
 from raftq.protocol import limits
@@ -44,12 +45,12 @@ from raftq.protocol.wire.envelope import HIDDEN, MSGPACK
 class Parameter:
     name: str
     annotation: Any
-    decode: Callable[[bytes], object]
-    is_open: bool
-    """Whether the annotation leaves the type open, so that decoding cannot restore it."""
+    typed: TypedValues
     is_secret: bool
-    from_json: Callable[[object], object]
-    """Converts a JSON value and raises the same errors as `decode`."""
+
+    def expected(self, error: Exception) -> str:
+        """Describe the type. The decoder's error may quote the value, so a secret omits it."""
+        return shown(self.annotation) + ("" if self.is_secret else f": {error}")
 
 
 class Arguments:
@@ -105,6 +106,15 @@ class Arguments:
         bound = self._bind([*[None] * skipped, *args], kwargs)
         bound.apply_defaults()
         return dict(list(bound.arguments.items())[skipped:])
+
+    def with_classes(self, named: Mapping[str, object]) -> Mapping[str, object]:
+        """Return named arguments in a form whose encoding distinguishes the members of a union."""
+        tagged = dict(named)
+        for name, value in named.items():
+            if self._parameters[name].typed.has_unions:
+                with suppress(Exception):  # A default value need not be serializable.
+                    tagged[name] = with_class_tags(self._serializer, value)
+        return tagged
 
     def encode(
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
@@ -165,12 +175,9 @@ class Arguments:
         if value is None:
             return None
         try:
-            stored, change = encode_kept(
-                self._serializer,
-                value,
-                lambda: (self._result.decode, self._result.is_open),
-                limits.RESULT_BYTES_MAX,
-            )
+            if type(value) in EXACT:
+                return self._serializer.encode(value)
+            stored, change = encode_kept(self._result_type, value, limits.RESULT_BYTES_MAX)
         except Exception as error:
             raise UnstorableResult(
                 self._task, f"({_type_name(value)}) cannot be stored: {error}"
@@ -185,14 +192,14 @@ class Arguments:
             return None
         try:
             tagged = hints_as_tags(self._serializer, stored)
-            return decode_tagged(self._serializer, self._result.decode, tagged)
+            return decode_tagged(self._serializer, self._result.typed.decode, tagged)
         except Exception as error:
             # A worker in another language can only send JSON, in which bytes and keys are strings.
             if self._serializer.name == MSGPACK:
                 with suppress(Exception):
                     value = msgspec.msgpack.decode(stored)
                     if msgspec.json.decode(msgspec.json.encode(value)) == value:
-                        return self._result.from_json(value)
+                        return self._result.typed.from_json(value)
             kind = shown(self._result.annotation)
             raise UnreadableResult(
                 f"the result of task {self._task!r} is not {kind}: {error}; `raw` has its bytes",
@@ -244,8 +251,9 @@ class Arguments:
         return f"; {option!r} is an option: {self._task}.options({option}=…).enqueue(…)"
 
     def _encode_one(self, parameter: Parameter, value: object, name: str = "") -> bytes:
+        typed = parameter.typed
         try:
-            stored = self._serializer.encode(value)
+            stored = self._serializer.encode(value if typed.is_direct else typed.adjusted(value))
         except Exception as error:
             raise self._invalid(
                 name or parameter.name,
@@ -253,16 +261,22 @@ class Arguments:
                 "supports it",
             ) from None
         try:
-            read = parameter.decode(stored)
+            read = typed.decode(stored)
         except Exception as error:
-            raise self._invalid(
-                name or parameter.name,
-                f"is {_type_name(value)}, not {_expected(parameter, error)}",
-            ) from None
-        if type(value) not in KEPT:
-            change = changed(value, read, parameter.is_open)
-            if change is not None:
-                self._check_change(parameter, name or parameter.name, value, read, change)
+            repair = typed.repaired(value, MISSING)
+            if repair is None:
+                raise self._invalid(
+                    name or parameter.name,
+                    f"is {_type_name(value)}, not {parameter.expected(error)}",
+                ) from None
+            _, stored, change = repair
+        else:
+            if type(value) in KEPT or (change := changed(value, read, typed.is_open)) is None:
+                return stored
+            _, stored, change = typed.repaired(value, read) or (value, stored, change)
+        if change is not None:
+            read = typed.decode(stored)
+            self._check_change(parameter, name or parameter.name, value, read, change)
         return stored
 
     def _check_change(
@@ -286,11 +300,11 @@ class Arguments:
     ) -> object:
         try:
             if is_json:
-                return parameter.from_json(msgspec.msgpack.decode(stored))
-            return decode_tagged(self._serializer, parameter.decode, stored)
+                return parameter.typed.decode_json(stored)
+            return decode_tagged(self._serializer, parameter.typed.decode, stored)
         except Exception as error:
             raise self._invalid(
-                name or parameter.name, f"is not {_expected(parameter, error)}"
+                name or parameter.name, f"is not {parameter.expected(error)}"
             ) from None
 
     def _invalid(self, name: str, problem: str) -> InvalidArguments:
@@ -320,6 +334,14 @@ class Arguments:
     def _result(self) -> Parameter:
         return self._parameter("return")
 
+    @property
+    def _result_type(self) -> TypedValues:
+        """The work has been done, so even an unusable annotation does not prevent storing it."""
+        try:
+            return self._result.typed
+        except InvalidTask:
+            return value_type(self._serializer, Any)
+
     @cached_property
     def _annotations(self) -> dict[str, Any]:
         return self._type_hints()
@@ -336,26 +358,14 @@ class Arguments:
     def _parameter(self, name: str) -> Parameter:
         annotation = self._annotations.get(name, Any)
         try:
-            decode = self._serializer.decoder(annotation)
+            typed = TypedValues(self._serializer, annotation, is_argument=name != "return")
         except Exception as error:
             what = "the result" if name == "return" else f"argument {name!r}"
             raise InvalidTask(
                 f"{what} of task {self._task!r} is {shown(annotation)}, which cannot be read: "
                 f"{error}"
             ) from None
-        return Parameter(
-            name,
-            annotation,
-            decode,
-            is_open(annotation),
-            is_secret(annotation),
-            partial(from_json, self._serializer, annotation),
-        )
-
-
-def _expected(parameter: Parameter, error: Exception) -> str:
-    """Describe the expected type. The decoder's error may quote the value, so secrets omit it."""
-    return shown(parameter.annotation) + ("" if parameter.is_secret else f": {error}")
+        return Parameter(name, annotation, typed, is_secret(annotation))
 
 
 def _caller_stack_level() -> int:

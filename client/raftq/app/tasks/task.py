@@ -273,7 +273,8 @@ class Enqueueable(Generic[P, R]):
         named = partial(task.arguments.named, args, kwargs)
         key: str | None
         if debouncing.rule is None:
-            key = default_key(task.name, [task.module, self.queue], named(), task.serializer)
+            values = task.arguments.with_classes(named())
+            key = default_key(task.name, [task.module, self.queue], values, task.serializer)
         elif (key := debouncing.rule.key(args, kwargs, named)) is None:
             return new
         delay_ms, max_ms = debouncing.times
@@ -464,16 +465,19 @@ class Task(Enqueueable[P, R]):
             )
         skipped = 0 if extras.takes is None else 1
         read = bytes if extras.serializer == MSGPACK else envelope.wrapped_argument
-        named = {key: read(each) for key, each in packed.kwargs.items()} if packed.kwargs else {}
-        positional = [*map(read, packed.args)]
+        call = envelope.with_details(packed) if extras.exact or extras.classes else packed
+        named = {key: read(each) for key, each in call.kwargs.items()} if call.kwargs else {}
+        positional = [*map(read, call.args)]
         try:
             args, kwargs = self.arguments.decode(
                 positional, named, skipped, extras.is_json, extras.edited
             )
         except InvalidArguments as error:
             # The decoder may quote an argument that only the producer declared as secret.
-            stored = _values_at(extras.secret, positional, named)
-            mask = SecretMask([json_value(each) for each in stored])
+            given = {key: read(each) for key, each in packed.kwargs.items()}
+            stored = _values_at(extras.secret, [*map(read, packed.args)], given)
+            texts = [extras.exact.get(place) for place in extras.secret]
+            mask = SecretMask([*map(json_value, stored), *texts])
             raise InvalidArguments(mask.text(error.message), error.argument) from None
         secrets = NO_SECRETS
         if extras.secret or self.arguments.secret_names:

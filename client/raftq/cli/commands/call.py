@@ -85,6 +85,8 @@ def call(
     With --app, the arguments are validated here, and the task gets its declared queue, keys and
     secrets. Otherwise the worker validates them. Everything after `--` is passed to the function.
 
+    A number keeps all of its digits for a Decimal parameter, and 3.0 is accepted for an int.
+
     With --jsonl, each line is one call: an object of keyword arguments, an array of positional
     arguments, or a single value.
     """

@@ -17,7 +17,9 @@ from raftq.protocol.wire.envelope import (
     MSGPACK,
     UNREADABLE,
     Envelope,
+    by_place,
     call_of,
+    json_argument,
     packed,
     plain_value,
 )
@@ -82,15 +84,19 @@ def edited_payload(
             f"{_VALUES_MAX:,} values"
         )
     args, kwargs = shown.args if args is None else args, shown.kwargs if kwargs is None else kwargs
-    before, stored = _by_place(shown.args, shown.kwargs), _by_place(call.args, call.kwargs)
-    given, changed = _by_place(args, kwargs), dict[_Place, Raw]()
+    before, stored = by_place(shown.args, shown.kwargs), by_place(call.args, call.kwargs)
+    given, changed = by_place(args, kwargs), dict[_Place, Raw]()
+    exact: dict[_Place, str | None] = {**call.extras.exact}
     for place, value in given.items():
         if value == HIDDEN and place not in stored:
             raise InvalidRequest(f"argument {place!r} is {HIDDEN!r}, but has no stored value")
         try:
-            plain = msgspec.to_builtins(value, str_keys=True)
-            if place not in stored or not (plain == HIDDEN or _is_same(plain, before[place])):
+            text = json_argument(value)[1]
+            plain = msgspec.to_builtins(value, str_keys=True, enc_hook=float if text else None)
+            is_same = place in stored and (plain == HIDDEN or _is_same(plain, before[place]))
+            if text or not is_same:
                 changed[place] = Raw(msgspec.msgpack.encode(plain))
+                exact[place] = text
         except UNREADABLE as error:
             raise InvalidRequest(f"argument {place!r} cannot be stored: {error}") from None
     secret, edited = set(call.extras.secret), {*call.extras.edited, *changed}
@@ -100,6 +106,12 @@ def edited_payload(
         call.extras,
         secret=[place for place in given if place in secret],
         edited=[place for place in given if place in edited],
+        exact={place: text for place in given if (text := exact.get(place))},
+        classes={
+            place: name
+            for place, name in call.extras.classes.items()
+            if place in given and place not in changed
+        },
     )
     stored |= changed
     positional, named = [stored[at] for at in range(len(args))], {x: stored[x] for x in kwargs}
@@ -111,10 +123,6 @@ def edited_payload(
             bytes_max=limits.EDITED_PAYLOAD_BYTES_MAX,
         )
     return result
-
-
-def _by_place(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[_Place, Any]:
-    return dict([*enumerate(args), *kwargs.items()])
 
 
 def _is_same(new: object, old: object) -> bool:

@@ -7,7 +7,7 @@ is a `bin` value.
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Any, Final, TypeVar, cast
 
 import msgspec
 from msgspec import Meta, Raw, Struct
@@ -15,7 +15,9 @@ from msgspec import Meta, Raw, Struct
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
 from raftq.protocol.wire.foreign_calls import foreign_call
+from raftq.protocol.wire.json_numbers import encode_exact
 
+T = TypeVar("T")
 VERSION: Final = 1
 MSGPACK: Final = "msgpack"
 HIDDEN: Final = "***"
@@ -55,6 +57,11 @@ class Extras(Struct, frozen=True, omit_defaults=True):
     """Whether the arguments are JSON values that no App has validated."""
     edited: list[int | str] = []
     """The positions and keywords of the arguments that were replaced with such JSON values."""
+    exact: dict[int | str, str] = {}
+    """The text of those JSON values in which a float has changed the digits of a number, by
+    position or keyword. A worker that does not know this field reads the floats."""
+    classes: dict[int | str, str] = {}
+    """The class names of those JSON values that were objects, for choosing a member of a union."""
 
 
 class Envelope(Struct, array_like=True, frozen=True):
@@ -100,13 +107,33 @@ def call_payload(
             raise InvalidRequest(
                 f"secret names {place!r}, which is neither a key of kwargs nor a position in args"
             )
-    extras = Extras(dict(headers or {}), has_backoff=has_backoff, secret=list(secret), is_json=True)
     try:
-        stored = [Raw(msgspec.msgpack.encode(each)) for each in args]
-        named = {key: Raw(msgspec.msgpack.encode(each)) for key, each in kwargs.items()}
+        values = {place: json_argument(each) for place, each in by_place(args, kwargs).items()}
     except UNREADABLE as error:
         raise InvalidRequest(f"an argument of {name!r} cannot be stored: {error}") from None
-    return packed(Envelope(VERSION, name, stored, named, extras))
+    extras = Extras(
+        dict(headers or {}),
+        has_backoff=has_backoff,
+        secret=list(secret),
+        is_json=True,
+        exact={place: text for place, (_, text) in values.items() if text is not None},
+    )
+    stored = [values[at][0] for at in range(len(args))]
+    return packed(Envelope(VERSION, name, stored, {key: values[key][0] for key in kwargs}, extras))
+
+
+def by_place(args: Sequence[T], kwargs: Mapping[str, T]) -> dict[int | str, T]:
+    """Return the arguments of a call by position or keyword."""
+    return dict[int | str, T]([*enumerate(args), *kwargs.items()])
+
+
+def json_argument(value: object) -> tuple[Raw, str | None]:
+    """Encode a JSON value. If it has a `JsonNumber`, also return its text for `Extras.exact`."""
+    try:
+        return Raw(msgspec.msgpack.encode(value)), None
+    except TypeError:
+        text = encode_exact(value)
+        return Raw(msgspec.msgpack.encode(msgspec.json.decode(text))), text.decode()
 
 
 def call_of(payload: bytes) -> Envelope | None:

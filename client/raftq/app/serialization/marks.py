@@ -1,0 +1,158 @@
+"""Marks in MessagePack for what a map of fields does not show: its class and its unset fields.
+
+Both use forms that older readers already treat as plain data:
+
+- An unset field of a pydantic model keeps its value, and its key has a 16-bit header although a
+  shorter one would fit.
+- A class tag is the object extension with an empty module name, which never names a loaded class.
+
+See docs/decisions/0030-unset-fields-and-class-tags.md.
+"""
+
+import re
+import struct
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any, Final, cast
+
+import msgspec
+from msgspec import Raw
+from msgspec.msgpack import Ext
+
+from raftq.protocol.wire.envelope import OBJECT_EXTENSION, PAIRS_EXTENSION
+
+TYPE_KEY: Final = "$type"
+"""The key with which JSON, which has no tags, can name the class of an object."""
+_STR_16: Final = 0xDA
+_UNSET_START: Final = b"\xda\x00"
+_MARK: Final = re.compile(rb"\xda\x00|\x0b\x93[\xa0-\xbf\xd9]")
+"""The start of an unset key, or the code of the object extension and the start of its data."""
+_HEADER_16: Final = struct.Struct(">BH")
+HEADER_32: Final = struct.Struct(">BI")
+ARRAY_32: Final = 0xDD
+_MAP_32: Final = 0xDF
+ARRAY_HEADERS: Final = frozenset({*range(0x90, 0xA0), 0xDC, ARRAY_32})
+MAP_HEADER_BYTES: Final = {**dict.fromkeys(range(0x80, 0x90), 1), 0xDE: 3, _MAP_32: 5}
+_EXTENSION_HEADERS: Final = frozenset({0xC7, 0xC8, 0xC9, *range(0xD4, 0xD9)})
+_decode_array: Final = msgspec.msgpack.Decoder(list[Raw]).decode
+_decode_object: Final = msgspec.msgpack.Decoder(tuple[str, str, Raw]).decode
+
+
+class ClassMismatch(ValueError):
+    """A value does not fit its annotation, and must not be read again without its marks."""
+
+
+class Unset:
+    """The key of an unset field in a map that `encode_marked` encodes."""
+
+    def __init__(self, key: str) -> None:
+        data = key.encode()
+        self.stored: Final = Raw(_HEADER_16.pack(_STR_16, len(data)) + data)
+
+
+encode_marked: Final = msgspec.msgpack.Encoder(enc_hook=lambda key: key.stored).encode
+
+
+def class_tag(name: str, stored: bytes) -> Ext:
+    """Wrap the encoded fields of an object in a tag with the `tag_name` of its class."""
+    return Ext(OBJECT_EXTENSION, msgspec.msgpack.encode(["", name, Raw(stored)]))
+
+
+def tag_name(kind: type[Any]) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def may_have_marks(stored: bytes) -> bool:
+    """Return whether the bytes of a mark occur, which they also can inside a number or a string."""
+    return _MARK.search(stored) is not None
+
+
+def is_unset_key(stored: bytes) -> bool:
+    return stored.startswith(_UNSET_START)
+
+
+def split_array(stored: bytes) -> list[bytes]:
+    return [*map(bytes, _decode_array(stored))]
+
+
+def split_map(stored: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the encoded keys and values of a map, by reading its body as an array."""
+    header_bytes = MAP_HEADER_BYTES[stored[0]]
+    pairs = int.from_bytes(stored[1:header_bytes]) if header_bytes > 1 else stored[0] & 0x0F
+    parts = split_array(HEADER_32.pack(ARRAY_32, 2 * pairs) + stored[header_bytes:])
+    return list(zip(parts[::2], parts[1::2], strict=True))
+
+
+def untag(stored: bytes) -> tuple[str | None, bytes]:
+    """Remove the outermost tag of a value. Return the name of its class, if any, and the rest."""
+    tag = msgspec.msgpack.decode(stored) if stored[0] in _EXTENSION_HEADERS else None
+    if not isinstance(tag, Ext) or not 0 < tag.code <= OBJECT_EXTENSION:
+        return None, stored
+    data = bytes(tag.data)
+    if tag.code == OBJECT_EXTENSION:
+        module, name, fields = _decode_object(data)
+        return f"{module}:{name}" if module else name, bytes(fields)
+    if tag.code == PAIRS_EXTENSION:
+        pairs = [without_tags(key) + value for key, value in map(split_array, split_array(data))]
+        return None, HEADER_32.pack(_MAP_32, len(pairs)) + b"".join(pairs)
+    return None, data
+
+
+def without_tags(stored: bytes) -> bytes:
+    """Return a value as plain MessagePack."""
+
+    def replace(code: int, data: memoryview) -> Raw:
+        tagged = msgspec.msgpack.encode(Ext(code, bytes(data)))
+        _, inner = untag(tagged)
+        return Raw(inner if inner is tagged else without_tags(inner))
+
+    return msgspec.msgpack.encode(msgspec.msgpack.decode(stored, ext_hook=replace))
+
+
+class MarkedMap(dict[Any, Any]):
+    """A decoded map that knows which of its keys were marked."""
+
+    unset: Collection[object] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Tagged:
+    """A decoded value that had a class tag."""
+
+    name: str
+    value: object
+
+
+def decode_marked(stored: bytes) -> object:
+    """Decode MessagePack into plain values, `MarkedMap`s and `Tagged` values."""
+    if not may_have_marks(stored):
+        return _decode_plain(stored)
+    name, stored = untag(stored)
+    if name is not None:
+        return Tagged(name, decode_marked(stored))
+    if stored[0] in ARRAY_HEADERS:
+        return [*map(decode_marked, split_array(stored))]
+    if stored[0] not in MAP_HEADER_BYTES:
+        return _decode_plain(stored)
+    pairs = split_map(stored)
+    entries = MarkedMap({_decode_plain(key): decode_marked(value) for key, value in pairs})
+    entries.unset = {_decode_plain(key) for key, _ in pairs if is_unset_key(key)}
+    return entries
+
+
+def unmarked(node: object) -> object:
+    """Return a value of `decode_marked` as plain data."""
+    if isinstance(node, Tagged):
+        return unmarked(node.value)
+    if isinstance(node, MarkedMap):
+        return {key: unmarked(value) for key, value in node.items()}
+    if isinstance(node, list):
+        return [*map(unmarked, cast("list[object]", node))]
+    return node
+
+
+def _decode_tag(code: int, data: memoryview) -> object:
+    return msgspec.msgpack.decode(without_tags(msgspec.msgpack.encode(Ext(code, bytes(data)))))
+
+
+_decode_plain: Final = msgspec.msgpack.Decoder(ext_hook=_decode_tag).decode

@@ -1,0 +1,407 @@
+"""Writes and reads pydantic models with their unset fields, aliases and union members.
+
+A model is stored as `model_dump(mode="json", by_alias=True)` with the marks of `marks`. pydantic is
+imported only after the application has imported it.
+"""
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Final, NamedTuple, cast
+
+import msgspec
+from msgspec import Raw
+
+from raftq.app.serialization.annotations import is_pydantic_model
+from raftq.app.serialization.arrays import dump_numeric
+from raftq.app.serialization.marks import (
+    TYPE_KEY,
+    ClassMismatch,
+    MarkedMap,
+    Tagged,
+    Unset,
+    class_tag,
+    decode_marked,
+    encode_marked,
+    tag_name,
+    unmarked,
+)
+from raftq.app.serialization.records import (
+    CLASSES_CACHED_MAX,
+    KeyPath,
+    StoredField,
+    is_record,
+    is_typed_dict,
+)
+from raftq.app.serialization.round_trip import MISSING, are_equal
+from raftq.app.serialization.slots import COLLECTIONS, Slot, class_of, named
+
+_CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple)
+
+
+class ModelForm(NamedTuple):
+    """What is written in addition to a model's own dump."""
+
+    has_class_tags: bool = False
+    """Whether the members of unions have class tags."""
+    has_validation_keys: bool = False
+    """Whether fields are written where validation reads them, and not by serialization alias."""
+    has_tags_for_aliases: bool = False
+    """Whether a member of a union has a class tag if its keys cannot be converted without one."""
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _slot(kind: Any) -> Slot:
+    return Slot(kind, owner=kind)
+
+
+def dump_pydantic(model: Any, form: ModelForm) -> Raw:
+    dump = partial(model.model_dump, mode="json", by_alias=True, round_trip=True)
+    try:
+        dumped = dump()
+    except ValueError as error:
+        try:  # A field of any type can hold a numpy scalar. Before 2.11, this option is unknown.
+            dumped = dump(fallback=_plain_number)
+        except (TypeError, ValueError):
+            raise error from None
+    return Raw(encode_marked(_marked(_slot(model.__class__), model, dumped, form)))
+
+
+def _plain_number(value: object) -> object:
+    if (plain := dump_numeric(value)) is None:
+        raise TypeError(f"{type(value).__qualname__} is not a number")
+    return plain
+
+
+def readable_form(model: Any) -> ModelForm:
+    """Return a form with class tags from which a model's own class restores it.
+
+    Serialization aliases are preferred, but they can look like the validation aliases of the class.
+    """
+    form, kind = ModelForm(has_class_tags=True), model.__class__
+    if _slot(kind).has_renamed_fields:
+        for candidate in (form, form._replace(has_validation_keys=True)):
+            with suppress(ValueError):
+                node = decode_marked(bytes(dump_pydantic(model, candidate)))
+                if are_equal(load_pydantic(kind, node), model):
+                    return candidate
+    return form
+
+
+def _marked(slot: Slot, value: Any, dumped: Any, form: ModelForm) -> object:
+    """Add marks to the dump of a value. A part that a custom serializer has reshaped gets none."""
+    if not slot.has_records:
+        return dumped
+    kind = slot.record_of(value)
+    if kind is None:
+        return _marked_container(slot, value, dumped, form)
+    if (root := slot.root(kind)) is not None:
+        marked = _marked(root, value.root, dumped, form)
+    elif type(dumped) is dict:
+        marked = _marked_fields(slot, kind, value, dumped, form)
+    else:
+        marked = _marked_container(slot, value, dumped, form)
+    if slot.is_union and _needs_tag(slot, kind, dumped, form):
+        return class_tag(tag_name(kind), encode_marked(marked))
+    return marked
+
+
+def _marked_container(slot: Slot, value: object, dumped: object, form: ModelForm) -> object:
+    pairs = _pairs(value, dumped)
+    if not isinstance(dumped, dict):
+        return [_marked(slot.item(at), *pair, form) for at, pair in enumerate(pairs)] or dumped
+    entries = cast("dict[object, object]", dumped)
+    kind = slot.record_for(entries)
+    if kind is not None and is_typed_dict(kind):
+        return _marked_fields(slot, kind, value, entries, form)
+    marked = [_marked(slot.entry, *pair, form) for pair in pairs]
+    return dict(zip(entries, marked, strict=True)) if marked else entries
+
+
+def _needs_tag(slot: Slot, kind: Any, dumped: Any, form: ModelForm) -> bool:
+    if form.has_class_tags or not form.has_tags_for_aliases:
+        return form.has_class_tags
+    is_renamed = any(
+        field.is_renamed or below.has_renamed_fields for field, below in slot.fields(kind)
+    )
+    return is_renamed and (
+        type(dumped) is not dict or slot.record_for(cast(Any, dumped)) is not kind
+    )
+
+
+def _marked_fields(slot: Slot, kind: Any, value: Any, dumped: Any, form: ModelForm) -> object:
+    entries: dict[Any, Any] = dict(dumped)
+    given = value.model_fields_set if is_pydantic_model(kind) else None
+    unset, moved = set[object](), list[tuple[StoredField, object, bool]]()
+    for field, below in slot.fields(kind):
+        if field.key not in dumped:
+            continue
+        entries[field.key] = _marked(below, _part(value, field.name), dumped[field.key], form)
+        is_unset = given is not None and field.name not in given
+        if form.has_validation_keys and field.is_renamed:
+            moved.append((field, entries.pop(field.key), is_unset))
+        elif is_unset:
+            unset.add(field.key)
+    for field, part, is_unset in moved:
+        entries = _put(entries, field.paths[0], part)
+        if is_unset:
+            key = _marked_key(field, field.paths[0])
+            entries.setdefault(key, part)
+            unset.add(key)
+    return {Unset(key) if key in unset else key: each for key, each in entries.items()}
+
+
+def _marked_key(field: StoredField, path: KeyPath) -> str | int:
+    """A longer path may end in an array, so its mark is on the field's own key."""
+    return path[0] if len(path) == 1 else field.key
+
+
+def load_pydantic(kind: Any, node: object) -> object:
+    """Build a model from plain values or a result of `decode_marked`, or raise ValueError."""
+    slot = _slot(kind)
+    has_marks = isinstance(node, MarkedMap | Tagged | list)
+    if not (has_marks or slot.has_unions or slot.has_renamed_fields):
+        return _validate_json(kind, kind, node)
+    return _load(slot, kind, cast(Any, node))
+
+
+def _load(slot: Slot, record: Any, node: object) -> object:
+    preparation = _Preparation()
+    data = preparation.record(slot, class_of(record), node, may_omit=True)
+    if not preparation.has_instances:
+        model = _validate_json(record, slot.owner, data)
+    elif is_pydantic_model(class_of(record)):
+        # JSON cannot hold an instance, and only lax validation accepts the JSON form of the rest.
+        model = record.model_validate(data, strict=False)
+    else:
+        (model,) = _adapter(record, slot.owner).validate_python([data], strict=False)
+    _restore_unset(slot, model, node)
+    return model
+
+
+def _validate_json(record: Any, owner: Any, data: object) -> Any:
+    # Go through JSON, because strict models accept a string for a datetime only from JSON. The
+    # standard library's encoder also handles non-finite numbers.
+    try:
+        text = json.dumps(data)
+    except TypeError:  # A dict that was passed for a model can contain bytes or a datetime.
+        text = json.dumps(msgspec.to_builtins(data))
+    if is_pydantic_model(class_of(record)):
+        return record.model_validate_json(text)
+    return _adapter(record, owner).validate_json(f"[{text}]")[0]
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _adapter(record: Any, owner: Any) -> Any:
+    """Return the validator of a list of dataclasses, which inherit their owner's configuration."""
+    from pydantic import TypeAdapter
+
+    items: Any = list
+    return TypeAdapter[Any](items[record], config=getattr(owner, "model_config", None))
+
+
+class _Preparation:
+    """Converts stored data to the input of pydantic's validation.
+
+    Fields move to where validation reads them, and a tagged member of a union becomes an instance.
+    An unset field that has its default is left out, so that validators see it as unset.
+    """
+
+    has_instances = False
+
+    def value(self, slot: Slot, node: Any, may_omit: bool) -> object:
+        if not slot.has_records:
+            return unmarked(node)
+        if slot.is_union and (chosen := _chosen_class(slot, node)) is not None:
+            self.has_instances = True
+            return _load(slot, *chosen)
+        # pydantic chooses the member of a union by the fields that are given.
+        may_omit = may_omit and not slot.is_union
+        kind = None if slot.is_union or not slot.records else class_of(slot.records[0])
+        if isinstance(node, dict) and slot.is_union:
+            kind = slot.record_for(cast("dict[object, object]", node))
+        if kind is None:
+            return self._container(slot, node, may_omit)
+        return self.record(slot, kind, node, may_omit)
+
+    def _container(self, slot: Slot, node: Any, may_omit: bool) -> object:
+        if isinstance(node, Tagged):
+            return self._container(slot, node.value, may_omit)
+        if isinstance(node, list):
+            items = enumerate(cast("list[object]", node))
+            return [self.value(slot.item(index), item, may_omit) for index, item in items]
+        if isinstance(node, dict):
+            entries = cast("dict[object, object]", node).items()
+            return {key: self.value(slot.entry, each, may_omit) for key, each in entries}
+        return node
+
+    def record(self, slot: Slot, kind: Any, node: Any, may_omit: bool) -> object:
+        root = slot.root(kind)
+        # A `RootModel` is stored as its root, so the tag can be that of the root.
+        if isinstance(node, Tagged) and (root is None or named([kind], node.name)):
+            node = node.value
+        if root is not None:
+            return self.value(root, node, may_omit)
+        if not isinstance(node, dict):
+            return self._container(slot, node, may_omit)
+        entries = cast("dict[object, object]", node)
+        located = _locate(slot.fields(kind), entries)
+        taken = {each.path[0] for each in located if len(each.path) == 1}
+        data = {key: unmarked(each) for key, each in entries.items() if key not in taken}
+        for field, below, path, part, is_unset in located:
+            target = path if path in field.paths else field.paths[0]
+            if not (is_unset and may_omit and len(target) == 1 and _is_default(kind, field, part)):
+                data = _put(data, target, self.value(below, part, may_omit))
+        # A validator or a custom serializer may depend on the order of the keys.
+        return {key: data[key] for key in entries if key in data} | data
+
+
+def _chosen_class(slot: Slot, node: Any) -> tuple[Any, object] | None:
+    """Return the member of a union that a tag or a `$type` key names, and the data for it."""
+    if isinstance(node, Tagged):
+        records = named(slot.records, node.name)
+        if not records:
+            raise ClassMismatch(f"the class {node.name} is not a member of the union")
+        return records[0], node.value
+    entries = cast("dict[object, object]", node) if isinstance(node, dict) else {}
+    name = entries.get(TYPE_KEY)
+    if isinstance(name, str) and (records := named(slot.records, name)):
+        return records[0], {key: entries[key] for key in entries if key != TYPE_KEY}
+    return None
+
+
+class _Located(NamedTuple):
+    field: StoredField
+    slot: Slot
+    path: KeyPath
+    node: object
+    is_unset: bool
+
+
+def _locate(fields: list[tuple[StoredField, Slot]], entries: Mapping[Any, Any]) -> list[_Located]:
+    """Find each field in a map whose keys are either serialization or validation aliases."""
+    found = [
+        next((path for path in field.paths if _get(entries, path) is not MISSING), None)
+        for field, _ in fields
+    ]
+    # One field's serialization alias can be another's validation alias, so all are decided at once.
+    is_serialized = any(
+        path is None and field.key in entries
+        for (field, _), path in zip(fields, found, strict=True)
+    )
+    heads = {path[0] for path in found if path}
+    unset = entries.unset if isinstance(entries, MarkedMap) else ()
+    located: list[_Located] = []
+    for (field, slot), path in zip(fields, found, strict=True):
+        is_copy = field.key in unset and field.key not in heads  # See `_marked_key`.
+        if field.key in entries and (is_serialized or is_copy):
+            path = (field.key,)
+        if path is not None:
+            is_unset = _marked_key(field, path) in unset
+            located.append(_Located(field, slot, path, _get(entries, path), is_unset))
+    return located
+
+
+def _is_default(kind: Any, field: StoredField, node: object) -> bool:
+    """Return whether a stored value is what the class would assign to the field by itself."""
+    from pydantic_core import to_jsonable_python
+
+    if not is_pydantic_model(kind):
+        return False
+    declared = kind.model_fields[field.name]
+    factory = declared.default_factory
+    if declared.is_required() or _has_maps(node) or factory not in (None, *_CONSTANT_FACTORIES):
+        return False  # Any other factory could return a new value or have a side effect.
+    default = cast(object, declared.default if factory is None else factory())
+    try:
+        return are_equal(default, node) or to_jsonable_python(default) == node
+    except ValueError:
+        return False
+
+
+def _has_maps(node: object) -> bool:
+    """A map can be a nested model, whose own fields may have been set since it was the default."""
+    if isinstance(node, list):
+        return any(map(_has_maps, cast("list[object]", node)))
+    return isinstance(node, Tagged | dict) and node != {}
+
+
+def _restore_unset(slot: Slot, value: Any, node: Any) -> None:
+    """Remove the marked fields from `model_fields_set` in all models of a validated value."""
+    while isinstance(node, Tagged):
+        node = node.value
+    if not slot.has_records or not isinstance(node, MarkedMap | list):
+        return
+    kind = slot.record_of(value)
+    if kind is None and isinstance(node, MarkedMap):
+        kind = slot.record_for(node)
+    if kind is not None and (root := slot.root(kind)) is not None:
+        _restore_unset(root, getattr(value, "root", None), node)
+    elif kind is not None and isinstance(node, MarkedMap):
+        for field, below, _, part, is_unset in _locate(slot.fields(kind), node):
+            if is_unset and is_pydantic_model(value.__class__):
+                value.model_fields_set.discard(field.name)
+            _restore_unset(below, _part(value, field.name), part)
+    else:
+        is_set = isinstance(value, set | frozenset)
+        items = cast(object, _in_stored_order(value, node) if is_set else value)
+        for index, pair in enumerate(_pairs(items, cast(object, node))):
+            _restore_unset(slot.entry if isinstance(node, dict) else slot.item(index), *pair)
+
+
+def _in_stored_order(items: Any, nodes: Any) -> list[object]:
+    """Return the item of a set for each stored item, or None where validation has changed it."""
+    from pydantic_core import to_jsonable_python
+
+    by_dump = {
+        repr(to_jsonable_python(item, round_trip=True, serialize_unknown=True)): item
+        for item in items
+        if is_record(item.__class__)
+    }
+    return [by_dump.get(repr(unmarked(node))) for node in nodes]
+
+
+def _pairs(value: object, stored: object) -> list[tuple[Any, Any]]:
+    """Pair the parts of a container with their stored forms, by position."""
+    if isinstance(value, Mapping) and isinstance(stored, dict):
+        value, stored = [*cast(Any, value).values()], [*cast(Any, stored).values()]
+    if not isinstance(value, COLLECTIONS) or not isinstance(stored, list):
+        return []
+    parts, others = cast("Collection[object]", value), cast("list[object]", stored)
+    return list(zip(parts, others, strict=True)) if len(parts) == len(others) else []
+
+
+def _part(record: Any, name: str) -> object:
+    if isinstance(record, dict):
+        return cast("dict[str, object]", record).get(name)
+    # Reading a deprecated field as an attribute would warn.
+    found = getattr(record, "__dict__", {}).get(name, MISSING)
+    return getattr(record, name, None) if found is MISSING else found
+
+
+def _get(data: Any, path: KeyPath) -> object:
+    try:
+        for step in path:
+            if not isinstance(data, dict | list):
+                return MISSING
+            data = cast(Any, data)[step]
+    except (LookupError, TypeError):
+        return MISSING
+    return data
+
+
+def _put(data: Any, path: Sequence[str | int], value: object) -> Any:
+    """Return a copy of nested data with a value at a path."""
+    if not path:
+        return value
+    step, rest = path[0], path[1:]
+    if isinstance(step, str):
+        entries = cast("dict[object, object]", data) if isinstance(data, dict) else {}
+        return {**entries, step: _put(entries.get(step), rest, value)}
+    items: list[object] = [*cast("list[object]", data)] if isinstance(data, list) else []
+    items += [None] * (max(step + 1, -step) - len(items))
+    if step < 0 and not rest and items[step] is not None and items[step] != value:
+        items += [None] * -step  # Another field counts from the start of the same array.
+    items[step] = _put(items[step], rest, value)
+    return items

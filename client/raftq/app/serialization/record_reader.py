@@ -1,0 +1,338 @@
+"""Reads annotated values part by part, where msgspec cannot read them as a whole.
+
+msgspec rejects a union of dataclasses or models, and it does not pass marks to a hook. This reader
+splits the encoded value into its parts, and leaves every part without a record to msgspec. It is
+slower, so it is used only for such unions and for values that have marks.
+"""
+
+import dataclasses
+import sys
+from collections import abc
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias, Union, cast, get_args, get_origin
+
+import msgspec
+from msgspec import Raw
+
+from raftq.app.serialization.annotations import is_pydantic_model, shown
+from raftq.app.serialization.marks import TYPE_KEY, ClassMismatch
+from raftq.app.serialization.pydantic_models import load_pydantic
+from raftq.app.serialization.records import (
+    is_named_tuple,
+    is_pydantic_dataclass,
+    is_record,
+    is_root_model,
+    is_typed_dict,
+    type_hints,
+)
+from raftq.app.serialization.round_trip import are_equal
+from raftq.app.serialization.slots import Slot, alternatives, class_of, fields_of, named
+from raftq.app.serialization.standard_types import is_standard, load_standard
+
+Decode: TypeAlias = Callable[[bytes], Any]
+# These are subscripted at run time, which type checkers allow only for `Any`.
+_ANNOTATED: Final[Any] = Annotated
+_DICT: Final[Any] = dict
+_TUPLE: Final[Any] = tuple
+_UNION: Final[Any] = Union
+_ARRAYS: Final[dict[object, Callable[[Iterable[Any]], object]]] = {
+    **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection), list),
+    **dict.fromkeys((set, abc.Set, abc.MutableSet), set),
+    frozenset: frozenset,
+    tuple: tuple,
+}
+_MAPS: Final = (dict, abc.Mapping, abc.MutableMapping)
+_INVALID: Final = (ValueError, TypeError, msgspec.DecodeError)
+
+
+class Format(NamedTuple):
+    """What differs between MessagePack and JSON."""
+
+    decoder: Callable[[Any], Decode]
+    """Returns the decoder of a pydantic model, or of an annotation that contains no record."""
+    encode: Callable[[object], bytes]
+    untag: Callable[[bytes], tuple[str | None, bytes]]
+
+
+def has_pydantic_dataclasses(slot: Slot) -> bool:
+    """msgspec knows neither their aliases nor the defaults that `pydantic.Field` declares."""
+    return any(
+        is_pydantic_dataclass(class_of(record))
+        for each in slot.reachable
+        if each.owner is None
+        for record in each.records
+    )
+
+
+class RecordReader:
+    """The decoder of one annotation. Creating it raises TypeError for an unsupported type."""
+
+    def __init__(self, annotation: Any, stored_as: Format) -> None:
+        self._format = stored_as
+        self._records = [record for slot in Slot(annotation).reachable for record in slot.records]
+        self._decoders: dict[object, Decode] = {}
+        self._decode = self._decoder(annotation)
+
+    def __call__(self, stored: bytes) -> object:
+        try:
+            return self._decode(stored)
+        except _INVALID as error:
+            raise ClassMismatch(str(error)) from None
+
+    def _decoder(self, annotation: Any) -> Decode:
+        key = annotation
+        try:
+            if key in self._decoders:
+                return self._decoders[key]
+        except TypeError:  # Metadata can be a dict.
+            key = id(annotation)
+        # A recursive type finds this entry while its own decoder is being created.
+        self._decoders[key] = lambda stored: decode(stored)
+        decode = self._decoders[key] = self._new_decoder(annotation)
+        return decode
+
+    def _new_decoder(self, annotation: Any) -> Decode:
+        slot = Slot(annotation)
+        if not slot.has_records or slot.is_open:
+            return self._format.decoder(annotation)
+        if len(slot.types) > 1:
+            return self._union(annotation, slot)
+        (only,) = slot.types
+        if slot.records:
+            return self._record(only)
+        metadata = get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
+        return self._container(only, [each for each in metadata if isinstance(each, msgspec.Meta)])
+
+    def _splitter(self, annotation: Any, constraints: Iterable[object] = ()) -> Decode:
+        """Return a decoder for a container whose parts stay encoded."""
+        for constraint in constraints:
+            annotation = _ANNOTATED[annotation, constraint]
+        decode = self._format.decoder(annotation)
+        return lambda stored: decode(self._format.untag(stored)[1])
+
+    def _container(self, annotation: Any, constraints: Iterable[object]) -> Decode:
+        kind, parts = class_of(annotation), get_args(annotation)
+        if kind in _MAPS:
+            split = self._splitter(_DICT[parts[0], Raw], constraints)
+            decode = self._decoder(parts[1])
+            return lambda stored: {
+                key: _read("a value", decode, each) for key, each in split(stored).items()
+            }
+        if kind is tuple and parts[-1] is not ...:
+            split = self._splitter(_TUPLE[(Raw,) * len(parts)])
+            decoders = [*map(self._decoder, parts)]
+            return lambda stored: tuple(
+                _read(f"item {at}", decoders[at], each) for at, each in enumerate(split(stored))
+            )
+        if kind in _ARRAYS:
+            split, decode = self._splitter(list[Raw], constraints), self._decoder(parts[0])
+            return lambda stored: _ARRAYS[kind](
+                _read(f"item {at}", decode, each) for at, each in enumerate(split(stored))
+            )
+        if is_standard(annotation):
+            return lambda stored: load_standard(
+                annotation, stored, lambda plain, _: self._decoder(plain)(stored)
+            )
+        return self._format.decoder(annotation)
+
+    # ------------------------------------------------------------ records
+
+    def _record(self, annotation: Any) -> Decode:
+        kind = class_of(annotation)
+        is_model = is_pydantic_model(kind)
+        decode = self._format.decoder(kind) if is_model else self._fields(annotation)
+
+        is_root = is_root_model(kind)
+
+        def read(stored: bytes) -> object:
+            name, fields = self._format.untag(stored)
+            if name and is_root and not named([kind], name):
+                return decode(stored)  # The tag belongs to the root of a `RootModel`.
+            # This is what distinguishes `list[Cat]` from `list[Dog]` in a union.
+            tagged = [*map(class_of, named(self._records, name))] if name else []
+            if tagged and not any(kind in each.__mro__ for each in tagged):
+                raise ValueError(f"Expected {kind.__qualname__}, got {tagged[0].__qualname__}")
+            return decode(fields)
+
+        return read
+
+    def _fields(self, annotation: Any) -> Decode:
+        kind = class_of(annotation)
+        type_hints(kind)  # An undefined name is an error, as it is for msgspec.
+        # Fields without records come first. A discriminator then rejects the wrong member of a
+        # recursive union at once, and not after its children, which would take exponential time.
+        fields = sorted(fields_of(annotation), key=lambda each: Slot(each.annotation).has_records)
+        decoders = {each.name: self._decoder(each.annotation) for each in fields}
+        split = self._field_splitter(kind)
+        plain = self._format.decoder(Any)
+
+        def read(stored: bytes) -> object:
+            parts = split(stored)
+            if is_pydantic_dataclass(kind) and not parts.keys() >= decoders.keys():
+                return load_pydantic(kind, plain(stored))
+            values = {
+                name: _read(f"field {name!r}", decode, parts[name])
+                for name, decode in decoders.items()
+                if name in parts
+            }
+            return _construct(kind, {name: values[name] for name in parts if name in values})
+
+        return read
+
+    def _field_splitter(self, kind: Any) -> Callable[[bytes], Mapping[str, Raw]]:
+        if is_named_tuple(kind):
+            fields = [(name, Raw, Raw()) for name in kind._fields]
+            layout = msgspec.defstruct(
+                "Fields", fields, array_like=True, forbid_unknown_fields=True
+            )
+        elif issubclass(kind, msgspec.Struct):
+            config = kind.__struct_config__
+            layout = msgspec.defstruct(
+                kind.__name__,
+                [(name, Raw, Raw()) for name in kind.__struct_fields__],
+                rename=dict(
+                    zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True)
+                ),
+                array_like=config.array_like,
+                forbid_unknown_fields=config.forbid_unknown_fields,
+                tag=config.tag,
+                tag_field=config.tag_field,
+            )
+        else:
+            return self._format.decoder(dict[str, Raw])
+        decode = self._format.decoder(layout)
+        return lambda stored: {
+            name: each for name, each in msgspec.structs.asdict(decode(stored)).items() if len(each)
+        }
+
+    # ------------------------------------------------------------ unions
+
+    def _union(self, annotation: Any, slot: Slot) -> Decode:
+        members = [(each, self._decoder(each)) for each in slot.types if Slot(each).has_records]
+        others = _other_members(annotation)
+        if len(members) == 1 and others == [type(None)]:
+            null, (_, decode) = self._format.encode(None), members[0]
+            return lambda stored: None if stored == null else decode(stored)
+        if others:
+            members.insert(0, (Any, self._format.decoder(_UNION[tuple(others)])))
+        split = self._format.decoder(dict[str, Raw])
+        plain = self._format.decoder(Any)
+
+        def read(stored: bytes) -> object:
+            name, fields = self._format.untag(stored)
+            if name is not None:
+                return self._named_member(slot, members, name, fields)
+            entries: dict[str, Raw] = {}
+            with suppress(*_INVALID):
+                entries = split(fields)
+            name = plain(bytes(entries[TYPE_KEY])) if TYPE_KEY in entries else None
+            if isinstance(name, str) and named(slot.records, name):
+                del entries[TYPE_KEY]
+                return self._named_member(slot, members, name, self._format.encode(entries))
+            return _best(slot, members, stored, entries)
+
+        return read
+
+    def _named_member(
+        self, slot: Slot, members: list[tuple[Any, Decode]], name: str, fields: bytes
+    ) -> object:
+        records = named(slot.records, name)
+        if not records:
+            raise ValueError(f"the class {name} is not a member of the union")
+        return _best(slot, [each for each in members if each[0] in records], fields, {})
+
+
+def _other_members(annotation: Any) -> list[Any]:
+    """Return the members of a union that contain no record, with their constraints."""
+    if not Slot(annotation).has_records:
+        return [annotation]
+    parts = get_args(annotation)
+    if get_origin(annotation) is Annotated:
+        return _other_members(parts[0])
+    members = alternatives(annotation)
+    if len(members) == 1:
+        return []
+    is_alias = hasattr(class_of(annotation), "__value__") or not parts
+    return [other for each in (members if is_alias else parts) for other in _other_members(each)]
+
+
+def _best(
+    slot: Slot, members: list[tuple[Any, Decode]], stored: bytes, keys: Mapping[str, object]
+) -> object:
+    """Decode a value as the member of a union that fits it best. Raise ValueError for a tie."""
+    ranked: dict[tuple[int, bool, int], list[tuple[Any, Decode]]] = {}
+    for member, decode in members:
+        kind = class_of(member)
+        ignored, lacking = slot.distance(kind, keys) if is_record(kind) and keys else (0, 0)
+        # An App tags its instances, so an untagged value was most likely sent as plain data.
+        is_instance = is_record(kind) and not is_typed_dict(kind)
+        ranked.setdefault((ignored, is_instance, lacking), []).append((member, decode))
+    problems: list[str] = []
+    for rank in sorted(ranked):
+        fitting: list[tuple[Any, object]] = []
+        for member, decode in ranked[rank]:
+            try:
+                fitting.append((member, decode(stored)))
+            except _AmbiguousValue:
+                raise
+            except _INVALID as error:
+                problems.append(str(error) if member is Any else f"as {shown(member)}, {error}")
+        if fitting:
+            (member, value), *others = fitting
+            for rival, other in others:
+                if type(other) is not type(value) or not are_equal(value, other):
+                    raise _AmbiguousValue(
+                        f"it fits both {shown(member)} and {shown(rival)}; send an instance, "
+                        "annotate the task that returns it with the union, or name its class in "
+                        f'a "{TYPE_KEY}" key'
+                    )
+            return value
+    raise ValueError("; ".join(problems))
+
+
+class _AmbiguousValue(ValueError):
+    """A value fits several members of a union, so an enclosing union must not try another."""
+
+
+def _read(place: str, decode: Decode, stored: Raw) -> object:
+    try:
+        return decode(bytes(stored))
+    except _INVALID as error:
+        kind = _AmbiguousValue if isinstance(error, _AmbiguousValue) else ValueError
+        raise kind(f"in {place}: {error}") from None
+
+
+def _construct(kind: Any, values: dict[str, object]) -> object:
+    """Create a record as msgspec does, which does not call the `__init__` of a dataclass."""
+    if is_typed_dict(kind):
+        if missing := sorted(kind.__required_keys__ - values.keys()):
+            raise ValueError(f"Object missing required field `{missing[0]}`")
+        return values
+    if is_named_tuple(kind) or msgspec.Struct in kind.__mro__:
+        return cast(object, kind(**values))
+    record = object.__new__(kind)
+    is_dataclass = hasattr(kind, "__dataclass_fields__")
+    for field in dataclasses.fields(kind) if is_dataclass else kind.__attrs_attrs__:
+        value = values[field.name] if field.name in values else _default(field)
+        object.__setattr__(record, field.name, value)
+    if not is_dataclass:
+        sys.modules["attr"].validate(record)
+    if hook := getattr(record, "__post_init__" if is_dataclass else "__attrs_post_init__", None):
+        hook()
+    return record
+
+
+def _default(field: Any) -> object:
+    """Return the default of a field of a dataclass or an attrs class, or raise ValueError."""
+    if hasattr(field, "default_factory"):
+        absent, factory = dataclasses.MISSING, field.default_factory
+    else:
+        absent = sys.modules["attr"].NOTHING
+        is_factory = isinstance(field.default, sys.modules["attr"].Factory)
+        factory = field.default.factory if is_factory else absent
+    if factory is not absent:
+        return factory()
+    if field.default is absent:
+        raise ValueError(f"Object missing required field `{field.name}`")
+    return field.default

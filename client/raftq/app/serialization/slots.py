@@ -1,0 +1,301 @@
+"""Slots, which follow an annotation into the parts of a value.
+
+A slot holds all types that are allowed at one place. Below `list[Cat] | list[Dog]`, for example,
+the slot of an item allows both classes. Slots are created on first use, because types can be
+recursive.
+"""
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import cached_property
+from types import NoneType, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NotRequired,
+    Required,
+    TypeVar,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+)
+
+from raftq.app.serialization.annotations import is_pydantic_model
+from raftq.app.serialization.marks import TYPE_KEY, tag_name
+from raftq.app.serialization.records import (
+    StoredField,
+    is_named_tuple,
+    is_record,
+    is_root_model,
+    is_typed_dict,
+    stored_fields,
+    with_fields,
+)
+
+_QUALIFIERS: Final[tuple[object, ...]] = (Annotated, Final, Required, NotRequired)
+COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+_TYPES_MAX: Final = 10_000
+"""Bounds the search through a generic class whose fields nest its parameter ever deeper."""
+
+
+def class_of(annotation: Any) -> Any:
+    return get_origin(annotation) or annotation
+
+
+def alternatives(annotation: Any) -> list[Any]:
+    """Return the members of a union, or the type itself, without aliases and metadata."""
+    kind, parts = class_of(annotation), get_args(annotation)
+    if kind in (Union, UnionType):
+        return [member for part in parts for member in alternatives(part)]
+    if parts and (any(kind is each for each in _QUALIFIERS) or repr(kind).endswith(".ReadOnly")):
+        return alternatives(parts[0])
+    if isinstance(kind, TypeVar):
+        return alternatives(kind.__bound__ or Any)
+    if not isinstance(kind, type):
+        if hasattr(kind, "__supertype__"):  # A NewType.
+            return alternatives(kind.__supertype__)
+        if hasattr(kind, "__value__"):  # A `type` statement.
+            given = dict(zip(kind.__type_params__, parts, strict=False))
+            return alternatives(_substitute(kind.__value__, given))
+    return [NoneType if annotation is None else Any if annotation is object else annotation]
+
+
+def fields_of(record: Any, owner: Any = None) -> list[StoredField]:
+    """Return the fields of a record's annotation, with the arguments of a generic class applied."""
+    kind = class_of(record)
+    given = _type_arguments(record)
+    fields = stored_fields(kind, kind if is_pydantic_model(kind) else owner)
+    return [field._replace(annotation=_substitute(field.annotation, given)) for field in fields]
+
+
+def _type_arguments(record: Any) -> dict[Any, Any]:
+    kind = class_of(record)
+    given = dict(zip(getattr(kind, "__parameters__", ()), get_args(record), strict=False))
+    for base in getattr(kind, "__orig_bases__", ()):
+        if is_record(class_of(base)):
+            given = _type_arguments(_substitute(base, given)) | given
+    return given
+
+
+def _substitute(annotation: Any, given: Mapping[Any, Any]) -> Any:
+    if isinstance(annotation, TypeVar):
+        return given.get(annotation, annotation)
+    parameters = getattr(annotation, "__parameters__", ()) if get_origin(annotation) else ()
+    if not given or not parameters:
+        return annotation
+    return annotation[tuple(given.get(each, each) for each in parameters)]
+
+
+def named(records: Iterable[Any], name: str) -> list[Any]:
+    """Return the records that a class tag names. The class may have moved to another module."""
+    short = name.split(":", 1)[-1].rpartition(".")[2]
+    similar = [each for each in records if class_of(each).__name__.rpartition(".")[2] == short]
+    return [each for each in similar if tag_name(class_of(each)) == name] or similar
+
+
+class Slot:
+    """The types that are allowed at one place of a value, within the pydantic model `owner`."""
+
+    def __init__(self, *annotations: Any, owner: Any = None) -> None:
+        self.types: Final = [each for part in annotations for each in alternatives(part)]
+        self.owner: Final = owner
+        self.classes: Final = [*map(class_of, self.types)]
+        self.records: Final = [each for each in self.types if is_record(class_of(each))]
+        self.is_open: Final = Any in self.classes
+        self.is_union: Final = bool(self.records) and len({*self.classes} - {NoneType}) > 1
+        """Whether a record competes with another type."""
+        self._containers: Final = [
+            each
+            for each, kind in zip(self.types, self.classes, strict=True)
+            if not is_record(kind) and isinstance(kind, type) and issubclass(kind, Iterable)
+        ]
+        self._items: dict[int, Slot] = {}
+        self._fields: dict[Any, list[tuple[StoredField, Slot]]] = {}
+
+    def item(self, index: int) -> "Slot":
+        """Return the slot of an item of an array."""
+        index = min(index, self._positions)
+        if index not in self._items:
+            self._items[index] = self._below(self._item_annotations(index))
+        return self._items[index]
+
+    @cached_property
+    def _positions(self) -> int:
+        """The number of leading items that can differ in type."""
+        tuples = [each for each in self._containers if class_of(each) is tuple]
+        names = [getattr(kind, "_fields", ()) for kind in self.classes if is_record(kind)]
+        return max(map(len, [*map(get_args, tuples), *names]), default=0)
+
+    def _item_annotations(self, index: int) -> Iterator[Any]:
+        for container in self._containers:
+            parts = get_args(container)
+            if class_of(container) is tuple and parts and parts[-1] is not ...:
+                yield from parts[index : index + 1]
+            elif not issubclass(class_of(container), Mapping | str | bytes):
+                yield parts[0] if parts else Any
+        for record in self.records:
+            if is_named_tuple(class_of(record)):
+                fields = fields_of(record, self.owner)
+                yield from (field.annotation for field in fields[index : index + 1])
+
+    @cached_property
+    def entry(self) -> "Slot":
+        """The slot of a value of a mapping."""
+        mappings = [each for each in self._containers if issubclass(class_of(each), Mapping)]
+        return self._below((*get_args(each), Any, Any)[1] for each in mappings)
+
+    def _below(self, annotations: Iterable[Any]) -> "Slot":
+        if self.classes == [Any]:
+            return self
+        return Slot(*annotations, *([Any] if self.is_open else []), owner=self.owner)
+
+    def fields(self, kind: Any) -> list[tuple[StoredField, "Slot"]]:
+        """Return the fields of a record class with their slots."""
+        if kind not in self._fields:
+            owner = kind if is_pydantic_model(kind) else self.owner
+            records = [each for each in self.records if class_of(each) is kind] or [kind]
+            self._fields[kind] = [
+                (versions[0], Slot(*(each.annotation for each in versions), owner=owner))
+                for versions in zip(*(fields_of(each, owner) for each in records), strict=True)
+            ]
+        return self._fields[kind]
+
+    def record_of(self, value: object) -> Any:
+        """Return the nearest record class of this slot that a value is an instance of, or None."""
+        bases = type(value).__mro__
+        return next((kind for kind in bases if kind in self.classes and is_record(kind)), None)
+
+    def record_for(self, entries: Mapping[Any, Any]) -> Any:
+        """Return the one record class that a map's keys and literal values fit best, or None."""
+        if self.is_open or self.entry.types:
+            return None  # The map can stay a dict.
+        kinds = [*dict.fromkeys(map(class_of, self.records))]
+        if isinstance(name := entries.get(TYPE_KEY), str):
+            kinds = named(kinds, name) or kinds
+        if len(kinds) > 1:
+            kinds = [kind for kind in kinds if self._has_literals(kind, entries)]
+            distances = {kind: self.distance(kind, entries) for kind in kinds}
+            kinds = [kind for kind in kinds if distances[kind] == min(distances.values())]
+        return kinds[0] if len(kinds) == 1 else None
+
+    def _has_literals(self, kind: Any, entries: Mapping[Any, Any]) -> bool:
+        return all(
+            any(entries[field.key] == getattr(each, "value", each) for each in slot.literals)
+            for field, slot in self.fields(kind)
+            if field.key in entries and slot.classes == [Literal]
+        )
+
+    @cached_property
+    def literals(self) -> list[Any]:
+        return [
+            value for each in self.types if class_of(each) is Literal for value in get_args(each)
+        ]
+
+    def distance(self, kind: Any, keys: Collection[object]) -> tuple[int, int]:
+        """Return how many keys a record class would ignore, and how many fields it would lack."""
+        accepted = [{each.key, *(path[0] for path in each.paths)} for each, _ in self.fields(kind)]
+        if tag_field := getattr(getattr(kind, "__struct_config__", None), "tag_field", None):
+            accepted.append({tag_field})
+        ignored = sum(not any(key in each for each in accepted) for key in keys)
+        return ignored, sum(each.isdisjoint(keys) for each in accepted)
+
+    def root(self, kind: Any) -> "Slot | None":
+        """Return the slot of the value that a `RootModel` wraps, or None for any other class."""
+        return self.fields(kind)[0][1] if is_root_model(kind) else None
+
+    @cached_property
+    def reachable(self) -> list["Slot"]:
+        """This slot and the distinct slots at any depth below it."""
+        slots: list[Slot] = [self]
+        seen = set[object]()
+        for slot in slots:
+            identity = (*map(_identity, slot.types), slot.owner)
+            if slot.types and identity not in seen and len(seen) < _TYPES_MAX:
+                seen.add(identity)
+                slots += [slot.entry, *map(slot.item, range(slot._positions + 1))]
+                for record in slot.records:
+                    slots += [each for _, each in slot.fields(class_of(record))]
+        return slots
+
+    @cached_property
+    def has_records(self) -> bool:
+        return any(slot.records for slot in self.reachable)
+
+    @cached_property
+    def has_unions(self) -> bool:
+        return any(slot.is_union for slot in self.reachable)
+
+    @cached_property
+    def reads_marks(self) -> bool:
+        """Whether class tags or unset fields can affect a value of this slot."""
+        return self.has_unions or any(slot.owner for slot in self.reachable)
+
+    @cached_property
+    def has_renamed_fields(self) -> bool:
+        return any(
+            field.is_renamed
+            for slot in self.reachable
+            for record in slot.records
+            for field, _ in slot.fields(class_of(record))
+        )
+
+    def map_parts(self, value: Any, convert: Callable[["Slot", Any], object]) -> object:
+        """Convert the direct parts of a container or a record. Return `value` if none changes."""
+        kind: type[Any] = value.__class__
+        if isinstance(value, Mapping):
+            entries = cast("Mapping[object, object]", value)
+            slots, other = self._entry_slots(entries)
+            converted = {key: convert(slots.get(key, other), each) for key, each in entries.items()}
+            return entries if _are_same(entries.values(), converted.values()) else converted
+        if is_record(kind) and not is_pydantic_model(kind):
+            fields = self.fields(self.record_of(value) or kind)
+            parts = [(field.name, slot, getattr(value, field.name, None)) for field, slot in fields]
+            changes = {
+                name: new for name, slot, old in parts if (new := convert(slot, old)) is not old
+            }
+            return with_fields(value, changes) if changes else value
+        if isinstance(value, COLLECTIONS):
+            items = cast("Collection[object]", value)
+            root = self.unwrapped()
+            listed = [convert(root.item(index), each) for index, each in enumerate(items)]
+            return items if _are_same(items, listed) else tuple(listed) if kind is tuple else listed
+        return value
+
+    def unwrapped(self) -> "Slot":
+        """Return the slot of plain data that is given for a `RootModel`, or else this slot."""
+        root = None if self.is_union or not self.records else self.root(class_of(self.records[0]))
+        return self if root is None else root.unwrapped()
+
+    def _entry_slots(self, entries: Mapping[Any, Any]) -> tuple[dict[object, "Slot"], "Slot"]:
+        """Return the slots of a map's values by key, and the slot for all other keys."""
+        slot = self.unwrapped()
+        kind = slot.record_for(entries)
+        kinds = [*map(class_of, slot.records)] if kind is None else [kind]
+        if slot.is_open or slot.entry.types:
+            kinds = [each for each in kinds if is_typed_dict(each)]
+        by_key: dict[object, list[Slot]] = {}
+        for field, below in (pair for each in kinds for pair in slot.fields(each)):
+            for key in {field.key, *(path[0] for path in field.paths if len(path) == 1)}:
+                by_key.setdefault(key, []).append(below)
+        return {key: _merged(slots) for key, slots in by_key.items()}, slot.entry
+
+
+def _merged(slots: list[Slot]) -> Slot:
+    if len(slots) == 1:
+        return slots[0]
+    return Slot(*(each for slot in slots for each in slot.types), owner=slots[0].owner)
+
+
+def _identity(annotation: Any) -> object:
+    try:
+        hash(annotation)
+    except TypeError:  # Metadata can be a dict.
+        return repr(annotation)
+    return annotation
+
+
+def _are_same(old: Iterable[object], new: Iterable[object]) -> bool:
+    return all(one is other for one, other in zip(old, new, strict=True))

@@ -1,0 +1,148 @@
+"""Encodes a value so that the decoder of its annotation restores it.
+
+Most values need only the serializer's own encoding. The others are adjusted first: the members of
+unions get class tags, and numbers are converted to their annotated type. A value is adjusted no
+more than necessary, so that it keeps the form that older readers and other languages know.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cached_property, lru_cache, partial
+from typing import Any, Final
+
+from raftq.app.serialization.annotations import is_open, is_pydantic_model
+from raftq.app.serialization.envelope import json_of
+from raftq.app.serialization.exact_numbers import allows_int, fit_numbers
+from raftq.app.serialization.marks import class_tag, may_have_marks, tag_name
+from raftq.app.serialization.pydantic_models import ModelForm, readable_form
+from raftq.app.serialization.records import CLASSES_CACHED_MAX, is_record
+from raftq.app.serialization.round_trip import KEPT, ValueChange, are_equal, changed
+from raftq.app.serialization.serializer import (
+    MsgpackSerializer,
+    Serializer,
+    is_native,
+    json_decoder,
+)
+from raftq.app.serialization.slots import Slot
+
+
+class TypedValues:
+    """The values of one annotation. Creating it raises what the serializer's `decoder` raises.
+
+    Args:
+        is_argument: Whether only a function reads the values. The fields of a model are then stored
+            where its validation reads them, and otherwise under their serialization aliases.
+    """
+
+    def __init__(self, serializer: Serializer, annotation: Any, is_argument: bool = False) -> None:
+        self.serializer: Final = serializer
+        self.annotation: Final = annotation
+        self.decode: Final = serializer.decoder(annotation)
+        self.is_open: Final = is_open(annotation)
+        """Whether the annotation leaves the type open, so that decoding cannot restore it."""
+        # A custom format decides for itself how it stores a value.
+        slot = self._slot = Slot(annotation if isinstance(serializer, MsgpackSerializer) else Any)
+        self.has_integers: Final = any(map(allows_int, slot.reachable))
+        has_unions, is_renamed = slot.has_unions, slot.has_renamed_fields
+        self.has_unions: Final = has_unions
+        # No release could read such a union, so all of its members are tagged. Reordering or
+        # extending it then never changes how a stored value is read.
+        self._form: Final = ModelForm(
+            has_class_tags=has_unions and not is_native(annotation),
+            has_validation_keys=is_argument and is_renamed,
+            has_tags_for_aliases=not is_argument and is_renamed and has_unions,
+        )
+        self.is_direct: Final = not any(self._form)
+        """Whether `adjusted` returns every value as it is."""
+
+    @cached_property
+    def from_json(self) -> Callable[[object], object]:
+        """Converts a JSON value and raises the same errors as `decode`."""
+        return json_decoder(self.serializer, self.annotation)
+
+    def decode_json(self, stored: bytes) -> object:
+        """Decode an argument that no App has validated. That of a topic can have marks."""
+        if self._slot.reads_marks and may_have_marks(stored):
+            with suppress(Exception):
+                return self.decode(stored)
+        return self.from_json(json_of(stored))
+
+    def adjusted(self, value: object) -> object:
+        """Return what to encode for a value in the first place."""
+        return value if self.is_direct else self._in_form(self._form, self._slot, value)
+
+    def repaired(
+        self, value: object, read: object
+    ) -> tuple[object, bytes, ValueChange | None] | None:
+        """Try other forms of a value that was rejected, or that was decoded as `read` and changed.
+
+        Returns:
+            What was encoded, its bytes and the remaining change, or None if no form is better.
+        """
+        if isinstance(self.serializer, MsgpackSerializer):
+            with suppress(Exception):  # The caller reports the original problem.
+                for form in self._other_forms(value):
+                    with suppress(Exception):
+                        stored = self.serializer.encode(form)
+                        other = self.decode(stored)
+                        change = changed(value, other, self.is_open)
+                        if change is None or not are_equal(other, read):
+                            return form, stored, change
+        return None
+
+    def _other_forms(self, value: object) -> Iterator[object]:
+        fitted = fit_numbers(self._slot, value)
+        if fitted is not value:
+            yield self.adjusted(fitted)
+        if self.has_unions or self._slot.has_renamed_fields:
+            yield self._in_form(ModelForm(True, self._form.has_validation_keys), self._slot, fitted)
+            yield self._in_form(ModelForm(True, True), self._slot, fitted)
+
+    def _in_form(self, form: ModelForm, slot: Slot, value: object) -> object:
+        if type(value) in KEPT or not slot.has_records:
+            return value
+        kind = slot.record_of(value) if slot.is_union and form.has_class_tags else None
+        return _with_tag(self.serializer, kind, form, slot, value, partial(self._in_form, form))
+
+
+_cached_type: Final = lru_cache(CLASSES_CACHED_MAX)(TypedValues)
+
+
+def value_type(serializer: Any, annotation: Any) -> TypedValues:
+    """Return the values of an annotation, from a cache if possible."""
+    try:
+        return _cached_type(serializer, annotation)
+    except TypeError:  # One of the two cannot be hashed, or the type is unsupported.
+        return TypedValues(serializer, annotation)
+
+
+def with_class_tags(serializer: Serializer, value: object, slot: Slot | None = None) -> object:
+    """Tag each record that the reader, whose annotation is unknown, may have to find in a union."""
+    slot = slot or Slot(Any)
+    if type(value) in KEPT or not (slot.has_records or any(x.is_open for x in slot.reachable)):
+        return value
+    kind = slot.record_of(value) if slot.is_union else None
+    if slot.is_open and is_record(type(value)):
+        kind = type(value)
+
+    def convert(below: Slot, part: object) -> object:
+        return with_class_tags(serializer, part, below)
+
+    form = readable_form(value) if is_pydantic_model(type(value)) else ModelForm()
+    return _with_tag(serializer, kind, form, slot, value, convert)
+
+
+def _with_tag(
+    serializer: Any,
+    kind: type[Any] | None,
+    form: ModelForm,
+    slot: Slot,
+    value: object,
+    convert: Callable[[Slot, Any], object],
+) -> object:
+    """Convert the parts of a value, and tag it as `kind` unless that is None."""
+    if is_pydantic_model(type(value)):
+        value = serializer._dump_model(value, form)
+    else:
+        value = slot.map_parts(value, convert)
+    return value if kind is None else class_tag(tag_name(kind), serializer.encode(value))

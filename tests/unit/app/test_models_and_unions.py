@@ -1,0 +1,410 @@
+"""Models keep their set fields and aliases, and the members of unions keep their classes."""
+
+from collections import deque
+from dataclasses import dataclass, field
+from decimal import Decimal
+from itertools import count
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from uuid import UUID, uuid4
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+from pydantic import AliasPath, BaseModel, ConfigDict, Field
+from tests.support.generated_values import described
+from tests.support.value_routes import argument, json_argument, result, signal, step, task_of
+from typing_extensions import TypeAliasType, TypedDict
+
+from raftq import App, ArgumentChangedWarning, InvalidArguments, InvalidTask, UnreadableResult
+from raftq.app.serialization.serializer import MsgpackSerializer
+from raftq.protocol.wire.envelope import json_value
+
+pytestmark = pytest.mark.filterwarnings("error")
+T = TypeVar("T")
+routes = pytest.mark.parametrize("through", [argument, result, step, signal])
+
+
+class Change(BaseModel):
+    name: str | None = None
+    is_active: bool = True
+    tags: list[str] = []
+    key: UUID = Field(default_factory=uuid4)
+
+
+class Patch(BaseModel):
+    """The default is no valid value, and a validator depends on which fields are set."""
+
+    name: str = None
+    email: str | None = None
+
+    @pydantic.model_validator(mode="after")
+    def only_one(self):
+        assert len(self.model_fields_set) == 1
+        return self
+
+
+class Frozen(BaseModel, frozen=True):
+    key: UUID = Field(default_factory=uuid4)
+
+
+class Outer(BaseModel):
+    change: Change = Change()
+    frozen: frozenset[Frozen] = frozenset()
+
+    @pydantic.computed_field
+    def size(self) -> int:
+        return len(self.frozen)
+
+
+@dataclass(frozen=True)
+class Cat:
+    name: str
+
+
+@dataclass(frozen=True)
+class Dog:
+    name: str
+
+
+@dataclass
+class Home:
+    pet: Cat | Dog
+    change: Change | None = None
+    where: Path | str = ""
+    seen: list[int] = field(default_factory=list)
+
+
+@dataclass
+class Tree:
+    children: "list[Tree | Cat | Dog]"
+
+
+@dataclass
+class Box(Generic[T]):
+    content: T
+
+
+@dataclass
+class PetBox(Box[Cat | Dog]):
+    pass
+
+
+@dataclass
+class Start:
+    pass
+
+
+@dataclass
+class Stop:
+    pass
+
+
+@attrs.frozen
+class Bird:
+    name: str
+    friend: Cat | Dog | None = None
+
+
+class Pair(NamedTuple):
+    pet: Cat | Dog
+    age: int = 0
+
+
+class Shelter(TypedDict):
+    pet: Cat | Dog
+
+
+class Camel(msgspec.Struct, rename="camel", frozen=True, tag=True):
+    best_pet: Cat | Dog
+
+
+class Card(BaseModel, extra="forbid", strict=True):
+    amount: Decimal = Decimal(0)
+
+
+class Cash(BaseModel, extra="forbid", strict=True):
+    amount: Decimal = Decimal(0)
+
+
+class Order(BaseModel):
+    payment: Card | Cash
+    method: str = ""
+
+    @pydantic.model_validator(mode="after")
+    def name_the_method(self):
+        self.method = type(self.payment).__name__
+        return self
+
+
+class Created(BaseModel):
+    kind: Literal["created"] = "created"
+
+
+class Deleted(BaseModel):
+    kind: Literal["deleted"] = "deleted"
+
+
+Event = Annotated[Created | Deleted, Field(discriminator="kind")]
+
+
+class User(BaseModel):
+    user_id: int = Field(0, validation_alias="id", serialization_alias="userId")
+
+
+class Names(BaseModel):
+    first: str = Field(validation_alias=AliasPath("names", 0))
+    last: str = Field("", validation_alias=AliasPath("names", -1))
+
+
+class Swapped(BaseModel):
+    left: int = Field(validation_alias="right")
+    right: int = Field(validation_alias="left")
+
+
+@pydantic.dataclasses.dataclass
+class Account:
+    number: int = Field(0, validation_alias="in", serialization_alias="out")
+
+
+class Line(TypedDict):
+    unit_price: int
+    change: Change
+
+
+class Bill(BaseModel):
+    model_config = ConfigDict(
+        alias_generator=pydantic.AliasGenerator(serialization_alias=str.upper)
+    )
+    account: Account
+    line: Line
+
+
+def changed_in_place():
+    outer = Outer()
+    outer.change.tags.append("new")
+    outer.change.is_active = True
+    return outer
+
+
+@routes
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Change, Change(name="new")),
+        (Change, Change(name=None, is_active=True)),
+        (Patch, Patch(email=None)),
+        (Outer, changed_in_place()),
+        (Outer, Outer(frozen={Frozen(), Frozen(), Frozen(key=uuid4())})),
+        (pydantic.RootModel[list[Change]], pydantic.RootModel[list[Change]]([Change()])),
+        (Home, Home(Dog("a"), Change(name="b"), "c")),
+        (Cat | Dog, Dog("a")),
+        (Start | Stop | None, Stop()),
+        (list[Cat] | list[Dog], [Dog("a")]),
+        (frozenset[Cat | Dog], frozenset({Cat("a"), Dog("a")})),
+        (deque[Cat | Dog], deque([Dog("a")])),
+        (Cat | dict[str, str], Cat("a")),
+        (Cat | dict[str, str], {"name": "a"}),
+        (Cat | Dog | float | int, 3),
+        (TypeAliasType("Pet", Cat | Dog), Dog("a")),
+        (Tree, Tree([Dog("a"), Tree([Cat("a")])])),
+        (Box[Cat] | Box[Dog], Box(Dog("a"))),
+        (PetBox, PetBox(Dog("a"))),
+        (Bird | Cat, Bird("a", Dog("b"))),
+        (Pair, Pair(Dog("a"))),
+        (Shelter, {"pet": Dog("a")}),
+        (Camel, Camel(Dog("a"))),
+        (Card | Cash, Cash()),
+        (Order, Order(payment=Cash(amount=Decimal("1.50")))),
+        (list[Event], [Deleted(), Created(kind="created")]),
+        (User, User(id=3)),
+        (Names, Names(names=["a", "b"])),
+        (Swapped, Swapped(left=1, right=2)),
+        (Account, Account(3)),
+        (Bill, Bill(account=Account(3), line={"unit_price": 4, "change": Change()})),
+    ],
+)
+def test_a_value_arrives_with_its_classes_and_set_fields(through, annotation, value):
+    assert described(through(annotation, value)) == described(value)
+
+
+@pytest.mark.parametrize("tag_results", [False, True])
+def test_marks_survive_next_to_the_type_hints_of_an_open_annotation(tag_results):
+    task = task_of(tuple[Change, Cat | Dog, Any], MsgpackSerializer(tag_results=tag_results))
+    value = (Change(name="a"), Dog("b"), (1, Decimal(2)))
+    assert described(task.decode_result(task.encode_result(value))) == described(value)
+
+
+def test_a_workflow_passes_on_classes_and_set_fields():
+    app, arrived = App(), []
+
+    @app.task
+    def make(is_pet: bool) -> Cat | Dog | Change:
+        return Dog("a") if is_pet else Change(key=UUID(int=1))
+
+    @app.task
+    def join(values: list[Cat | Dog | Change]) -> None:
+        arrived.extend(values)
+
+    with app.testing() as testing:
+        (app.group(make.s(True), make.s(False)) | join.s()).enqueue()
+        testing.run_pending()
+    assert described(arrived) == described([Dog("a"), Change(key=UUID(int=1))])
+
+
+def test_a_topic_passes_on_classes_and_set_fields():
+    app, arrived = App(), []
+
+    @app.task(on="pets")
+    def listen(pet: Cat | Dog, change: Change, plain: Any) -> None:
+        arrived.extend([pet, change, plain])
+
+    change = Change(name="new")
+    with app.testing() as testing:
+        app.topic("pets").publish(Dog("a"), change=change, plain=Cat("b"))
+        testing.run_pending()
+    assert described(arrived) == described([Dog("a"), change, {"name": "b"}])
+
+
+def test_calls_with_different_members_of_a_union_are_not_debounced_into_one():
+    app, arrived = App(), []
+
+    @app.task(debounce="1s")
+    def switch(command: Start | Stop) -> None:
+        arrived.append(type(command).__name__)
+
+    with app.testing() as testing:
+        for command in (Start(), Stop(), Stop()):
+            switch.enqueue(command)
+        testing.advance("2s")
+        testing.run_pending()
+    assert sorted(arrived) == ["Start", "Stop"]
+
+
+def test_sending_a_model_does_not_call_its_default_factory():
+    numbers = count()
+
+    class Ticket(BaseModel):
+        number: int = Field(default_factory=lambda: next(numbers))
+
+    assert argument(Ticket, Ticket()).number == 0
+    assert next(numbers) == 1
+
+
+def test_an_unset_field_keeps_its_value_if_the_reader_has_another_default_or_none():
+    class Newer(BaseModel):
+        is_active: bool = False
+        name: str | None
+
+    found = task_of(Newer).decode_result(task_of(Change).encode_result(Change()))
+    assert (found.is_active, found.name, found.model_fields_set) == (True, None, set())
+
+
+def test_other_languages_see_all_fields_under_their_serialization_aliases():
+    assert json_value(task_of(User).encode_result(User())) == {"userId": 0}
+    assert json_value(task_of(Cat | Dog).encode_result(Dog("a"))) == {"name": "a"}
+
+
+def test_a_signal_without_a_type_is_plain_data():
+    assert signal(Any, [Dog("a"), User(id=1)]) == [{"name": "a"}, {"userId": 1}]
+
+
+def test_a_signal_of_another_class_is_read_by_its_fields():
+    assert signal(Cat | Start, Dog("a")) == Cat("a")
+
+
+def test_a_member_that_the_reader_does_not_know_is_not_read_as_another():
+    with pytest.raises(UnreadableResult, match="Dog is not a member"):
+        task_of(Cat | Start).decode_result(task_of(Cat | Dog).encode_result(Dog("a")))
+
+
+def test_a_reordered_or_narrowed_union_reads_the_same_class():
+    stored = task_of(Cat | Dog).encode_result(Dog("a"))
+    for annotation in (Dog | Start | Cat, Dog):
+        assert task_of(annotation).decode_result(stored) == Dog("a")
+
+
+@pytest.mark.parametrize(
+    ("annotation", "data", "expected"),
+    [
+        (Event, {"kind": "deleted"}, Deleted(kind="deleted")),
+        (Start | Cat, {"name": "a"}, Cat("a")),
+        (Cat | Dog, {"$type": "Dog", "name": "a"}, Dog("a")),
+        (Home, {"pet": {"$type": "Dog", "name": "a"}}, Home(Dog("a"))),
+        (Order, {"payment": {"$type": "Cash"}}, Order(payment=Cash())),
+        (User, {"id": 3}, User(id=3)),
+        (User, {"userId": 3}, User(id=3)),
+        (Account, {"in": 3}, Account(3)),
+        (Account, {}, Account(0)),
+    ],
+)
+def test_json_selects_a_member_by_its_fields_or_its_name(annotation, data, expected):
+    assert described(json_argument(annotation, data)) == described(expected)
+
+
+@pytest.mark.parametrize("through", [argument, json_argument])
+def test_plain_data_that_fits_two_classes_is_rejected(through):
+    with pytest.raises(InvalidArguments, match=r"fits both Cat and Dog.*\$type"):
+        through(Cat | Dog, {"name": "a"})
+
+
+@dataclass
+class Negation:
+    operand: "Negation | Absolute | int"
+    kind: Literal["-"]
+
+
+@dataclass
+class Absolute:
+    operand: "Negation | Absolute | int"
+    kind: Literal["|"]
+
+
+def test_a_deep_discriminated_union_is_not_decoded_in_exponential_time():
+    data, expected = 1, 1
+    for _ in range(40):
+        data, expected = {"operand": data, "kind": "|"}, Absolute(expected, "|")
+    assert json_argument(Absolute, data) == expected
+
+
+def test_a_wrong_value_in_a_union_is_rejected_with_its_place():
+    with pytest.raises(
+        InvalidArguments, match="field 'pet': as Dog, in field 'name': Expected `str`"
+    ):
+        argument(Home, Home(Dog(1)))
+    with pytest.raises(InvalidArguments, match="length <= 1"):
+        argument(Annotated[list[Cat | Dog], msgspec.Meta(max_length=1)], [Cat("a"), Cat("b")])
+
+
+def test_a_subclass_with_more_fields_is_rejected_in_a_union():
+    @dataclass(frozen=True)
+    class Pug(Dog):
+        snores: bool
+
+    with pytest.raises(InvalidArguments, match=r"without \.snores"):
+        argument(Cat | Dog, Pug("a", True))
+
+
+def test_a_union_whose_plain_members_cannot_be_distinguished_is_rejected():
+    with pytest.raises(InvalidTask, match="cannot be read"):
+        task_of(Cat | Dog | UUID | str).arguments.check()
+
+
+def test_a_private_attribute_that_would_be_reset_causes_a_warning():
+    class Session(BaseModel):
+        _tenant: str = ""
+        _lock: object = pydantic.PrivateAttr(default_factory=object)
+
+    session = Session()
+    argument(Session, session)
+    session._tenant = "a"
+    with pytest.warns(ArgumentChangedWarning, match=r"another \._tenant"):
+        argument(Session, session)
+
+
+def test_the_hooks_of_the_serializer_take_precedence_for_a_model_in_a_union():
+    serializer = MsgpackSerializer(lambda user: user.user_id, lambda kind, number: kind(id=number))
+    task = task_of(User | Cat, serializer)
+    stored = task.encode_result(User(id=3))
+    assert (json_value(stored), task.decode_result(stored)) == (3, User(id=3))
