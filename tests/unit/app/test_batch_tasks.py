@@ -76,6 +76,20 @@ def test_bisection_finds_scattered_bad_items_and_gives_up_during_an_outage():
         assert set(states) == {"dead", "scheduled"}
 
 
+def test_adjacent_bad_items_cost_the_good_ones_no_attempt():
+    app = App()
+
+    @app.batch(size=100, max_attempts=1)
+    def check(items: list[int]) -> None:
+        if min(items) < 10:
+            raise ValueError("too small")
+
+    with app.testing() as testing:
+        app.enqueue_many([check.draft(each) for each in range(100)])
+        states = [run.state for run in testing.run_pending(fail_fast=False)]
+        assert states == ["dead"] * 10 + ["done"] * 90
+
+
 def test_forced_failures_and_crashes_affect_one_item():
     app = App()
     task = app.batch(backoff="1m")(numbers)

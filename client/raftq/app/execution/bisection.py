@@ -1,5 +1,6 @@
 """Finds the items that make a batch function fail, by calling it again on halves of the batch."""
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Final, Generic, TypeVar
 
@@ -9,32 +10,49 @@ from raftq.app.execution.run import is_kind_of
 from raftq.app.tasks.batch import WrongBatchResult
 
 T = TypeVar("T")
-_FAILURES_PER_LEVEL: Final = 3
+_FAILURES_BEFORE_PROBING: Final = 3
+"""The whole batch and both of its halves."""
+_FAILURES_MAX: Final = 21
+_PROBE_STEP: Final = (5**0.5 - 1) / 2
+"""Multiples of the golden ratio cover a batch evenly, and match no periodic pattern of items."""
 
 
 class Bisection(Generic[T]):
     """Yields the parts of a batch to call the function on. Report each call's outcome.
 
-    A batch whose every call fails has probably met an outage rather than bad items. The search
-    therefore stops after three consecutive failures per level of halving, which is 21 calls for 100
-    items. A batch of n items never takes more than 2n - 1 calls.
+    If both halves fail, the cause is either bad items in each of them or an outage. The search then
+    probes single items from all over the batch. One call that succeeds rules out an outage, and the
+    halving continues until every bad item has failed alone. If none of the first 21 calls succeeds,
+    the search gives up. A batch of n items never takes more than 2n - 1 calls.
     """
 
     def __init__(self, items: Sequence[T]) -> None:
-        self._parts = [list(items)]
-        self._budget = _FAILURES_PER_LEVEL * max((len(items) - 1).bit_length(), 1)
+        self._parts = deque([list(items)])
         self._failures = 0
+        self._has_succeeded = False
 
     def __iter__(self) -> Iterator[list[T]]:
         while self._parts:
-            yield self._parts.pop()
+            is_probing = not self._has_succeeded and self._failures >= _FAILURES_BEFORE_PROBING
+            yield [self._take_probe()] if is_probing else self._parts.popleft()
+
+    def _take_probe(self) -> T:
+        position = int(self._failures * _PROBE_STEP % 1 * sum(map(len, self._parts)))
+        index = 0
+        while position >= len(self._parts[index]):
+            position -= len(self._parts[index])
+            index += 1
+        item = self._parts[index].pop(position)
+        if not self._parts[index]:
+            del self._parts[index]
+        return item
 
     def succeeded(self) -> None:
-        self._failures = 0
+        self._has_succeeded = True
 
     def repeat(self, part: list[T]) -> None:
         """Yield a part again, because its call never started."""
-        self._parts.append(part)
+        self._parts.appendleft(part)
 
     def failed(self, part: list[T], error_type: str) -> tuple[list[T], list[T]]:
         """Return the items that fail with this error, and those that the search gives up on.
@@ -47,8 +65,9 @@ class Bisection(Generic[T]):
         self._failures += 1
         if len(part) > 1:
             middle = len(part) // 2
-            self._parts += [part[middle:], part[:middle]]
+            self._parts += [part[:middle], part[middle:]]
         abandoned: list[T] = []
-        if self._failures >= self._budget:
-            abandoned = [item for each in self for item in each]
+        if self._failures >= _FAILURES_MAX and not self._has_succeeded:
+            abandoned = [item for each in self._parts for item in each]
+            self._parts.clear()
         return part if len(part) == 1 else [], abandoned
