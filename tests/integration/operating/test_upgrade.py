@@ -10,9 +10,16 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from tests.support import released, upgrade_load
+from tests.support import upgrade_load
 from tests.support.nodes import call, gauge, wait_until
-from tests.support.released import Release, UpgradableNode, unpack
+from tests.support.released import (
+    COMMIT,
+    SECOND_COMMIT,
+    THIRD_COMMIT,
+    Release,
+    UpgradableNode,
+    unpack,
+)
 
 from raftq.consensus.state_machine.offline import replay_directory
 from raftq.local_cluster import LocalCluster, NodeProcess
@@ -41,11 +48,12 @@ def compare_states(nodes: list[UpgradableNode]) -> None:
     assert [each for each in seen.items() if len(set(each[1].values())) > 1] == []
 
 
-@pytest.fixture(scope="module", params=["32d3526", "2cbff38"])
+@pytest.fixture(
+    scope="module",
+    params=[COMMIT, pytest.param(SECOND_COMMIT, marks=pytest.mark.variant), THIRD_COMMIT],
+)
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(released, "COMMIT", request.param)
-        return unpack(tmp_path_factory.mktemp("released"))
+    return unpack(tmp_path_factory.mktemp("released"), request.param)
 
 
 @contextmanager
