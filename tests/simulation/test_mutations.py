@@ -127,6 +127,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "wait-once": ("durable-steps", 3, 1),
     "debounce-max": ("debounce", 3, 1),
     "debounce-running": ("debounce", 3, 1),
+    "debounce-retry": ("debounce", 3, 1),
     "debounce-overlap": ("debounce", 3, 1),
     "batch-outcomes": ("batches", 3, 1),
     "batch-split": ("batches", 3, 1),

@@ -252,7 +252,7 @@ def _pass_time(world: World, lease_advance_ms: int, wall_at_ms: int) -> None:
     due = [each for each in due if each.not_before_at_ms <= world.wall_now_ms]
     for task in sorted(due, key=lambda each: (each.not_before_at_ms, each.number)):
         if task.state is SCHEDULED:
-            pass_gates(world, task, 1)
+            pass_gates(world, task, 1, is_at_start=True)
     limit_keys.tokens_came(world, before_ms)
     world.uniques = [each for each in world.uniques if not 0 < each.until_ms <= world.wall_now_ms]
     notify_children(world)

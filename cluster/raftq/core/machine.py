@@ -10,11 +10,12 @@ from typing import Final
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import clock
+from raftq.core.commands import clock, debounce
 from raftq.core.commands.enqueue_plan import existing_task
 from raftq.core.commands.execute import execute_entry
 from raftq.core.commands.groups import group_table
 from raftq.core.commands.lease import add_worker_hints, leasable_count, set_queue_timer
+from raftq.core.queries.ready_times import batch_due_at_ms, oldest_ready_at_ms
 from raftq.core.queries.resumes import count_resumable, resumed_by
 from raftq.core.queries.search import NewestSearch, Search
 from raftq.core.queries.statuses import (
@@ -61,7 +62,7 @@ from raftq.protocol.replies import (
     Why,
 )
 from raftq.protocol.steps import StepList
-from raftq.protocol.versions import STATE_FORMATS
+from raftq.protocol.versions import ENTRY_VERSION_7, STATE_FORMATS
 from raftq.protocol.wire.entries import decode_entry
 
 _ENTRY_WORK: Final = 30
@@ -102,7 +103,10 @@ class Machine:
         table = self._table
         table.work += _ENTRY_WORK + len(raw) // _BYTES_PER_WORK
         self._hash_before = table.hash
+        version_before = table.entry_version
         table.begin_entry(index, entry.version)
+        if version_before < ENTRY_VERSION_7 <= entry.version:
+            debounce.outdate_after_upgrade(table)
         applied = Applied(index=index, commands=entry.commands)
         clock.advance(table, entry.lease_advance_ms, entry.wall_at_ms)
         execute_entry(table, entry, applied)
@@ -317,8 +321,9 @@ class Machine:
         return self._table.tasks.by_queue.count(queue)
 
     def debounced_queues(self, key: str) -> list[str]:
-        """Return the queues of the unfinished tasks with a debounce key."""
-        sequences = sorted(self._table.debounced.get(DEBOUNCE_PREFIX + key, ()))
+        """Return the queues of the tasks that a new call with a debounce key would supersede."""
+        calls, order_key = self._table.debounced, DEBOUNCE_PREFIX + key
+        sequences = sorted([*calls.unfinished.get(order_key, ()), *calls.dead.get(order_key, ())])
         return [self._table.tasks.objects[each].queue for each in sequences]
 
     def queue_of_unique_key(self, key: str) -> str | None:
@@ -398,11 +403,14 @@ class Machine:
         return queue_status(self._table, queue)
 
     def oldest_due_at_ms(self, name: QueueName) -> int | None:
-        """Return the earliest time at which the next ready task of any priority became due."""
+        """Return the earliest time at which the next ready task of any priority became ready."""
         queue = self._table.queues.get(name)
-        tasks = map(self._table.tasks.get, queue.fronts() if queue is not None else ())
-        times = [max(x.enqueued_at_ms, x.not_before_at_ms) for x in tasks]
-        return min(times, default=None)
+        return None if queue is None else oldest_ready_at_ms(self._table, queue)
+
+    def batch_due_at_ms(self, name: QueueName, count: int, linger_ms: int) -> int | None:
+        """Return when a batch of up to `count` ready tasks must start, or None if none is ready."""
+        queue = self._table.queues.get(name)
+        return None if queue is None else batch_due_at_ms(self._table, queue, count, linger_ms)
 
     def queue_counts(
         self, states: Iterable[str], names: Iterable[QueueName] | None = None

@@ -40,6 +40,7 @@ def read_everything(machine: Machine, sample_size: int) -> None:
         machine.queue_settings(queue)
         machine.is_recorded(queue)
         machine.oldest_due_at_ms(queue)
+        machine.batch_due_at_ms(queue, sample_size, 1_000)
         machine.ready_count(queue)
         machine.stored_tasks(queue)
         machine.tasks_page(TaskFilter(queue=queue), 0, sample_size)

@@ -14,7 +14,10 @@ def linger_ms_of(call: LeaseCall) -> int:
 
 
 def linger_ends_at_ms(machine: Machine, call: LeaseCall, linger_ms: int) -> int | None:
-    """Return when the oldest ready task has waited for `linger_ms`, or None if none is ready."""
+    """Return when a ready task has waited for `linger_ms` or reaches its `debounce_max`.
+
+    The result is None if no task is ready.
+    """
     ready = [queue for queue in call.queues if machine.ready_count(queue)]
-    times = [at_ms for queue in ready if (at_ms := machine.oldest_due_at_ms(queue)) is not None]
-    return min(times) + linger_ms if times else None
+    times = [machine.batch_due_at_ms(queue, call.count, linger_ms) for queue in ready]
+    return min([at_ms for at_ms in times if at_ms is not None], default=None)

@@ -96,6 +96,7 @@ async def before_the_snapshot(propose: Propose) -> None:
     await _settings(propose)
     await _names(propose)
     await _durable(propose)
+    await _debounced(propose)
     await _groups(propose)
     await _do(
         propose,
@@ -127,6 +128,7 @@ async def after_the_snapshot(propose: Propose) -> None:
         Signal(task_id(91), "approved", b"by accounting"),
         RetryTask(task_id(93), from_step="ship"),
         Enqueue("debounced", [_new(102, _DEBOUNCED)]),
+        RetryTask(task_id(110)),
         Sweep(SweepAction.MOVE, TaskFilter(queue="later"), tasks_max=1, to_queue="moved"),
         GroupSetQueue("spread", QueueChanges(paused=True)),
     )
@@ -273,6 +275,18 @@ async def _durable(propose: Propose) -> None:
     )
     (child,) = await _lease(propose, "children", 1, "child")
     await _do(propose, Ack([AckItem(child, b"for the parent")]))
+
+
+async def _debounced(propose: Propose) -> None:
+    """Dead calls that newer ones have outdated, and a parked call with an inherited position."""
+    outdated = TaskOptions(debounce_key="document 8")
+    for number in (110, 111, 112):
+        await _do(propose, Enqueue("outdated", [_new(number, outdated)]))
+        (token,) = await _lease(propose, "outdated", 1, f"outdated-{number}")
+        await _do(propose, Fail([FailItem(token, "outage", is_final=True)]))
+    limited = TaskOptions(debounce_key="document 9", limit_key="printer")
+    await _do(propose, Enqueue("inherited", [_new(113, limited), _new(114), _new(115, limited)]))
+    await _lease(propose, "inherited", 1, "inherited")
 
 
 async def _groups(propose: Propose) -> None:

@@ -1,7 +1,7 @@
 """Cancel, confirm, edit, bulk actions and settings."""
 
 from msgspec import UNSET, structs
-from tests.support.model import limit_keys, moves
+from tests.support.model import debounce, limit_keys, moves
 from tests.support.model.buckets import SlowBucket
 from tests.support.model.lines import change, to_back
 from tests.support.model.moves import end, pass_gates, release, take_out
@@ -197,6 +197,8 @@ def _move_waiting(world: World, task: SlowTask, to_queue: str) -> None:
 
 def redrive(world: World, task: SlowTask, from_step: str | None = None) -> bool:
     """Retry a dead task and resume its descendants, unless another task holds its unique key."""
+    if debounce.replace_dead(world, task):
+        return True
     if not moves.take_unique_key_again(world, task):
         return False
     if from_step is not None:

@@ -271,8 +271,8 @@ def _create(world: World, planned: Planned) -> SlowTask:
     if task.options.check_queue:
         world.queue_made(task.options.check_queue)
     _take_unique_key(world, task)  # The previous holder ends before this task exists.
-    if task.options.debounce_key:
-        debounce.accept(world, task)
+    if task.options.debounce_key and debounce.accept(world, task):
+        return task
     world.tasks.append(task)
     parents = [each for each in world.tasks if each.new.id in task.options.depends_on]
     failed = [each for each in parents if cancels(task, each)]
@@ -283,7 +283,7 @@ def _create(world: World, planned: Planned) -> SlowTask:
     elif 0 < task.expires_at_ms <= now_ms:
         end(world, task, EXPIRED)
     else:
-        pass_gates(world, task, 1)
+        pass_gates(world, task, 1, is_at_start=True)
     return task
 
 

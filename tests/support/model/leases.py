@@ -1,5 +1,6 @@
 """Selects the next tasks, applies the limits, and grants leases."""
 
+from tests.support.model.debounce import outdate_dead
 from tests.support.model.limit_keys import is_free, is_gone, park
 from tests.support.model.lines import change, charge, first_of_line
 from tests.support.model.moves import end, notify_children, take_out
@@ -148,6 +149,7 @@ def _task_forbids_prefetch(world: World, task: SlowTask) -> bool:
 def _grant(world: World, task: SlowTask, command: Lease) -> None:
     charge(world, task)
     change(world, task, LEASED)
+    outdate_dead(world, task)
     world.tokens += 1
     task.token, task.ended_by, task.worker = world.tokens, None, command.worker
     deadline_ms = world.lease_now_ms + command.lease_ms

@@ -36,7 +36,7 @@ def park(world: World, task: SlowTask) -> None:
 def parked(world: World, key: str | None) -> list[SlowTask]:
     """Return the parked tasks of a key, in the order of unparking."""
     waiting = world.where(lambda each: each.blocked_by == "limit_key" and each.limit_key == key)
-    return sorted(waiting, key=lambda each: (each.queue, each.priority, each.number))
+    return sorted(waiting, key=lambda each: (each.queue, each.priority, each.seniority))
 
 
 def _wake_firsts(world: World, key: str | None, count: int, queue: str | None = None) -> None:

@@ -1,6 +1,6 @@
 """Task states, and the lines of ready tasks."""
 
-from tests.support.model.world import READY, SlowLine, SlowTask, World
+from tests.support.model.world import READY, SCHEDULED, SlowLine, SlowTask, World
 
 from raftq.protocol.fields import TaskState
 
@@ -11,6 +11,8 @@ def change(world: World, task: SlowTask, state: TaskState, blocked_by: str | Non
     """Give a task a state; if it was ready, it leaves its line."""
     hide(world, task)
     task.state, task.blocked_by = state, blocked_by
+    if state is SCHEDULED:
+        task.became_ready_at_ms = 0
     world.events.append((state, task.queue, task.new.id))
 
 
@@ -34,7 +36,7 @@ def to_back(world: World, task: SlowTask) -> None:
 
 def to_front(world: World, task: SlowTask) -> None:
     """Put a returned task before those that were not returned."""
-    _make_ready(world, task, (0, task.number))
+    _make_ready(world, task, (0, task.seniority))
 
 
 def _make_ready(world: World, task: SlowTask, place: tuple[int, int]) -> None:

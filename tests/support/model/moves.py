@@ -27,10 +27,13 @@ from raftq.protocol.steps import RecordedStep, StepKind
 # ---------------------------------------------------------------- gates
 
 
-def pass_gates(world: World, task: SlowTask, first: int, *, is_back: bool = False) -> None:
+def pass_gates(
+    world: World, task: SlowTask, first: int, *, is_back: bool = False, is_at_start: bool = False
+) -> None:
     """Pass a task through the gates, starting at the given one, until one of them stops it.
 
-    A returned task goes before the others.
+    A returned task goes before the others. `is_at_start` means that the task is new, or that its
+    start time has come.
     """
     if task.wait is not None and task.not_before_at_ms <= world.wall_now_ms:
         _time_out(world, task)
@@ -45,6 +48,7 @@ def pass_gates(world: World, task: SlowTask, first: int, *, is_back: bool = Fals
     elif is_back:
         to_front(world, task)
     else:
+        task.became_ready_at_ms = 0 if is_at_start else world.wall_now_ms
         to_back(world, task)
 
 

@@ -1,7 +1,7 @@
 """Eviction, erasure, the retry of one task, and results that may leave memory."""
 
 from msgspec import structs
-from tests.support.model import control, topics
+from tests.support.model import control, debounce, topics
 from tests.support.model.moves import depends
 from tests.support.model.world import DEAD, SlowTask, World
 
@@ -47,6 +47,8 @@ def retry_task(world, command):
             return Rejected("invalid_request", "")
     if command.from_step not in (None, *(each.name for each in task.steps)):
         return Rejected("invalid_request", "")
+    if (command.payload, command.from_step) != (None, None) and debounce.newer_call(world, task):
+        return Rejected("conflict", "")
     if not control.redrive(world, task, command.from_step):
         return Rejected("key_taken", "")
     task.first_payload, task.new = task.first_payload or task.new.payload, new

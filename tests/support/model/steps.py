@@ -115,7 +115,7 @@ def _wake(world: World, task: SlowTask) -> None:
     if task.wait is not None and (step := _arrived(world, task)):
         take_out(world, task)
         _end_wait(world, task, step)
-        pass_gates(world, task, 3)
+        pass_gates(world, task, 3, is_at_start=True)
 
 
 def signal(world: World, command: Signal) -> Done | Rejected:

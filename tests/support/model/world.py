@@ -43,8 +43,8 @@ class SlowTask:
     state: TaskState | None = None
     blocked_by: str | None = None
     place: tuple[int, int] = (0, 0)
-    """Its sort key within its fair key: (0, number) if it was returned, and otherwise (1, when it
-    became ready)."""
+    """Its sort key within its fair key: (0, seniority) if it was returned, and otherwise (1, when
+    it became ready)."""
     token: int = 0
     ended_by: str | None = None
     """How its newest lease ended: ack, fail, requeue, cancel, confirm or time."""
@@ -83,6 +83,17 @@ class SlowTask:
     start_by_ms: int = 0
     """The earliest deadline of the debounced calls that it stands for, or 0."""
     replaced_by: bytes | None = None
+    outdated_by: bytes | None = None
+    """The first newer call of its debounce key that started while it was dead."""
+    inherited_number: int = 0
+    """The seniority of the debounced call whose position it took, or 0."""
+    became_ready_at_ms: int = 0
+    """When it became ready, or 0 if its start time made it ready."""
+
+    @property
+    def seniority(self) -> int:
+        """Return its sort key among returned and parked tasks."""
+        return self.inherited_number or self.number
 
     @property
     def is_final(self) -> bool:
@@ -123,7 +134,7 @@ class SlowTask:
     @property
     def ready_at_ms(self) -> int:
         """Return when it became ready, for ageing."""
-        return max(self.enqueued_at_ms, self.not_before_at_ms)
+        return self.became_ready_at_ms or max(self.enqueued_at_ms, self.not_before_at_ms)
 
     @property
     def is_gone(self) -> bool:

@@ -71,6 +71,35 @@ def test_steady_calls_run_within_the_maximum(options, seconds):
         assert testing.clock.elapsed.total_seconds() == seconds
 
 
+def test_steady_calls_run_behind_a_steady_backlog():
+    app, task = declared(debounce="1s", debounce_max="10s")
+    other = app.task(name="other")(lambda: None)
+    with app.testing() as testing:
+        app.enqueue_many([other.draft() for _ in range(5)])
+        results = []
+        for second in range(17):
+            other.enqueue()
+            task.enqueue(7, second)
+            testing.advance("1s")
+            results.append(testing.run_one().result)
+        # It is due after ten seconds, waits for the backlog, and runs with the newest arguments.
+        assert [(at, each) for at, each in enumerate(results) if each is not None] == [(15, 15)]
+
+
+def test_the_job_of_a_retried_dead_call_follows_the_newer_call():
+    app, task = declared(max_attempts=1)
+    with app.testing() as testing:
+        dead = task.enqueue(7, 1)
+        testing.advance("5s")
+        testing.fail_next(ConnectionError)
+        testing.run_pending(fail_fast=False)
+        task.enqueue(7, 2)
+        testing.advance("5s")
+        assert testing.client().retry(dead.id) == "cancelled"
+        assert [run.result for run in testing.run_pending()] == [2]
+        assert dead.result() == 2
+
+
 def test_the_default_key_merges_calls_with_equal_arguments():
     app, task = declared(debounce_key=None)
     with app.testing() as testing:

@@ -146,10 +146,13 @@ def _load(chunks: list[Chunk]) -> Machine:
 
 
 def test_every_missing_chunk_is_detected_except_those_for_retries() -> None:
-    """Payloads may be stored elsewhere, so a missing one is detected only when it is read."""
+    """Payloads may be stored elsewhere, so a missing one is detected only when it is read.
+
+    Nothing else in a dump refers to ready times. The chained checksums of its file protect them.
+    """
     chunks = _chunks()
     for position, chunk in enumerate(chunks):
-        if chunk[0] in (5, 6, 22):
+        if chunk[0] in (5, 6, 22, 44):
             continue
         with pytest.raises(CorruptRecord):
             _load(chunks[:position] + chunks[position + 1 :])

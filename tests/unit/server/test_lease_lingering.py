@@ -4,6 +4,8 @@ from tests.support.asyncs import asynchronous, turns, within
 from tests.support.poll_bench import SOON, Bench
 
 from raftq.protocol.calls import WorkerLeaseCall
+from raftq.protocol.commands import Ack, AckItem
+from raftq.protocol.options import TaskOptions
 
 
 def linger(bench, request, linger_ms=60_000, wait=30.0):
@@ -47,6 +49,21 @@ async def test_the_time_counts_across_polls_and_a_leased_task_does_not_end_it_fo
     assert len((await within(SOON, first)).leases) == 3
     await turns()
     assert not second.done()
+
+
+@asynchronous
+async def test_items_of_slow_chains_wait_for_each_other():
+    bench = Bench()
+    bench.enqueue("downloads", count=3)
+    parents = (await within(SOON, bench.lease(["downloads"], count=3))).leases
+    for parent in parents:
+        bench.enqueue(options=TaskOptions(depends_on=[parent.task_id]))
+    poll = linger(bench, "1")
+    bench.replica.wall_ms += 120_000
+    for parent in parents:
+        bench.apply(Ack([AckItem(parent.token)]))
+        await turns()
+    assert len((await within(SOON, poll)).leases) == 3
 
 
 @asynchronous

@@ -120,7 +120,8 @@ class ControlMethods(ClientBase):
 
         Returns the task's state. Other unfinished tasks, including suspended ones, do not change,
         so this is idempotent. The descendants that the task's death cancelled resume; `resumes`
-        counts them. `timeout` applies to each of up to three requests.
+        counts them. A dead debounced call is cancelled instead if a newer call of its key is
+        waiting or has started. `timeout` applies to each of up to three requests.
 
         Args:
             id: The task.
@@ -135,7 +136,7 @@ class ControlMethods(ClientBase):
             UnknownTask: No task has this id.
             KeyTaken: Another unfinished task has taken its unique key.
             Conflict: The task is done, cancelled or expired. With edits or `from_step`, it is not
-                dead.
+                dead, or a newer debounced call supersedes it.
             InvalidRequest: The arguments cannot be edited (see `arguments`), or there is no such
                 step.
         """

@@ -1,6 +1,6 @@
 """Commands that act on tasks without a lease: cancel, confirm, edit and bulk actions."""
 
-from raftq.core.commands import readiness, task_end
+from raftq.core.commands import debounce, readiness, task_end
 from raftq.core.commands.settle import release
 from raftq.core.commands.time_forward import note_start
 from raftq.core.queries.search import Search
@@ -147,7 +147,7 @@ def _apply_bulk_action(table: Table, command: Sweep, task: TaskRecord) -> bool:
                 task_end.cancel(table, task)
             case SweepAction.REDRIVE:
                 is_changed = take_key_again(table, task)
-                if is_changed:
+                if is_changed and not debounce.replace_if_outdated(table, task):
                     task_end.retry_dead(table, task)
             case SweepAction.MOVE:
                 is_changed = _move(table, task, command.to_queue or "")

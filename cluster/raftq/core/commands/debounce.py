@@ -2,52 +2,125 @@
 
 Runs of one key never overlap, because the key is also the tasks' order key. A call that is running
 stays, and is replaced instead of retried if it fails. A task that has recorded steps is in the
-middle of its run even while it waits, so it is never replaced.
+middle of its run even while it waits, so it is not replaced unless it dies.
+
+A call that is due at once takes over the position of the call that it replaces, so that steady
+calls cannot keep a key at the back of its line. A dead call stays dead when newer calls arrive, but
+it is replaced instead of retried. See docs/decisions/0032-debounced-calls-keep-their-position.md.
 """
+
+from typing import NamedTuple
 
 from msgspec import structs
 
-from raftq.core.commands import task_end
+from raftq.core.commands import readiness, task_end
+from raftq.core.state.state_hash import fold_new_object
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import CANCELLED, Debounce, TaskRecord, has_progressed
+from raftq.core.tasks.task import (
+    CANCELLED,
+    READY,
+    Blocked,
+    Debounce,
+    TaskExtras,
+    TaskRecord,
+    has_progressed,
+    line_number_of,
+    ready_since_ms,
+)
 from raftq.protocol.commands import WAITING
-from raftq.protocol.fields import FINISHED_STATES
 from raftq.protocol.options import DEBOUNCE_PREFIX, NewTask
+from raftq.protocol.versions import ENTRY_VERSION_7
 
 
-def supersede(table: Table, new: NewTask) -> tuple[NewTask, Debounce]:
+class Position(NamedTuple):
+    """What a new call inherits from a replaced call that was waiting for a worker."""
+
+    line_number: int
+    ready_at_ms: int
+    is_in_line: bool
+    """Whether the number is still in the new call's line. If not, the call goes to the front."""
+
+
+def supersede(table: Table, queue: str, new: NewTask) -> tuple[NewTask, Debounce, Position | None]:
     """Cancel the waiting calls that the next task replaces, and return that task as it is stored.
 
-    The stored options have no debounce fields, because released clients could not read them.
+    The stored options have no debounce fields, because released clients could not read them. If a
+    position is returned, the caller must pass it to `take_position` before the next pause.
     """
     options, now_ms = new.options, table.wall_now_ms
     assert options is not None and options.debounce_key is not None
     key = DEBOUNCE_PREFIX + options.debounce_key
     deadlines = [now_ms + options.debounce_max_ms] if options.debounce_max_ms else []
+    wanted_ms = max(now_ms + new.delay_ms, new.not_before_at_ms)
     has_expired = 0 < options.expires_at_ms <= now_ms
-    for sequence in [] if has_expired else sorted(table.debounced.get(key, ()), reverse=True):
+    sequences = [] if has_expired else sorted(table.debounced.unfinished.get(key, ()), reverse=True)
+    position = None
+    for sequence in sequences:
         task = table.tasks.objects[sequence]
-        if task.state in WAITING and not has_progressed(task):
-            debounce = _debounce_of(task)
-            if debounce.start_by_ms and not (task.failures or task.crashes):
-                deadlines.append(debounce.start_by_ms)
+        if task.state not in WAITING or has_progressed(task):
+            continue
+        debounce = _debounce_of(task)
+        if debounce.start_by_ms and not (task.failures or task.crashes):
+            deadlines.append(debounce.start_by_ms)
+        is_overdue = any(each <= now_ms for each in deadlines)
+        if sequence == sequences[-1] and (is_overdue or wanted_ms <= now_ms):
+            position = _position_for(table, queue, new, task, is_overdue=is_overdue)
+        if position is not None and position.is_in_line:
+            table.unpark_next(task)  # The new call may have another limit key.
+        else:
             table.take_out(task)
-            _replace(table, task, new.id)
-    start_ms = min([max(now_ms + new.delay_ms, new.not_before_at_ms), *deadlines])
+        _replace(table, task, new.id)
+    start_ms = min([wanted_ms, *deadlines])
     stored = structs.replace(options, order_key=key, debounce_key=None, debounce_max_ms=0)
     new = structs.replace(
         new, delay_ms=max(start_ms - now_ms, 0), not_before_at_ms=0, options=stored
     )
-    return new, Debounce(min(deadlines, default=0))
+    return new, Debounce(min(deadlines, default=0)), position
+
+
+def _position_for(
+    table: Table, queue: str, new: NewTask, older: TaskRecord, *, is_overdue: bool
+) -> Position | None:
+    """Return the position that a call which is due at once inherits from the one that it replaces.
+
+    A parked call had reached the front of its line, so the new call goes there. In another line
+    there is no equivalent position. Only an overdue call goes to the front of it, because calls
+    that alternate between lines would otherwise never run.
+    """
+    extras = _extras_of(older)
+    waits_for_worker = older.state is READY or extras.blocked_by is Blocked.LIMIT_KEY
+    passes_on_key = table.order_keys.count(_key_of(older)) == 1
+    if table.entry_version < ENTRY_VERSION_7 or not (waits_for_worker and passes_on_key):
+        return None
+    assert new.options is not None
+    line = (older.queue, older.priority, extras.options.fair_key)
+    is_same_line = line == (queue, new.priority, new.options.fair_key)
+    if not (is_same_line or is_overdue):
+        return None
+    is_in_line = is_same_line and older.state is READY
+    return Position(line_number_of(older), ready_since_ms(older), is_in_line)
+
+
+def take_position(table: Table, task: TaskRecord, position: Position) -> None:
+    """Hash a new call and make it ready at the position that it inherits."""
+    extras = _extras_of(task)
+    table.hash = fold_new_object(table.hash, task, extras.options)
+    extras.line_number, task.ready_at_ms = position.line_number, position.ready_at_ms
+    table.mix(position.line_number, position.ready_at_ms)
+    if not position.is_in_line:
+        readiness.place(table, task, at_front=True)
+        return
+    table.order_keys.enter(_key_of(task), task.sequence)
+    table.change(task, READY)
+    table.became_ready[task.queue] = None
+    table.set_wait_timer(task)
 
 
 def start(table: Table, task: TaskRecord, debounce: Debounce) -> None:
     """Register the task that was created from the result of `supersede`."""
-    assert task.extras is not None
-    task.extras.debounce = debounce
+    _extras_of(task).debounce = debounce
     table.mix(debounce.start_by_ms)
-    if task.state not in FINISHED_STATES:
-        table.add_debounced(task)
+    table.debounced.update(task)
 
 
 def replace_if_superseded(table: Table, task: TaskRecord) -> bool:
@@ -55,10 +128,65 @@ def replace_if_superseded(table: Table, task: TaskRecord) -> bool:
     extras = task.extras
     if extras is None or extras.debounce is None or has_progressed(task):
         return False
-    newest = max(table.debounced[extras.options.order_key or ""])
-    if newest != task.sequence:
-        _replace(table, task, table.tasks.objects[newest].id)
-    return newest != task.sequence
+    if newer := _newer_unfinished_call(table, task):
+        _replace(table, task, newer)
+    return newer is not None
+
+
+def replace_if_outdated(table: Table, task: TaskRecord) -> bool:
+    """Cancel a dead task whose retry would follow a newer call. Return whether it would."""
+    if newer := newer_call(table, task):
+        _replace(table, task, newer)
+    return newer is not None
+
+
+def newer_call(table: Table, dead: TaskRecord) -> bytes | None:
+    """Return the id of a newer call of a dead task's key that is unfinished or has started."""
+    extras = dead.extras
+    if extras is None or extras.debounce is None or table.entry_version < ENTRY_VERSION_7:
+        return None
+    return _newer_unfinished_call(table, dead) or extras.outdated_by
+
+
+def outdate_dead_calls(table: Table, started: TaskRecord) -> None:
+    """Record in the older dead calls of a key that a newer call has started.
+
+    A dead call is kept indefinitely, so it may be retried long after the newer one was evicted.
+    """
+    if table.entry_version < ENTRY_VERSION_7:
+        return
+    for sequence in sorted(table.debounced.dead.get(_key_of(started), ())):
+        if sequence < started.sequence:
+            dead = table.tasks.objects[sequence]
+            _extras_of(dead).outdated_by = started.id
+            table.debounced.update(dead)
+            table.mix(sequence, started.sequence)
+            table.work += 3
+
+
+def outdate_after_upgrade(table: Table) -> None:
+    """Outdate the dead calls of older entries, as far as their newer calls are still stored."""
+    if not table.debounced.dead:
+        return
+    for task in reversed(table.tasks.all_objects()):
+        if task.token and task.extras is not None and task.extras.debounce is not None:
+            outdate_dead_calls(table, task)
+        table.work += 1
+        table.may_pause()
+
+
+def _newer_unfinished_call(table: Table, task: TaskRecord) -> bytes | None:
+    newest = max(table.debounced.unfinished.get(_key_of(task), ()), default=0)
+    return table.tasks.objects[newest].id if newest > task.sequence else None
+
+
+def _extras_of(task: TaskRecord) -> TaskExtras:
+    assert task.extras is not None
+    return task.extras
+
+
+def _key_of(task: TaskRecord) -> str:
+    return _extras_of(task).options.order_key or ""
 
 
 def _debounce_of(task: TaskRecord) -> Debounce:

@@ -233,8 +233,12 @@ def _create_batch(table: Table, queue: str, new: Sequence[NewTask]) -> None:
     if new[0].options is None or new[0].options.debounce_key is None:
         _create_objects(table, queue, new)
         return
-    stored, debounced = debounce.supersede(table, new[0])
-    _create_objects(table, queue, [stored])
+    stored, debounced, position = debounce.supersede(table, queue, new[0])
+    if position is None:
+        _create_objects(table, queue, [stored])
+    else:
+        (task,) = _store_objects(table, table.queue_of(queue), [stored])
+        debounce.take_position(table, task, position)
     debounce.start(table, table.tasks.objects[table.last_sequence], debounced)
 
 

@@ -10,7 +10,7 @@ from itertools import accumulate
 from google_crc32c import value as crc32c
 from msgspec.structs import force_setattr
 
-from raftq.core.commands import task_end
+from raftq.core.commands import debounce, task_end
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import Granted, GrantedTask
 from raftq.core.state.state_hash import fold_lease, fold_leases
@@ -23,6 +23,7 @@ from raftq.core.tasks.task import (
     LeaseRecord,
     TaskRecord,
     has_progressed,
+    line_number_of,
 )
 from raftq.protocol import limits
 from raftq.protocol.commands import Lease, WorkerLease
@@ -83,7 +84,7 @@ def _lease_from(
                 granted += [_granted(task, command.lease_ms) for task in leased]
                 payload_bytes += sum([task.payload_bytes for task in leased])
                 continue
-        task = table.tasks.get(queue.first())
+        task = table.task_in_line(queue.first())
         is_skipped = task.durable is not None and not takes_steps and _pass_over(table, task)
         if is_skipped or (
             task.extras is not None and (_expire(table, task) or _park(table, queue, task))
@@ -230,10 +231,11 @@ def _park(table: Table, queue: ReadyQueue, task: TaskRecord) -> bool:
     key = extras.options.limit_key
     if key is None or table.limit_keys.admits(key, table.wall_now_ms):
         return False
+    line_number = line_number_of(task)
     # `pop` would charge the task to its fair key.
-    queue.remove(task.sequence, task.priority, extras.options.fair_key or "")
+    queue.remove(line_number, task.priority, extras.options.fair_key or "")
     table.put_blocked(task, Blocked.LIMIT_KEY)
-    table.limit_keys.park(key, queue.name, task.priority, task.sequence, table.wall_now_ms)
+    table.limit_keys.park(key, queue.name, task.priority, line_number, table.wall_now_ms)
     return True
 
 
@@ -260,6 +262,8 @@ def grant(table: Table, queue: ReadyQueue, task: TaskRecord, worker: str, lease_
     queue.leased += 1
     if task.extras is not None:
         _stop_waiting(table, task)
+        if task.extras.debounce is not None:
+            debounce.outdate_dead_calls(table, task)
     if queue.settings.rate is not None and queue.bucket is not None:
         queue.bucket.take(queue.settings.rate, table.wall_now_ms)
 

@@ -7,8 +7,9 @@ leased.
 
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
-from raftq.core.tasks.task import Blocked, TaskExtras, TaskRecord
+from raftq.core.tasks.task import SCHEDULED, Blocked, TaskExtras, TaskRecord
 from raftq.protocol.steps import RecordedStep, StepKind
+from raftq.protocol.versions import ENTRY_VERSION_7
 
 
 def place(table: Table, task: TaskRecord, *, at_front: bool = False) -> None:
@@ -23,6 +24,10 @@ def place(table: Table, task: TaskRecord, *, at_front: bool = False) -> None:
     elif task.not_before_at_ms > table.wall_now_ms:
         table.put_scheduled(task)
     elif _has_order_key(table, task):
+        is_after_start = task.state is not None and task.state is not SCHEDULED
+        if is_after_start and not at_front and table.entry_version >= ENTRY_VERSION_7:
+            task.ready_at_ms = table.wall_now_ms
+            table.mix(task.ready_at_ms)
         table.put_ready(task, at_front=at_front)
     else:
         table.put_blocked(task, Blocked.ORDER_KEY)

@@ -1,8 +1,10 @@
 """Commands about the records of tasks: reports of workers, erasure, and a retry with a new call."""
 
+from uuid import UUID
+
 from google_crc32c import value as crc32c
 
-from raftq.core.commands import steps, task_end
+from raftq.core.commands import debounce, steps, task_end
 from raftq.core.commands.control import take_key_again
 from raftq.core.state.table import Table
 from raftq.core.tasks.names import function_of
@@ -48,6 +50,14 @@ def retry_task(table: Table, command: RetryTask) -> Done | Rejected:
         task.durable and task.durable.step(command.from_step)
     ):
         return Rejected(InvalidRequest.code, f"the task has no step {command.from_step!r}")
+    is_edited = command.payload is not None or command.from_step is not None
+    if is_edited and (newer := debounce.newer_call(table, task)):
+        text = (
+            f"the newer debounced call {UUID(bytes=newer)} supersedes the task; enqueue a new call"
+        )
+        return Rejected(Conflict.code, text)
+    if debounce.replace_if_outdated(table, task):
+        return Done(True, table.index)
     if not take_key_again(table, task):
         return Rejected(
             KeyTaken.code, "another task has the unique key; retry when it has finished"

@@ -135,6 +135,7 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
         task.lease = None
         task.result = item.result
         task.finished_at_ms = now_ms
+        task.ready_at_ms = 0
         tasks.append(task)
     if tasks:
         table.work += 2 * len(tasks)

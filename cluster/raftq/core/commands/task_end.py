@@ -56,7 +56,7 @@ def end(table: Table, task: TaskRecord, state: TaskState, acked: LeaseRecord | N
     """Finish a task that has no place. A dead task can be retried later."""
     table.work += 10
     queue = table.change(task, state)
-    task.finished_at_ms = table.wall_now_ms
+    task.finished_at_ms, task.ready_at_ms = table.wall_now_ms, 0
     if state is not DEAD and not is_resumable(task):  # Those keep their payloads and stay live.
         _drop_contents(table, task, acked)
     if task.extras is not None:
@@ -129,7 +129,7 @@ def _end_extras(table: Table, task: TaskRecord, extras: TaskExtras, state: TaskS
     if state is not DEAD and not extras.is_resumable:
         extras.waits_for.clear()
     if extras.debounce is not None:
-        table.remove_debounced(task)
+        table.debounced.update(task)
     table.set_wait_timer(task)
     if extras.options.unique_key is not None:
         table.unique_keys.note_finished(extras.options.unique_key, task.sequence, state)
@@ -158,14 +158,14 @@ def retry_dead(table: Table, task: TaskRecord, *, is_restart: bool = False) -> N
     table.tasks.own(task)
     task.failures = task.crashes = 0
     task.finished_at_ms = 0
-    if task.extras is not None and task.extras.debounce is not None:
-        table.add_debounced(task)
     durable = None if is_restart else task.durable
     if durable and durable.steps and _repeats_wait(task, durable.steps[-1].kind):
         table.durable.size_bytes -= durable.size_bytes
         durable.keep_steps(len(durable.steps) - 1)
         table.durable.size_bytes += durable.size_bytes
     readiness.place(table, task)
+    if task.extras is not None and task.extras.debounce is not None:
+        table.debounced.update(task)
     if task.children and table.entry_version >= ENTRY_VERSION_6:
         table.to_notify.append(task)
 

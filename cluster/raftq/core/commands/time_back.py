@@ -86,6 +86,7 @@ def _set_task_back(table: Table, task: TaskRecord, step: _Step) -> None:
         table.tasks.rows.write_times(task)
         return
     task.finished_at_ms = step.moved(task.finished_at_ms)
+    task.ready_at_ms = step.moved(task.ready_at_ms)
     if task.lease is not None:
         task.lease = structs.replace(task.lease, granted_at_ms=step.moved(task.lease.granted_at_ms))
     if task.history:

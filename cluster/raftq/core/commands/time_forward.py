@@ -87,6 +87,7 @@ def _shift_task(table: Table, task: TaskRecord, by_ms: int) -> None:
         table.tasks.rows.write_times(task)
         return
     task.finished_at_ms = _shifted(task.finished_at_ms, by_ms)
+    task.ready_at_ms = _shifted(task.ready_at_ms, by_ms)
     if task.lease is not None:
         granted_at_ms = _shifted(task.lease.granted_at_ms, by_ms)
         task.lease = structs.replace(task.lease, granted_at_ms=granted_at_ms)

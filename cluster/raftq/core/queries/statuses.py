@@ -4,7 +4,7 @@ from raftq.core.queries.search import NewestSearch, Search
 from raftq.core.queries.why import cause_of
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord
+from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord, ready_since_ms
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import HeldTask, QueueStatus, TaskPage, TaskStatus
 from raftq.protocol.steps import StepList
@@ -79,14 +79,14 @@ def step_list(task: TaskRecord) -> StepList:
 
 
 def queue_status(table: Table, queue: ReadyQueue) -> QueueStatus:
-    oldest = table.tasks.get(queue.peek()) if queue.ready else None
+    oldest = table.task_in_line(queue.peek()) if queue.ready else None
     return QueueStatus(
         queue.name,
         queue.enqueued,
         {each.value: count for each, count in queue.counts.items()},
         queue.settings,
         queue.payload_bytes,
-        None if oldest is None else max(oldest.enqueued_at_ms, oldest.not_before_at_ms),
+        None if oldest is None else ready_since_ms(oldest),
         table.expiring_queues.get(queue.name),
         table.retrying.by_queue.get(queue.name, 0),
         table.history_ms.get(queue.name),

@@ -17,6 +17,7 @@ from raftq.core.tasks.task import (
     TaskExtras,
     TaskRecord,
     is_resumable,
+    line_number_of,
 )
 from raftq.protocol import limits
 from raftq.protocol.fields import FINISHED_STATES
@@ -154,9 +155,9 @@ def _limit(table: Table, key: str) -> Reason:
 def _ready(table: Table, task: TaskRecord) -> list[Reason]:
     queue = table.queues[task.queue]
     found = _queue_reasons(table, queue)
-    ahead = 0
-    for sequence in queue:
-        if sequence == task.sequence or ahead >= _AHEAD_MAX:
+    ahead, own_number = 0, line_number_of(task)
+    for line_number in queue:
+        if line_number == own_number or ahead >= _AHEAD_MAX:
             break
         ahead += 1
     if ahead:

@@ -10,6 +10,9 @@ Within a line, returned tasks (requeued, or their worker died) come first, in en
 others follow in the order in which they became ready. The order in which tasks are returned
 therefore has no effect. With fair keys, this applies within each key; see
 `raftq.core.queues.fair_line`.
+
+A task is represented by its sequence number, or by the number that it inherited from a debounced
+call; see `line_number_of`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -219,6 +222,9 @@ class ReadyQueue:
     def fronts(self) -> list[int]:
         """Return the next task of each priority that has a ready task."""
         return [first for line in self._lines if line is not None and (first := line.first())]
+
+    def has_fair_keys(self) -> bool:
+        return any(isinstance(line, FairLine) and line.first() for line in self._lines)
 
     def returned(self) -> Iterator[int]:
         for line in self._lines:

@@ -241,6 +241,24 @@ class GroupsChunk(Struct, array_like=True, frozen=True, tag=43):
     groups: Groups
 
 
+class ReadyTimesChunk(Struct, array_like=True, frozen=True, tag=44):
+    """When tasks became ready, for those that did not become ready at their start time."""
+
+    rows: list[tuple[TaskSequence, DumpTimestamp]]
+
+
+class LineNumbersChunk(Struct, array_like=True, frozen=True, tag=45):
+    """The line numbers that debounced calls inherited. It follows the tasks and precedes lines."""
+
+    rows: list[tuple[TaskSequence, TaskSequence]]
+
+
+class OutdatedChunk(Struct, array_like=True, frozen=True, tag=46):
+    """Debounced calls that died, each with the id of a newer call that has started."""
+
+    rows: list[tuple[TaskSequence, TaskId]]
+
+
 class PayloadRows(Struct, array_like=True, frozen=True, tag=6):
     """Payloads in sequence order, with delta-encoded sequence numbers.
 
@@ -297,6 +315,9 @@ Chunk: TypeAlias = (
     | DebouncedChunk
     | ResumableChunk
     | GroupsChunk
+    | ReadyTimesChunk
+    | LineNumbersChunk
+    | OutdatedChunk
     | PayloadRows
 )
 encode: Final = msgspec.msgpack.Encoder().encode

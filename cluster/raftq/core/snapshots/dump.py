@@ -28,15 +28,18 @@ from raftq.core.snapshots.chunks import (
     LabelledTasksChunk,
     LimitKeysChunk,
     LineChunk,
+    LineNumbersChunk,
     NamesChunk,
     OrderKeyChunk,
     OutcomesChunk,
+    OutdatedChunk,
     PackedChunk,
     PendingNotificationsChunk,
     QueueChunk,
     QueueHistoryChunk,
     QueueNumbersChunk,
     QueueTimersChunk,
+    ReadyTimesChunk,
     RequestsChunk,
     ResponsesChunk,
     ResultKeysChunk,
@@ -108,6 +111,9 @@ def _dump_state(table: Table) -> Iterator[Chunk]:
     yield from map(NamesChunk, _parts(table.tasks.names.rows()))
     yield from _dump_packed(table)
     yield from _dump_tasks(table)
+    objects = table.tasks.all_objects()
+    inherited = ((x.sequence, x.extras.line_number) for x in objects if x.extras is not None)
+    yield from map(LineNumbersChunk, _parts(row for row in inherited if row[1]))
     for queue in table.queues.values():
         for part in queue.parts():
             yield LineChunk(queue.name, part)
@@ -201,6 +207,12 @@ def _dump_optional(table: Table) -> Iterator[Chunk]:
     yield from map(DurableChunk, _sized(durable, lambda row: row[1].size_bytes))
     debounced = ((x.sequence, x.extras.debounce) for x in objects if x.extras and x.extras.debounce)
     yield from map(DebouncedChunk, _parts(debounced))
+    outdated = (
+        (x.sequence, x.extras.outdated_by) for x in objects if x.extras and x.extras.outdated_by
+    )
+    yield from map(OutdatedChunk, _parts(outdated))
+    ready_times = ((task.sequence, task.ready_at_ms) for task in objects if task.ready_at_ms)
+    yield from map(ReadyTimesChunk, _parts(ready_times))
     yield from map(ResumableChunk, _parts(sorted(table.resumable)))
     if table.groups != Groups():
         yield GroupsChunk(table.groups)

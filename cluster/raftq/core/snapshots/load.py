@@ -2,6 +2,7 @@
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
+from typing import TypeAlias
 
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots.chunks import (
@@ -21,9 +22,11 @@ from raftq.core.snapshots.chunks import (
     LabelledTasksChunk,
     LimitKeysChunk,
     LineChunk,
+    LineNumbersChunk,
     NamesChunk,
     OrderKeyChunk,
     OutcomesChunk,
+    OutdatedChunk,
     PackedChunk,
     PayloadRows,
     PendingNotificationsChunk,
@@ -31,6 +34,7 @@ from raftq.core.snapshots.chunks import (
     QueueHistoryChunk,
     QueueNumbersChunk,
     QueueTimersChunk,
+    ReadyTimesChunk,
     RequestsChunk,
     ResponsesChunk,
     ResultKeysChunk,
@@ -63,8 +67,17 @@ from raftq.core.tasks.task import (
     is_final,
 )
 from raftq.protocol.errors import CorruptRecord
-from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, TaskState
+from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.wire.codec import MALFORMED
+
+_TaskPartsChunk: TypeAlias = (
+    DurableChunk
+    | ReadyTimesChunk
+    | DebouncedChunk
+    | OutdatedChunk
+    | LineNumbersChunk
+    | ResumableChunk
+)
 
 
 def load(table: Table, chunks: Iterable[bytes]) -> None:
@@ -145,8 +158,8 @@ def _load_chunk(table: Table, chunk: Chunk) -> None:
         case PackedChunk():
             _load_packed(table, chunk)
         case LineChunk(queue=name, part=part):
-            for sequence in part.sequences:
-                _in_line(table, name, sequence)
+            for line_number in part.sequences:
+                _in_line(table, name, table.debounced.by_line_number.get(line_number, line_number))
             table.queues[name].restore_part(part)
         case OutcomesChunk(sequences=sequences):
             for sequence in sequences:
@@ -183,8 +196,6 @@ def _load_chunk(table: Table, chunk: Chunk) -> None:
             table.groups = chunk.groups
         case QueueHistoryChunk():
             table.history_ms.update(chunk.rows)
-        case DurableChunk() | DebouncedChunk() | ResumableChunk():
-            _load_task_parts(table, chunk)
         case ExpectedStepChunk():
             table.expected_step_ms = chunk.step_ms
         case FixedStartsChunk():
@@ -192,7 +203,10 @@ def _load_chunk(table: Table, chunk: Chunk) -> None:
         case PayloadRows():
             table.payloads.restore(list(chunk.rows()))
         case _:
-            _load_optional(table, chunk)
+            if isinstance(chunk, _TaskPartsChunk):
+                _load_task_parts(table, chunk)
+            else:
+                _load_optional(table, chunk)
 
 
 def _load_optional(
@@ -239,37 +253,64 @@ def _load_optional(
             table.to_notify.extend(table.tasks.objects[each] for each in sequences)
 
 
-def _load_task_parts(table: Table, chunk: DurableChunk | DebouncedChunk | ResumableChunk) -> None:
+def _load_task_parts(table: Table, chunk: _TaskPartsChunk) -> None:
     """Add what a task's row has no fields for."""
+    match chunk:
+        case DurableChunk():
+            for sequence, durable in chunk.rows:
+                durable.wait = durable.wait and shared(durable.wait)
+                _task_of(table, sequence).durable = durable
+                table.durable.add(sequence, durable)
+        case ReadyTimesChunk():
+            for sequence, at_ms in chunk.rows:
+                _task_of(table, sequence).ready_at_ms = at_ms
+        case DebouncedChunk():
+            for sequence, debounce in chunk.rows:
+                task = _task_of(table, sequence)
+                _extras_of(task).debounce = debounce
+                table.debounced.update(task)
+        case OutdatedChunk():
+            for sequence, newer in chunk.rows:
+                task = _task_of(table, sequence)
+                _extras_of(task).outdated_by = newer
+                table.debounced.update(task)
+        case LineNumbersChunk():
+            for sequence, line_number in chunk.rows:
+                _load_line_number(table, _task_of(table, sequence), line_number)
+        case ResumableChunk():
+            for sequence in chunk.sequences:
+                task = _task_of(table, sequence)
+                assert task.state is CANCELLED
+                table.add_resumable(task)
+                table.live_tasks += 1
+                table.live_payload_bytes += task.payload_bytes
+                table.queues[task.queue].payload_bytes += task.payload_bytes
 
-    def task_of(sequence: int) -> TaskRecord:
-        table.work += 3
-        table.may_pause()
-        task = table.tasks.get_if_kept(sequence)
-        if task is None or (task.extras is None and not isinstance(chunk, DurableChunk)):
-            raise ValueError(f"task {sequence} is missing, or lacks its options")
-        table.tasks.own(task)
-        return task
 
-    if isinstance(chunk, DurableChunk):
-        for sequence, durable in chunk.rows:
-            durable.wait = durable.wait and shared(durable.wait)
-            task_of(sequence).durable = durable
-            table.durable.add(sequence, durable)
-    elif isinstance(chunk, DebouncedChunk):
-        for sequence, debounce in chunk.rows:
-            task = task_of(sequence)
-            assert task.extras is not None
-            task.extras.debounce = debounce
-            if task.state not in FINISHED_STATES:
-                table.add_debounced(task)
-    else:
-        for task in map(task_of, chunk.sequences):
-            assert task.state is CANCELLED
-            table.add_resumable(task)
-            table.live_tasks += 1
-            table.live_payload_bytes += task.payload_bytes
-            table.queues[task.queue].payload_bytes += task.payload_bytes
+def _task_of(table: Table, sequence: int) -> TaskRecord:
+    table.work += 3
+    table.may_pause()
+    task = table.tasks.get_if_kept(sequence)
+    if task is None:
+        raise ValueError(f"task {sequence} is missing")
+    table.tasks.own(task)
+    return task
+
+
+def _extras_of(task: TaskRecord) -> TaskExtras:
+    if task.extras is None:
+        raise ValueError(f"task {task.sequence} lacks its options")
+    return task.extras
+
+
+def _load_line_number(table: Table, task: TaskRecord, line_number: int) -> None:
+    extras = _extras_of(task)
+    extras.line_number = line_number
+    table.debounced.update(task)
+    if extras.blocked_by is Blocked.LIMIT_KEY:  # It was parked under its sequence number.
+        key = extras.options.limit_key or ""
+        table.limit_keys.remove_parked(key, task.queue, task.priority, task.sequence)
+        table.limit_keys.park(key, task.queue, task.priority, line_number, table.wall_now_ms)
 
 
 def _load_head(table: Table, head: HeadChunk) -> None:

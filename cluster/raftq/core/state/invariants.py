@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import pairwise
 
+from raftq.core.state.debounced_calls import DebouncedCalls
 from raftq.core.state.retrying import is_retrying
 from raftq.core.state.table import Table
 from raftq.core.state.values import RESULT_OVERHEAD_BYTES, Values
@@ -19,6 +20,7 @@ from raftq.core.tasks.task import (
     is_final,
     is_resumable,
     is_untouched,
+    line_number_of,
 )
 from raftq.core.tasks.task_store import TaskStore
 from raftq.core.tasks.tombstones import ID_BYTES, TOMBSTONE_BYTES
@@ -67,6 +69,7 @@ def _check_index(index: TaskStore, tasks: list[TaskRecord]) -> None:
     for task in tasks:
         assert index.find(task.id) == task.sequence, "a task is not found by its id"
         assert is_untouched(task) or task.sequence in index.objects, "a packed row loses data"
+        assert not (task.ready_at_ms and is_untouched(task)), "a packed row loses the ready time"
     tombstones = b"".join(index.tombstones.rows())
     assert len(tombstones) == TOMBSTONE_BYTES * len(index.tombstones), "tombstones are miscounted"
     for at in range(0, len(tombstones), TOMBSTONE_BYTES):
@@ -115,14 +118,14 @@ def _check_names(table: Table, tasks: list[TaskRecord]) -> None:
 
 
 def _check_lines(table: Table, tasks: list[TaskRecord]) -> None:
-    by_sequence = {task.sequence: task for task in tasks}
+    by_number = {line_number_of(task): task for task in tasks if task.state is READY}
     in_line: set[int] = set()
     for queue in table.queues.values():
         sequences = list(queue)
         assert queue.ready == len(sequences), f"{queue.name} miscounts its line"
         for sequence in sequences:
-            task = by_sequence[sequence]
-            assert task.state is READY and task.queue == queue.name and sequence not in in_line
+            task = by_number.get(sequence)
+            assert task is not None and task.queue == queue.name and sequence not in in_line
             in_line.add(sequence)
     ready = sum(task.state is READY for task in tasks)
     assert len(in_line) == ready, "a ready task is in no line"
@@ -262,8 +265,14 @@ def _check_durable(table: Table, tasks: list[TaskRecord]) -> None:
 
 
 def _check_debounced(table: Table, tasks: list[TaskRecord]) -> None:
-    expected: dict[str, set[int]] = {}
+    expected, numbers = DebouncedCalls(), set[int]()
     for task in tasks:
-        if task.extras and task.extras.debounce and task.state not in FINISHED_STATES:
-            expected.setdefault(task.extras.options.order_key or "", set()).add(task.sequence)
-    assert table.debounced == expected, "the index of debounced tasks is out of date"
+        if task.extras is None or task.extras.debounce is None:
+            continue
+        expected.update(task)
+        if not is_final(task):
+            assert line_number_of(task) not in numbers, "two calls have one position"
+            numbers.add(line_number_of(task))
+        is_outdated = task.extras.outdated_by is not None
+        assert not is_outdated or task.state in FINISHED_STATES, "a call runs after a newer one"
+    assert vars(table.debounced) == vars(expected), "the index of debounced tasks is out of date"

@@ -33,6 +33,9 @@ class OrderKeys:
         line = self._lines.get(key)
         return next(iter(line)) if line else 0
 
+    def count(self, key: str) -> int:
+        return len(self._lines.get(key, ()))
+
     def before(self, key: str, sequence: int) -> int:
         """Return the number of tasks ahead of a task. This takes linear time."""
         line = self._lines.get(key) or OrderedDict[int, None]()

@@ -22,6 +22,7 @@ from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.queues.timers import LeaseTimers, QueueTimers, StartTimers, Timers
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.state.bindings import Bindings
+from raftq.core.state.debounced_calls import DebouncedCalls
 from raftq.core.state.effects import Event
 from raftq.core.state.fixed_starts import FixedStarts
 from raftq.core.state.groups import Groups
@@ -48,6 +49,8 @@ from raftq.core.tasks.task import (
     Label,
     TaskExtras,
     TaskRecord,
+    line_number_of,
+    ready_since_ms,
 )
 from raftq.core.tasks.task_store import TaskStore
 from raftq.protocol import limits
@@ -166,8 +169,7 @@ class Table:
         """Both lists collect what the current entry adds to the history."""
         self.retrying = Retrying()
         self.durable = DurableTasks()
-        self.debounced: dict[str, set[int]] = {}
-        """By order key, the unfinished tasks that are debounced."""
+        self.debounced = DebouncedCalls()
         self.resumable: dict[int, TaskRecord] = {}
         self.bindings = Bindings()
         self.values = Values()
@@ -278,9 +280,12 @@ class Table:
             else:
                 self._free_numbers.append(number)
 
-    def _ready_at_ms(self, sequence: int) -> int:
-        task = self.tasks.get(sequence)
-        return max(task.enqueued_at_ms, task.not_before_at_ms)
+    def task_in_line(self, line_number: int) -> TaskRecord:
+        """Return the task that a number in a ready line or among parked tasks represents."""
+        return self.tasks.get(self.debounced.by_line_number.get(line_number, line_number))
+
+    def _ready_at_ms(self, line_number: int) -> int:
+        return ready_since_ms(self.task_in_line(line_number))
 
     def queue_of(self, name: str) -> ReadyQueue:
         """Return a queue, creating or undeleting it if necessary."""
@@ -313,20 +318,9 @@ class Table:
         task.durable.add_step(step)
         self.mix(task.sequence, crc32c(f"{step.kind} {step.name}".encode()), crc32c(step.value))
 
-    def add_debounced(self, task: TaskRecord) -> None:
-        assert task.extras is not None
-        self.debounced.setdefault(task.extras.options.order_key or "", set()).add(task.sequence)
-
-    def remove_debounced(self, task: TaskRecord) -> None:
-        assert task.extras is not None
-        key = task.extras.options.order_key or ""
-        unfinished = self.debounced.get(key, set())
-        unfinished.discard(task.sequence)
-        if not unfinished:
-            self.debounced.pop(key, None)
-
     def put_scheduled(self, task: TaskRecord) -> None:
         self.change(task, SCHEDULED)
+        task.ready_at_ms = 0
         self.mix(task.not_before_at_ms)
         self.start_timers.add(task.not_before_at_ms, task.sequence)
 
@@ -339,9 +333,9 @@ class Table:
         queue = self.change(task, READY)
         push = queue.push_front if at_front else queue.push_back
         if task.extras is not None and (fair_key := task.extras.options.fair_key):
-            push(task.sequence, task.priority, fair_key=fair_key)
+            push(line_number_of(task), task.priority, fair_key=fair_key)
         else:
-            push(task.sequence, task.priority)
+            push(line_number_of(task), task.priority)
         self.became_ready[queue.name] = None
 
     def take_out(self, task: TaskRecord) -> None:
@@ -355,17 +349,17 @@ class Table:
             self.start_timers.remove(task.not_before_at_ms, task.sequence)
         elif task.state is READY:
             fair_key = "" if extras is None else extras.options.fair_key or ""
-            self.queues[task.queue].remove(task.sequence, task.priority, fair_key)
+            self.queues[task.queue].remove(line_number_of(task), task.priority, fair_key)
             self.unpark_next(task)
         elif task.state is BLOCKED and extras is not None:
             if extras.blocked_by is Blocked.LIMIT_KEY:
                 key = extras.options.limit_key or ""
-                self.limit_keys.remove_parked(key, task.queue, task.priority, task.sequence)
+                self.limit_keys.remove_parked(key, task.queue, task.priority, line_number_of(task))
             extras.blocked_by = None
 
-    def unpark(self, sequences: Iterable[int]) -> None:
-        for sequence in sequences:
-            task = self.tasks.objects[sequence]
+    def unpark(self, line_numbers: Iterable[int]) -> None:
+        for line_number in line_numbers:
+            task = self.task_in_line(line_number)
             assert task.extras is not None
             task.extras.blocked_by = None
             self.put_ready(task, at_front=True)

@@ -62,7 +62,7 @@ TRANSITIONS: Final[dict[TaskState | None, dict[TaskState, str]]] = {
     DEAD: {
         BLOCKED: "manual retry, then blocked",
         READY: "manual retry",
-        CANCELLED: "discard, or cancel",
+        CANCELLED: "discard, cancel, or a newer debounced call replaces its retry",
     },
     CANCELLED: {
         BLOCKED: "the dead ancestor that caused it was retried",
@@ -151,6 +151,10 @@ class TaskExtras(Struct, gc=False, eq=False):
     """Whether it was cancelled by the death of an ancestor that can still be retried. Until that is
     decided, it keeps its payload and its links like a dead task."""
     debounce: Debounce | None = None
+    line_number: int = 0
+    """The number that a debounced call inherited with its position, or 0; see `line_number_of`."""
+    outdated_by: bytes | None = None
+    """For a dead debounced call, the id of a newer call that has started."""
 
 
 class TaskRecord(Struct, gc=False, eq=False):
@@ -191,6 +195,8 @@ class TaskRecord(Struct, gc=False, eq=False):
     retained_since_ms: int | None = None
     """The lease time at which its retention started; None for entries of version 2."""
     durable: Durable | None = None
+    ready_at_ms: int = 0
+    """When it became ready, or 0 if that was at its start time; see `ready_since_ms`."""
 
 
 def state_of(task: TaskRecord) -> TaskState:
@@ -219,6 +225,20 @@ def blocks_resuming(parent: TaskRecord, child: TaskRecord) -> bool:
 def has_progressed(task: TaskRecord) -> bool:
     """Return whether a task has recorded a step or is suspended."""
     return task.durable is not None and bool(task.durable.steps or task.durable.wait)
+
+
+def ready_since_ms(task: TaskRecord) -> int:
+    """Return when a task became ready. A task that returned to the front keeps its earlier time."""
+    return task.ready_at_ms or max(task.enqueued_at_ms, task.not_before_at_ms)
+
+
+def line_number_of(task: TaskRecord) -> int:
+    """Return the number that represents a task in a ready line and among parked tasks.
+
+    It is the task's sequence number, unless the task is a debounced call that took over the
+    position of an older one. `Table.task_in_line` is the inverse.
+    """
+    return task.sequence if task.extras is None else task.extras.line_number or task.sequence
 
 
 def due_since_ms(task: TaskRecord) -> int:

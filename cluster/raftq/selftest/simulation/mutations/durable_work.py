@@ -156,6 +156,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "debounce-running": Mutation(
         "a debounced call during a run is dropped", _dropped_during_a_run, _DEBOUNCE
     ),
+    "debounce-retry": Mutation(
+        "a dead debounced call is retried after a newer one",
+        lambda: _returning(debounce, "newer_call", None),
+        _DEBOUNCE,
+    ),
     "debounce-overlap": Mutation("runs of a debounce key overlap", without_order_keys, _DEBOUNCE),
     "batch-outcomes": Mutation("items get each other's outcomes", _outcomes_reversed, ("batches",)),
     "batch-split": Mutation("one bad item fails its whole batch", _never_split, ("batches",)),

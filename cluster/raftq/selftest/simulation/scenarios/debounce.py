@@ -7,8 +7,8 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from raftq.protocol.errors import LeaseLost
-from raftq.protocol.fields import FINISHED_STATES
+from raftq.protocol.errors import Conflict, KeyTaken, LeaseLost
+from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, TaskState
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import TaskStatus
 from raftq.selftest.simulation.harness.cluster import SimCluster
@@ -26,7 +26,7 @@ _ATTEMPTS_MAX: Final = 100
 
 
 async def debounce(cluster: SimCluster) -> None:
-    """Each call is followed in time by a run that is as new, and runs of a key never overlap."""
+    """Each call is followed in time by a run that is as new, and runs of a key are in order."""
     bursts = _Bursts(cluster)
     programs = [bursts.call, bursts.call, bursts.work, bursts.work, bursts.work]
     start_unrecorded(cluster, {f"bouncy{n}": repeated(cluster, x) for n, x in enumerate(programs)})
@@ -48,13 +48,24 @@ class _Bursts:
             self._cluster.model.tasks.options[ids[-1]] = TaskOptions(order_key=key)
             new = NewTask(ids[-1], bytes([number]), 5, _DELAY_MS, _ATTEMPTS_MAX, 0, options)
             await client.enqueue_many(self._queue, [new])
-            await context.pause(0.06)
-        while (await client.task(ids[-1])).state not in FINISHED_STATES:
+            await context.pause(context.random.choice((0.06, 0.06, 0.06, 0.8)))
+        while True:
+            while (await client.task(ids[-1])).state not in FINISHED_STATES:
+                await context.pause(0.1)
+            calls = [await client.task(each) for each in ids]
+            if all(each.state in TERMINAL_STATES for each in calls):
+                return await self._check(context, calls)
+            dead = [each for each in calls if each.state is TaskState.DEAD]
+            for call in context.random.sample(dead, len(dead)):
+                with suppress(Conflict, KeyTaken):  # The task may have died again in the meantime.
+                    await client.retry(call.id)
             await context.pause(0.1)
-        await self._check(context, [await client.task(each) for each in ids])
 
     async def _check(self, context: ClientContext, calls: list[TaskStatus]) -> None:
-        """Check a burst whose last call has finished."""
+        """Check a burst whose calls have all finished."""
+        tokens = [call.token for call in calls if call.token]
+        text = f"the calls of a burst, from {calls[0].uuid} on, last ran with the tokens {tokens}"
+        self._cluster.expect(tokens == sorted(tokens), "debounce-order", text)
         waiting_since_ms: int | None = None
         for number, call in enumerate(calls):
             run = call if call.replaced_by is None else await context.client.task(call.replaced_by)
@@ -65,7 +76,7 @@ class _Bursts:
             latest_ms = max(waiting_since_ms + _MAX_MS, call.enqueued_at_ms)
             text = f"{call.uuid} was due at {call.not_before_at_ms} instead of by {latest_ms}"
             self._cluster.expect(call.not_before_at_ms <= latest_ms, "debounce-late", text)
-            if call.attempts:
+            if call.token:
                 waiting_since_ms = None
 
     async def work(self, context: ClientContext) -> None:
@@ -75,5 +86,7 @@ class _Bursts:
             with suppress(LeaseLost):
                 if context.random.random() < 0.2:
                     await client.fail(lease.token, "it did not work", delay=0)
+                elif context.random.random() < 0.3:
+                    await client.fail(lease.token, "it will not work", is_final=True)
                 else:
                     await client.ack(lease.token, lease.payload)

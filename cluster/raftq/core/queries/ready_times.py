@@ -1,0 +1,34 @@
+"""How long the ready tasks of a queue have waited, and how long they may wait for a batch."""
+
+from itertools import islice
+
+from raftq.core.queues.ready_queue import ReadyQueue
+from raftq.core.state.table import Table
+from raftq.core.tasks.task import ready_since_ms
+
+
+def oldest_ready_at_ms(table: Table, queue: ReadyQueue) -> int | None:
+    return min([ready_since_ms(table.task_in_line(x)) for x in queue.fronts()], default=None)
+
+
+def batch_due_at_ms(table: Table, queue: ReadyQueue, count: int, linger_ms: int) -> int | None:
+    """Return when one of the next `count` tasks has waited for `linger_ms` or reaches its deadline.
+
+    This runs after every enqueue while a batch fills, so it avoids unpacking rows where it can.
+    Without fair keys, no row has waited longer than the front of its line.
+    """
+    oldest_ms = oldest_ready_at_ms(table, queue)
+    if oldest_ms is None:
+        return None
+    due_ms, has_fair_keys = oldest_ms + linger_ms, queue.has_fair_keys()
+    if not (has_fair_keys or table.debounced.unfinished):
+        return due_ms
+    objects, inherited = table.tasks.objects, table.debounced.by_line_number
+    for line_number in islice(queue, count):
+        if has_fair_keys or line_number in objects or line_number in inherited:
+            task = table.task_in_line(line_number)
+            due_ms = min(due_ms, ready_since_ms(task) + linger_ms)
+            debounce = None if task.extras is None else task.extras.debounce
+            if debounce is not None and debounce.start_by_ms and not task.token:
+                due_ms = min(due_ms, debounce.start_by_ms)  # It applies to the first attempt.
+    return due_ms
