@@ -13,7 +13,7 @@ import msgspec
 import pydantic
 import pytest
 from pydantic import AliasPath, BaseModel, ConfigDict, Field
-from tests.support.generated_values import described
+from tests.support.generated_values import Page, described
 from tests.support.value_routes import argument, json_argument, result, signal, step, task_of
 from typing_extensions import TypeAliasType, TypedDict
 
@@ -181,6 +181,22 @@ class Bill(BaseModel):
     line: Line
 
 
+class Extended(BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Change]
+
+
+class Left(NamedTuple):
+    steps: int
+
+
+class Right(NamedTuple):
+    steps: int
+
+
+class Move(BaseModel):
+    direction: Left | Right
+
+
 def changed_in_place():
     outer = Outer()
     outer.change.tags.append("new")
@@ -220,6 +236,8 @@ def changed_in_place():
         (list[Event], [Deleted(), Created(kind="created")]),
         (User, User(id=3)),
         (Names, Names(names=["a", "b"])),
+        (Extended, Extended(more=Change())),
+        (Move, Move(direction=Right(1))),
         (Swapped, Swapped(left=1, right=2)),
         (Account, Account(3)),
         (Bill, Bill(account=Account(3), line={"unit_price": 4, "change": Change()})),
@@ -234,6 +252,21 @@ def test_marks_survive_next_to_the_type_hints_of_an_open_annotation(tag_results)
     task = task_of(tuple[Change, Cat | Dog, Any], MsgpackSerializer(tag_results=tag_results))
     value = (Change(name="a"), Dog("b"), (1, Decimal(2)))
     assert described(task.decode_result(task.encode_result(value))) == described(value)
+
+
+@routes
+def test_a_generic_model_may_be_created_without_its_parameter(through):
+    contents = [Change(), Cash(), Dog("a"), User(id=3)]
+    found = through(Page[list[Change | Card | Cash | Cat | Dog | User]], Page(content=contents))
+    assert described(found.content) == described(contents)
+
+
+def test_a_signal_that_would_lose_a_secret_causes_a_warning():
+    class Login(BaseModel):
+        password: pydantic.SecretStr
+
+    with pytest.warns(ArgumentChangedWarning, match=r"signal 'go'.*another \.password"):
+        signal(Login, Login(password="hunter2"))
 
 
 def test_a_workflow_passes_on_classes_and_set_fields():

@@ -31,12 +31,14 @@ from raftq.app.serialization.records import (
     CLASSES_CACHED_MAX,
     KeyPath,
     StoredField,
+    is_pydantic_dataclass,
     is_record,
     is_typed_dict,
 )
-from raftq.app.serialization.round_trip import MISSING, are_equal
+from raftq.app.serialization.round_trip import MISSING, are_equal, is_kept
 from raftq.app.serialization.slots import COLLECTIONS, Slot, class_of, named
 
+_OPEN: Final = Slot(Any)
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple)
 
 
@@ -53,7 +55,9 @@ class ModelForm(NamedTuple):
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _slot(kind: Any) -> Slot:
-    return Slot(kind, owner=kind)
+    return Slot(
+        kind, owner=kind if is_pydantic_model(kind) or is_pydantic_dataclass(kind) else None
+    )
 
 
 def dump_pydantic(model: Any, form: ModelForm) -> Raw:
@@ -91,10 +95,14 @@ def readable_form(model: Any) -> ModelForm:
 
 def _marked(slot: Slot, value: Any, dumped: Any, form: ModelForm) -> object:
     """Add marks to the dump of a value. A part that a custom serializer has reshaped gets none."""
-    if not slot.has_records:
+    if not slot.has_records and (not slot.has_open_parts or is_kept(value)):
         return dumped
     kind = slot.record_of(value)
-    if kind is None:
+    if kind is None and slot.is_open and is_record(kind := value.__class__):
+        # The reader may know the type, for example the parameter of a generic model.
+        marked = _marked(_slot(kind), value, dumped, form)
+        return class_tag(tag_name(kind), encode_marked(marked)) if form.has_class_tags else marked
+    if not is_record(kind):
         return _marked_container(slot, value, dumped, form)
     if (root := slot.root(kind)) is not None:
         marked = _marked(root, value.root, dumped, form)
@@ -143,6 +151,9 @@ def _marked_fields(slot: Slot, kind: Any, value: Any, dumped: Any, form: ModelFo
             moved.append((field, entries.pop(field.key), is_unset))
         elif is_unset:
             unset.add(field.key)
+    for key, extra in _extras(value).items():
+        if key in dumped:
+            entries[key] = _marked(_OPEN, extra, dumped[key], form)
     for field, part, is_unset in moved:
         entries = _put(entries, field.paths[0], part)
         if is_unset:
@@ -331,8 +342,10 @@ def _restore_unset(slot: Slot, value: Any, node: Any) -> None:
     """Remove the marked fields from `model_fields_set` in all models of a validated value."""
     while isinstance(node, Tagged):
         node = node.value
-    if not slot.has_records or not isinstance(node, MarkedMap | list):
+    if not (slot.has_records or slot.has_open_parts) or not isinstance(node, MarkedMap | list):
         return
+    if slot.is_open and is_record(value.__class__):
+        slot = _slot(value.__class__)
     kind = slot.record_of(value)
     if kind is None and isinstance(node, MarkedMap):
         kind = slot.record_for(node)
@@ -343,6 +356,8 @@ def _restore_unset(slot: Slot, value: Any, node: Any) -> None:
             if is_unset and is_pydantic_model(value.__class__):
                 value.model_fields_set.discard(field.name)
             _restore_unset(below, _part(value, field.name), part)
+        for key, extra in _extras(value).items():
+            _restore_unset(_OPEN, extra, node.get(key))
     else:
         is_set = isinstance(value, set | frozenset)
         items = cast(object, _in_stored_order(value, node) if is_set else value)
@@ -370,6 +385,10 @@ def _pairs(value: object, stored: object) -> list[tuple[Any, Any]]:
         return []
     parts, others = cast("Collection[object]", value), cast("list[object]", stored)
     return list(zip(parts, others, strict=True)) if len(parts) == len(others) else []
+
+
+def _extras(record: object) -> dict[str, object]:
+    return getattr(record, "__pydantic_extra__", None) or {}
 
 
 def _part(record: Any, name: str) -> object:

@@ -24,7 +24,7 @@ from raftq.app.serialization.marks import (
 )
 from raftq.app.serialization.pydantic_models import ModelForm, dump_pydantic, load_pydantic
 from raftq.app.serialization.record_reader import Format, RecordReader, has_pydantic_dataclasses
-from raftq.app.serialization.slots import Slot
+from raftq.app.serialization.slots import Slot, class_of
 from raftq.app.serialization.standard_types import (
     dump_standard,
     is_standard,
@@ -181,7 +181,7 @@ class MsgpackSerializer:
                 pass
         if is_standard(kind):
             return load_standard(kind, stored, self._convert)
-        if is_pydantic_model(kind):
+        if is_pydantic_model(class_of(kind)):
             return load_pydantic(kind, stored)
         if is_scalar_type(kind):
             return load_scalar(kind, stored)

@@ -225,13 +225,18 @@ class Slot:
         return any(slot.records for slot in self.reachable)
 
     @cached_property
+    def has_open_parts(self) -> bool:
+        return any(slot.is_open for slot in self.reachable)
+
+    @cached_property
     def has_unions(self) -> bool:
         return any(slot.is_union for slot in self.reachable)
 
     @cached_property
     def reads_marks(self) -> bool:
         """Whether class tags or unset fields can affect a value of this slot."""
-        return self.has_unions or any(slot.owner for slot in self.reachable)
+        kinds = [class_of(record) for slot in self.reachable for record in slot.records]
+        return self.has_unions or any(map(is_pydantic_model, kinds))
 
     @cached_property
     def has_renamed_fields(self) -> bool:

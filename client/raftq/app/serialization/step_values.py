@@ -1,6 +1,7 @@
 """The values of durable steps and of signals, which are typed like the results of tasks."""
 
 import inspect
+import warnings
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -9,10 +10,12 @@ from typing import Any, Final, cast, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from raftq.app.errors import InvalidArguments, InvalidStep, UnreadableResult
+from raftq.app.errors import ArgumentChangedWarning, InvalidArguments, InvalidStep, UnreadableResult
 from raftq.app.serialization.annotations import shown, signature_of
+from raftq.app.serialization.data_loss import lost_data
 from raftq.app.serialization.marks import without_tags
-from raftq.app.serialization.round_trip import is_kept
+from raftq.app.serialization.records import is_record
+from raftq.app.serialization.round_trip import ValueChange, is_kept
 from raftq.app.serialization.secrets import SecretMask, is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import (
@@ -107,6 +110,9 @@ def encode_signal(serializer: Serializer, name: str, value: object) -> bytes:
         raise InvalidArguments(
             f"the value of signal {name!r} ({kind}) cannot be sent: {error}"
         ) from None
+    if (loss := _lost_in_signal(used, value, stored)) is not None:
+        message = f"the value of signal {name!r} ({type(value).__qualname__}) {loss.without_keys()}"
+        warnings.warn(message, ArgumentChangedWarning, stacklevel=3)
     if len(stored) > limits.SIGNAL_BYTES_MAX:
         raise PayloadTooLarge(
             f"the value of signal {name!r} takes {len(stored)} bytes, and the limit is "
@@ -123,6 +129,16 @@ def _encode_signal(serializer: MsgpackSerializer, value: object) -> bytes:
         return stored
     tagged, _ = encode_kept(untyped, value, limit, with_class_tags(serializer, value))
     return tagged if len(tagged) <= limit else stored
+
+
+def _lost_in_signal(serializer: Serializer, value: object, stored: bytes) -> ValueChange | None:
+    """Return what a record would lose if it were received as its own class, such as a secret."""
+    if is_record(type(value)):
+        with suppress(Exception):  # The receiver may use another type.
+            decode = value_type(serializer, type(value)).decode
+            read = decode_tagged(serializer, decode, hints_as_tags(serializer, stored))
+            return lost_data(value, read, serializer.encode)
+    return None
 
 
 def _for_signals(serializer: Serializer) -> MsgpackSerializer:

@@ -15,7 +15,7 @@ from raftq.app.serialization.envelope import json_of
 from raftq.app.serialization.exact_numbers import allows_int, fit_numbers
 from raftq.app.serialization.marks import class_tag, may_have_marks, tag_name
 from raftq.app.serialization.pydantic_models import ModelForm, readable_form
-from raftq.app.serialization.records import CLASSES_CACHED_MAX, is_record
+from raftq.app.serialization.records import CLASSES_CACHED_MAX, is_named_tuple, is_record
 from raftq.app.serialization.round_trip import KEPT, ValueChange, are_equal, changed
 from raftq.app.serialization.serializer import (
     MsgpackSerializer,
@@ -23,7 +23,7 @@ from raftq.app.serialization.serializer import (
     is_native,
     json_decoder,
 )
-from raftq.app.serialization.slots import Slot
+from raftq.app.serialization.slots import Slot, class_of
 
 
 class TypedValues:
@@ -48,7 +48,7 @@ class TypedValues:
         # No release could read such a union, so all of its members are tagged. Reordering or
         # extending it then never changes how a stored value is read.
         self._form: Final = ModelForm(
-            has_class_tags=has_unions and not is_native(annotation),
+            has_class_tags=has_unions and (_has_rival_tuples(slot) or not is_native(annotation)),
             has_validation_keys=is_argument and is_renamed,
             has_tags_for_aliases=not is_argument and is_renamed and has_unions,
         )
@@ -105,6 +105,14 @@ class TypedValues:
         return _with_tag(self.serializer, kind, form, slot, value, partial(self._in_form, form))
 
 
+def _has_rival_tuples(slot: Slot) -> bool:
+    """Named tuples of different classes can be equal, so a comparison would miss a wrong class."""
+    return any(
+        sum(is_named_tuple(class_of(record)) for record in each.records) > 1
+        for each in slot.reachable
+    )
+
+
 _cached_type: Final = lru_cache(CLASSES_CACHED_MAX)(TypedValues)
 
 
@@ -119,7 +127,7 @@ def value_type(serializer: Any, annotation: Any) -> TypedValues:
 def with_class_tags(serializer: Serializer, value: object, slot: Slot | None = None) -> object:
     """Tag each record that the reader, whose annotation is unknown, may have to find in a union."""
     slot = slot or Slot(Any)
-    if type(value) in KEPT or not (slot.has_records or any(x.is_open for x in slot.reachable)):
+    if type(value) in KEPT or not (slot.has_records or slot.has_open_parts):
         return value
     kind = slot.record_of(value) if slot.is_union else None
     if slot.is_open and is_record(type(value)):
