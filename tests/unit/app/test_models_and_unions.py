@@ -315,6 +315,18 @@ def test_calls_with_different_members_of_a_union_are_not_debounced_into_one():
     assert sorted(arrived) == ["Start", "Stop"]
 
 
+def test_a_nested_model_need_not_be_complete_by_itself():
+    class Child(BaseModel):
+        friend: "Stranger | None" = None  # noqa: F821
+
+    class Parent(BaseModel):
+        child: Child
+
+    Parent.model_rebuild(_types_namespace={"Stranger": Start})
+    parent = Parent(child={"friend": {}})
+    assert argument(Parent, parent) == parent
+
+
 def test_sending_a_model_does_not_call_its_default_factory():
     numbers = count()
 

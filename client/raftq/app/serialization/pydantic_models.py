@@ -98,11 +98,12 @@ def _marked(slot: Slot, value: Any, dumped: Any, form: ModelForm) -> object:
     if not slot.has_records and (not slot.has_open_parts or is_kept(value)):
         return dumped
     kind = slot.record_of(value)
-    if kind is None and slot.is_open and is_record(kind := value.__class__):
+    if kind is None and slot.is_open and is_record(value.__class__):
         # The reader may know the type, for example the parameter of a generic model.
+        kind = value.__class__
         marked = _marked(_slot(kind), value, dumped, form)
         return class_tag(tag_name(kind), encode_marked(marked)) if form.has_class_tags else marked
-    if not is_record(kind):
+    if kind is None:
         return _marked_container(slot, value, dumped, form)
     if (root := slot.root(kind)) is not None:
         marked = _marked(root, value.root, dumped, form)
@@ -157,9 +158,9 @@ def _marked_fields(slot: Slot, kind: Any, value: Any, dumped: Any, form: ModelFo
     for field, part, is_unset in moved:
         entries = _put(entries, field.paths[0], part)
         if is_unset:
-            key = _marked_key(field, field.paths[0])
-            entries.setdefault(key, part)
-            unset.add(key)
+            marked_key = _marked_key(field, field.paths[0])
+            entries.setdefault(marked_key, part)
+            unset.add(marked_key)
     return {Unset(key) if key in unset else key: each for key, each in entries.items()}
 
 
@@ -261,9 +262,11 @@ class _Preparation:
         taken = {each.path[0] for each in located if len(each.path) == 1}
         data = {key: unmarked(each) for key, each in entries.items() if key not in taken}
         for field, below, path, part, is_unset in located:
-            target = path if path in field.paths else field.paths[0]
-            if not (is_unset and may_omit and len(target) == 1 and _is_default(kind, field, part)):
-                data = _put(data, target, self.value(below, part, may_omit))
+            key, *rest = path if path in field.paths else field.paths[0]
+            if rest:
+                data = _put(data, (key, *rest), self.value(below, part, may_omit))
+            elif not (is_unset and may_omit and _is_default(kind, field, part)):
+                data[key] = self.value(below, part, may_omit)
         # A validator or a custom serializer may depend on the order of the keys.
         return {key: data[key] for key in entries if key in data} | data
 
@@ -316,19 +319,23 @@ def _locate(fields: list[tuple[StoredField, Slot]], entries: Mapping[Any, Any]) 
 
 def _is_default(kind: Any, field: StoredField, node: object) -> bool:
     """Return whether a stored value is what the class would assign to the field by itself."""
+    defaults = _stored_defaults(kind)
+    return field.name in defaults and not _has_maps(node) and defaults[field.name] == node
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _stored_defaults(kind: Any) -> dict[str, object]:
+    """Return the JSON form of a model's constant defaults."""
     from pydantic_core import to_jsonable_python
 
-    if not is_pydantic_model(kind):
-        return False
-    declared = kind.model_fields[field.name]
-    factory = declared.default_factory
-    if declared.is_required() or _has_maps(node) or factory not in (None, *_CONSTANT_FACTORIES):
-        return False  # Any other factory could return a new value or have a side effect.
-    default = cast(object, declared.default if factory is None else factory())
-    try:
-        return are_equal(default, node) or to_jsonable_python(default) == node
-    except ValueError:
-        return False
+    defaults: dict[str, object] = {}
+    declared: dict[str, Any] = kind.model_fields if is_pydantic_model(kind) else {}
+    for name, field in declared.items():
+        # Any other factory could return a new value or have a side effect.
+        if not field.is_required() and field.default_factory in (None, *_CONSTANT_FACTORIES):
+            with suppress(ValueError):
+                defaults[name] = to_jsonable_python(field.get_default(call_default_factory=True))
+    return defaults
 
 
 def _has_maps(node: object) -> bool:

@@ -71,11 +71,9 @@ def stored_fields(kind: Any, owner: Any = None) -> tuple[StoredField, ...]:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _stored_fields(kind: Any, owner: Any, is_typed: bool) -> tuple[StoredField, ...]:
-    aliases = {} if owner is None else _pydantic_keys(owner).get(kind, {})
-    if is_pydantic_model(kind):
-        hints = {name: field.annotation for name, field in kind.model_fields.items()}
-    else:
-        hints = type_hints(kind) if is_typed else {}
+    is_known = is_typed or getattr(owner, "__pydantic_complete__", False)
+    aliases = _pydantic_keys(owner).get(kind, {}) if owner is not None and is_known else {}
+    hints = type_hints(kind) if is_typed else {}
     names = field_names(kind) or list(getattr(kind, "_fields", ()))
     if is_typed_dict(kind):
         names = list(kind.__annotations__)
@@ -86,8 +84,10 @@ def _stored_fields(kind: Any, owner: Any, is_typed: bool) -> tuple[StoredField, 
     )
 
 
-def type_hints(kind: type[Any]) -> dict[str, Any]:
+def type_hints(kind: Any) -> dict[str, Any]:
     """Evaluate the annotations of a class, which may name the parameters of `class Box[T]`."""
+    if is_pydantic_model(kind):
+        return {name: field.annotation for name, field in kind.model_fields.items()}
     names = {each.__name__: each for each in getattr(kind, "__type_params__", ())}
     return get_type_hints(kind, localns=names or None, include_extras=True)
 

@@ -104,6 +104,7 @@ class Slot:
         self.owner: Final = owner
         self.classes: Final = [*map(class_of, self.types)]
         self.records: Final = [each for each in self.types if is_record(class_of(each))]
+        self._record_classes: Final = {*map(class_of, self.records)}
         self.is_open: Final = Any in self.classes
         self.is_union: Final = bool(self.records) and len({*self.classes} - {NoneType}) > 1
         """Whether a record competes with another type."""
@@ -165,8 +166,10 @@ class Slot:
 
     def record_of(self, value: object) -> Any:
         """Return the nearest record class of this slot that a value is an instance of, or None."""
-        bases = type(value).__mro__
-        return next((kind for kind in bases if kind in self.classes and is_record(kind)), None)
+        for kind in type(value).__mro__:
+            if kind in self._record_classes:
+                return kind
+        return None
 
     def record_for(self, entries: Mapping[Any, Any]) -> Any:
         """Return the one record class that a map's keys and literal values fit best, or None."""
