@@ -1,8 +1,8 @@
 """Shares the logging of a worker process between the application, its tasks and the worker.
 
 The application owns the root logger, and the worker's default handler only stands in if the root
-gets no other. A task may configure logging, but only for as long as it runs. The worker's loggers
-stay enabled, although `fileConfig` and `dictConfig` disable existing loggers by default.
+gets no other. A task may configure the root, but only for itself and while it runs. The worker's
+loggers stay enabled, although `fileConfig` and `dictConfig` disable existing loggers by default.
 
 `logging` has no hook for a change of configuration, so this wraps its three configuration functions
 and `Logger.callHandlers` before the App is imported.
@@ -30,6 +30,7 @@ from raftq.app.execution.logs import (
 )
 from raftq.app.jobs.run_control import current_run
 from raftq.app.tasks.context import Context
+from raftq.protocol.wire.envelope import HIDDEN
 
 _ROOT: Final = logging.getLogger()
 _WORKER: Final = logging.getLogger("raftq")
@@ -37,6 +38,8 @@ _TASK: Final = logging.getLogger("raftq.task")
 """`current().logger`, whose records are the application's."""
 _UNKNOWN_ATTEMPT: Final = 0
 """Stands for the token in a thread that a task has started without passing on its context."""
+_DISCARD: Final = logging.NullHandler()
+_KEEP_LOGGERS: Final = {"disable_existing_loggers": False}
 
 
 @dataclass(slots=True)
@@ -73,6 +76,7 @@ class LogRouting:
         self._default = default_handler(level, style, process)
         self._app_threads: set[threading.Thread] | None = None
         """The threads that existed when startup finished, or None until then."""
+        self._startup_handlers: list[logging.Handler] = []
         if not _has_output(_ROOT.handlers):
             _ROOT.setLevel(self._default.level)
         if _WORKER.level == logging.NOTSET:
@@ -90,8 +94,17 @@ class LogRouting:
         if not _has_output(_ROOT.handlers):
             # From now on, `basicConfig` or `addHandler` in a task does not displace it.
             _ROOT.addHandler(self._default)
+        self._startup_handlers = list(_ROOT.handlers)
         if _TASK.level == logging.NOTSET and _ROOT.level < _WORKER.level:
             _TASK.setLevel(max(_ROOT.level, 1))  # 0 would inherit the level of the worker's logger.
+
+    def _current_token(self) -> int | None:
+        """Return the token of the attempt that the caller belongs to, or None for the App."""
+        if isinstance(run := current_run.get(), Context):
+            return run.token
+        if self._app_threads is None or threading.current_thread() in self._app_threads:
+            return None
+        return _UNKNOWN_ATTEMPT
 
     # ------------------------------------------------------------ records
 
@@ -102,26 +115,31 @@ class LogRouting:
         def route(logger: logging.Logger, record: logging.LogRecord) -> None:
             if isinstance(run := current_run.get(), Context):
                 _add_attempt(record, run)
-            if logger is not _TASK and logger.name.partition(".")[0] == _WORKER.name:
-                self._handle_worker_record(logger, record)
-                return
-            if not _has_output(_ROOT.handlers) and _ROOT in _ancestry(logger):
-                _handle(self._default, record)
-                if not logger.hasHandlers():
-                    return  # `logging.lastResort` would print it again.
+            is_worker = logger is not _TASK and logger.name.partition(".")[0] == _WORKER.name
+            root_handlers = self._root_handlers(is_worker)
+            if is_worker or root_handlers is not _ROOT.handlers:
+                for ancestor in _ancestry(logger):
+                    for handler in root_handlers if ancestor is _ROOT else ancestor.handlers:
+                        self._handle(handler, record, is_worker)
+                # An earlier wrapper, such as that of Sentry's SDK, must still see the record.
+                logger = logging.Logger(logger.name)
+                logger.handlers = [_DISCARD]
             call_handlers(logger, record)
 
         logging.Logger.callHandlers = route  # type: ignore[method-assign, assignment]
 
-    def _handle_worker_record(self, logger: logging.Logger, record: logging.LogRecord) -> None:
-        """Pass a record to the application's handlers, whatever a running task has configured."""
-        for ancestor in _ancestry(logger):
-            handlers = ancestor.handlers
-            if ancestor is _ROOT:
-                handlers = saved.handlers if (saved := _saved) else handlers
-                handlers = handlers if _has_output(handlers) else [self._default]
-            for handler in handlers:
-                _handle(handler, record if handler is self._default else _spelled_out(record))
+    def _root_handlers(self, is_worker: bool) -> list[logging.Handler]:
+        """Return the application's handlers, unless the caller's own attempt has replaced them."""
+        handlers = _ROOT.handlers
+        if (saved := _saved) and (is_worker or self._current_token() not in saved.tokens):
+            handlers = saved.handlers
+        return handlers if _has_output(handlers) else [self._default]
+
+    def _handle(self, handler: logging.Handler, record: logging.LogRecord, is_worker: bool) -> None:
+        if is_worker and handler is self._default:
+            handler.handle(record)  # Only the level of the `raftq` logger applies.
+        elif record.levelno >= handler.level:
+            handler.handle(_spelled_out(record) if is_worker else record)
 
     # ------------------------------------------------------------ configuration
 
@@ -135,62 +153,65 @@ class LogRouting:
             frame = inspect.currentframe()
             if frame and frame.f_back and frame.f_back.f_globals.get("__name__") == "logging":
                 return  # `logging.info` calls it for a root without handlers, which is no setup.
-            with self._configuring():
+            if _ROOT.handlers and not options.get("force"):
+                return  # It would have no effect.
+            with self._configuring() as is_attempt:
+                if is_attempt:
+                    _ROOT.handlers = []  # `force` would close them.
                 basic_config(**options)
 
         @wraps(dict_config)
         def configure_from_dict(config: Mapping[str, Any]) -> None:
-            with self._configuring() as overrides:
-                dict_config({**config, **overrides})
+            with self._configuring() as is_attempt:
+                dict_config({**config, **(_KEEP_LOGGERS if is_attempt else {})})
 
         @wraps(file_config)
         def configure_from_file(*args: Any, **kwargs: Any) -> None:
             arguments = inspect.signature(file_config).bind(*args, **kwargs).arguments
-            with self._configuring() as overrides:
-                file_config(**{**arguments, **overrides})
+            with self._configuring() as is_attempt:
+                file_config(**{**arguments, **(_KEEP_LOGGERS if is_attempt else {})})
 
         logging.basicConfig = configure_basic
         logging.config.dictConfig = configure_from_dict
         logging.config.fileConfig = configure_from_file
 
     @contextmanager
-    def _configuring(self) -> Generator[dict[str, Any]]:
-        """Surround a call that configures logging, and yield the options to override in it."""
-        if isinstance(run := current_run.get(), Context):
-            token = run.token
-        elif self._app_threads is None or threading.current_thread() in self._app_threads:
+    def _configuring(self) -> Generator[bool]:
+        """Surround a call that configures logging, and yield whether an attempt makes it."""
+        global _saved
+        if (token := self._current_token()) is None:
             try:
-                yield {}
+                yield False
             finally:
                 enable_worker_loggers()
             return
-        else:
-            token = _UNKNOWN_ATTEMPT
-        with _lock, _configured_by_attempt(token):
-            yield {"disable_existing_loggers": False}
+        with _lock:
+            # Some scripts remove all handlers first, so that `basicConfig` has an effect.
+            handlers = list(_ROOT.handlers or self._startup_handlers)
+            saved = _saved = _saved or _SavedRoot(handlers, _ROOT.level, set())
+            saved.tokens.add(token)
+            with _preserving_others(saved.level):
+                yield True
 
 
 @contextmanager
-def _configured_by_attempt(token: int) -> Generator[None]:
-    """Save the root logger, and protect what other tasks need from the call in the block."""
-    global _saved
-    saved = _saved = _saved or _SavedRoot(list(_ROOT.handlers), _ROOT.level, set())
-    saved.tokens.add(token)
+def _preserving_others(level: int) -> Generator[None]:
+    """Protect what other tasks need from the configuration call in the block."""
     known = list(_ROOT.manager.loggerDict.values())
-    loggers = [logger for logger in known if isinstance(logger, logging.Logger)]
-    disabled = [logger for logger in loggers if logger.disabled]
-    handlers = {*saved.handlers, *(handler for logger in loggers for handler in logger.handlers)}
-    # The call closes every handler of the process, and some never write again afterwards.
-    for handler in handlers:
-        vars(handler)["close"] = lambda: None
+    disabled = [each for each in known if isinstance(each, logging.Logger) and each.disabled]
+    # The call closes the handlers in this list and removes them from it. Some would never write
+    # again, and none would be flushed at exit. No public function lists the handlers that are not
+    # attached to a logger, such as those of a `QueueListener`.
+    registry: list[object] = vars(logging)["_handlerList"]
+    registered = registry[:]
+    registry.clear()
     try:
         yield
     finally:
-        for handler in handlers:
-            del vars(handler)["close"]
+        registry[:0] = registered
         for logger in disabled:
             logger.disabled = True
-        _ROOT.setLevel(min(_ROOT.level, saved.level))  # The history keeps what passes this level.
+        _ROOT.setLevel(min(_ROOT.level, level))  # The history keeps what passes this level.
 
 
 def _has_output(handlers: list[logging.Handler]) -> bool:
@@ -204,16 +225,15 @@ def _ancestry(logger: logging.Logger) -> Iterator[logging.Logger]:
         yield from _ancestry(logger.parent)
 
 
-def _handle(handler: logging.Handler, record: logging.LogRecord) -> None:
-    if record.levelno >= handler.level:
-        handler.handle(record)
-
-
 def _add_attempt(record: logging.LogRecord, run: Context) -> None:
     """Mask the `extra` fields, and add the attempt's ids for the application's formatters."""
     fields = vars(record)
     if run.secrets:
-        fields |= {key: run.secrets.value(value) for key, value in extra_fields(record).items()}
+        for key, value in extra_fields(record, with_ids=True).items():
+            try:
+                fields[key] = run.secrets.value(value)
+            except Exception:  # Its `__str__` failed, which must not fail the caller.
+                fields[key] = HIDDEN
     fields.setdefault("task_id", str(run.task_id))
     fields.setdefault("task_name", run.name)
     fields.setdefault("attempt", run.attempt)

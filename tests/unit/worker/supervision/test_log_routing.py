@@ -38,8 +38,8 @@ if not logging.getLogger().hasHandlers():
 """
 
 
-def output(startup, later):
-    program = f"{PROGRAM}\n{startup}\nlogs.finish_startup()\n{later}"
+def output(startup, later, earlier=""):
+    program = f"{earlier}\n{PROGRAM}\n{startup}\nlogs.finish_startup()\n{later}"
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
     return ended.stderr.splitlines()
@@ -98,3 +98,104 @@ shop.info("after")
 """
     assert output(startup, later) == ["APP during"]
     assert file.read_text() == "APP neighbour_failed\nAPP after\n"
+
+
+MIGRATE = f"""
+with running_as(run):
+    logging.config.dictConfig({DICT})
+"""
+FINISH = "restore_root_logger(run.token)\n"
+
+
+def test_neighbour_of_a_task_that_configures_logging_keeps_the_handlers_of_the_app():
+    later = """
+with running_as(Context(UUID(int=2), "other", "mail", 1, 78, None)):
+    shop.error("neighbour")
+shop.error("background")
+"""
+    lines = output("logging.basicConfig(format='OWN %(message)s')", MIGRATE + later)
+    assert lines == ["OWN neighbour", "OWN background"]
+
+
+@pytest.mark.parametrize(
+    "configure",
+    [
+        f"logging.config.dictConfig({DICT})",
+        "logging.basicConfig(force=True)",
+        "logging.getLogger().handlers.clear(); logging.basicConfig()",
+    ],
+    ids=["dictConfig", "force", "clear"],
+)
+def test_buffered_handler_and_its_target_survive_the_configuration_of_a_task(tmp_path, configure):
+    file = tmp_path / "log"
+    startup = f"""
+import logging.handlers
+target = logging.FileHandler({str(file)!r}, "w")
+logging.basicConfig(handlers=[logging.handlers.MemoryHandler(100, target=target)])
+"""
+    output(startup, f"with running_as(run): {configure}\n{FINISH}shop.info('flushed at exit')")
+    assert file.read_text() == "flushed at exit\n"
+
+
+def test_configuration_of_a_task_may_run_code_that_configures_logging():
+    later = """
+def handler():
+    logging.basicConfig(force=True)
+    return logging.NullHandler()
+
+with running_as(run):
+    logging.config.dictConfig({"version": 1, "handlers": {"lazy": {"()": handler}}})
+"""
+    later += f"{FINISH}shop.info('after')"
+    assert output(f"logging.basicConfig(format={FORMAT!r})", later) == ["APP after"]
+
+
+def test_basic_config_without_effect_does_not_bring_back_the_handler_of_a_neighbour():
+    later = f"""
+temporary = logging.StreamHandler()
+logging.getLogger().addHandler(temporary)
+with running_as(run):
+    logging.basicConfig()
+logging.getLogger().removeHandler(temporary)
+{FINISH}
+shop.info("once")
+"""
+    assert output(f"logging.basicConfig(format={FORMAT!r})", later) == ["APP once"]
+
+
+def test_earlier_wrapper_of_call_handlers_receives_the_records_of_the_worker():
+    """Sentry's SDK installs one, for example from the settings that `manage.py` imports."""
+    earlier = """
+import logging, sys
+original = logging.Logger.callHandlers
+
+def report(logger, record):
+    original(logger, record)
+    print("SEEN", record.getMessage(), file=sys.stderr)
+
+logging.Logger.callHandlers = report
+"""
+    logged, seen = output("", "fail()", earlier)
+    assert (json.loads(logged)["event"], seen) == ("run_failed", "SEEN run_failed")
+
+
+def test_level_of_the_raftq_logger_applies_to_the_default_output():
+    (line,) = output("logging.getLogger('raftq').setLevel('DEBUG')", "worker.debug('detail')")
+    assert json.loads(line)["event"] == "detail"
+
+
+def test_secret_is_masked_in_a_field_that_is_named_like_an_id():
+    later = "with running_as(run): shop.info('login', extra={'token': 'hunter2-secret'})"
+    assert output("logging.basicConfig(format='%(token)s')", later) == ["***"]
+
+
+def test_field_that_cannot_be_formatted_does_not_fail_a_task_with_secrets():
+    later = """
+class Detached:
+    def __str__(self):
+        raise RuntimeError
+
+with running_as(run):
+    shop.info("saved", extra={"row": Detached()})
+"""
+    assert output(f"logging.basicConfig(format={FORMAT!r})", later) == ["APP saved"]
