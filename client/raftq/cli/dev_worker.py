@@ -16,6 +16,7 @@ import typer
 from raftq.cli import output
 from raftq.client.transport.credentials import TLS_CA_VARIABLE, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftq.client.transport.endpoints import parse_addresses
+from raftq.client.transport.urls import parse_url
 from raftq.common.interpreter import module_command
 from raftq.local_cluster import interrupts_held
 from raftq.protocol.errors import RaftqError
@@ -83,7 +84,7 @@ def _problem(target: str, local_addresses: str) -> str | None:
     from raftq.app.application.loading import load_app
 
     try:
-        addresses = parse_addresses(load_app(target).addresses or local_addresses)
+        addresses = parse_url(load_app(target).addresses or local_addresses).addresses()
     except RaftqError as error:
         return error.message
     ports = {port for _, port in parse_addresses(local_addresses)}

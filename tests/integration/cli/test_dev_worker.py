@@ -122,10 +122,12 @@ def test_the_instructions_have_the_dashboard_and_name_the_worker():
     [
         ("mial:app", "", "there is no module 'mial'"),
         ("mail:app", "'127.0.0.1:1'", "connects to 127.0.0.1:1, not to the cluster of `raftq dev`"),
+        ("mail:app", "'./other.url'", "connects to 127.0.0.1:1, not to the cluster of `raftq dev`"),
     ],
 )
 def test_an_app_that_cannot_use_the_cluster_is_rejected(target, addresses, words):
     write_app(addresses=addresses)
+    Path("other.url").write_text("raftq://127.0.0.1:1")
     ended = raftq(*dev_arguments(target))
     assert (ended.code, ended.out) == (2, "")
     assert words in " ".join(ended.err.split()) and ended.err.count("raftq: ") == 1

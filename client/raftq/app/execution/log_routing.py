@@ -117,6 +117,8 @@ class LogRouting:
                 _add_attempt(record, run)
             is_worker = logger is not _TASK and logger.name.partition(".")[0] == _WORKER.name
             root_handlers = self._root_handlers(is_worker)
+            if is_worker and _would_lose_warning(record, root_handlers):
+                root_handlers = [self._default]
             if is_worker or root_handlers is not _ROOT.handlers:
                 for ancestor in _ancestry(logger):
                     for handler in root_handlers if ancestor is _ROOT else ancestor.handlers:
@@ -216,6 +218,16 @@ def _preserving_others(level: int) -> Generator[None]:
 
 def _has_output(handlers: list[logging.Handler]) -> bool:
     return any(not isinstance(handler, logging.NullHandler) for handler in handlers)
+
+
+def _would_lose_warning(record: logging.LogRecord, root_handlers: list[logging.Handler]) -> bool:
+    """Return whether the root takes only worse problems, as with Django's `mail_admins`.
+
+    Failed attempts are warnings. An App that gives the `raftq` logger a handler keeps control.
+    """
+    if record.levelno < logging.WARNING or _WORKER.handlers:
+        return False
+    return not _has_output([each for each in root_handlers if each.level <= record.levelno])
 
 
 def _ancestry(logger: logging.Logger) -> Iterator[logging.Logger]:

@@ -9,13 +9,14 @@ so code that swallows the exception can neither run another step nor complete th
 import asyncio
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Final, NoReturn, Protocol, cast
+from typing import Final, NoReturn, Protocol
 from uuid import UUID, uuid5
 
 from raftq.app.errors import InvalidStep, Suspended
+from raftq.app.errors.groups import leaves
 from raftq.app.jobs.run_control import RunControl
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.drafts import Producer, in_parts
@@ -308,17 +309,10 @@ class StepJournal:
         self._stop_at(self._waits[0])
 
 
-def _leaves(error: BaseException) -> Sequence[BaseException]:
-    if not isinstance(error, BaseExceptionGroup):
-        return [error]
-    group = cast("BaseExceptionGroup[BaseException]", error)
-    return [leaf for each in group.exceptions for leaf in _leaves(each)]
-
-
 def _is_only_suspended(error: BaseException | None) -> bool:
-    return error is not None and all(isinstance(each, Suspended) for each in _leaves(error))
+    return error is not None and all(isinstance(each, Suspended) for each in leaves(error))
 
 
 def _is_interrupt(error: BaseException) -> bool:
     """Return whether the worker or the user stopped the function, for example at its time limit."""
-    return not all(isinstance(each, Exception | Suspended) for each in _leaves(error))
+    return not all(isinstance(each, Exception | Suspended) for each in leaves(error))

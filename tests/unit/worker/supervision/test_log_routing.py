@@ -199,3 +199,10 @@ with running_as(run):
     shop.info("saved", extra={"row": Detached()})
 """
     assert output(f"logging.basicConfig(format={FORMAT!r})", later) == ["APP saved"]
+
+
+def test_failure_reaches_stderr_if_the_handlers_of_the_app_take_only_errors():
+    """Django's `mail_admins` is such a handler."""
+    startup = f"logging.basicConfig(format={FORMAT!r}); logging.root.handlers[0].setLevel('ERROR')"
+    failure, error = output(startup, "worker.info('ready'); fail(); worker.error('died')")
+    assert (json.loads(failure)["event"], error) == ("run_failed", "APP died")
