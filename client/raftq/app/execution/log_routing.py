@@ -39,7 +39,7 @@ _TASK: Final = logging.getLogger("raftq.task")
 _UNKNOWN_ATTEMPT: Final = 0
 """Stands for the token in a thread that a task has started without passing on its context."""
 _DISCARD: Final = logging.NullHandler()
-_KEEP_LOGGERS: Final = {"disable_existing_loggers": False}
+_KEEP_LOGGERS: Final[Mapping[str, Any]] = {"disable_existing_loggers": False}
 
 
 @dataclass(slots=True)
