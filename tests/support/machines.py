@@ -184,3 +184,8 @@ class Driver:
     def hashes(self) -> tuple[str, str]:
         """Return the state hash and the content hash."""
         return self.machine.state_hash, self.machine.content_hash()
+
+
+def use_entry_version(monkeypatch, version):
+    """Make every `Driver` write entries of this version."""
+    monkeypatch.setattr(f"{__name__}.ENTRY_VERSION", version)

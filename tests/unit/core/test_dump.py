@@ -5,7 +5,7 @@ from typing import cast
 
 import msgspec
 import pytest
-from tests.support.machines import LEASE_MS, Driver
+from tests.support.machines import LEASE_MS, Driver, use_entry_version
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -14,6 +14,7 @@ from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.versions import (
     BACKUP_FORMAT_VERSION,
     ENTRY_VERSION,
+    ENTRY_VERSION_6,
     ENTRY_VERSIONS_READABLE,
     SNAPSHOT_FORMAT_VERSION,
     SNAPSHOT_FORMATS_READABLE,
@@ -145,20 +146,26 @@ def _load(chunks: list[Chunk]) -> Machine:
     return Machine.load([msgspec.msgpack.encode(chunk) for chunk in chunks])
 
 
-def test_every_missing_chunk_is_detected_except_those_for_retries() -> None:
+@pytest.mark.parametrize(
+    ("version", "unchecked"), [(ENTRY_VERSION_6, (5, 6, 22)), (ENTRY_VERSION, (6,))]
+)
+def test_every_missing_chunk_is_detected(version, unchecked, monkeypatch) -> None:
     """Payloads may be stored elsewhere, so a missing one is detected only when it is read.
 
-    Nothing else in a dump refers to ready times. The chained checksums of its file protect them.
+    A format without a count of its chunks does not detect the loss of those for retries.
     """
+    use_entry_version(monkeypatch, version)
     chunks = _chunks()
     for position, chunk in enumerate(chunks):
-        if chunk[0] in (5, 6, 22, 44):
+        if chunk[0] in unchecked:
             continue
         with pytest.raises(CorruptRecord):
             _load(chunks[:position] + chunks[position + 1 :])
 
 
-def test_duplicate_chunk_of_tasks_or_lines_is_detected() -> None:
+@pytest.mark.parametrize("version", [ENTRY_VERSION_6, ENTRY_VERSION])
+def test_duplicate_chunk_of_tasks_or_lines_is_detected(version, monkeypatch) -> None:
+    use_entry_version(monkeypatch, version)
     chunks = _chunks()
     for position, chunk in enumerate(chunks):
         if chunk[0] in (2, 4, 7, 8, 17, 20, 21, 22):

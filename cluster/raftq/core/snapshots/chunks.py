@@ -259,6 +259,12 @@ class OutdatedChunk(Struct, array_like=True, frozen=True, tag=46):
     rows: list[tuple[TaskSequence, TaskId]]
 
 
+class CountChunk(Struct, array_like=True, frozen=True, tag=47):
+    """The number of chunks before this one. From entry version 7 on, it ends the state chunks."""
+
+    count: int
+
+
 class PayloadRows(Struct, array_like=True, frozen=True, tag=6):
     """Payloads in sequence order, with delta-encoded sequence numbers.
 
@@ -318,6 +324,7 @@ Chunk: TypeAlias = (
     | ReadyTimesChunk
     | LineNumbersChunk
     | OutdatedChunk
+    | CountChunk
     | PayloadRows
 )
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -14,6 +14,7 @@ from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots.chunks import (
     BindingsChunk,
     Chunk,
+    CountChunk,
     DatedOutcomesChunk,
     DatedTimedOutcomesChunk,
     DebouncedChunk,
@@ -61,6 +62,7 @@ from raftq.core.tasks.packed_rows import ROW_BYTES, pack
 from raftq.core.tasks.task import TaskRecord, has_relatives_to_notify, is_untouched
 from raftq.protocol.topics import are_siblings
 from raftq.protocol.versions import (
+    ENTRY_VERSION_7,
     ENTRY_VERSION_WITH_IDEMPOTENCY,
     ENTRY_VERSION_WITH_TOPICS,
     ENTRY_VERSIONS_READABLE,
@@ -75,8 +77,12 @@ _PACKED_PER_CHUNK: Final = _CHUNK_BYTES // (ROW_BYTES + 5)
 
 
 def dump(table: Table) -> Iterator[tuple[int, bytes]]:
+    count = 0
     for chunk in _dump_state(table):
+        count += 1
         yield 0, encode_stable(chunk)
+    if table.entry_version >= ENTRY_VERSION_7:
+        yield 0, encode_stable(CountChunk(count))
     yield from payload_chunks(_payloads(table))
 
 

@@ -8,6 +8,7 @@ from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots.chunks import (
     BindingsChunk,
     Chunk,
+    CountChunk,
     DatedOutcomesChunk,
     DatedTimedOutcomesChunk,
     DebouncedChunk,
@@ -68,6 +69,7 @@ from raftq.core.tasks.task import (
 )
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
+from raftq.protocol.versions import ENTRY_VERSION_7
 from raftq.protocol.wire.codec import MALFORMED
 
 _TaskPartsChunk: TypeAlias = (
@@ -84,12 +86,19 @@ def load(table: Table, chunks: Iterable[bytes]) -> None:
     """Fill an empty table from a dump, and raise `CorruptRecord` if the dump is invalid."""
     try:
         heads: list[HeadChunk] = []
-        for chunk in map(decode, chunks):
-            if isinstance(chunk, HeadChunk):
+        is_counted = False
+        for position, chunk in enumerate(map(decode, chunks)):
+            if isinstance(chunk, CountChunk):
+                if chunk.count != position:
+                    raise ValueError(f"expected {chunk.count} state chunks, found {position}")
+                is_counted = True
+            elif isinstance(chunk, HeadChunk):
                 heads.append(chunk)
             _load_chunk(table, chunk)
         if len(heads) != 1:
             raise ValueError(f"expected one head chunk, found {len(heads)}")
+        if table.entry_version >= ENTRY_VERSION_7 and not is_counted:
+            raise ValueError("the count of the chunks is missing")
         kept = len(table.stored_responses)
         if isinstance(heads[0], VersionedHeadChunk) and heads[0].answers_kept != kept:
             raise ValueError(f"expected {heads[0].answers_kept} stored responses, found {kept}")
@@ -205,7 +214,7 @@ def _load_chunk(table: Table, chunk: Chunk) -> None:
         case _:
             if isinstance(chunk, _TaskPartsChunk):
                 _load_task_parts(table, chunk)
-            else:
+            elif not isinstance(chunk, CountChunk):
                 _load_optional(table, chunk)
 
 
