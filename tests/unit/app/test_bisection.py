@@ -5,13 +5,13 @@ import pytest
 from raftq.app.execution.bisection import Bisection
 
 
-def search(size, fails):
+def search(size, fails, error_type="ValueError"):
     """Return the items that are charged an attempt, and the number of calls."""
     bisection, charged, done, calls = Bisection(range(size)), [], [], 0
     for part in bisection:
         calls += 1
         if fails(part, calls):
-            culprits, abandoned = bisection.failed(part, "ValueError")
+            culprits, abandoned = bisection.failed(part, error_type)
             charged += culprits + abandoned
         else:
             bisection.succeeded()
@@ -20,8 +20,8 @@ def search(size, fails):
     return set(charged), calls
 
 
-def charges_only(bad, size):
-    return search(size, lambda part, _: not bad.isdisjoint(part))[0] == bad
+def charges_only(bad, size, error_type="ValueError"):
+    return search(size, lambda part, _: not bad.isdisjoint(part), error_type)[0] == bad
 
 
 @pytest.mark.parametrize("length", [1, 10, 50, 85])
@@ -54,3 +54,15 @@ def test_an_outage_takes_a_constant_number_of_calls(size):
 
 def test_an_outage_that_starts_during_the_search_ends_it_too():
     assert search(100, lambda _, call: call != 2) == (set(range(50, 100)), 101)
+
+
+def test_calls_that_start_to_hang_during_the_search_end_it_soon():
+    charged, calls = search(1_000, lambda _, call: call != 2, "TimeLimitExceeded")
+    assert (charged, calls) == (set(range(500, 1_000)), 2 + 21)
+
+
+@pytest.mark.parametrize("size", [100, 1_000])
+def test_items_that_hang_fail_alone(size):
+    adjacent = [range(start, start + 10) for start in range(0, size - 10, 7)]
+    for bad in [*adjacent, range(0, size, 10), range(0, size, 3)]:
+        assert charges_only(set(bad), size, "TimeLimitExceeded"), bad

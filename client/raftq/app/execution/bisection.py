@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Final, Generic, TypeVar
 
-from raftq.app.errors import RetryLater
+from raftq.app.errors import RetryLater, TimeLimitExceeded
 from raftq.app.errors.remote_error import type_name
 from raftq.app.execution.run import is_kind_of
 from raftq.app.tasks.batch import WrongBatchResult
@@ -24,20 +24,26 @@ class Bisection(Generic[T]):
     probes single items from all over the batch. One call that succeeds rules out an outage, and the
     halving continues until every bad item has failed alone. If none of the first 21 calls succeeds,
     the search gives up. A batch of n items never takes more than 2n - 1 calls.
+
+    An outage may also start during the search. If it makes calls hang, so many of them would take
+    hours. A call that exceeds its time limit therefore makes the search suspect an outage again.
     """
 
     def __init__(self, items: Sequence[T]) -> None:
         self._parts = deque([list(items)])
+        self._suspects_outage = True
         self._failures = 0
-        self._has_succeeded = False
+        """The calls that have failed since the search last began to suspect an outage."""
+        self._probes = 0
 
     def __iter__(self) -> Iterator[list[T]]:
         while self._parts:
-            is_probing = not self._has_succeeded and self._failures >= _FAILURES_BEFORE_PROBING
+            is_probing = self._failures >= _FAILURES_BEFORE_PROBING
             yield [self._take_probe()] if is_probing else self._parts.popleft()
 
     def _take_probe(self) -> T:
-        position = int(self._failures * _PROBE_STEP % 1 * sum(map(len, self._parts)))
+        self._probes += 1
+        position = int(self._probes * _PROBE_STEP % 1 * sum(map(len, self._parts)))
         index = 0
         while position >= len(self._parts[index]):
             position -= len(self._parts[index])
@@ -48,7 +54,7 @@ class Bisection(Generic[T]):
         return item
 
     def succeeded(self) -> None:
-        self._has_succeeded = True
+        self._suspects_outage, self._failures = False, 0
 
     def repeat(self, part: list[T]) -> None:
         """Yield a part again, because its call never started."""
@@ -62,12 +68,15 @@ class Bisection(Generic[T]):
         """
         if error_type == type_name(WrongBatchResult) or is_kind_of(RetryLater, error_type):
             return part, []  # These concern the whole call.
-        self._failures += 1
+        if is_kind_of(TimeLimitExceeded, error_type):
+            self._suspects_outage = True
+        if self._suspects_outage:
+            self._failures += 1
         if len(part) > 1:
             middle = len(part) // 2
             self._parts += [part[:middle], part[middle:]]
         abandoned: list[T] = []
-        if self._failures >= _FAILURES_MAX and not self._has_succeeded:
+        if self._failures >= _FAILURES_MAX:
             abandoned = [item for each in self._parts for item in each]
             self._parts.clear()
         return part if len(part) == 1 else [], abandoned
