@@ -321,10 +321,17 @@ class Machine:
         return self._table.tasks.by_queue.count(queue)
 
     def debounced_queues(self, key: str) -> list[str]:
-        """Return the queues of the tasks that a new call with a debounce key would supersede."""
-        calls, order_key = self._table.debounced, DEBOUNCE_PREFIX + key
-        sequences = sorted([*calls.unfinished.get(order_key, ()), *calls.dead.get(order_key, ())])
-        return [self._table.tasks.objects[each].queue for each in sequences]
+        """Return the queues of the tasks that a new call with a debounce key would supersede.
+
+        A dead call counts for the queue that it was enqueued on. It is kept indefinitely, so moving
+        it to a queue of dead letters would otherwise lock its own producer out of the key.
+        """
+        calls, objects = self._table.debounced, self._table.tasks.objects
+        unfinished, dead = (
+            [objects[each] for each in sorted(index.get(DEBOUNCE_PREFIX + key, ()))]
+            for index in (calls.unfinished, calls.dead)
+        )
+        return [x.queue for x in unfinished] + [x.moved_from or x.queue for x in dead]
 
     def queue_of_unique_key(self, key: str) -> str | None:
         holder = self._table.unique_keys.get(key)

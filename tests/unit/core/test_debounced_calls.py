@@ -1,7 +1,7 @@
 """Debounced calls keep their position in line, and never run after newer ones."""
 
 import pytest
-from tests.support.machines import entry, task_id
+from tests.support.machines import task_id, use_entry_version
 from tests.support.reloading import Cluster
 
 from raftq.core.machine import Machine
@@ -21,8 +21,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.history import RetryTask
 from raftq.protocol.options import KeyLimit, TaskFilter
-from raftq.protocol.versions import ENTRY_VERSION_6
-from raftq.protocol.wire.entries import encode_entry
+from raftq.protocol.versions import ENTRY_VERSION, ENTRY_VERSION_6
 
 
 @pytest.fixture
@@ -167,6 +166,14 @@ def test_a_retry_runs_if_the_newer_call_never_started(cluster):
     assert drain(cluster) == [1]
 
 
+def test_a_retry_is_replaced_even_if_the_newer_call_died_and_was_discarded(cluster):
+    """The failed run may have written its newer data."""
+    die(cluster, 1, 2)
+    cluster.one(Cancel([task_id(2)]))
+    retry_one(cluster, 1)
+    assert drain(cluster) == [] and cluster.machine.task(task_id(1)).replaced_by == task_id(2)
+
+
 def test_an_edited_retry_of_an_outdated_call_is_rejected(cluster):
     cluster.add(1, debounce_key="doc")
     token = cluster.take().token
@@ -192,15 +199,18 @@ def test_a_dead_call_counts_for_the_scope_of_its_key(cluster):
     assert cluster.machine.debounced_queues("doc") == ["q"]
 
 
-def test_the_upgrade_outdates_the_dead_calls_of_older_entries(monkeypatch):
-    def old_entry(*commands, lease_ms, wall_at_ms, marks):
-        return encode_entry(ENTRY_VERSION_6, lease_ms, wall_at_ms, commands, marks)
+def test_moving_a_dead_call_does_not_lock_its_producer_out_of_the_key(cluster):
+    die(cluster, 1)
+    assert cluster.one(Sweep(SweepAction.MOVE, TaskFilter(), to_queue="dead-letters")).tasks == 1
+    assert cluster.machine.debounced_queues("doc") == ["q"]
 
-    monkeypatch.setattr("tests.support.machines.entry", old_entry)
+
+def test_the_upgrade_outdates_the_dead_calls_of_older_entries(monkeypatch):
+    use_entry_version(monkeypatch, ENTRY_VERSION_6)
     cluster = Cluster(Machine())
     die(cluster, 1, 2, 3)
     retry_one(cluster, 1)
     assert drain(cluster) == [1], "the rule of version 6 has changed"
-    monkeypatch.setattr("tests.support.machines.entry", entry)
+    use_entry_version(monkeypatch, ENTRY_VERSION)
     assert cluster.one(Sweep(SweepAction.REDRIVE, TaskFilter())).tasks == 2
     assert drain(cluster) == [3]
