@@ -1,21 +1,26 @@
 """The wait for a batch, ageing and a queue's age all count from when a task became ready."""
 
 import pytest
-from tests.support.machines import task_id
+from tests.support.machines import Driver, task_id
 from tests.support.reloading import Cluster
 
+from raftq.core.machine import Machine
 from raftq.protocol.commands import (
     Ack,
     AckItem,
     Confirm,
+    Enqueue,
     Fail,
     FailItem,
     Requeue,
     RequeueItem,
     SetTimeBack,
     StepTime,
+    Sweep,
 )
+from raftq.protocol.fields import SweepAction
 from raftq.protocol.history import RetryTask
+from raftq.protocol.options import NewTask, TaskFilter, TaskOptions
 
 MINUTE_MS = 60_000
 
@@ -106,3 +111,16 @@ def test_a_new_fair_key_does_not_restart_the_wait_of_a_batch():
     cluster.pass_wall_ms(150)
     cluster.add(2, fair_key="a")
     assert cluster.machine.batch_due_at_ms("q", 10, 200) == due_ms
+
+
+def test_the_wait_of_a_batch_is_the_same_after_a_snapshot():
+    """A task that was moved back is an object here, and a packed row after the load."""
+    driver = Driver()
+    driver.enqueue(1)
+    driver.one(Sweep(SweepAction.MOVE, TaskFilter(queue="q"), to_queue="aside"))
+    driver.pass_wall_ms(100)
+    driver.enqueue(2)
+    driver.one(Sweep(SweepAction.MOVE, TaskFilter(queue="aside"), to_queue="q"))
+    driver.one(Enqueue("other", [NewTask(task_id(3), b"", options=TaskOptions(debounce_key="k"))]))
+    loaded = Machine.load(driver.machine.dump())
+    assert loaded.batch_due_at_ms("q", 10, 200) == driver.machine.batch_due_at_ms("q", 10, 200)

@@ -15,7 +15,8 @@ def batch_due_at_ms(table: Table, queue: ReadyQueue, count: int, linger_ms: int)
     """Return when one of the next `count` tasks has waited for `linger_ms` or reaches its deadline.
 
     This runs after every enqueue while a batch fills, so it avoids unpacking rows where it can.
-    Without fair keys, no row has waited longer than the front of its line.
+    Without fair keys, the wait counts from the fronts of the lines, and the other tasks matter only
+    if they are debounced. The result must not depend on which tasks this replica has unpacked.
     """
     oldest_ms = oldest_ready_at_ms(table, queue)
     if oldest_ms is None:
@@ -27,7 +28,8 @@ def batch_due_at_ms(table: Table, queue: ReadyQueue, count: int, linger_ms: int)
     for line_number in islice(queue, count):
         if has_fair_keys or line_number in objects or line_number in inherited:
             task = table.task_in_line(line_number)
-            due_ms = min(due_ms, ready_since_ms(task) + linger_ms)
+            if has_fair_keys:
+                due_ms = min(due_ms, ready_since_ms(task) + linger_ms)
             debounce = None if task.extras is None else task.extras.debounce
             if debounce is not None and debounce.start_by_ms and not task.token:
                 due_ms = min(due_ms, debounce.start_by_ms)  # It applies to the first attempt.
