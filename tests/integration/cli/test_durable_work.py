@@ -158,6 +158,14 @@ def test_waiting_follows_a_replaced_call(client, http, raftq, queue):
     assert "indexed" in raftq("status", first, "--wait", "30s").out
 
 
+def test_a_retry_names_the_newer_call_that_replaces_it(client, raftq, queue):
+    older = client.enqueue(queue, b"old", debounce=0, debounce_key=queue).uuid
+    client.fail(client.lease(queue, worker="w1", wait=30)[0].token, "outage", is_final=True)
+    newer = client.enqueue(queue, b"new", debounce=0, debounce_key=queue).uuid
+    shown = raftq("task", "retry", str(older))
+    assert "cancelled" in shown.out and str(newer) in shown.err
+
+
 def test_only_operators_signals_are_audited_and_they_displace_nothing(cluster, client, http, queue):
     ids = [each.uuid for each in client.enqueue_many(queue, [b""] * 3)]
     client.set_queue(queue, paused=True)

@@ -291,7 +291,12 @@ async def _retry(
     client: AsyncClient, id: UUID, values: dict[str, object], from_step: str | None
 ) -> TaskState:
     if not values:
-        return await client.retry(id, from_step=from_step)
+        state = await client.retry(id, from_step=from_step)
+        if state is TaskState.CANCELLED and (newer := (await client.task(id)).replaced_by):
+            output.notify(
+                f"{id} does not run again: the newer call {UUID(bytes=newer)} replaces it"
+            )
+        return state
     found = await client.arguments(id)
     args, kwargs = found.args, found.kwargs
     for key, value in values.items() if found.is_editable else ():  # `retry` reports why it is not.
