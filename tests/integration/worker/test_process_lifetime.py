@@ -45,6 +45,11 @@ def block() -> None:
     mark()
     ctypes.PyDLL(None).sleep(100)
 """
+DECLARATIONS = """
+@app.schedule(every="100d", name="QUEUE")
+@app.task(queue="QUEUE", concurrency=5, limit_key="QUEUE")
+def report() -> None: ...
+"""
 
 
 @pytest.fixture(scope="module")
@@ -92,6 +97,25 @@ def test_process_is_replaced_after_its_tasks_and_requeues_its_prefetch_for_free(
     assert [pids.count(pid) for pid in set(pids)] == [2, 2, 2]
     assert {cost(job) for job in jobs} == {(1, 0, 0)}
     assert not shop.events("worker_process_died")
+
+
+def test_a_successor_keeps_what_an_operator_has_changed(shop, cluster, tmp_path):
+    with (tmp_path / "shop.py").open("a") as file:
+        file.write(DECLARATIONS.replace("QUEUE", shop.queue))
+    shop.start("shop:app", "--max-process-tasks", "1")
+    with Client(cluster.addresses, timeout=60) as client:
+        wait_until(lambda: shop.events("worker_ready"), 60)
+        client.set_limit(shop.queue, concurrency=1)
+        assert client.delete_schedule(shop.queue)
+        for count in (2, 3):
+            shop.enqueue("pid")
+            wait_until(lambda count=count: len(shop.events("worker_ready")) == count, 60)
+        assert [each.limit.concurrency for each in client.limits()] == [1]
+        assert client.schedules() == []
+        shop.send(signal.SIGHUP)
+        wait_until(lambda: len(shop.events("worker_ready")) == 4, 60)
+        assert [each.limit.concurrency for each in client.limits()] == [5]
+        assert client.delete_schedule(shop.queue)
 
 
 def test_process_is_replaced_when_it_exceeds_its_memory(shop):

@@ -56,19 +56,25 @@ def declared_limits(tasks: Iterable[LimitedTask]) -> dict[str, KeyLimit]:
     return found
 
 
-async def sync_limits(client: AsyncClient, limits: Mapping[str, KeyLimit]) -> list[str]:
+async def sync_limits(
+    client: AsyncClient, limits: Mapping[str, KeyLimit], *, replaces: bool = True
+) -> list[str]:
     """Set the limits in the cluster and return the keys whose limit changed.
 
-    Keys are shared by all services, so replacing a different limit is logged as a warning.
+    Keys are shared by all services, so replacing a different limit is logged as a warning. Without
+    `replaces`, a key that has a limit keeps it.
     """
     if not limits:
         return []
     stored = {each.key: each.limit for each in await client.limits()}
     changed: list[str] = []
     for key, limit in limits.items():
+        before = stored.get(key, KeyLimit())
+        if before != KeyLimit() and not replaces:
+            continue
         if await client.set_limit(key, concurrency=limit.concurrency, rate=limit.rate):
             changed.append(key)
-            if (before := stored.get(key, KeyLimit())) != KeyLimit():
+            if before != KeyLimit():
                 advice = "if a task of another service declares this key too, they share one "
                 advice += "limit; give each its own limit_key"
                 fields = {"key": key, "before": repr(before), "advice": advice}

@@ -20,6 +20,9 @@ READY: Final = b"r"
 ALIVE: Final = b"."
 """To the supervisor, every second: the worker's event loop is responsive."""
 
+IS_REGISTERED: Final = "registered"
+"""The process's last argument, if a predecessor has stored the App's limits and schedules."""
+
 EXIT_STOPPED: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2

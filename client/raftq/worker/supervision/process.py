@@ -1,4 +1,4 @@
-"""One worker process: `python -m raftq.worker.supervision.process SETTINGS LINK NUMBER`.
+"""One worker process: `python -m raftq.worker.supervision.process SETTINGS LINK NUMBER [FLAG]`.
 
 The supervisor of `raftq worker` starts it, and it stops if the supervisor dies.
 """
@@ -51,12 +51,14 @@ class WorkerRuntime:
         plan: QueuePlan,
         parent: socket.socket,
         logs: LogRouting | None = None,
+        is_registered: bool = False,
     ) -> None:
         self._app = app
         self._settings = settings
         self._plan = plan
         self._parent = parent
         self._logs = logs
+        self._is_registered = is_registered
         self._limits = declared_limits(app.tasks.values())
         self._signals = 0
         self._rejection: RequestError | None = None
@@ -158,8 +160,7 @@ class WorkerRuntime:
         while True:
             try:
                 cluster = await client.cluster(timeout=_PROBE_SECONDS)
-                limited = await sync_limits(client, self._limits)
-                changed = await sync_schedules(client, list(self._app.schedules.values()))
+                limited, changed = await self._store_limits_and_schedules(client)
                 await subscriptions.try_to_bind()
                 await declare(client, self._app.spread)
                 queues = {task.queue for task in self._app.tasks.values()}
@@ -193,6 +194,17 @@ class WorkerRuntime:
                 advice += f"`raftq schedule delete {' '.join(left)}`"
                 _log.warning("schedules_left_over", extra={"schedules": left, "advice": advice})
             return
+
+    async def _store_limits_and_schedules(self, client: AsyncClient) -> tuple[list[str], list[str]]:
+        """Return the keys of the limits and the names of the schedules that changed.
+
+        A routine replacement happens at an arbitrary time, so it must not undo what an operator or
+        a newer deployment has stored. It only adds missing limits, so that no task runs without.
+        """
+        if self._is_registered:
+            return await sync_limits(client, self._limits, replaces=False), []
+        limited = await sync_limits(client, self._limits)
+        return limited, await sync_schedules(client, list(self._app.schedules.values()))
 
 
 def _drain(worker: Worker) -> None:
@@ -255,7 +267,8 @@ def main() -> None:
     for warning in plan.warnings:
         _log.warning("queue_without_tasks", extra={"advice": warning})
     tune_garbage_collector()
-    _exit(asyncio.run(WorkerRuntime(app, settings, plan, parent, logs).run()))
+    runtime = WorkerRuntime(app, settings, plan, parent, logs, link.IS_REGISTERED in sys.argv[4:])
+    _exit(asyncio.run(runtime.run()))
 
 
 if __name__ == "__main__":

@@ -299,7 +299,7 @@ class Supervisor:
         if process.was_asked_to_stop or process not in self._processes:
             return
         successor = self._new_process(process.number, self._start_rest)
-        successor.follows_retirement = True
+        successor.follows_retirement, successor.is_registered = True, process.is_registered
         self._processes[self._processes.index(process)] = successor
         self._draining.append(process)
         self._backoffs[process.number] = _BACKOFF_SECONDS

@@ -52,6 +52,8 @@ class WorkerProcess:
         self.was_asked_to_stop = False
         self.follows_retirement = False
         """Whether it was started in place of a retired process, and has not been ready yet."""
+        self.is_registered = False
+        """Whether it, or a retired process that it follows, has stored the App's declarations."""
 
     @property
     def is_running(self) -> bool:
@@ -68,11 +70,15 @@ class WorkerProcess:
         ours.setblocking(False)
         settings = msgspec.json.encode(self._settings).decode()
         module = "raftq.worker.supervision.process"
+        arguments = [settings, str(theirs.fileno()), str(self.number)]
+        self.is_registered &= self.follows_retirement
+        if self.is_registered:
+            arguments.append(link.IS_REGISTERED)
         # In a session of its own, the process does not receive Ctrl-C, so the supervisor can drain
         # it. The subprocesses of tasks can also be killed together with it.
         try:
             self._process = subprocess.Popen(
-                [*module_command(module), settings, str(theirs.fileno()), str(self.number)],
+                [*module_command(module), *arguments],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
@@ -130,7 +136,7 @@ class WorkerProcess:
             return
         self.heartbeat_at = time.monotonic()
         if link.READY in received:
-            self.is_ready, self.follows_retirement = True, False
+            self.is_ready, self.is_registered, self.follows_retirement = True, True, False
         if link.LOADED in received:
             self._on_loaded()
         if link.RETIRED in received:
