@@ -118,6 +118,14 @@ def test_the_status_shows_the_wait_the_steps_and_unread_signals(client, raftq, q
     assert "signal approved" in raftq("status", id).out
 
 
+def test_a_signal_with_exact_digits_is_shown_as_its_value(client, raftq, queue):
+    id = suspended(client, queue, signals=["paid"], timeout_ms=DAY_MS)
+    raftq("task", "signal", id, "paid", '{"amount": 19.90}')
+    assert json.loads(raftq("status", id, "--json").out)["steps"]["steps"][-1]["value"] == {
+        "amount": 19.9
+    }
+
+
 def test_a_retry_does_not_time_out_the_wait_of_a_suspended_task(client, queue):
     id = suspended(client, queue, signals=["approved"], timeout_ms=DAY_MS)
     assert client.retry(id) == "scheduled" and client.steps(id).wait

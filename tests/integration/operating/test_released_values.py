@@ -9,6 +9,7 @@ import pytest
 from tests.support import released
 
 from raftq.cli.call_arguments import json_or_text
+from raftq.cli.commands.task import _signal_data
 from raftq.protocol.wire.envelope import call_payload
 
 PROGRAM = Path(released.__file__).with_name("released_programs") / "generated_table.py"
@@ -61,6 +62,8 @@ import sys
 from decimal import Decimal
 from pydantic import BaseModel, Field
 from raftq import App
+from raftq.app.serialization.serializer import MsgpackSerializer
+from raftq.app.serialization.step_values import signal_type
 
 class User(BaseModel):
     number: int = Field(0, validation_alias="id", serialization_alias="userId")
@@ -74,6 +77,7 @@ def pay(amount: Decimal, share: float): ...
 def greet(user: User): ...
 
 if sys.argv[1:]:
+    print(signal_type(MsgpackSerializer(), float).decode(bytes.fromhex(sys.argv[3]), "signal", ""))
     print(pay.decode_arguments(bytes.fromhex(sys.argv[1]))[0])
     print(greet.decode_arguments(bytes.fromhex(sys.argv[2]))[0])
 else:
@@ -86,6 +90,7 @@ def test_a_released_worker_reads_exact_numbers_and_aliased_arguments(releases, t
     program.write_text(WORKER)
     aliased = subprocess.check_output([sys.executable, program], text=True, timeout=60).strip()
     exact = call_payload("pay", [json_or_text("19.90"), json_or_text("0.50")], {}).hex()
-    with releases[released.THIRD_COMMIT].start(program, exact, aliased) as process:
+    signal = _signal_data("0.50").hex()
+    with releases[released.THIRD_COMMIT].start(program, exact, aliased, signal) as process:
         printed, _ = process.communicate(timeout=60)
-    assert printed.splitlines() == ["[Decimal('19.9'), 0.5]", "[User(number=3)]"]
+    assert printed.splitlines() == ["0.5", "[Decimal('19.9'), 0.5]", "[User(number=3)]"]

@@ -19,6 +19,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 from raftq import App, ArgumentChangedWarning, InvalidArguments, InvalidTask, UnreadableResult
 from raftq.app.serialization.serializer import MsgpackSerializer
+from raftq.protocol.wire.edited_calls import Replacement, arguments_of, edited_payload
 from raftq.protocol.wire.envelope import json_value
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -300,6 +301,77 @@ def test_a_topic_passes_on_classes_and_set_fields():
     assert described(arrived) == described([Dog("a"), change, {"name": "b"}])
 
 
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [(Order, Order(payment=Cash())), (list[Home], [Home(Dog("a"), Change(name="b"))])],
+)
+def test_a_topic_passes_on_the_classes_inside_a_value(annotation, value):
+    app, arrived = App(), {}
+
+    @app.task(on="events")
+    def typed(event: annotation) -> None:
+        arrived["typed"] = event
+
+    @app.task(on="events")
+    def untyped(event) -> None:
+        arrived["untyped"] = event
+
+    with app.testing() as testing:
+        app.topic("events").publish(value)
+        testing.run_pending()
+    assert described(arrived["typed"]) == described(value)
+    assert arrived["untyped"] == json_value(MsgpackSerializer().encode(value))
+
+
+def edited(annotation, value, edit):
+    """Change a stored argument in its JSON form, as the dashboard does, and decode it."""
+    task = task_of(annotation)
+    payload = task.payload((value,), {}, {})
+    (shown,) = arguments_of(payload).args
+    return task.decode_arguments(edited_payload(payload, [edit(shown)], None))[0][0]
+
+
+def test_an_edit_for_a_retry_sets_only_the_fields_that_it_changes():
+    change = Change(tags=["a"])
+    found = edited(Change, change, lambda shown: shown | {"name": "new"})
+    assert (found.key, found.model_fields_set) == (change.key, {"tags", "name"})
+    found = edited(list[Change], [Change(name="a"), change], lambda shown: shown[1:])
+    assert described(found) == described([change])
+    found = edited(list[Change], [change], lambda shown: [shown[0] | {"is_active": False}])
+    assert found[0].model_fields_set == {"tags", "is_active"}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "changes", "expected"),
+    [
+        (Cat | Dog, Dog("a"), {"name": "b"}, Dog("b")),
+        (Cat | Dog, Dog("a"), {"$type": "Cat"}, Cat("a")),
+        (Event, Created(), {"kind": "deleted"}, Deleted(kind="deleted")),
+        (Order, Order(payment=Cash()), {"method": "?"}, Order(payment=Cash())),
+    ],
+)
+def test_an_edit_for_a_retry_keeps_the_class_unless_it_selects_another(
+    annotation, value, changes, expected
+):
+    found = edited(annotation, value, lambda shown: shown | changes)
+    assert described(found) == described(expected)
+
+
+def test_an_edit_does_not_guess_which_of_two_equal_looking_items_was_removed():
+    with pytest.raises(InvalidArguments, match="fits both"):
+        edited(list[Cat | Dog], [Cat("a"), Dog("a")], lambda shown: shown[1:])
+
+
+def test_a_second_edit_keeps_the_marks_and_a_replacement_sets_what_it_lists():
+    task = task_of(Change)
+    payload = task.payload((Change(),), {}, {})
+    for changes in ({"tags": ["a"]}, {"is_active": False}):
+        payload = edited_payload(payload, [arguments_of(payload).args[0] | changes], None)
+    assert task.decode_arguments(payload)[0][0].model_fields_set == {"tags", "is_active"}
+    payload = edited_payload(payload, [Replacement({"name": None})], None)
+    assert task.decode_arguments(payload)[0][0].model_fields_set == {"name"}
+
+
 def test_calls_with_different_members_of_a_union_are_not_debounced_into_one():
     app, arrived = App(), []
 
@@ -362,6 +434,67 @@ def test_a_signal_of_another_class_is_read_by_its_fields():
 def test_a_member_that_the_reader_does_not_know_is_not_read_as_another():
     with pytest.raises(UnreadableResult, match="Dog is not a member"):
         task_of(Cat | Start).decode_result(task_of(Cat | Dog).encode_result(Dog("a")))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value"),
+    [
+        (Cat | Dog, Cat, Dog("a")),
+        (list[Cat | Dog], list[Cat | None], [Cat("a"), Dog("a")]),
+        (Card | Cash, Card, Cash()),
+    ],
+)
+def test_a_removed_member_is_not_read_as_the_only_remaining_one(old, new, value):
+    with pytest.raises(InvalidArguments, match=f"got {'Cash' if new is Card else 'Dog'}"):
+        task_of(new).decode_arguments(task_of(old).payload((value,), {}, {}))
+    with pytest.raises(UnreadableResult):
+        task_of(new).decode_result(task_of(old).encode_result(value))
+
+
+def test_a_member_can_be_read_as_its_base_class_or_as_plain_data():
+    @dataclass(frozen=True)
+    class Pug(Dog):
+        pass
+
+    class Named(TypedDict):
+        name: str
+
+    stored = task_of(Cat | Pug).encode_result(Pug("a"))
+    found = [task_of(each).decode_result(stored) for each in (Dog, Named, dict[str, str])]
+    assert found == [Dog("a"), {"name": "a"}, {"name": "a"}]
+
+
+def test_a_signal_of_another_class_keeps_its_set_fields():
+    class Rename(BaseModel):
+        name: str = ""
+        is_active: bool = True
+
+    assert signal(Change | Cat, Rename(name="a")).model_fields_set == {"name"}
+
+
+def test_a_signal_has_no_tags_inside_a_model_that_they_would_change():
+    class Visit(BaseModel):
+        event: Event
+        user: UUID | str
+
+    visit = Visit(event=Deleted(), user=UUID(int=1))
+    assert described(signal(Visit, visit)) == described(visit)
+
+
+def test_json_follows_a_discriminator_that_is_a_function():
+    class Short(BaseModel):
+        kind: str
+
+    class Long(BaseModel):
+        kind: str
+        text: str = ""
+
+    members = Annotated[Short, pydantic.Tag("short")] | Annotated[Long, pydantic.Tag("long")]
+    union = Annotated[members, pydantic.Discriminator(lambda data: data["kind"])]
+    assert json_argument(union, {"kind": "long"}) == Long(kind="long")
+    assert json_argument(list[union | None], [{"kind": "long"}, None]) == [Long(kind="long"), None]
+    with pytest.raises(InvalidArguments, match="'other'"):
+        json_argument(union, {"kind": "other"})
 
 
 def test_a_reordered_or_narrowed_union_reads_the_same_class():

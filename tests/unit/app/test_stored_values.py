@@ -300,7 +300,7 @@ def test_an_object_of_a_local_class_is_stored_as_its_fields() -> None:
     [
         (mark_safe("a"), r"SafeString .*send str\(value\)"),
         ({"a": [mark_safe("a")]}, r"SafeString .*send str\(value\)"),
-        (np.datetime64("2026-12-24"), r"datetime64 .*send value.tolist\(\)"),
+        (np.datetime64("2026-12-24"), r"datetime64 .*convert it to Python's datetime"),
         (range(3), r"range .*send list\(value\)"),
     ],
 )

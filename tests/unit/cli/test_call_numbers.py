@@ -1,4 +1,4 @@
-"""`raftq call` passes numbers on with the digits that were written, with or without an App."""
+"""The command line passes numbers on with the digits that were written, with or without an App."""
 
 from dataclasses import dataclass
 from decimal import Decimal
@@ -9,10 +9,13 @@ import pydantic
 import pytest
 from tests.support.value_routes import task_of
 
+from raftq.app.serialization.serializer import MsgpackSerializer
+from raftq.app.serialization.step_values import signal_type
 from raftq.cli.call_arguments import as_annotated, json_or_text, with_line
+from raftq.cli.commands.task import _signal_data
 from raftq.cli.json_lines import Line
 from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.wire.edited_calls import edited_payload
+from raftq.protocol.wire.edited_calls import Replacement, edited_payload
 from raftq.protocol.wire.envelope import call_payload
 
 EXACT = "1.123456789012345678"
@@ -57,15 +60,19 @@ def word_without_app(annotation, text):
 
 def edited_for_a_retry(annotation, text):
     payload = call_payload("task", [json_or_text("7.70")], {})
-    return _received(task_of(annotation), edited_payload(payload, [json_or_text(text)], None))
+    return _received(
+        task_of(annotation), edited_payload(payload, [Replacement(json_or_text(text))], None)
+    )
 
 
-routes = pytest.mark.parametrize(
-    "through", [word_with_app, line_with_app, word_without_app, edited_for_a_retry]
-)
+def signalled(annotation, text):
+    return signal_type(MsgpackSerializer(), annotation).decode(_signal_data(text), "signal", "")
 
 
-@routes
+ARGUMENT_ROUTES = [word_with_app, line_with_app, word_without_app, edited_for_a_retry]
+
+
+@pytest.mark.parametrize("through", [*ARGUMENT_ROUTES, signalled])
 @pytest.mark.parametrize(
     ("annotation", "text", "expected"),
     [
@@ -91,7 +98,7 @@ def test_a_number_arrives_with_its_digits(through, annotation, text, expected):
     assert repr(through(annotation, text)) == repr(expected)
 
 
-@routes
+@pytest.mark.parametrize("through", ARGUMENT_ROUTES)
 @pytest.mark.parametrize(
     ("annotation", "text"),
     [

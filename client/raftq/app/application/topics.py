@@ -13,9 +13,9 @@ from msgspec import Raw, structs
 
 from raftq.app.jobs.connections import Connections
 from raftq.app.jobs.job import Job
-from raftq.app.serialization.marks import tag_name
 from raftq.app.serialization.records import is_record
 from raftq.app.serialization.serializer import MsgpackSerializer
+from raftq.app.serialization.typed_values import has_union_fields, with_class_tags
 from raftq.app.tasks.drafts import Producer, around_sending
 from raftq.app.tasks.enqueue_hooks import Outgoing
 from raftq.app.tasks.task import Task
@@ -24,6 +24,7 @@ from raftq.client.arguments.ids import AnyId
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.topics import matches
 from raftq.protocol.wire import envelope
+from raftq.protocol.wire.marks import tag_name
 
 Tasks = Mapping[str, Task[..., Any]]
 
@@ -71,10 +72,16 @@ class Topic:
             if any(matches(pattern, self._name) for pattern in task.patterns):
                 task.arguments.named(args, kwargs)
                 secret |= dict.fromkeys(task.arguments.secret_places(args, kwargs))
-        encode = MsgpackSerializer().encode
+        serializer = MsgpackSerializer()
+        encode, given = serializer.encode, envelope.by_place(args, kwargs)
         try:
             stored = [Raw(encode(each)) for each in args]
             named = {key: Raw(encode(each)) for key, each in kwargs.items()}
+            marked = {
+                place: encode(with_class_tags(serializer, each))
+                for place, each in given.items()
+                if has_union_fields(each)
+            }
         except (TypeError, ValueError) as error:
             raise InvalidRequest(
                 f"an argument for {self._name!r} cannot be sent: {error}"
@@ -86,9 +93,10 @@ class Topic:
             is_json=True,
             classes={
                 place: tag_name(type(each))
-                for place, each in envelope.by_place(args, kwargs).items()
-                if is_record(type(each))
+                for place, each in given.items()
+                if is_record(type(each)) and place not in marked
             },
+            marked=marked,
         )
         return envelope.packed(
             envelope.Envelope(envelope.VERSION, self._name, stored, named, extras)

@@ -5,19 +5,15 @@ from typing import Final
 
 import msgspec
 from msgspec import Raw, structs
-from msgspec.msgpack import Ext
 
 from raftq.app.errors import UnreadablePayload
-from raftq.app.serialization.marks import class_tag, untag
 from raftq.protocol.wire.envelope import MSGPACK as MSGPACK
 from raftq.protocol.wire.envelope import VERSION
 from raftq.protocol.wire.envelope import Envelope as Envelope
 from raftq.protocol.wire.envelope import Extras as Extras
 from raftq.protocol.wire.envelope import packed as packed
-from raftq.protocol.wire.json_numbers import parse_exact
+from raftq.protocol.wire.marks import marked_argument, with_exact_text
 
-_JSON_TEXT_EXTENSION: Final = 32
-"""The code of an argument that is JSON text. It never leaves the worker."""
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(Envelope)
 
@@ -32,40 +28,37 @@ def pack(name: str, args: Sequence[bytes], kwargs: Mapping[str, bytes], extras: 
 
 def with_first(envelope: Envelope, first: bytes) -> Envelope:
     """Insert the parents' results as the first argument of a call."""
-    secret, edited = (
-        [each + 1 if isinstance(each, int) else each for each in places]
-        for places in (envelope.extras.secret, envelope.extras.edited)
+    old = envelope.extras
+    extras = structs.replace(
+        old,
+        takes=None,
+        secret=[*map(_shifted, old.secret)],
+        edited=[*map(_shifted, old.edited)],
+        exact={_shifted(place): text for place, text in old.exact.items()},
+        marked={_shifted(place): stored for place, stored in old.marked.items()},
     )
-    exact = {
-        place + 1 if isinstance(place, int) else place: text
-        for place, text in envelope.extras.exact.items()
-    }
-    extras = structs.replace(envelope.extras, takes=None, secret=secret, edited=edited, exact=exact)
     args = [_stored(first, extras.serializer == MSGPACK), *envelope.args]
     return structs.replace(envelope, args=args, extras=extras)
 
 
+def _shifted(place: int | str) -> int | str:
+    return place + 1 if isinstance(place, int) else place
+
+
 def with_details(envelope: Envelope) -> Envelope:
-    """Move the exact texts and the classes of JSON arguments from the metadata into them."""
+    """Move the exact texts and the marks of JSON arguments from the metadata into them."""
     extras = envelope.extras
+    if not (extras.exact or extras.marked or extras.classes):
+        return envelope
 
     def detailed(place: int | str, stored: Raw) -> Raw:
         if place in extras.exact:
-            return Raw(_encoder.encode(Ext(_JSON_TEXT_EXTENSION, extras.exact[place].encode())))
-        if place in extras.classes:
-            return Raw(_encoder.encode(class_tag(extras.classes[place], bytes(stored))))
-        return stored
+            return Raw(with_exact_text(bytes(stored), extras.exact[place]))
+        return Raw(marked_argument(extras, place, bytes(stored)))
 
     args = [detailed(at, each) for at, each in enumerate(envelope.args)]
     kwargs = {key: detailed(key, each) for key, each in envelope.kwargs.items()}
     return structs.replace(envelope, args=args, kwargs=kwargs)
-
-
-def json_of(stored: bytes) -> object:
-    """Decode an argument that is a JSON value, also after `with_details`."""
-    value = msgspec.msgpack.decode(untag(stored)[1])
-    is_text = isinstance(value, Ext) and value.code == _JSON_TEXT_EXTENSION
-    return parse_exact(value.data) if is_text else value
 
 
 def without_module(payload: bytes) -> bytes:

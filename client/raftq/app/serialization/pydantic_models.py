@@ -1,7 +1,7 @@
 """Writes and reads pydantic models with their unset fields, aliases and union members.
 
-A model is stored as `model_dump(mode="json", by_alias=True)` with the marks of `marks`. pydantic is
-imported only after the application has imported it.
+A model is stored as `model_dump(mode="json", by_alias=True)` with the marks of `wire.marks`.
+pydantic is imported only after the application has imported it.
 """
 
 import json
@@ -15,18 +15,6 @@ from msgspec import Raw
 
 from raftq.app.serialization.annotations import is_pydantic_model
 from raftq.app.serialization.arrays import dump_numeric
-from raftq.app.serialization.marks import (
-    TYPE_KEY,
-    ClassMismatch,
-    MarkedMap,
-    Tagged,
-    Unset,
-    class_tag,
-    decode_marked,
-    encode_marked,
-    tag_name,
-    unmarked,
-)
 from raftq.app.serialization.records import (
     CLASSES_CACHED_MAX,
     KeyPath,
@@ -36,7 +24,18 @@ from raftq.app.serialization.records import (
     is_typed_dict,
 )
 from raftq.app.serialization.round_trip import MISSING, are_equal, is_kept
-from raftq.app.serialization.slots import COLLECTIONS, Slot, class_of, named
+from raftq.app.serialization.slots import COLLECTIONS, Slot, class_of, named, not_a_member
+from raftq.protocol.wire.marks import (
+    TYPE_KEY,
+    MarkedMap,
+    Tagged,
+    Unset,
+    class_tag,
+    decode_marked,
+    encode_marked,
+    tag_name,
+    unmarked,
+)
 
 _OPEN: Final = Slot(Any)
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple)
@@ -54,7 +53,7 @@ class ModelForm(NamedTuple):
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _slot(kind: Any) -> Slot:
+def slot_of(kind: Any) -> Slot:
     return Slot(
         kind, owner=kind if is_pydantic_model(kind) or is_pydantic_dataclass(kind) else None
     )
@@ -69,7 +68,7 @@ def dump_pydantic(model: Any, form: ModelForm) -> Raw:
             dumped = dump(fallback=_plain_number)
         except (TypeError, ValueError):
             raise error from None
-    return Raw(encode_marked(_marked(_slot(model.__class__), model, dumped, form)))
+    return Raw(encode_marked(_marked(slot_of(model.__class__), model, dumped, form)))
 
 
 def _plain_number(value: object) -> object:
@@ -79,18 +78,19 @@ def _plain_number(value: object) -> object:
 
 
 def readable_form(model: Any) -> ModelForm:
-    """Return a form with class tags from which a model's own class restores it.
+    """Return a form from which a model's own class restores it, with class tags if possible.
 
     Serialization aliases are preferred, but they can look like the validation aliases of the class.
+    A tag makes pydantic validate Python values, from which `UUID | str` selects another member.
     """
-    form, kind = ModelForm(has_class_tags=True), model.__class__
-    if _slot(kind).has_renamed_fields:
-        for candidate in (form, form._replace(has_validation_keys=True)):
-            with suppress(ValueError):
-                node = decode_marked(bytes(dump_pydantic(model, candidate)))
-                if are_equal(load_pydantic(kind, node), model):
-                    return candidate
-    return form
+    tagged, slot = ModelForm(has_class_tags=True), slot_of(model.__class__)
+    if slot.has_renamed_fields or slot.has_unions:
+        for form in (tagged, tagged._replace(has_validation_keys=True), ModelForm()):
+            with suppress(Exception):  # A validator may not expect an instance.
+                node = decode_marked(bytes(dump_pydantic(model, form)))
+                if are_equal(load_pydantic(model.__class__, node), model):
+                    return form
+    return tagged
 
 
 def _marked(slot: Slot, value: Any, dumped: Any, form: ModelForm) -> object:
@@ -101,7 +101,7 @@ def _marked(slot: Slot, value: Any, dumped: Any, form: ModelForm) -> object:
     if kind is None and slot.is_open and is_record(value.__class__):
         # The reader may know the type, for example the parameter of a generic model.
         kind = value.__class__
-        marked = _marked(_slot(kind), value, dumped, form)
+        marked = _marked(slot_of(kind), value, dumped, form)
         return class_tag(tag_name(kind), encode_marked(marked)) if form.has_class_tags else marked
     if kind is None:
         return _marked_container(slot, value, dumped, form)
@@ -171,7 +171,7 @@ def _marked_key(field: StoredField, path: KeyPath) -> str | int:
 
 def load_pydantic(kind: Any, node: object) -> object:
     """Build a model from plain values or a result of `decode_marked`, or raise ValueError."""
-    slot = _slot(kind)
+    slot = slot_of(kind)
     has_marks = isinstance(node, MarkedMap | Tagged | list)
     if not (has_marks or slot.has_unions or slot.has_renamed_fields):
         return _validate_json(kind, kind, node)
@@ -276,7 +276,7 @@ def _chosen_class(slot: Slot, node: Any) -> tuple[Any, object] | None:
     if isinstance(node, Tagged):
         records = named(slot.records, node.name)
         if not records:
-            raise ClassMismatch(f"the class {node.name} is not a member of the union")
+            raise not_a_member(node.name)
         return records[0], node.value
     entries = cast("dict[object, object]", node) if isinstance(node, dict) else {}
     name = entries.get(TYPE_KEY)
@@ -352,7 +352,7 @@ def _restore_unset(slot: Slot, value: Any, node: Any) -> None:
     if not (slot.has_records or slot.has_open_parts) or not isinstance(node, MarkedMap | list):
         return
     if slot.is_open and is_record(value.__class__):
-        slot = _slot(value.__class__)
+        slot = slot_of(value.__class__)
     kind = slot.record_of(value)
     if kind is None and isinstance(node, MarkedMap):
         kind = slot.record_for(node)

@@ -16,7 +16,6 @@ import msgspec
 from msgspec import Raw
 
 from raftq.app.serialization.annotations import is_pydantic_model, shown
-from raftq.app.serialization.marks import TYPE_KEY, ClassMismatch
 from raftq.app.serialization.pydantic_models import load_pydantic
 from raftq.app.serialization.records import (
     is_named_tuple,
@@ -27,8 +26,18 @@ from raftq.app.serialization.records import (
     type_hints,
 )
 from raftq.app.serialization.round_trip import are_equal
-from raftq.app.serialization.slots import Slot, alternatives, class_of, fields_of, named
+from raftq.app.serialization.slots import (
+    ClassMismatch,
+    Slot,
+    alternatives,
+    class_of,
+    fields_of,
+    named,
+    not_a_member,
+    short_name,
+)
 from raftq.app.serialization.standard_types import is_standard, load_standard
+from raftq.protocol.wire.marks import MEMBER_PREFIX, TYPE_KEY
 
 Decode: TypeAlias = Callable[[bytes], Any]
 # These are subscripted at run time, which type checkers allow only for `Any`.
@@ -149,13 +158,23 @@ class RecordReader:
             name, fields = self._format.untag(stored)
             if name and is_root and not named([kind], name):
                 return decode(stored)  # The tag belongs to the root of a `RootModel`.
-            # This is what distinguishes `list[Cat]` from `list[Dog]` in a union.
-            tagged = [*map(class_of, named(self._records, name))] if name else []
-            if tagged and not any(kind in each.__mro__ for each in tagged):
-                raise ValueError(f"Expected {kind.__qualname__}, got {tagged[0].__qualname__}")
+            if name and not self._accepts(kind, name):
+                raise ValueError(f"Expected {kind.__qualname__}, got {short_name(name)}")
             return decode(fields)
 
         return read
+
+    def _accepts(self, kind: Any, name: str) -> bool:
+        """Return whether a value with a class tag may be read as a class."""
+        # This is what distinguishes `list[Cat]` from `list[Dog]` in a union.
+        if tagged := named(self._records, name):
+            return any(kind in class_of(each).__mro__ for each in tagged)
+        if not name.startswith(MEMBER_PREFIX) or is_typed_dict(kind):
+            return True
+        family = [kind]
+        for each in family:
+            family += each.__subclasses__()
+        return bool(named(family, name))
 
     def _fields(self, annotation: Any) -> Decode:
         kind = class_of(annotation)
@@ -218,6 +237,7 @@ class RecordReader:
             members.insert(0, (Any, self._format.decoder(_UNION[tuple(others)])))
         split = self._format.decoder(dict[str, Raw])
         plain = self._format.decoder(Any)
+        discriminate = _discriminator(annotation)
 
         def read(stored: bytes) -> object:
             name, fields = self._format.untag(stored)
@@ -230,6 +250,9 @@ class RecordReader:
             if isinstance(name, str) and named(slot.records, name):
                 del entries[TYPE_KEY]
                 return self._named_member(slot, members, name, self._format.encode(entries))
+            if discriminate is not None and entries:
+                chosen = discriminate(plain(stored))
+                return _best(slot, [each for each in members if each[0] in chosen], stored, entries)
             return _best(slot, members, stored, entries)
 
         return read
@@ -239,8 +262,34 @@ class RecordReader:
     ) -> object:
         records = named(slot.records, name)
         if not records:
-            raise ValueError(f"the class {name} is not a member of the union")
+            raise not_a_member(name)
         return _best(slot, [each for each in members if each[0] in records], fields, {})
+
+
+def _discriminator(annotation: Any) -> Callable[[object], list[Any]] | None:
+    """Return a function that selects members as a callable `pydantic.Discriminator` does."""
+    parts = [each for each in get_args(annotation) if each is not type(None)]
+    if get_origin(annotation) is not Annotated:
+        return _discriminator(parts[0]) if len(parts) == 1 else None
+    union, *metadata = parts
+    # `Field(discriminator=Discriminator(function))` wraps the function twice.
+    found = [getattr(each, "discriminator", None) for each in metadata]
+    functions = [*filter(callable, (getattr(each, "discriminator", each) for each in found))]
+    if not functions:
+        return None
+    by_tag = {
+        each.tag: alternatives(member)
+        for member in get_args(union)
+        for each in getattr(member, "__metadata__", ())
+        if hasattr(each, "tag")
+    }
+
+    def select(data: object) -> list[Any]:
+        if (tag := functions[-1](data)) not in by_tag:
+            raise ValueError(f"the discriminator returned {tag!r}, which is the tag of no member")
+        return by_tag[tag]
+
+    return select
 
 
 def _other_members(annotation: Any) -> list[Any]:

@@ -15,13 +15,6 @@ import msgspec
 from raftq.app.serialization.annotations import is_pydantic_model
 from raftq.app.serialization.arrays import dump_numeric, is_scalar_type, load_scalar
 from raftq.app.serialization.exact_numbers import fit_numbers
-from raftq.app.serialization.marks import (
-    decode_marked,
-    may_have_marks,
-    unmarked,
-    untag,
-    without_tags,
-)
 from raftq.app.serialization.pydantic_models import ModelForm, dump_pydantic, load_pydantic
 from raftq.app.serialization.record_reader import Format, RecordReader, has_pydantic_dataclasses
 from raftq.app.serialization.slots import Slot, class_of
@@ -32,6 +25,14 @@ from raftq.app.serialization.standard_types import (
     with_readable_unions,
 )
 from raftq.app.serialization.type_tags import read_typed
+from raftq.protocol.wire.marks import (
+    decode_marked,
+    may_have_marks,
+    may_have_member_tags,
+    unmarked,
+    untag,
+    without_tags,
+)
 
 _OWN_FORM: Final = ModelForm()
 
@@ -117,10 +118,11 @@ class MsgpackSerializer:
         if _needs_record_reader(slot, annotation):
             return RecordReader(annotation, stored_as)
         decode = self._new_decoder(annotation)
-        if not slot.reads_marks:
+        if not slot.has_records:
             return decode
+        is_marked = may_have_marks if slot.reads_marks else may_have_member_tags
         marked = cache(lambda: RecordReader(annotation, stored_as))
-        return lambda stored: (marked() if may_have_marks(stored) else decode)(stored)
+        return lambda stored: (marked() if is_marked(stored) else decode)(stored)
 
     def _part_decoder(self, annotation: Any) -> Callable[[bytes], object]:
         """Return the decoder of a part of a value, which ignores tags that it cannot use."""
@@ -196,6 +198,14 @@ def _advice(value: object) -> str:
     for kind in (str, int, float, bytes):
         if isinstance(value, kind):  # For example, Django's SafeString.
             return f"it is a subclass of {kind.__name__}, so send {kind.__name__}(value)"
+    # `tolist` makes an integer of a time in nanoseconds, and a data frame iterates over its labels.
+    if getattr(getattr(value, "dtype", None), "kind", "") in ("M", "m"):
+        return "convert it to Python's datetime or timedelta"
+    for method in ("to_pydatetime", "to_pytimedelta"):
+        if hasattr(value, method):
+            return f"send value.{method}()"
+    if hasattr(value, "columns") and hasattr(value, "to_dict"):
+        return "send value.to_dict()"
     if hasattr(value, "tolist"):
         return "send value.tolist()"  # For example, a series of pandas.
     if isinstance(value, os.PathLike):

@@ -24,7 +24,6 @@ from typing import (
 )
 
 from raftq.app.serialization.annotations import is_pydantic_model
-from raftq.app.serialization.marks import TYPE_KEY, tag_name
 from raftq.app.serialization.records import (
     StoredField,
     is_named_tuple,
@@ -34,11 +33,21 @@ from raftq.app.serialization.records import (
     stored_fields,
     with_fields,
 )
+from raftq.protocol.wire.marks import MEMBER_PREFIX, TYPE_KEY, tag_name
 
 _QUALIFIERS: Final[tuple[object, ...]] = (Annotated, Final, Required, NotRequired)
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 _TYPES_MAX: Final = 10_000
 """Bounds the search through a generic class whose fields nest its parameter ever deeper."""
+
+
+class ClassMismatch(ValueError):
+    """A value does not fit its annotation, and must not be read again without its marks."""
+
+
+def not_a_member(name: str) -> ClassMismatch:
+    name = name.removeprefix(MEMBER_PREFIX)
+    return ClassMismatch(f"the class {name} is not a member of the union")
 
 
 def class_of(annotation: Any) -> Any:
@@ -89,9 +98,15 @@ def _substitute(annotation: Any, given: Mapping[Any, Any]) -> Any:
     return annotation[tuple(given.get(each, each) for each in parameters)]
 
 
+def short_name(name: str) -> str:
+    """Return the name in a class tag without its module and its enclosing scopes."""
+    return name.split(":", 1)[-1].rpartition(".")[2]
+
+
 def named(records: Iterable[Any], name: str) -> list[Any]:
     """Return the records that a class tag names. The class may have moved to another module."""
-    short = name.split(":", 1)[-1].rpartition(".")[2]
+    name = name.removeprefix(MEMBER_PREFIX)
+    short = short_name(name)
     similar = [each for each in records if class_of(each).__name__.rpartition(".")[2] == short]
     return [each for each in similar if tag_name(class_of(each)) == name] or similar
 

@@ -13,7 +13,6 @@ import msgspec
 from raftq.app.errors import ArgumentChangedWarning, InvalidArguments, InvalidStep, UnreadableResult
 from raftq.app.serialization.annotations import shown, signature_of
 from raftq.app.serialization.data_loss import lost_data
-from raftq.app.serialization.marks import without_tags
 from raftq.app.serialization.records import is_record
 from raftq.app.serialization.round_trip import ValueChange, is_kept
 from raftq.app.serialization.secrets import SecretMask, is_secret
@@ -28,6 +27,7 @@ from raftq.app.serialization.typed_values import TypedValues, value_type, with_c
 from raftq.protocol import limits
 from raftq.protocol.errors import PayloadTooLarge
 from raftq.protocol.steps import SECRET_VALUE_PREFIX
+from raftq.protocol.wire.marks import exact_text
 
 _MSGPACK: Final = MsgpackSerializer()
 _TYPES_CACHED_MAX: Final = 1_024
@@ -67,12 +67,14 @@ class ValueType:
             stored = msgspec.msgpack.encode(None)  # A sender may have left out a required value.
         plain = stored.removeprefix(SECRET_VALUE_PREFIX)
         try:
+            if kind == "signal" and exact_text(plain) is not None:
+                return self._typed.decode_json(plain)
             tagged = hints_as_tags(self._serializer, plain)
             return decode_tagged(self._serializer, self._typed.decode, tagged)
         except Exception as error:
             if kind == "signal":  # The CLI and HTTP send JSON, in which bytes and keys are strings.
                 with suppress(Exception):
-                    return self._typed.from_json(msgspec.msgpack.decode(without_tags(plain)))
+                    return self._typed.decode_json(plain)
             reason = "" if self._is_secret or plain != stored else f": {error}"
             raise UnreadableResult(
                 f"the value of {kind} {name!r} is not {shown(self._annotation)}{reason}", plain

@@ -10,9 +10,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftq.app.errors import InvalidArguments
-from raftq.app.serialization.marks import ClassMismatch
 from raftq.app.serialization.round_trip import EXACT, MISSING, ValueChange, changed, is_kept
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
+from raftq.app.serialization.slots import ClassMismatch
 from raftq.app.serialization.type_hints import decode_with_hints, encode_with_hints, has_hints
 from raftq.app.serialization.type_tags import with_types
 from raftq.app.serialization.typed_values import TypedValues, value_type

@@ -14,23 +14,25 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
 
 import msgspec
 from msgspec import Raw
 
-from raftq.app.serialization.marks import (
+from raftq.app.serialization.round_trip import is_kept
+from raftq.protocol.wire.marks import (
     ARRAY_32,
     ARRAY_HEADERS,
     HEADER_32,
     MAP_HEADER_BYTES,
     is_unset_key,
+    join_map,
     may_have_marks,
     split_array,
     split_map,
 )
-from raftq.app.serialization.round_trip import is_kept
 
 _STR_32: Final = 0xDB
 _HINT: Final = re.compile(rb"[\xdb\xdd]\x00\x00")
@@ -46,9 +48,8 @@ def encode_with_hints(value: object, encode: Callable[[object], bytes]) -> bytes
         return HEADER_32.pack(_STR_32, len(text)) + text
     if kind is dict and not is_kept(value):
         entries = cast("dict[object, object]", value)
-        parts = [encode_with_hints(each, encode) for pair in entries.items() for each in pair]
-        header = encode(dict.fromkeys(range(len(entries))))
-        return header[: MAP_HEADER_BYTES[header[0]]] + b"".join(parts)
+        hinted = partial(encode_with_hints, encode=encode)
+        return join_map([(hinted(key), hinted(each)) for key, each in entries.items()])
     if kind in (list, tuple, set, frozenset) and not is_kept(value):
         parts = [encode_with_hints(each, encode) for each in cast("Collection[object]", value)]
         if kind is tuple:

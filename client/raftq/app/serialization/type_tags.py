@@ -21,9 +21,9 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from raftq.app.serialization.annotations import field_names, is_pydantic_model
-from raftq.app.serialization.marks import decode_marked
 from raftq.app.serialization.pydantic_models import load_pydantic
 from raftq.protocol.wire.envelope import OBJECT_EXTENSION, PAIRS_EXTENSION
+from raftq.protocol.wire.marks import decode_marked
 
 _CODES: Final[dict[type[Any], int]] = {
     tuple: 2,

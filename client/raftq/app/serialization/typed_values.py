@@ -5,16 +5,16 @@ unions get class tags, and numbers are converted to their annotated type. A valu
 more than necessary, so that it keeps the form that older readers and other languages know.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
-from typing import Any, Final
+from typing import Any, Final, cast
+
+import msgspec
 
 from raftq.app.serialization.annotations import is_open, is_pydantic_model
-from raftq.app.serialization.envelope import json_of
 from raftq.app.serialization.exact_numbers import allows_int, fit_numbers
-from raftq.app.serialization.marks import class_tag, may_have_marks, tag_name
-from raftq.app.serialization.pydantic_models import ModelForm, readable_form
+from raftq.app.serialization.pydantic_models import ModelForm, readable_form, slot_of
 from raftq.app.serialization.records import CLASSES_CACHED_MAX, is_named_tuple, is_record
 from raftq.app.serialization.round_trip import KEPT, ValueChange, are_equal, changed
 from raftq.app.serialization.serializer import (
@@ -23,7 +23,16 @@ from raftq.app.serialization.serializer import (
     is_native,
     json_decoder,
 )
-from raftq.app.serialization.slots import Slot, class_of
+from raftq.app.serialization.slots import COLLECTIONS, Slot, class_of
+from raftq.protocol.wire.json_numbers import parse_exact
+from raftq.protocol.wire.marks import (
+    MEMBER_PREFIX,
+    class_tag,
+    exact_text,
+    may_have_marks,
+    tag_name,
+    without_tags,
+)
 
 
 class TypedValues:
@@ -61,11 +70,16 @@ class TypedValues:
         return json_decoder(self.serializer, self.annotation)
 
     def decode_json(self, stored: bytes) -> object:
-        """Decode an argument that no App has validated. That of a topic can have marks."""
-        if self._slot.reads_marks and may_have_marks(stored):
-            with suppress(Exception):
-                return self.decode(stored)
-        return self.from_json(json_of(stored))
+        """Decode a value whose sender did not know the annotation, and may have sent JSON."""
+        if (text := exact_text(stored)) is not None:
+            return self.from_json(parse_exact(text))
+        if may_have_marks(stored):
+            tagged, stored = stored, without_tags(stored)
+            # The sender's classes can have other names, and then only the unset fields apply.
+            for marked in (tagged, stored) if self._slot.reads_marks else ():
+                with suppress(Exception):
+                    return self.decode(marked)
+        return self.from_json(msgspec.msgpack.decode(stored))
 
     def adjusted(self, value: object) -> object:
         """Return what to encode for a value in the first place."""
@@ -102,7 +116,8 @@ class TypedValues:
         if type(value) in KEPT or not slot.has_records:
             return value
         kind = slot.record_of(value) if slot.is_union and form.has_class_tags else None
-        return _with_tag(self.serializer, kind, form, slot, value, partial(self._in_form, form))
+        name = kind and MEMBER_PREFIX + tag_name(kind)
+        return _with_tag(self.serializer, name, form, slot, value, partial(self._in_form, form))
 
 
 def _has_rival_tuples(slot: Slot) -> bool:
@@ -137,20 +152,32 @@ def with_class_tags(serializer: Serializer, value: object, slot: Slot | None = N
         return with_class_tags(serializer, part, below)
 
     form = readable_form(value) if is_pydantic_model(type(value)) else ModelForm()
-    return _with_tag(serializer, kind, form, slot, value, convert)
+    return _with_tag(serializer, kind and tag_name(kind), form, slot, value, convert)
+
+
+def has_union_fields(value: object) -> bool:
+    """Return whether a value is or contains a record with a union of classes in its fields."""
+    if type(value) in KEPT:
+        return False
+    if is_record(type(value)):
+        return slot_of(cast(Any, type(value))).has_unions
+    if isinstance(value, dict):
+        value = [*cast("dict[object, object]", value).values()]
+    items = cast("Collection[object]", value) if isinstance(value, COLLECTIONS) else ()
+    return any(map(has_union_fields, items))
 
 
 def _with_tag(
     serializer: Any,
-    kind: type[Any] | None,
+    name: str | None,
     form: ModelForm,
     slot: Slot,
     value: object,
     convert: Callable[[Slot, Any], object],
 ) -> object:
-    """Convert the parts of a value, and tag it as `kind` unless that is None."""
+    """Convert the parts of a value, and tag it with `name` unless that is None."""
     if is_pydantic_model(type(value)):
         value = serializer._dump_model(value, form)
     else:
         value = slot.map_parts(value, convert)
-    return value if kind is None else class_tag(tag_name(kind), serializer.encode(value))
+    return value if name is None else class_tag(name, serializer.encode(value))

@@ -465,7 +465,7 @@ class Task(Enqueueable[P, R]):
             )
         skipped = 0 if extras.takes is None else 1
         read = bytes if extras.serializer == MSGPACK else envelope.wrapped_argument
-        call = envelope.with_details(packed) if extras.exact or extras.classes else packed
+        call = envelope.with_details(packed)
         named = {key: read(each) for key, each in call.kwargs.items()} if call.kwargs else {}
         positional = [*map(read, call.args)]
         try:

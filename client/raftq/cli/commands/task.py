@@ -37,7 +37,11 @@ from raftq.client import (
 )
 from raftq.protocol import limits
 from raftq.protocol.steps import Wait
+from raftq.protocol.wire.edited_calls import Replacement
+from raftq.protocol.wire.envelope import json_argument
 from raftq.protocol.wire.json_form import messagepack_of
+from raftq.protocol.wire.json_numbers import parse_exact
+from raftq.protocol.wire.marks import with_exact_text
 
 Ids = Annotated[
     list[str] | None,
@@ -149,7 +153,7 @@ def signal(
     A signal that the task does not wait for yet is kept until it does.
     """
     with output.exit_on_error():
-        data = b"" if value is None else messagepack_of(_json_value(value), "the value")
+        data = b"" if value is None else _signal_data(value)
 
     async def send(client: AsyncClient, id: UUID) -> Wait | None:
         wait = (await client.steps(id)).wait
@@ -176,14 +180,22 @@ def signal(
         output.notify(f"the signal is kept, because the task was not waiting for it{other}")
 
 
-def _json_value(text: str) -> object:
+def _signal_data(text: str) -> bytes:
     # Falling back to a string would let a typing error in an object wake the task for good.
     try:
-        return msgspec.json.decode(given_bytes(text))
+        given = given_bytes(text)
+        value, exact = msgspec.json.decode(given), parse_exact(given)
     except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
         output.abort(
             f"invalid value: {error}", """write JSON, such as 42, '"text"' or '{"a": 1}'"""
         )
+    data = messagepack_of(value, "the value")
+    digits = json_argument(exact)[1]
+    marked = data if digits is None else with_exact_text(data, digits)
+    if len(data) <= limits.SIGNAL_BYTES_MAX < len(marked):
+        output.notify("the value is large, so its numbers are floats; write a Decimal as a string")
+        return data
+    return marked
 
 
 @app.command()
@@ -250,7 +262,7 @@ def retry(
         key, has_value, value = each.partition("=")
         if not (key and has_value):
             output.abort("--arg expects KEY=VALUE, such as 0=42 or address=ada@example.org")
-        values[key] = json_or_text(value)
+        values[key] = Replacement(json_or_text(value))
     if (values or from_step is not None) and not task_ids:
         flag = "--arg" if values else "--from-step"
         output.abort(f"{flag} works with task ids, not with filter options")

@@ -127,7 +127,8 @@ class ControlMethods(ClientBase):
             id: The task.
             args: Replaces all positional arguments of a dead task. An unchanged value, or `"***"`,
                 keeps the stored argument. Others are sent as JSON values, which the worker
-                converts to the annotated types; if it cannot, the task is dead again.
+                converts to the annotated types; if it cannot, the task is dead again. An unset
+                field of a pydantic model stays unset unless its value changes.
             kwargs: Replaces all keyword arguments in the same way.
             from_step: Forget this step of a dead task and all later ones, so that they run again.
                 By default, the task resumes after its last recorded step.

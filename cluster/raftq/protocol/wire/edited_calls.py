@@ -2,6 +2,7 @@
 
 JSON cannot express every stored value, so an argument that was not changed keeps its bytes. The
 payload lists the others in `Extras.edited`, and the worker's App validates and converts them.
+JSON shows no marks either, so the parts of an argument that were not changed keep theirs.
 """
 
 from collections.abc import Mapping, Sequence
@@ -21,13 +22,28 @@ from raftq.protocol.wire.envelope import (
     call_of,
     json_argument,
     packed,
+    plain_key,
     plain_value,
+)
+from raftq.protocol.wire.marks import (
+    ARRAY_HEADERS,
+    MAP_HEADER_BYTES,
+    class_tag,
+    is_unset_key,
+    join_array,
+    join_map,
+    marked_argument,
+    may_have_marks,
+    split_array,
+    split_map,
+    untag,
 )
 from raftq.protocol.wire.value_count import has_more_values
 
 _VALUES_MAX: Final = 50_000
 """A node converts the values on its event loop."""
 _Place: TypeAlias = int | str
+_sorted_json: Final = msgspec.json.Encoder(order="sorted").encode
 
 
 class TaskArguments(Struct, frozen=True):
@@ -42,6 +58,12 @@ class TaskArguments(Struct, frozen=True):
     kwargs: dict[str, Any]
     secret: list[int | str]
     is_editable: bool
+
+
+class Replacement(Struct, frozen=True):
+    """An argument that was written anew, and not edited. Every field in it counts as set."""
+
+    value: object
 
 
 def arguments_of(payload: bytes | None) -> TaskArguments:
@@ -87,16 +109,24 @@ def edited_payload(
     before, stored = by_place(shown.args, shown.kwargs), by_place(call.args, call.kwargs)
     given, changed = by_place(args, kwargs), dict[_Place, Raw]()
     exact: dict[_Place, str | None] = {**call.extras.exact}
-    for place, value in given.items():
+    marked = {**call.extras.marked}
+    for place, each in given.items():
+        value, is_new = (each.value, True) if isinstance(each, Replacement) else (each, False)
         if value == HIDDEN and place not in stored:
             raise InvalidRequest(f"argument {place!r} is {HIDDEN!r}, but has no stored value")
         try:
             text = json_argument(value)[1]
             plain = msgspec.to_builtins(value, str_keys=True, enc_hook=float if text else None)
-            is_same = place in stored and (plain == HIDDEN or _is_same(plain, before[place]))
-            if text or not is_same:
+            old = marked_argument(call.extras, place, bytes(stored.get(place, b"")))
+            # A secret is never shown, so its new value is not an edited copy.
+            has_marks = may_have_marks(old) and place not in call.extras.secret
+            is_same = place in stored and _is_same(plain, before[place])
+            if plain != HIDDEN and (text or not is_same or (is_new and has_marks)):
                 changed[place] = Raw(msgspec.msgpack.encode(plain))
                 exact[place] = text
+                marked.pop(place, None)
+                if has_marks:
+                    marked[place], _ = _with_marks(plain, old, plain_value(old), is_new)
         except UNREADABLE as error:
             raise InvalidRequest(f"argument {place!r} cannot be stored: {error}") from None
     secret, edited = set(call.extras.secret), {*call.extras.edited, *changed}
@@ -107,6 +137,7 @@ def edited_payload(
         secret=[place for place in given if place in secret],
         edited=[place for place in given if place in edited],
         exact={place: text for place in given if (text := exact.get(place))},
+        marked={place: copy for place, copy in marked.items() if place in given},
         classes={
             place: name
             for place, name in call.extras.classes.items()
@@ -123,6 +154,83 @@ def edited_payload(
             bytes_max=limits.EDITED_PAYLOAD_BYTES_MAX,
         )
     return result
+
+
+def _with_marks(new: Any, old: bytes, shown: Any, is_new: bool) -> tuple[bytes, bool]:
+    """Encode a JSON value with the marks of the value that it replaces.
+
+    An object keeps its class while it has the same keys. Unless `is_new` is true, an unset field
+    stays unset while it has the same value.
+
+    Args:
+        new: The JSON value.
+        old: The stored value.
+        shown: The JSON form of the stored value.
+        is_new: Whether the value is part of a `Replacement`.
+
+    Returns:
+        The encoded value, and whether it equals the old one.
+    """
+    name, inner = untag(old)
+    if name is not None:
+        encoded, is_same = _with_marks(new, inner, shown, is_new)
+        if not is_same and _keys(new) != _keys(shown):
+            return encoded, False
+        return msgspec.msgpack.encode(class_tag(name, encoded)), is_same
+    if isinstance(new, dict) and inner[0] in MAP_HEADER_BYTES:
+        return _map_with_marks(cast("dict[str, object]", new), inner, shown, is_new)
+    if isinstance(new, list | tuple) and inner[0] in ARRAY_HEADERS:
+        return _array_with_marks(cast("Sequence[object]", new), inner, shown, is_new)
+    is_same = _is_same(cast(object, new), shown)
+    return (old if is_same else msgspec.msgpack.encode(new)), is_same
+
+
+def _keys(value: object) -> set[str] | None:
+    return {*cast("dict[str, object]", value)} if isinstance(value, dict) else None
+
+
+def _map_with_marks(
+    new: Mapping[str, object], old: bytes, shown: Mapping[str, object], is_new: bool
+) -> tuple[bytes, bool]:
+    stored = {plain_key(key): (key, each) for key, each in split_map(old)}
+    pairs: list[tuple[bytes, bytes]] = []
+    is_same = new.keys() == stored.keys()
+    for name, value in new.items():
+        if name not in stored:
+            pairs.append((msgspec.msgpack.encode(name), msgspec.msgpack.encode(value)))
+            continue
+        key, part = stored[name]
+        part, is_same_part = _with_marks(value, part, shown[name], is_new)
+        if is_unset_key(key) and (is_new or not is_same_part):
+            key = msgspec.msgpack.encode(name)
+        pairs.append((key, part))
+        is_same &= is_same_part
+    return join_map(pairs), is_same
+
+
+def _array_with_marks(
+    new: Sequence[object], old: bytes, shown: Sequence[object], is_new: bool
+) -> tuple[bytes, bool]:
+    """An item that may have moved gets marks only if exactly one stored value looks like it."""
+    items, texts = split_array(old), [*map(_sorted_json, shown)]
+    by_text: dict[bytes, dict[bytes, object]] = {}
+    for text, item, form in zip(texts, items, shown, strict=True):
+        by_text.setdefault(text, {})[item] = form
+    parts: list[bytes] = []
+    is_aligned = is_same = len(new) == len(items)
+    for index, value in enumerate(new):
+        text = _sorted_json(value)
+        similar = by_text.get(text, {})
+        if is_aligned and (text == texts[index] or not similar):
+            part, is_same_part = _with_marks(value, items[index], shown[index], is_new)
+        elif len(similar) == 1:
+            ((item, form),) = similar.items()
+            part, is_same_part = _with_marks(value, item, form, is_new)[0], False
+        else:
+            part, is_same_part = msgspec.msgpack.encode(value), False
+        parts.append(part)
+        is_same &= is_same_part
+    return join_array(parts), is_same
 
 
 def _is_same(new: object, old: object) -> bool:

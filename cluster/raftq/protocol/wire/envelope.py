@@ -62,6 +62,9 @@ class Extras(Struct, frozen=True, omit_defaults=True):
     position or keyword. A worker that does not know this field reads the floats."""
     classes: dict[int | str, str] = {}
     """The class names of those JSON values that were objects, for choosing a member of a union."""
+    marked: dict[int | str, bytes] = {}
+    """Copies of those JSON values that need class tags or unset fields inside them, with these
+    marks. A worker that does not know this field reads the values without them."""
 
 
 class Envelope(Struct, array_like=True, frozen=True):
@@ -215,6 +218,11 @@ def plain_value(stored: bytes | Raw) -> object:
     Bytes become base64. Times, keys and non-finite numbers become strings.
     """
     return _for_json(_untagged(stored))
+
+
+def plain_key(stored: bytes) -> str:
+    """Convert the key of a MessagePack map as `plain_value` does."""
+    return _key(_untagged(stored))
 
 
 def _untagged(stored: bytes | memoryview | Raw) -> Any:

@@ -5,13 +5,14 @@ Both use forms that older readers already treat as plain data:
 - An unset field of a pydantic model keeps its value, and its key has a 16-bit header although a
   shorter one would fit.
 - A class tag is the object extension with an empty module name, which never names a loaded class.
+  The same form holds the JSON text of a value whose numbers a float would change.
 
 See docs/decisions/0030-unset-fields-and-class-tags.md.
 """
 
 import re
 import struct
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
@@ -19,10 +20,15 @@ import msgspec
 from msgspec import Raw
 from msgspec.msgpack import Ext
 
-from raftq.protocol.wire.envelope import OBJECT_EXTENSION, PAIRS_EXTENSION
+from raftq.protocol.wire.envelope import OBJECT_EXTENSION, PAIRS_EXTENSION, Extras
 
 TYPE_KEY: Final = "$type"
 """The key with which JSON, which has no tags, can name the class of an object."""
+MEMBER_PREFIX: Final = "|"
+"""Starts the name of a class that the writer's annotation selected from a union. Such a value must
+not be read as an unrelated class, whereas the name in any other tag is only a hint."""
+_EXACT_PREFIX: Final = "="
+_MEMBER_TAG: Final = re.compile(rb"\x0b\x93\xa0(?:[\xa1-\xbf]|\xd9.)\|", re.DOTALL)
 _STR_16: Final = 0xDA
 _UNSET_START: Final = b"\xda\x00"
 _MARK: Final = re.compile(rb"\xda\x00|\x0b\x93[\xa0-\xbf\xd9]")
@@ -36,10 +42,6 @@ MAP_HEADER_BYTES: Final = {**dict.fromkeys(range(0x80, 0x90), 1), 0xDE: 3, _MAP_
 _EXTENSION_HEADERS: Final = frozenset({0xC7, 0xC8, 0xC9, *range(0xD4, 0xD9)})
 _decode_array: Final = msgspec.msgpack.Decoder(list[Raw]).decode
 _decode_object: Final = msgspec.msgpack.Decoder(tuple[str, str, Raw]).decode
-
-
-class ClassMismatch(ValueError):
-    """A value does not fit its annotation, and must not be read again without its marks."""
 
 
 class Unset:
@@ -60,6 +62,27 @@ def class_tag(name: str, stored: bytes) -> Ext:
 
 def tag_name(kind: type[Any]) -> str:
     return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def marked_argument(extras: Extras, place: int | str, stored: bytes) -> bytes:
+    """Return an argument with the marks that the metadata of its call holds for it."""
+    if place in extras.classes:
+        return msgspec.msgpack.encode(class_tag(extras.classes[place], stored))
+    return extras.marked.get(place, stored)
+
+
+def with_exact_text(stored: bytes, text: str) -> bytes:
+    """Attach to an encoded JSON value its text, which has all digits of its numbers."""
+    return msgspec.msgpack.encode(class_tag(_EXACT_PREFIX + text, stored))
+
+
+def exact_text(stored: bytes) -> str | None:
+    name = untag(stored)[0] or ""
+    return name.removeprefix(_EXACT_PREFIX) if name.startswith(_EXACT_PREFIX) else None
+
+
+def may_have_member_tags(stored: bytes) -> bool:
+    return _MEMBER_TAG.search(stored) is not None
 
 
 def may_have_marks(stored: bytes) -> bool:
@@ -83,6 +106,16 @@ def split_map(stored: bytes) -> list[tuple[bytes, bytes]]:
     return list(zip(parts[::2], parts[1::2], strict=True))
 
 
+def join_array(items: Sequence[bytes]) -> bytes:
+    return msgspec.msgpack.encode([*map(Raw, items)])
+
+
+def join_map(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
+    """Encode a map with the shortest header, because a longer one can be a type hint."""
+    header = msgspec.msgpack.encode(dict.fromkeys(range(len(pairs))))
+    return header[: MAP_HEADER_BYTES[header[0]]] + b"".join(key + each for key, each in pairs)
+
+
 def untag(stored: bytes) -> tuple[str | None, bytes]:
     """Remove the outermost tag of a value. Return the name of its class, if any, and the rest."""
     tag = msgspec.msgpack.decode(stored) if stored[0] in _EXTENSION_HEADERS else None
@@ -99,7 +132,14 @@ def untag(stored: bytes) -> tuple[str | None, bytes]:
 
 
 def without_tags(stored: bytes) -> bytes:
-    """Return a value as plain MessagePack."""
+    """Return a value as plain MessagePack. Its unset fields stay marked."""
+    if _UNSET_START in stored:  # Decoding and encoding a key would shorten its header.
+        if (inner := untag(stored)[1]) is not stored:
+            return without_tags(inner)
+        if stored[0] in ARRAY_HEADERS:
+            return join_array([*map(without_tags, split_array(stored))])
+        if stored[0] in MAP_HEADER_BYTES:
+            return join_map([(key, without_tags(each)) for key, each in split_map(stored)])
 
     def replace(code: int, data: memoryview) -> Raw:
         tagged = msgspec.msgpack.encode(Ext(code, bytes(data)))
