@@ -5,7 +5,16 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from itertools import count
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import (
+    Annotated,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    NotRequired,
+    Required,
+    TypeVar,
+)
 from uuid import UUID, uuid4
 
 import attrs
@@ -115,6 +124,17 @@ class Pair(NamedTuple):
 
 class Shelter(TypedDict):
     pet: Cat | Dog
+
+
+class Form(TypedDict, total=False):
+    change: Required[Change]
+    count: Annotated[NotRequired[int], msgspec.Meta(ge=0)]
+    note: NotRequired[str]
+
+
+class DeferredForm(TypedDict):
+    change: "Change"
+    note: "NotRequired[str]"
 
 
 class Camel(msgspec.Struct, rename="camel", frozen=True, tag=True):
@@ -231,6 +251,8 @@ def changed_in_place():
         (Bird | Cat, Bird("a", Dog("b"))),
         (Pair, Pair(Dog("a"))),
         (Shelter, {"pet": Dog("a")}),
+        (Form, {"change": Change(), "count": 1, "note": "a"}),
+        (DeferredForm, {"change": Change()}),
         (Camel, Camel(Dog("a"))),
         (Card | Cash, Cash()),
         (Order, Order(payment=Cash(amount=Decimal("1.50")))),
@@ -553,6 +575,10 @@ def test_a_wrong_value_in_a_union_is_rejected_with_its_place():
         argument(Home, Home(Dog(1)))
     with pytest.raises(InvalidArguments, match="length <= 1"):
         argument(Annotated[list[Cat | Dog], msgspec.Meta(max_length=1)], [Cat("a"), Cat("b")])
+    with pytest.raises(InvalidArguments, match="length <= 1"):
+        argument(Annotated[list[Change], msgspec.Meta(max_length=1)] | None, [Change(), Change()])
+    with pytest.raises(InvalidArguments, match="missing required field `change`"):
+        argument(Form | Cat, {"count": 1})
 
 
 def test_a_subclass_with_more_fields_is_rejected_in_a_union():

@@ -34,7 +34,9 @@ from raftq.app.serialization.slots import (
     fields_of,
     named,
     not_a_member,
+    required_keys,
     short_name,
+    unqualified,
 )
 from raftq.app.serialization.standard_types import is_standard, load_standard
 from raftq.protocol.wire.marks import MEMBER_PREFIX, TYPE_KEY
@@ -182,12 +184,15 @@ class RecordReader:
         # Fields without records come first. A discriminator then rejects the wrong member of a
         # recursive union at once, and not after its children, which would take exponential time.
         fields = sorted(fields_of(annotation), key=lambda each: Slot(each.annotation).has_records)
-        decoders = {each.name: self._decoder(each.annotation) for each in fields}
+        decoders = {each.name: self._decoder(unqualified(each.annotation)) for each in fields}
+        required = required_keys(kind) if is_typed_dict(kind) else set[str]()
         split = self._field_splitter(kind)
         plain = self._format.decoder(Any)
 
         def read(stored: bytes) -> object:
             parts = split(stored)
+            if missing := required - parts.keys():
+                raise ValueError(f"Object missing required field `{min(missing)}`")
             if is_pydantic_dataclass(kind) and not parts.keys() >= decoders.keys():
                 return load_pydantic(kind, plain(stored))
             values = {
@@ -228,8 +233,11 @@ class RecordReader:
     # ------------------------------------------------------------ unions
 
     def _union(self, annotation: Any, slot: Slot) -> Decode:
-        members = [(each, self._decoder(each)) for each in slot.types if Slot(each).has_records]
-        others = _other_members(annotation)
+        declared = _declared_members(annotation)
+        others = [each for each in declared if not Slot(each).has_records]
+        members = [
+            (alternatives(each)[0], self._decoder(each)) for each in declared if each not in others
+        ]
         if len(members) == 1 and others == [type(None)]:
             null, (_, decode) = self._format.encode(None), members[0]
             return lambda stored: None if stored == null else decode(stored)
@@ -292,18 +300,17 @@ def _discriminator(annotation: Any) -> Callable[[object], list[Any]] | None:
     return select
 
 
-def _other_members(annotation: Any) -> list[Any]:
-    """Return the members of a union that contain no record, with their constraints."""
-    if not Slot(annotation).has_records:
+def _declared_members(annotation: Any) -> list[Any]:
+    """Return the members of a union with their constraints. Those without a record stay whole."""
+    members, parts = alternatives(annotation), get_args(annotation)
+    if len(members) == 1 or not Slot(annotation).has_records:
         return [annotation]
-    parts = get_args(annotation)
     if get_origin(annotation) is Annotated:
-        return _other_members(parts[0])
-    members = alternatives(annotation)
-    if len(members) == 1:
-        return []
+        return _declared_members(parts[0])
     is_alias = hasattr(class_of(annotation), "__value__") or not parts
-    return [other for each in (members if is_alias else parts) for other in _other_members(each)]
+    return [
+        member for each in (members if is_alias else parts) for member in _declared_members(each)
+    ]
 
 
 def _best(
@@ -355,8 +362,6 @@ def _read(place: str, decode: Decode, stored: Raw) -> object:
 def _construct(kind: Any, values: dict[str, object]) -> object:
     """Create a record as msgspec does, which does not call the `__init__` of a dataclass."""
     if is_typed_dict(kind):
-        if missing := sorted(kind.__required_keys__ - values.keys()):
-            raise ValueError(f"Object missing required field `{missing[0]}`")
         return values
     if is_named_tuple(kind) or msgspec.Struct in kind.__mro__:
         return cast(object, kind(**values))

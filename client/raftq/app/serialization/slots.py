@@ -31,11 +31,12 @@ from raftq.app.serialization.records import (
     is_root_model,
     is_typed_dict,
     stored_fields,
+    type_hints,
     with_fields,
 )
 from raftq.protocol.wire.marks import MEMBER_PREFIX, TYPE_KEY, tag_name
 
-_QUALIFIERS: Final[tuple[object, ...]] = (Annotated, Final, Required, NotRequired)
+_QUALIFIERS: Final[tuple[object, ...]] = (Final, Required, NotRequired)
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 _TYPES_MAX: Final = 10_000
 """Bounds the search through a generic class whose fields nest its parameter ever deeper."""
@@ -54,12 +55,39 @@ def class_of(annotation: Any) -> Any:
     return get_origin(annotation) or annotation
 
 
+def _is_qualifier(kind: object) -> bool:
+    return any(kind is each for each in _QUALIFIERS) or repr(kind).endswith(".ReadOnly")
+
+
+def unqualified(annotation: Any) -> Any:
+    """Return the type of a field without `NotRequired` and the like, but with its metadata."""
+    kind, parts = class_of(annotation), get_args(annotation)
+    if kind is Annotated and parts:
+        return kind[(unqualified(parts[0]), *parts[1:])]
+    if _is_qualifier(kind):
+        return unqualified(parts[0]) if parts else Any
+    return annotation
+
+
+def required_keys(kind: Any) -> set[str]:
+    """Return the required keys of a TypedDict. The class itself ignores deferred annotations."""
+    required: set[str] = {*kind.__required_keys__}
+    for name, annotation in type_hints(kind).items():
+        while class_of(annotation) is Annotated or _is_qualifier(class_of(annotation)):
+            if class_of(annotation) is Required:
+                required.add(name)
+            elif class_of(annotation) is NotRequired:
+                required.discard(name)
+            annotation = (*get_args(annotation), Any)[0]
+    return required
+
+
 def alternatives(annotation: Any) -> list[Any]:
     """Return the members of a union, or the type itself, without aliases and metadata."""
     kind, parts = class_of(annotation), get_args(annotation)
     if kind in (Union, UnionType):
         return [member for part in parts for member in alternatives(part)]
-    if parts and (any(kind is each for each in _QUALIFIERS) or repr(kind).endswith(".ReadOnly")):
+    if parts and (kind is Annotated or _is_qualifier(kind)):
         return alternatives(parts[0])
     if isinstance(kind, TypeVar):
         return alternatives(kind.__bound__ or Any)
