@@ -117,7 +117,7 @@ class ComposeProject:
         return self.shell(f"cd deploy\ndocker compose {shlex.join(arguments)}")
 
     def container(self, service: str) -> str:
-        return self.compose("ps", "--quiet", service)
+        return self.compose("ps", "--all", "--quiet", service)
 
     def inspect(self, service: str, template: str) -> str:
         return self.engine.docker("inspect", "--format", template, self.container(service))
