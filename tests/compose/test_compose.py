@@ -173,7 +173,7 @@ def test_stopping_the_leader_hands_over_and_ends_cleanly(whole: ComposeProject) 
 
 def test_down_with_volumes_leaves_nothing(whole: ComposeProject) -> None:
     whole.compose("up", "--detach", "worker")
-    whole.compose("down", "--volumes")
+    whole.compose("--profile=example", "down", "--volumes")
     docker = whole.engine.docker
     assert docker("ps", "--all", "--quiet") == ""
     assert docker("volume", "ls", "--quiet") == ""
