@@ -154,7 +154,7 @@ class LogRouting:
         def configure_basic(**options: Any) -> None:
             frame = inspect.currentframe()
             if frame and frame.f_back and frame.f_back.f_globals.get("__name__") == "logging":
-                return  # `logging.info` calls it for a root without handlers, which is no setup.
+                return  # `logging.info` calls it for a root without handlers, which is not a setup.
             if _ROOT.handlers and not options.get("force"):
                 return  # It would have no effect.
             with self._configuring() as is_attempt:

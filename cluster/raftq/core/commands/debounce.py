@@ -32,7 +32,7 @@ from raftq.protocol.options import DEBOUNCE_PREFIX, NewTask
 from raftq.protocol.versions import ENTRY_VERSION_7
 
 
-class Position(NamedTuple):
+class LinePosition(NamedTuple):
     """What a new call inherits from a replaced call that was waiting for a worker."""
 
     line_number: int
@@ -41,7 +41,9 @@ class Position(NamedTuple):
     """Whether the number is still in the new call's line. If not, the call goes to the front."""
 
 
-def supersede(table: Table, queue: str, new: NewTask) -> tuple[NewTask, Debounce, Position | None]:
+def supersede(
+    table: Table, queue: str, new: NewTask
+) -> tuple[NewTask, Debounce, LinePosition | None]:
     """Cancel the waiting calls that the next task replaces, and return that task as it is stored.
 
     The stored options have no debounce fields, because released clients could not read them. If a
@@ -80,7 +82,7 @@ def supersede(table: Table, queue: str, new: NewTask) -> tuple[NewTask, Debounce
 
 def _position_for(
     table: Table, queue: str, new: NewTask, older: TaskRecord, *, is_overdue: bool
-) -> Position | None:
+) -> LinePosition | None:
     """Return the position that a call which is due at once inherits from the one that it replaces.
 
     A parked call had reached the front of its line, so the new call goes there. In another line
@@ -98,10 +100,10 @@ def _position_for(
     if not (is_same_line or is_overdue):
         return None
     is_in_line = is_same_line and older.state is READY
-    return Position(line_number_of(older), ready_since_ms(older), is_in_line)
+    return LinePosition(line_number_of(older), ready_since_ms(older), is_in_line)
 
 
-def take_position(table: Table, task: TaskRecord, position: Position) -> None:
+def take_position(table: Table, task: TaskRecord, position: LinePosition) -> None:
     """Hash a new call and make it ready at the position that it inherits."""
     extras = _extras_of(task)
     table.hash = fold_new_object(table.hash, task, extras.options)

@@ -61,7 +61,7 @@ class TaskArguments(Struct, frozen=True):
 
 
 class Replacement(Struct, frozen=True):
-    """An argument that was written anew, and not edited. Every field in it counts as set."""
+    """An argument that was replaced instead of edited. Every field in it counts as set."""
 
     value: object
 
