@@ -1,5 +1,6 @@
 """Consumers, temporary queues and cluster URLs, tested on the in-memory cluster."""
 
+import asyncio
 import threading
 from contextlib import closing
 
@@ -10,6 +11,7 @@ from raftq import App
 from raftq.client import Binding, InvalidRequest
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.consumer import Consumer
+from raftq.client.consuming.leases import LeaseRequest
 from raftq.client.consuming.temporary_queue import TemporaryQueue, drop_queue
 
 
@@ -55,6 +57,27 @@ def test_unfollowed_queue_gets_its_tasks_back_and_a_rejection_is_raised(client):
         wait_until(lambda: client.queue("q").counts["ready"])
         with pytest.raises(InvalidRequest):
             taken(consumer, 1)
+
+
+def test_a_new_poll_waits_until_a_cancelled_one_has_requeued_its_tasks(client, monkeypatch):
+    events = []
+
+    async def send(*_):
+        events.append("poll")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.2)
+            events.append("requeued")
+
+    monkeypatch.setattr(LeaseRequest, "send", send)
+    with closing(Consumer(client, int)) as consumer:
+        consumer.follow(["q"], 5)
+        wait_until(lambda: events)
+        consumer.follow([], 5)
+        consumer.follow(["q"], 5)
+        wait_until(lambda: len(events) == 3)
+        assert events == ["poll", "requeued", "poll"]
 
 
 def test_deleted_temporary_queue_is_recreated_with_its_bindings(client):

@@ -297,6 +297,9 @@ class Consumer:
         return _READY_MAX if self._held_max is None else max(self._held_max - len(self._held), 0)
 
     async def _poll(self, order: QueueOrder) -> None:
+        # A cancelled poll may still be granted tasks, and requeues them. Until it has, this one
+        # would receive the tasks behind them first.
+        await self._flush(self._async_client)
         has_backlog = False
         while True:
             capacity = min(_READY_MAX - len(self._ready), self._allowance())
