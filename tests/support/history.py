@@ -1,8 +1,7 @@
 """Helpers for the tests of the history of tasks."""
 
-from pathlib import Path
-
 from tests.support.nodes import call, wait_until
+from tests.support.processes import children_of, command_line
 
 from raftq.protocol.commands import AckItem
 from raftq.protocol.wire.envelope import call_payload
@@ -51,8 +50,7 @@ def history_pid(node):
     """Return the pid of a node's history process."""
 
     def children():
-        pids = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text().split()
-        return [int(x) for x in pids if b"raftq.history" in Path(f"/proc/{x}/cmdline").read_bytes()]
+        return [pid for pid in children_of(node.pid) if "raftq.history" in command_line(pid)]
 
     wait_until(children, "the history process")
     return children()[0]

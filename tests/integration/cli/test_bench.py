@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from tests.support.bench_program import bench_inside
 from tests.support.clusters import raftq_inside, start_raftq, wait_until
+from tests.support.processes import children_of, exists
 
 from raftq.client import AsyncClient, LeasedTask
 from raftq.local_cluster import LocalCluster, NodeProcess
@@ -228,13 +229,12 @@ def test_a_profile_of_a_worker_shows_its_loop_and_the_loop_of_its_tasks(tmp_path
 def test_interrupted_run_stops_its_nodes_and_removes_their_data(tmp_path: Path) -> None:
     words = ("bench", "--case", "idle", "--seconds", "60", "--folder", str(tmp_path))
     process = start_raftq(*words)
-    children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-    wait_until(lambda: len(children.read_text().split()) == 3)
-    nodes = [int(each) for each in children.read_text().split()]
+    wait_until(lambda: len(children_of(process.pid)) == 3)
+    nodes = children_of(process.pid)
     process.terminate()
     _, stderr = process.communicate(timeout=60)
     assert (process.returncode, stderr.splitlines()[-1]) == (130, "interrupted")
-    assert [each for each in nodes if Path(f"/proc/{each}").exists()] == []
+    assert [each for each in nodes if exists(each)] == []
     assert list(tmp_path.iterdir()) == []
 
 
@@ -252,7 +252,7 @@ def test_a_cluster_that_cannot_start_leaves_no_node_behind(
     with pytest.raises(RuntimeError, match="not ready"), cluster:
         pass
     assert len(started) == 3
-    assert [each for each in started if Path(f"/proc/{each}").exists()] == []
+    assert [each for each in started if exists(each)] == []
 
 
 def test_throttle_stops_a_busy_process_and_continues_it_after_an_error() -> None:
@@ -410,7 +410,7 @@ def test_worker_process_always_exits_with_its_measurement(bench: BenchCluster) -
     ):
         seen.append(process)
         raise RuntimeError("the case failed")
-    assert [each for each in seen if Path(f"/proc/{each}").exists()] == []
+    assert [each for each in seen if exists(each)] == []
 
 
 def test_worker_that_does_not_drain_its_backlog_fails_the_measurement(

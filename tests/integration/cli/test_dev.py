@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from tests.support.clusters import free_base_port, raftq, raftq_inside, start_raftq, wait_until
+from tests.support.processes import children_of, exists
 
 from raftq.cli.commands.dev import NodeRestarter
 from raftq.cli.readiness import ask
@@ -37,8 +38,7 @@ class Dev:
 
     def nodes(self) -> list[int]:
         """Return the process ids of its nodes."""
-        found = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text()
-        return [int(each) for each in found.split()]
+        return children_of(self.process.pid)
 
     def end(self, number: signal.Signals) -> tuple[int, str]:
         """Send a signal and return (exit code, stderr)."""
@@ -64,7 +64,7 @@ def started(tmp_path: Path) -> Generator[Callable[..., Dev]]:
 
 
 def gone(pids: list[int]) -> bool:
-    return not any(Path(f"/proc/{pid}").exists() for pid in pids)
+    return not any(map(exists, pids))
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])

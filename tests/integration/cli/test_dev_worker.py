@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.clusters import free_base_port, raftq, start_raftq, wait_until
+from tests.support.processes import exists
 
 from raftq import App
 
@@ -85,7 +86,7 @@ def test_the_worker_runs_tasks_reloads_and_finishes_its_task_before_the_nodes_st
     assert send.enqueue().created
     Path("release").touch()
     assert process.wait(60) == 0 and Path("finished").exists()
-    assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
+    assert not any(map(exists, pids))
 
 
 def test_a_second_interrupt_ends_a_busy_worker(dev):
@@ -95,7 +96,7 @@ def test_a_second_interrupt_ends_a_busy_worker(dev):
     next(line for line in process.stderr if "worker_stops" in line)
     process.send_signal(signal.SIGINT)
     process.wait(60)
-    assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
+    assert not any(map(exists, pids))
 
 
 def test_the_cluster_outlives_its_worker(dev):

@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
+from tests.support.processes import is_running, signal_all
 
 from raftq.consensus.background.forked_child import ForkedChild
 from raftq.protocol.errors import CorruptRecord
@@ -34,14 +35,6 @@ def until_ended(child: ForkedChild) -> bool:
         assert time.monotonic() < deadline
         time.sleep(0.01)
     return succeeded
-
-
-def is_alive(pid: int) -> bool:
-    """Return whether a process is running. A zombie is not."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
 
 
 def test_success_of_the_child_is_reported(tmp_path: Path) -> None:
@@ -124,9 +117,8 @@ def test_a_child_dies_with_its_killed_parent(tmp_path: Path) -> None:
         parent.wait(WAIT_SECONDS)
     pid = int(pid_file.read_text())
     try:
-        while is_alive(pid):
+        while is_running(pid):
             assert time.monotonic() < deadline, "the child outlived its parent"
             time.sleep(0.01)
     finally:
-        if is_alive(pid):
-            os.kill(pid, signal.SIGKILL)
+        signal_all([pid], signal.SIGKILL)

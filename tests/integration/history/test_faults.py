@@ -4,11 +4,11 @@ import json
 import os
 import shutil
 import signal
-from pathlib import Path
 
 import pytest
 from tests.support.history import finish, history_pid, node_search, payload, traced
 from tests.support.nodes import call, follower_of, wait_until
+from tests.support.processes import children_of
 from tests.support.released import SECOND_COMMIT, UpgradableNode, unpack
 
 from raftq.client import Client
@@ -70,10 +70,7 @@ def stall_until_a_snapshot_is_due(node, client):
     wait_complete(node)
     os.kill(history_pid(node), signal.SIGSTOP)
     ids = run(client, 10)
-    children = Path(f"/proc/{node.pid}/task/{node.pid}/children")
-    wait_until(
-        lambda: len(children.read_text().split()) > 1 or snapshot_of(node).exists(), "a snapshot"
-    )
+    wait_until(lambda: len(children_of(node.pid)) > 1 or snapshot_of(node).exists(), "a snapshot")
     return ids + run(client, 10)
 
 

@@ -13,6 +13,7 @@ from typing import cast
 import pytest
 from tests.support.asyncs import asynchronous, within
 from tests.support.machines import Driver, task_id
+from tests.support.processes import children_of
 from tests.support.server_bench import ServerBench, serving
 
 from raftq.node.verify import load_backup
@@ -31,8 +32,7 @@ LARGE_BYTES = 40 * 2**20
 
 def children() -> set[int]:
     """Return the pids of this process's children, including zombies."""
-    tasks = Path(f"/proc/{os.getpid()}/task").iterdir()
-    return {int(pid) for task in tasks for pid in (task / "children").read_text().split()}
+    return set(children_of(os.getpid()))
 
 
 async def until_gone(before: set[int]) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from tests.support.clusters import wait_until
 from tests.support.plugin import PLUGIN, start_pytest
+from tests.support.processes import is_running
 
 ROOT = Path(__file__).parents[3]
 APP = """
@@ -162,15 +163,7 @@ class Nodes:
         self.pids = [int(each) for each in pids]
 
     def are_gone(self) -> bool:
-        return not self.directory.exists() and not any(map(is_alive, self.pids))
-
-
-def is_alive(pid: int) -> bool:
-    """Return whether a process exists and is not a zombie."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
+        return not self.directory.exists() and not any(map(is_running, self.pids))
 
 
 @contextmanager
@@ -202,7 +195,7 @@ def test_the_cluster_is_gone_however_the_session_ends(
     tmp_path: Path, signal_number: signal.Signals
 ) -> None:
     with running_with_nodes(tmp_path, USES_CLUSTER_FOR_LONG) as (running, nodes):
-        assert all(map(is_alive, nodes.pids))
+        assert all(map(is_running, nodes.pids))
         running.send_signal(signal_number)
         output, _ = running.communicate(timeout=SECONDS)
         assert running.returncode == (2 if signal_number is signal.SIGINT else -signal_number), (

@@ -2,7 +2,6 @@
 
 import ctypes
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from tests.support.clusters import ENVIRONMENT, wait_until
+from tests.support.processes import children_of, signal_all
 
 JOBS = Path(__file__).with_name("jobs.py")
 _PR_SET_CHILD_SUBREAPER = 36
@@ -69,8 +69,7 @@ class WorkerCommand:
 
     def send_to_all(self, number: signal.Signals) -> None:
         """Send a signal to every process, as systemd does."""
-        for pid in self.pids():
-            os.kill(pid, number)
+        signal_all(self.pids(), number)
 
     def wait(self, seconds: float = 30.0) -> int:
         """Wait for the exit and return its status."""
@@ -93,30 +92,8 @@ class WorkerCommand:
         """Kill whatever is left."""
         if self.process is None or self.process.poll() is not None:
             return
-        for pid in reversed(self.pids()):
-            os.kill(pid, signal.SIGKILL)
+        signal_all(reversed(self.pids()), signal.SIGKILL)
         self.process.wait()
-
-
-def children_of(pid: int) -> list[int]:
-    """Return a process's children, or none if it has ended."""
-    try:
-        return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    except OSError:
-        return []
-
-
-def exists(pid: int) -> bool:
-    """Return whether a process exists, even as a zombie."""
-    return Path(f"/proc/{pid}").exists()
-
-
-def is_running(pid: int) -> bool:
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
-        return False
-    return state != "Z"
 
 
 def _reset_signals() -> None:

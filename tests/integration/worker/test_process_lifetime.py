@@ -2,11 +2,13 @@
 
 import os
 import signal
+from contextlib import suppress
 from uuid import uuid4
 
 import pytest
-from tests.integration.worker.command import WorkerCommand, is_running
+from tests.integration.worker.command import WorkerCommand
 from tests.support.clusters import wait_until
+from tests.support.processes import is_running
 
 from raftq import App, Client
 from raftq.local_cluster import LocalCluster
@@ -191,7 +193,7 @@ def test_blocked_process_without_a_supervisor_is_killed_and_loses_its_lease(shop
     try:
         wait_until(lambda: job.status().crashes and not is_running(blocked), 60)
     finally:
-        if is_running(blocked):
+        with suppress(ProcessLookupError):
             os.killpg(blocked, signal.SIGKILL)
 
 

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 from tests.integration.worker import jobs
-from tests.integration.worker.command import WorkerCommand, exists, is_running
+from tests.integration.worker.command import WorkerCommand
 from tests.support.clusters import wait_until
+from tests.support.processes import exists, is_running
 
 from raftq.app.serialization import envelope
 from raftq.client import Client, EnqueuedTask, TaskState

@@ -12,6 +12,7 @@ import pytest
 from tests.support import hooked_tasks
 from tests.support import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, until
+from tests.support.processes import exists
 from tests.unit.worker.executors.bench import call, lines, processes, result
 
 from raftq.app.errors import RunFailed
@@ -22,21 +23,13 @@ from raftq.worker.executors.processes import ChildOptions, ProcessExecutor
 from raftq.worker.executors.thread_bridge import LoopBridge
 
 
-def is_alive(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    return True
-
-
 @asynchronous
 async def test_child_is_reused() -> None:
     async with processes(1) as executor:
         pids = [await result(executor, tasks.pid) for _ in range(5)]
         assert len(set(pids)) == 1 and pids[0] != os.getpid()
         assert executor.started_total == 1
-    assert not is_alive(pids[0]), "closing ends it"
+    assert not exists(pids[0]), "closing ends it"
 
 
 @asynchronous
@@ -51,7 +44,7 @@ async def test_child_is_replaced_after_its_task_limit() -> None:
     async with processes(1, tasks_max=2) as executor:
         pids = [await result(executor, tasks.pid) for _ in range(5)]
     assert pids[0] == pids[1] != pids[2] == pids[3] != pids[4]
-    assert not any(is_alive(pid) for pid in pids)
+    assert not any(exists(pid) for pid in pids)
 
 
 @asynchronous
@@ -99,7 +92,7 @@ async def test_death_of_an_idle_child_affects_no_task() -> None:
     async with processes(1) as executor:
         pid = await result(executor, tasks.pid)
         os.kill(pid, signal.SIGKILL)
-        await until(lambda: not is_alive(pid))
+        await until(lambda: not exists(pid))
         await asyncio.sleep(0.5)  # The executor notices the exit a moment later.
         assert await result(executor, tasks.pid) != pid
 

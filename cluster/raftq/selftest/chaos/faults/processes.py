@@ -2,6 +2,7 @@
 
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -53,7 +54,8 @@ def kill_history(arena: Arena, _round: int) -> None:
         arena.note(f"every history process gets {signal_number.name}")
         for node in arena.nodes:
             for process in history_processes(node):
-                os.kill(process, signal_number)
+                with suppress(ProcessLookupError):
+                    os.kill(process, signal_number)
         arena.hold(arena.random.uniform(1.5, 3.0))
 
 

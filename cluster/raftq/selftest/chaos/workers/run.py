@@ -261,7 +261,8 @@ class WorkerChaos:
         """Check that all workers exit on SIGTERM and leave no process behind."""
         for worker in self._workers:
             for each in worker.processes():
-                os.kill(each.pid, signal.SIGUSR1)  # Make it log the stacks of its threads.
+                with suppress(ProcessLookupError):
+                    os.kill(each.pid, signal.SIGUSR1)  # Make it log the stacks of its threads.
             worker.send_signal(signal.SIGTERM)
         for worker in self._workers:
             try:
