@@ -20,9 +20,9 @@ def make_certificates(directory: Path, *nodes: str) -> None:
     assert made.code == 0, made.err
 
 
-def make_token(name: str = NAME) -> tuple[str, str]:
+def make_token(name: str = NAME, *options: str) -> tuple[str, str]:
     """Run `raftq token new` and return (token, line)."""
-    made = json.loads(raftq_inside("token", "new", name, "--json").out)
+    made = json.loads(raftq_inside("token", "new", name, *options, "--json").out)
     return made["token"], made["line"]
 
 

@@ -7,8 +7,9 @@ from uuid import uuid4
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import wait_until
+from tests.support.clusters import ENVIRONMENT, wait_until
 from tests.support.processes import is_running
+from tests.support.secured import SecuredCluster, make_token
 
 from raftq import App, Client
 from raftq.local_cluster import LocalCluster
@@ -51,6 +52,10 @@ DECLARATIONS = """
 @app.schedule(every="100d", name="QUEUE")
 @app.task(queue="QUEUE", concurrency=5, limit_key="QUEUE")
 def report() -> None: ...
+"""
+SHARED_LIMIT = """
+@app.task(queue="QUEUE", concurrency=5, limit_key="payments")
+def charge() -> None: ...
 """
 
 
@@ -118,6 +123,29 @@ def test_a_successor_keeps_what_an_operator_has_changed(shop, cluster, tmp_path)
         wait_until(lambda: len(shop.events("worker_ready")) == 4, 60)
         assert [each.limit.concurrency for each in client.limits()] == [5]
         assert client.delete_schedule(shop.queue)
+
+
+def test_a_successor_keeps_a_limit_that_its_token_cannot_read(tmp_path, monkeypatch):
+    cluster = SecuredCluster(tmp_path, size=1)
+    shop = Shop(tmp_path, cluster.addresses)
+    token, line = make_token("shop", "--role", "work", "--queue", shop.queue)
+    with cluster.tokens.open("a") as file:
+        print(line, file=file)
+    with (tmp_path / "shop.py").open("a") as file:
+        file.write(SHARED_LIMIT.replace("QUEUE", shop.queue))
+    for name, value in {"RAFTQ_TOKEN": token, "RAFTQ_TLS_CA": str(cluster.ca)}.items():
+        monkeypatch.setenv(name, value)
+        monkeypatch.setitem(ENVIRONMENT, name, value)
+    operator = Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca, timeout=60)
+    with cluster, operator, shop.app:
+        operator.set_limit("payments", concurrency=5)
+        try:
+            shop.start_and_wait("shop:app", "--max-process-tasks", "1")
+            operator.set_limit("payments", concurrency=1)
+            assert len({shop.enqueue("pid").result("60s") for _ in range(2)}) == 2
+        finally:
+            shop.end()
+        assert [each.limit.concurrency for each in operator.limits()] == [1]
 
 
 def test_process_is_replaced_when_it_exceeds_its_memory(shop):

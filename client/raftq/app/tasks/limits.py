@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol
 from raftq.app.tasks.options import Policy
 from raftq.client.arguments.rates import rate_of
 from raftq.client.async_client import AsyncClient
-from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.errors import Forbidden, InvalidRequest
 from raftq.protocol.options import KeyLimit
 
 _log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ async def sync_limits(
     """Set the limits in the cluster and return the keys whose limit changed.
 
     Keys are shared by all services, so replacing a different limit is logged as a warning. Without
-    `replaces`, a key that has a limit keeps it.
+    `replaces`, a key that has a limit keeps it, and so does one that the token may not change.
     """
     if not limits:
         return []
@@ -72,7 +72,13 @@ async def sync_limits(
         before = stored.get(key, KeyLimit())
         if before != KeyLimit() and not replaces:
             continue
-        if await client.set_limit(key, concurrency=limit.concurrency, rate=limit.rate):
+        try:
+            is_changed = await client.set_limit(key, concurrency=limit.concurrency, rate=limit.rate)
+        except Forbidden:
+            if replaces:
+                raise
+            continue  # A token for some queues can neither read nor change an operator's key.
+        if is_changed:
             changed.append(key)
             if before != KeyLimit():
                 advice = "if a task of another service declares this key too, they share one "
