@@ -140,6 +140,19 @@ def test_scheduled_call_does_not_replace_a_different_schedule_by_accident():
     assert "--schedule" in seen(None, "call invoice 2 jan --every 1h30m", code=6)
 
 
+def test_scheduled_call_warns_when_it_leaves_another_queue():
+    outputs = [
+        raftq_inside("call", "cleanup", "--cron", "@yearly", "--queue", queue)
+        for queue in ("shop", "shop", "blog")
+    ]
+    assert raftq_inside("schedule", "delete", "cleanup").code == 0
+    assert [(each.code, "queue shop" in each.err) for each in outputs] == [
+        (0, False),
+        (0, False),
+        (0, True),
+    ]
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_mistyped_queue_is_emptied_from_a_saved_id_list_and_deleted(encoding):
     task = raftq_inside("enqueue", "bilingg", "x").out.strip()

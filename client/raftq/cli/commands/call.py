@@ -208,17 +208,20 @@ async def _only_queue(client: AsyncClient) -> str:
 async def _set(
     client: AsyncClient, name: str, wanted: Schedule, *, may_replace: bool, as_json: bool
 ) -> None:
-    for each in () if may_replace else await client.schedules():
-        if each.name == name and marked(name, each.schedule.payload) != marked(
-            name, wanted.payload
-        ):
-            advice = f"--schedule NAME creates another schedule; --schedule {name} replaces it"
-            output.abort(
-                f"the schedule {name} already exists with a different call",
-                advice,
-                output.EXIT_CONFLICT,
-            )
+    stored = {} if may_replace else {each.name: each.schedule for each in await client.schedules()}
+    existing = stored.get(name, wanted)
+    if marked(name, existing.payload) != marked(name, wanted.payload):
+        output.abort(
+            f"the schedule {name} already exists with a different call",
+            f"--schedule NAME creates another schedule; --schedule {name} replaces it",
+            output.EXIT_CONFLICT,
+        )
     is_changed = await client.put_schedule(name, wanted)
+    if existing.queue != wanted.queue:
+        output.notify(
+            f"warning: the schedule {name} no longer runs on queue {existing.queue}; "
+            "to have one on each queue, give them different names with --schedule"
+        )
     at_ms = (await client.schedule(name)).next_at_ms
     if as_json:
         output.print_json({"schedule": name, "is_changed": is_changed, "next_at_ms": at_ms})
