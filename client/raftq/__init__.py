@@ -32,9 +32,9 @@ __all__ = [
     "Hook", "InvalidArguments", "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs",
     "KeyTaken", "NoLeader", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge",
     "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater",
-    "Secret", "Step", "Suspended", "Task", "TaskFailed", "TaskState", "TimeLimitExceeded",
-    "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload", "UnreadableResult",
-    "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
+    "Secret", "Signature", "Step", "Suspended", "Task", "TaskFailed", "TaskState",
+    "TimeLimitExceeded", "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload",
+    "UnreadableResult", "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
 ]
 # fmt: on
 

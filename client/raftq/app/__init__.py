@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from raftq.app.tasks.context import BatchItem, Context, current
     from raftq.app.tasks.drafts import Draft
     from raftq.app.tasks.durable_waits import ReceivedSignal
-    from raftq.app.tasks.flows import Chain, Flow, Group, Step
+    from raftq.app.tasks.flows import Chain, Flow, Group, Signature, Step
     from raftq.app.tasks.task import Task
     from raftq.client import AsyncClient, Client, TaskState, backoff
     from raftq.protocol.errors import (
@@ -72,9 +72,9 @@ __all__ = [
     "Hook", "InvalidArguments", "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs",
     "KeyTaken", "NoLeader", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge",
     "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater",
-    "Secret", "Step", "Suspended", "Task", "TaskFailed", "TaskState", "TimeLimitExceeded",
-    "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload", "UnreadableResult",
-    "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
+    "Secret", "Signature", "Step", "Suspended", "Task", "TaskFailed", "TaskState",
+    "TimeLimitExceeded", "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload",
+    "UnreadableResult", "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
 ]
 # fmt: on
 
@@ -94,7 +94,7 @@ _EXPORTS = {
     "raftq.app.tasks.context": "BatchItem Context current",
     "raftq.app.tasks.drafts": "Draft",
     "raftq.app.tasks.durable_waits": "ReceivedSignal",
-    "raftq.app.tasks.flows": "Chain Flow Group Step",
+    "raftq.app.tasks.flows": "Chain Flow Group Signature Step",
     "raftq.app.tasks.task": "Task",
     "raftq.client": "AsyncClient Client TaskState backoff",
     "raftq.protocol.errors": (

@@ -79,7 +79,7 @@ class RaftqBroker(dramatiq.Broker):
             super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Also detect that a result, a retry, a callback or the next step was not stored.
+        """Also detect that a result, a retry, a callback or the next message was not stored.
 
         Dramatiq only logs this. We fail the attempt instead of acknowledging the message.
         """

@@ -117,7 +117,7 @@ def test_a_retry_concerns_one_dead_task_and_a_bulk_retry_all(client, queue):
     assert client.retry_where(queue=queue) == 3
 
 
-def test_the_retry_of_a_dead_step_resumes_its_workflow(client, queue):
+def test_the_retry_of_a_dead_task_resumes_its_workflow(client, queue):
     parent = put(client, queue, 2)
     child = put(client, queue, 2, depends_on=[parent])
     client.fail(lease(client, queue, 2)[0].token, "outage")

@@ -129,7 +129,7 @@ def test_the_client_edits_with_python_values_and_a_new_secret_stays_secret(shop,
         client.retry(id, args=[])
 
 
-def test_an_edited_step_of_a_workflow_still_takes_the_result_of_its_parent(shop, client):
+def test_an_edited_task_of_a_workflow_still_takes_the_result_of_its_parent(shop, client):
     job = shop.app.chain(shop.first.s(), shop.second.s(b"")).enqueue()
     assert outcome(client, job.id).state == "dead"
     client.retry(job.id, args=[b"b"])

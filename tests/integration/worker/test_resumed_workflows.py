@@ -106,7 +106,7 @@ def test_a_join_resumes_once_after_all_its_dead_members_are_retried(shop):
     assert shop.SHIPPED.read_text() == "Bonn\n"
 
 
-def test_a_step_that_a_person_cancelled_stays_cancelled(shop):
+def test_a_task_that_a_person_cancelled_stays_cancelled(shop):
     job, dead = failed_in_outage(shop, shop.charge.s(5) | shop.ship.s("Kiel"), 1)
     shop.client.cancel(job.id)
     assert shop.client.resumes(dead).descendants == 0

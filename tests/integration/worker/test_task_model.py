@@ -56,7 +56,7 @@ def failed(job: Job[Any]) -> TaskFailed:
     return error.value
 
 
-def test_a_chain_hands_results_from_step_to_step(app: App) -> None:
+def test_a_chain_hands_results_from_task_to_task(app: App) -> None:
     chain = app.chain(model_app.number.s(1), model_app.add.s(10), model_app.add.s(100))
     assert chain.enqueue().result("30s") == 111
 

@@ -36,7 +36,7 @@ def test_items_and_results_are_decoded_by_the_annotations_of_the_lists():
 
 
 @asynchronous
-async def test_a_batch_task_is_a_step_of_a_chain():
+async def test_a_batch_task_can_be_part_of_a_chain():
     app = App()
 
     @app.task

@@ -118,7 +118,7 @@ def test_chains_and_groups_accept_lists_arguments_and_pipes(testing: Testing) ->
 
 
 def test_a_pipe_cannot_end_with_a_group() -> None:
-    with pytest.raises(InvalidRequest, match="a chain ends with a step"):
+    with pytest.raises(InvalidRequest, match="a chain must end with a task"):
         (add.s(1, 2) | app.group(add.s(3))).enqueue()
 
 

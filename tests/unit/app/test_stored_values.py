@@ -329,7 +329,7 @@ def test_values_stay_readable_by_older_programs(
     assert msgspec.msgpack.decode(payload) == [1, "task", [stored], {}, {}]
 
 
-def test_a_chain_passes_on_what_a_step_returned() -> None:
+def test_a_chain_passes_on_what_a_task_returned() -> None:
     app = App()
 
     @app.task

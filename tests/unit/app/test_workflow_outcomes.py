@@ -75,7 +75,7 @@ def test_a_join_of_more_members_than_a_task_can_have_parents_gets_them_in_order(
 
 
 @pytest.mark.parametrize("policy", ["cancel", "run"])
-def test_a_large_join_keeps_the_policy_of_its_step(policy: Any) -> None:
+def test_a_large_join_keeps_the_policy_of_its_task(policy: Any) -> None:
     shop = Shop()
 
     @shop.app.task(on_parent_failure=policy)

@@ -8,6 +8,7 @@ from tests.support.asyncs import asynchronous
 from tests.support.fake_access import FakeAccess
 from tests.support.run_control import Control
 
+import raftq
 from raftq.app.errors import InvalidArguments
 from raftq.app.execution.parent_results import with_results
 from raftq.app.serialization import envelope
@@ -48,7 +49,7 @@ class Shop:
         return envelope.unpack(self.access.tasks[id][1].payload).extras.takes
 
 
-def test_a_chain_is_one_call_and_its_job_is_that_of_the_last_step() -> None:
+def test_a_chain_is_one_call_and_its_job_is_that_of_the_last_task() -> None:
     shop = Shop()
     chain = shop.app.chain(shop.start.s(1), shop.add.s(2), shop.add.s(more=3))
     job = chain.enqueue()
@@ -100,11 +101,11 @@ def test_a_group_of_one_is_still_a_list() -> None:
     assert shop.takes(job.id.bytes) == 1
 
 
-def test_a_step_may_ignore_the_results_before_it_and_have_parents_of_its_own() -> None:
+def test_a_task_may_ignore_the_results_before_it_and_have_parents_of_its_own() -> None:
     shop = Shop()
     other = shop.start.enqueue(9)
-    step = shop.start.options(depends_on=[other]).s(5).without_results()
-    job = shop.app.chain(shop.start.s(1), step).enqueue()
+    signature = shop.start.options(depends_on=[other]).s(5).without_results()
+    job = shop.app.chain(shop.start.s(1), signature).enqueue()
     first, second = shop.parents(job.id.bytes)
     assert shop.takes(job.id.bytes) is None and second == other.id.bytes != first
 
@@ -117,24 +118,24 @@ def test_a_group_too_large_for_one_request_is_rejected() -> None:
         Group([]).enqueue()
 
 
-def test_a_chain_without_a_final_step_is_rejected() -> None:
+def test_a_chain_without_a_final_task_is_rejected() -> None:
     shop = Shop()
     group: Any = shop.app.group([shop.start.s(1)])
     for work in ((), (shop.start.s(1), group)):
-        with pytest.raises(InvalidRequest, match="ends with a step"):
+        with pytest.raises(InvalidRequest, match="must end with a task"):
             shop.app.chain(*work)
 
 
-def test_step_arguments_are_checked_except_the_pending_result() -> None:
+def test_task_arguments_are_checked_except_the_pending_result() -> None:
     shop = Shop()
     wrong: Any = "x"
-    for step in (shop.add.s(wrong), shop.add.s(1, 2), shop.add.s(result=1)):
+    for signature in (shop.add.s(wrong), shop.add.s(1, 2), shop.add.s(result=1)):
         with pytest.raises(InvalidArguments):
-            shop.app.chain(shop.start.s(1), step).enqueue()
+            shop.app.chain(shop.start.s(1), signature).enqueue()
     assert not shop.access.enqueues, "nothing of a flow is sent if a part of it cannot be"
 
 
-def test_a_key_of_a_step_may_name_the_arguments_that_are_known() -> None:
+def test_a_key_of_a_task_may_name_the_arguments_that_are_known() -> None:
     shop = Shop()
     keyed = shop.add.options(order_key="more-{more}")
     job = shop.app.chain(shop.start.s(1), keyed.s(4)).enqueue()
@@ -157,7 +158,7 @@ def test_tasks_are_grouped_into_few_parts_with_parents_first() -> None:
     assert found == [("a", [1, 3]), ("b", [2]), ("b", [4]), ("a", [5])]
 
 
-# ---------------------------------------------------------------- what a step gets
+# ---------------------------------------------------------------- what a task gets
 
 
 def payload_of(draft: Draft[Any]) -> envelope.Envelope:
@@ -165,7 +166,7 @@ def payload_of(draft: Draft[Any]) -> envelope.Envelope:
 
 
 @asynchronous
-async def test_a_step_gets_the_results_of_the_steps_before_it() -> None:
+async def test_a_task_gets_the_results_of_the_tasks_before_it() -> None:
     shop = Shop()
     client = await shop.access.client()
     job = await shop.app.group([shop.start.s(n) for n in (1, 2)]).join(shop.total.s(5)).aenqueue()
@@ -221,3 +222,7 @@ def test_a_follow_up_has_its_job_before_it_is_enqueued() -> None:
     ids = [task.id for _, task in control.follow_ups]
     assert [job.id.bytes for job in jobs] == [ids[0], ids[1], ids[3]] and jobs[0].id == draft.id
     assert all(job.created is None for job in jobs) and shop.access.calls == calls
+
+
+def test_step_is_an_alias_of_signature() -> None:
+    assert type(Shop().start.s(1)) is raftq.Signature is raftq.Step

@@ -309,8 +309,8 @@ class App(Declarations, ClusterConnection):
     def chain(self, *work: Any) -> Chain[Any]:
         """Return a workflow that runs its parts in order. `a.s() | b.s()` is a shorthand.
 
-        Each step receives the previous result as its first argument; after a group, that is the
-        list of results. If a step does not succeed, the later steps are cancelled unless their
+        Each task receives the previous result as its first argument; after a group, that is the
+        list of results. If a task does not succeed, the later tasks are cancelled unless their
         `on_parent_failure` option specifies otherwise.
 
         Example:
@@ -320,7 +320,7 @@ class App(Declarations, ClusterConnection):
             13
 
         Args:
-            work: Steps (`task.s(…)`), groups and chains, as separate arguments or as one list.
+            work: Signatures (`task.s(…)`), groups and chains, as separate arguments or as one list.
 
         Raises:
             InvalidRequest: A part is not a workflow, or the chain is empty or ends with a group.
@@ -332,8 +332,8 @@ class App(Declarations, ClusterConnection):
     def group(self, members: Iterable[Single[R]] | Single[R] = (), *more: Single[R]) -> Group[R]:
         """Return a workflow whose members run in parallel.
 
-        Enqueueing a group returns a list of jobs. `group.join(step)` passes the list of results to
-        a final step. A group may be empty.
+        Enqueueing a group returns a list of jobs. `group.join(task.s())` passes the list of results
+        to a final task. A group may be empty.
 
         Example:
             >>> jobs = app.group(add.s(1, 2), add.s(3, 4)).enqueue()
@@ -342,11 +342,11 @@ class App(Declarations, ClusterConnection):
             [3, 7]
 
         Args:
-            members: An iterable of steps and chains, or the first of them.
+            members: An iterable of signatures and chains, or the first of them.
             more: The other members, if they are passed as separate arguments.
 
         Raises:
-            InvalidRequest: A member is not a step or chain, or there are too many for one request.
+            InvalidRequest: A member is not a signature or chain, or the group is too large.
         """
         first = members if isinstance(members, Iterable) else [members]
         return Group([*first, *more], self)

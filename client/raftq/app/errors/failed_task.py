@@ -1,4 +1,4 @@
-"""Describe a task's failure to its callers and to its `on_failure` step."""
+"""Describe a task's failure to its callers and to its `on_failure` callback."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from raftq.protocol.replies import TaskStatus
 
 @dataclass(frozen=True, slots=True)
 class FailedTask:
-    """The first argument of an `on_failure` step. The fields match those of `TaskFailed`."""
+    """The first argument of an `on_failure` callback. The fields match those of `TaskFailed`."""
 
     __module__ = "raftq.worker.failure"  # Stored values contain this module name.
 

@@ -1,4 +1,4 @@
-"""Workflows: steps, chains, groups and joins.
+"""Workflows: signatures, chains, groups and joins.
 
 A workflow is enqueued atomically in one request. Each of its tasks lists its parents, so the
 cluster advances it without a coordinator. A worker fetches the parents' results when it runs a
@@ -27,8 +27,8 @@ J_co = TypeVar("J_co", covariant=True)
 JOIN: Final = "raftq.join"
 WHEN_FAILED: Final = "raftq.when_failed"
 """The names of the internal tasks that every App has."""
-_NO_FINAL_STEP: Final = (
-    "a chain ends with a step, which has one result; add a step that takes the list of the group's "
+_NO_FINAL_TASK: Final = (
+    "a chain must end with a task, not a group; add a task that takes the list of the group's "
     "results, or enqueue the group itself"
 )
 
@@ -37,11 +37,11 @@ class FlowProducer(Producer, Protocol):
     """The part of an App that a workflow needs."""
 
     @property
-    def builtin_tasks(self) -> Mapping[str, "StepSource[Any]"]: ...
+    def builtin_tasks(self) -> Mapping[str, "TaskSource[Any]"]: ...
 
 
-class StepSource(Protocol[R_co]):
-    """The part of a task that a step needs."""
+class TaskSource(Protocol[R_co]):
+    """The part of a task that a signature needs."""
 
     @property
     def app(self) -> FlowProducer: ...
@@ -55,7 +55,7 @@ class StepSource(Protocol[R_co]):
 
     @property
     def is_spread(self) -> bool: ...
-    def options(self, **options: Unpack[CallOptions]) -> "StepSource[R_co]": ...
+    def options(self, **options: Unpack[CallOptions]) -> "TaskSource[R_co]": ...
     def make_draft(
         self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
     ) -> Draft[R_co]: ...
@@ -117,7 +117,7 @@ class Flow(ABC, Generic[J_co]):
         """Enqueue the workflow atomically, and return its job, or a list of jobs for a group.
 
         Raises:
-            InvalidArguments: A step's arguments do not match its task or cannot be encoded.
+            InvalidArguments: A task's arguments do not match its function or cannot be encoded.
             OutcomeUnknown: The workflow may have been enqueued. A retry would create new tasks.
         """
         with around_sending(self.app, *self.queues()):
@@ -138,7 +138,7 @@ class Flow(ABC, Generic[J_co]):
 
     @property
     def is_spread(self) -> bool:
-        """Whether the workflow may go to any Raft group, because all of its steps may."""
+        """Whether the workflow may go to any Raft group, because all of its tasks may."""
         sources = self.sources()
         return bool(sources) and all(each.is_spread for each in sources)
 
@@ -146,8 +146,8 @@ class Flow(ABC, Generic[J_co]):
     def _is_far(self) -> bool:
         return any(is_far(each.policy) for each in self.sources())
 
-    def sources(self) -> "list[StepSource[Any]]":
-        """Return the task and the options of each step."""
+    def sources(self) -> "list[TaskSource[Any]]":
+        """Return each task of the workflow, with its options."""
         return []
 
     @abstractmethod
@@ -183,27 +183,27 @@ class Single(Flow[Job[R_co]]):
 
         return DraftBatch(built.drafts, job)
 
-    def on_success(self, step: "Step[Any]") -> "Single[R_co]":
-        """Return this workflow with a step that receives its result as the first argument.
+    def on_success(self, step: "Signature[Any]") -> "Single[R_co]":
+        """Return this workflow with a callback that receives its result as the first argument.
 
-        The workflow's job still refers to the workflow's own last task, not to `step`.
+        The workflow's job still refers to the workflow's own last task, not to the callback.
         """
         return WithCallback(self, step, when_failed=False)
 
-    def on_failure(self, step: "Step[Any]") -> "Single[R_co]":
-        """Return this workflow with a step that receives a `FailedTask` if the workflow fails.
+    def on_failure(self, step: "Signature[Any]") -> "Single[R_co]":
+        """Return this workflow with a callback that receives a `FailedTask` if the workflow fails.
 
         A workflow fails when its last task is dead, cancelled or expired, whichever task caused it.
         """
         return WithCallback(self, step, when_failed=True)
 
 
-class Step(Single[R_co]):
+class Signature(Single[R_co]):
     """One call of a task in a workflow. `task.s(…)` returns one."""
 
     def __init__(
         self,
-        source: StepSource[R_co],
+        source: TaskSource[R_co],
         args: tuple[object, ...],
         kwargs: Mapping[str, object],
         takes_results: bool = True,
@@ -214,11 +214,11 @@ class Step(Single[R_co]):
         self._takes_results: Final = takes_results
 
     def __repr__(self) -> str:
-        return f"<step {self._source.task_name!r}>"
+        return f"<signature {self._source.task_name!r}>"
 
-    def without_results(self) -> "Step[R_co]":
-        """Return a copy of this step that does not receive the preceding results."""
-        return Step(self._source, self._args, self._kwargs, takes_results=False)
+    def without_results(self) -> "Signature[R_co]":
+        """Return a copy of this signature that does not receive the preceding results."""
+        return Signature(self._source, self._args, self._kwargs, takes_results=False)
 
     @property
     def app(self) -> FlowProducer:
@@ -246,14 +246,18 @@ class Step(Single[R_co]):
     def queues(self) -> list[str]:
         return [self._source.queue]
 
-    def sources(self) -> list[StepSource[Any]]:
+    def sources(self) -> list[TaskSource[Any]]:
         return [self._source]
 
 
-class WithCallback(Single[R_co]):
-    """A workflow with an `on_success` or `on_failure` step."""
+Step = Signature
+"""An alias of `Signature`. It is unrelated to durable steps."""
 
-    def __init__(self, work: Single[R_co], callback: Step[Any], *, when_failed: bool) -> None:
+
+class WithCallback(Single[R_co]):
+    """A workflow with an `on_success` or `on_failure` callback."""
+
+    def __init__(self, work: Single[R_co], callback: Signature[Any], *, when_failed: bool) -> None:
         self._work: Final = work
         _check_parts([callback])
         self._callback: Final = callback
@@ -275,7 +279,7 @@ class WithCallback(Single[R_co]):
     def queues(self) -> list[str]:
         return [*self._work.queues(), *self._callback.queues()]
 
-    def sources(self) -> list[StepSource[Any]]:
+    def sources(self) -> list[TaskSource[Any]]:
         return [*self._work.sources(), *self._callback.sources()]
 
 
@@ -285,7 +289,7 @@ class Chain(Single[R_co]):
     def __init__(self, work: Sequence[Flow[Any]]) -> None:
         _check_parts(work)
         if not work or work[-1].is_group:
-            raise InvalidRequest(_NO_FINAL_STEP)
+            raise InvalidRequest(_NO_FINAL_TASK)
         self._work: Final = work
 
     def __repr__(self) -> str:
@@ -311,12 +315,12 @@ class Chain(Single[R_co]):
     def queues(self) -> list[str]:
         return [queue for each in self._work for queue in each.queues()]
 
-    def sources(self) -> list[StepSource[Any]]:
+    def sources(self) -> list[TaskSource[Any]]:
         return [source for each in self._work for source in each.sources()]
 
 
 class OpenChain:
-    """The value of `step | group`, which needs a final step before it can be enqueued."""
+    """The value of `task.s() | group`, which needs a final task before it can be enqueued."""
 
     def __init__(self, work: Sequence[Flow[Any]]) -> None:
         self._work: Final = work
@@ -330,7 +334,7 @@ class OpenChain:
         return OpenChain(work) if isinstance(other, Group) else Chain(work)
 
     def enqueue(self) -> NoReturn:
-        raise InvalidRequest(_NO_FINAL_STEP)
+        raise InvalidRequest(_NO_FINAL_TASK)
 
     aenqueue = enqueue
 
@@ -352,7 +356,7 @@ class Group(Flow[list[Job[R]]]):
         return f"<group of {len(self._members)}>"
 
     def join(self, step: Single[R_co]) -> Chain[R_co]:
-        """Return a chain that passes the list of results to `step` once all members are done."""
+        """Return a chain that passes the list of results to a task once all members are done."""
         return Chain([self, step])
 
     @property
@@ -382,7 +386,7 @@ class Group(Flow[list[Job[R]]]):
     def queues(self) -> list[str]:
         return [queue for each in self._members for queue in each.queues()]
 
-    def sources(self) -> list[StepSource[Any]]:
+    def sources(self) -> list[TaskSource[Any]]:
         return [source for each in self._members for source in each.sources()]
 
 
@@ -393,9 +397,9 @@ def _check_parts(parts: Iterable[object]) -> None:
 
 
 def not_a_workflow(part: object) -> InvalidRequest:
-    """Return the error for something that was passed in place of a step."""
+    """Return the error for something that was passed in place of a signature."""
     if isinstance(part, OpenChain):
-        return InvalidRequest(_NO_FINAL_STEP)
+        return InvalidRequest(_NO_FINAL_TASK)
     if name := getattr(part, "task_name", None):
         found = f"the task {name!r}; write {name}.s(…)"
     elif isinstance(part, Draft):
@@ -403,8 +407,8 @@ def not_a_workflow(part: object) -> InvalidRequest:
     elif isinstance(part, Job):
         found = "a job; write task.s(…) instead of task.enqueue(…)"
     else:
-        found = f"{type(part).__name__}; write task.s(…), or app.group(…) for parallel steps"
-    return InvalidRequest(f"a workflow consists of steps, chains and groups, but got {found}")
+        found = f"{type(part).__name__}; write task.s(…), or app.group(…) for parallel tasks"
+    return InvalidRequest(f"a workflow consists of signatures, chains and groups, but got {found}")
 
 
 def _joins(app: FlowProducer, end: Draft[Any], parents: Sequence[bytes]) -> list[Draft[Any]]:

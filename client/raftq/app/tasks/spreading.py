@@ -40,7 +40,7 @@ J = TypeVar("J")
 J_co = TypeVar("J_co", covariant=True)
 
 NOT_SPREAD: Final = -1
-"""The placement of a workflow that has a step which is not spread. It gets ordinary ids."""
+"""The placement of a workflow that has a task which is not spread. It gets ordinary ids."""
 _FAR_MS: Final = 60 * limits.MINUTE_MS
 """A task with a longer delay waits in the home group, so that other groups can be drained."""
 _KEEP_AT_HOME: Final = "keep the task in the home group with spread=False"

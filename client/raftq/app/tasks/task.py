@@ -26,7 +26,7 @@ from raftq.app.tasks.debounce import Debouncing, default_key
 from raftq.app.tasks.decorated_arguments import arguments_of
 from raftq.app.tasks.drafts import Draft, DraftBatch, Producer, around_sending
 from raftq.app.tasks.enqueue_hooks import Outgoing
-from raftq.app.tasks.flows import Step, not_a_workflow
+from raftq.app.tasks.flows import Signature, not_a_workflow
 from raftq.app.tasks.functions import check_function, check_not_method, without_staticmethod
 from raftq.app.tasks.limits import limit_of
 from raftq.app.tasks.options import (
@@ -203,9 +203,9 @@ class Enqueueable(Generic[P, R]):
         draft.is_far = draft.is_movable and is_far(self.policy)
         return draft
 
-    def s(self, *args: Any, **kwargs: Any) -> Step[R]:
-        """Return a workflow step. In a chain, the previous result is inserted before `args`."""
-        return Step(self, args, kwargs)
+    def s(self, *args: Any, **kwargs: Any) -> Signature[R]:
+        """Return a signature for a workflow. A chain inserts the previous result before `args`."""
+        return Signature(self, args, kwargs)
 
     def make_draft(
         self,
@@ -267,8 +267,8 @@ class Enqueueable(Generic[P, R]):
         task = self._task
         if chained is not None and (chained.parents or chained.skipped):
             raise InvalidRequest(
-                f"task {task.name!r} is debounced, so it cannot be a step of a chain; let a step "
-                "enqueue it, for example with current().follow_up"
+                f"task {task.name!r} is debounced, so it cannot be part of a chain; let another "
+                "task enqueue it, for example with current().follow_up"
             )
         named = partial(task.arguments.named, args, kwargs)
         key: str | None

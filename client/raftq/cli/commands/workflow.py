@@ -80,24 +80,24 @@ def show(
     if as_json:
         output.print_json(output.json_of(found))
         return
-    steps = {each.sequence: step for step, each in enumerate(found.tasks, 1)}
+    numbers = {each.sequence: number for number, each in enumerate(found.tasks, 1)}
     rows = [
         (
-            steps[each.sequence],
+            numbers[each.sequence],
             each.uuid,
             output.safe(each.name or ""),
             each.queue,
             toned(each.state or "unknown"),
-            _parents([str(steps.get(parent, "?")) for parent in each.parents]),
+            _parents([str(numbers.get(parent, "?")) for parent in each.parents]),
         )
         for each in found.tasks
     ]
-    columns = ("step", "task", "name", "queue", "state", "after")
+    columns = ("#", "task", "name", "queue", "state", "after")
     output.print_table(columns, rows, drop=("queue",), shorten=("name", "queue"), cut_last=True)
     if found.has_more:
         output.notify(f"only the first {len(found.tasks):,} tasks are shown")
 
 
-def _parents(steps: list[str]) -> str:
-    more = len(steps) - _PARENTS_SHOWN
-    return ", ".join(steps[:_PARENTS_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
+def _parents(numbers: list[str]) -> str:
+    more = len(numbers) - _PARENTS_SHOWN
+    return ", ".join(numbers[:_PARENTS_SHOWN]) + (f" and {more:,} more" if more > 0 else "")

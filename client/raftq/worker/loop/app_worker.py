@@ -209,7 +209,7 @@ class AppWorker:
             ) from None
         except _UNREADABLE as error:
             if takes_results and isinstance(error, InvalidArguments) and error.argument:
-                raise failed(error) from None  # The step does not accept its parent's result.
+                raise failed(error) from None  # The task does not accept its parent's result.
             is_unchecked = packed.extras.is_json or packed.extras.edited
             if is_unchecked and isinstance(error, InvalidArguments):
                 # No App has validated these arguments, and the producer should get the error now.

@@ -32,7 +32,7 @@ class LeasedCallAnswer(Struct, frozen=True, omit_defaults=True):
     """The call of an App's task. Secret arguments are not masked; `secret` lists them.
 
     `timeout_ms` is the producer's time limit for the attempt, where 0 means unlimited. `takes` is
-    present in a workflow step whose first argument is missing from `args`: if it is 0, that is the
+    present in a workflow task whose first argument is missing from `args`: if it is 0, that is the
     result of the task's first parent, and otherwise the list of the first `takes` parents' results.
     """
 
