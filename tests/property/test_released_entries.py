@@ -24,8 +24,12 @@ from raftq.protocol.commands import (
     Command,
     DeleteQueue,
     FoundCluster,
+    RecordFailures,
+    RecordStep,
+    ReplayLease,
     RequeueItem,
     SetTimeBack,
+    StartWaits,
     StepTime,
     WorkerLease,
 )
@@ -41,6 +45,7 @@ SINCE: Final = {
     **dict.fromkeys(OF_HISTORY, 6),
     **dict.fromkeys(OF_STEPS, 6),
     **dict.fromkeys(OF_GROUPS, 6),
+    **dict.fromkeys((ReplayLease, RecordStep, RecordFailures, StartWaits), 8),
 }
 """The entry version that introduced each command."""
 RECORDINGS: Final = sorted(FIXTURES.glob("entries_*.bin"))

@@ -22,6 +22,7 @@ from tests.support.play import Play
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
 from raftq.protocol import limits
+from raftq.protocol.steps import Recorded
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire import codec
 
@@ -76,7 +77,10 @@ def outcome_of(machine: Machine, applied: Applied) -> int:
 
 
 def _as_recorded(reply):
-    """Return a reply without `must_begin`, which no entry decides: the leader adds it."""
+    """Return a reply without the fields that the leader adds or that later versions leave empty."""
+    if isinstance(reply, Recorded) and not (reply.step.position or reply.step.note):
+        tag, step, is_new = msgspec.msgpack.decode(codec.encode(reply))
+        return [tag, step[:5], is_new]
     if not hasattr(reply, "leases"):
         return reply
     tag, leases, is_repeat = msgspec.msgpack.decode(codec.encode(reply))

@@ -258,6 +258,7 @@ class Client:
     findings = _blocking(AsyncClient.findings)
     report_attempts = _blocking(AsyncClient.report_attempts)
     checkpoint = _blocking(AsyncClient.checkpoint)
+    record_failures = _blocking(AsyncClient.record_failures)
     suspend_many = _blocking(AsyncClient.suspend_many)
     signal = _blocking(AsyncClient.signal)
     steps = _blocking(AsyncClient.steps)

@@ -18,12 +18,12 @@ from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.state.effects import Applied
 from raftq.protocol import limits
 from raftq.protocol.commands import (
-    Checkpoint,
     Command,
     Enqueue,
     EnqueueParts,
     Lease,
     Settlement,
+    StepCommand,
     StepTime,
 )
 from raftq.protocol.errors import (
@@ -99,7 +99,7 @@ class Proposer:
         """Queue a command for the next entry, or raise `RateLimited` if the queue is full."""
         if len(self._waiting) >= limits.PROPOSALS_WAITING_MAX:
             # A flood of other commands must not cost workers their leases.
-            is_from_worker = isinstance(command, Lease | Settlement | Checkpoint)
+            is_from_worker = isinstance(command, Lease | Settlement | StepCommand)
             if not is_from_worker or len(self._waiting) >= 2 * limits.PROPOSALS_WAITING_MAX:
                 raise _rate_limited(f"{len(self._waiting)} commands")
         is_full = self._waiting_bytes >= limits.PROPOSAL_BYTES_WAITING_MAX

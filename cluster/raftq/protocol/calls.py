@@ -2,19 +2,21 @@
 
 from typing import Annotated, Final, TypeAlias, TypeGuard, get_args
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
-    Checkpoint,
     ControlCommand,
     Enqueue,
     Extend,
     Fail,
     Lease,
     PrefetchCount,
+    ReplayLease,
     Requeue,
+    StartWaits,
+    StepCommand,
     Suspend,
     WorkerLease,
 )
@@ -88,6 +90,25 @@ class WorkerLeaseCall(LeaseCall, tag=45, frozen=True):
         return LeaseCall(
             self.queues, count, self.lease_ms, self.worker, self.request_id, self.wait_ms
         )
+
+
+class ReplayLeaseCall(WorkerLeaseCall, tag=68, frozen=True):
+    """Ask for a `ReplayLease`."""
+
+    def command(self) -> ReplayLease:
+        return ReplayLease(
+            self.queues,
+            self.count,
+            self.lease_ms,
+            self.worker,
+            self.request_id,
+            self.prefetch,
+            self.takes_steps,
+        )
+
+    def without_failures(self) -> WorkerLeaseCall:
+        """Return the call for nodes that do not record failures."""
+        return WorkerLeaseCall(*structs.astuple(self))
 
 
 class WatchCall(WorkerLeaseCall, tag=63, frozen=True):
@@ -237,7 +258,9 @@ ReadCall: TypeAlias = (
     | GroupsCall
 )
 """The queries that a node answers from its state machine."""
-WaitingCall: TypeAlias = LeaseCall | WorkerLeaseCall | WatchCall | ResultCall | ValuesCall
+WaitingCall: TypeAlias = (
+    LeaseCall | WorkerLeaseCall | ReplayLeaseCall | WatchCall | ResultCall | ValuesCall
+)
 """The calls that may long-poll in addition to their timeout."""
 _WAITING: Final = get_args(WaitingCall)
 
@@ -288,13 +311,15 @@ Call: TypeAlias = (
     Enqueue
     | LeaseCall
     | WorkerLeaseCall
+    | ReplayLeaseCall
     | WatchCall
     | Ack
     | Fail
     | Requeue
     | Extend
     | Suspend
-    | Checkpoint
+    | StartWaits
+    | StepCommand
     | ControlCommand
     | ReadCall
     | ClusterCall

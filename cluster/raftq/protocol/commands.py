@@ -41,11 +41,21 @@ from raftq.protocol.groups import (
 )
 from raftq.protocol.history import Erase, ReportAttempts, RetryTask
 from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Quota, Schedule, TaskFilter
-from raftq.protocol.steps import SignalName, SignalValue, StepName, StepValue
+from raftq.protocol.steps import (
+    FailedStep,
+    SignalName,
+    SignalValue,
+    StepError,
+    StepName,
+    StepNote,
+    StepPosition,
+    StepValue,
+)
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
 PrefetchCount: TypeAlias = Annotated[int, Meta(ge=0, le=limits.LEASES_PER_CALL_MAX)]
+FailedSteps: TypeAlias = Annotated[list[FailedStep], Meta(max_length=limits.STEP_FAILURES_MAX)]
 
 
 class EnqueuePart(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -129,6 +139,13 @@ class WorkerLease(Lease, tag=44, frozen=True):
     """Whether the worker can continue a task that has recorded steps. No other lease gets one."""
 
 
+class ReplayLease(WorkerLease, tag=64, frozen=True):
+    """A `WorkerLease` of a worker that replays failures, backoffs and races (entry version 8).
+
+    No other lease gets a task that depends on one of them.
+    """
+
+
 class Ack(Struct, array_like=True, frozen=True, tag=3, forbid_unknown_fields=True):
     """Record tasks as done. As in all settlements, each item succeeds or fails independently."""
 
@@ -165,6 +182,31 @@ class Checkpoint(Struct, array_like=True, frozen=True, tag=51, forbid_unknown_fi
     follow_ups: Annotated[list[EnqueuePart], Meta(max_length=limits.BATCHES_MAX)] = []
 
 
+class RecordStep(Checkpoint, tag=65, frozen=True):
+    """A `Checkpoint` with a position, a note and earlier failures (entry version 8).
+
+    The failures are recorded even if the step exists, but not if the command is rejected.
+    """
+
+    position: StepPosition = 0
+    note: StepNote = b""
+    failures: FailedSteps = []
+
+
+class RecordFailures(Struct, array_like=True, frozen=True, tag=66, forbid_unknown_fields=True):
+    """Record failed steps of a leased task (entry version 8).
+
+    A failure replaces the one at its position, unless that would make it replayed again.
+    """
+
+    token: Token
+    failures: FailedSteps
+    escaped_wait: StepName | None = None
+    """The wait whose error is about to end the attempt. A manual retry starts it again."""
+    divergence: StepError | None = None
+    """How this replay differed from the recorded steps. None keeps the earlier text."""
+
+
 class SuspendItem(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
     """One lease to end until a time, one of some signals, or the end of some tasks.
 
@@ -185,6 +227,24 @@ class Suspend(Struct, array_like=True, frozen=True, tag=52, forbid_unknown_field
     items: Annotated[
         list[SuspendItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)
     ]
+
+
+class WaitItem(SuspendItem, frozen=True):
+    """A `SuspendItem` whose step gets a position and a note (entry version 8)."""
+
+    position: StepPosition = 0
+    note: StepNote = b""
+    is_first: bool = False
+    """Whether signals and tasks may be combined, so that the earliest of them ends the wait."""
+    is_backoff: bool = False
+    """Whether this only delays the next try of the failed step `name`. No step is recorded, and
+    the counts of attempts are kept."""
+
+
+class StartWaits(Struct, array_like=True, frozen=True, tag=67, forbid_unknown_fields=True):
+    """A `Suspend` for `WaitItem`s (entry version 8)."""
+
+    items: Annotated[list[WaitItem], Meta(min_length=1, max_length=limits.SETTLEMENTS_PER_CALL_MAX)]
 
 
 class Signal(Struct, array_like=True, frozen=True, tag=53, forbid_unknown_fields=True):
@@ -357,7 +417,8 @@ def swept_states(action: SweepAction, wanted: TaskFilter) -> list[TaskState]:
     return [state for state in acts_on if not wanted.states or state in wanted.states]
 
 
-Settlement: TypeAlias = Ack | Fail | Requeue | Extend | Suspend
+Settlement: TypeAlias = Ack | Fail | Requeue | Extend | Suspend | StartWaits
+StepCommand: TypeAlias = Checkpoint | RecordStep | RecordFailures
 GroupCommand: TypeAlias = (
     PutGroup | JoinGroup | RetireGroup | SpreadQueue | CopySettings | PreferLeader
 )
@@ -394,12 +455,14 @@ Command: TypeAlias = (
     Enqueue
     | Lease
     | WorkerLease
+    | ReplayLease
     | Ack
     | Fail
     | Requeue
     | Extend
     | Suspend
-    | Checkpoint
+    | StartWaits
+    | StepCommand
     | FoundCluster
     | ControlCommand
     | FireSchedule

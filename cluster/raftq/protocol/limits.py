@@ -161,6 +161,14 @@ STEPS_MAX: Final = 1_000
 """Steps of one task, including its sleeps and waits."""
 STEP_BYTES_MAX: Final = 1 * MIB
 """The names and values of all steps of one task."""
+STEP_FAILURES_MAX: Final = 10_000
+"""Recorded failures of the steps of one task."""
+STEP_ERROR_CHARACTERS_MAX: Final = 1_000
+"""The error text of one failed step, and the description of a replay that diverged."""
+STEP_NOTE_BYTES_MAX: Final = 32 * KIB
+"""What a worker stores with one step or failure to replay it, such as the exception."""
+STEP_NOTES_BYTES_MAX: Final = 8 * MIB
+"""All such notes of one task, with the names and error texts of its failures."""
 SIGNAL_BYTES_MAX: Final = 64 * KIB
 """The value of one signal."""
 SIGNALS_UNREAD_MAX: Final = 100

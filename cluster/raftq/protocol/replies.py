@@ -52,7 +52,9 @@ class LeasedTask(Struct, array_like=True, frozen=True, gc=False):
     dies_on_crash: bool = False
     """Whether one more crash makes the task dead."""
     has_steps: bool = False
-    """Whether the task has recorded steps, which the worker must read before it runs one."""
+    """Whether the task has recorded steps or failures, which the worker must read first."""
+    keeps_failures: bool = False
+    """Whether the cluster records the positions, notes and failures of steps."""
 
     uuid = UuidOf("task_id")
 

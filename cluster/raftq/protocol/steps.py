@@ -1,6 +1,10 @@
 """What a durable task has recorded: its steps, signals and child tasks, and what it waits for.
 
-The commands that change this are `Checkpoint`, `Suspend` and `Signal` in `commands.py`.
+The commands that change this are in `commands.py`.
+
+A worker numbers the values, failures and waits of a task in the order in which the task sees them.
+These *positions* start at 1 and may have gaps. Position 0 marks a record of an older worker or
+node. A *note* holds what a worker needs for a replay. The cluster never interprets or displays it.
 """
 
 from enum import StrEnum
@@ -16,6 +20,9 @@ StepName: TypeAlias = Annotated[str, Meta(pattern=TASK_NAME_PATTERN)]
 SignalName: TypeAlias = Annotated[str, Meta(pattern=TASK_NAME_PATTERN)]
 StepValue: TypeAlias = Annotated[bytes, Meta(max_length=limits.STEP_BYTES_MAX)]
 SignalValue: TypeAlias = Annotated[bytes, Meta(max_length=limits.SIGNAL_BYTES_MAX)]
+StepPosition: TypeAlias = Annotated[int, Meta(ge=0, le=2**53)]
+StepNote: TypeAlias = Annotated[bytes, Meta(max_length=limits.STEP_NOTE_BYTES_MAX)]
+StepError: TypeAlias = Annotated[str, Meta(max_length=limits.STEP_ERROR_CHARACTERS_MAX)]
 SECRET_VALUE_PREFIX: Final = b"\xc1secret:"
 """Precedes a step's value that contains a secret and is never displayed. It is invalid in both
 MessagePack and UTF-8."""
@@ -42,6 +49,24 @@ class RecordedStep(Struct, array_like=True, frozen=True, gc=False):
     at_ms: int
     value: bytes = b""
     signal: str = ""
+    position: int = 0
+    note: bytes = b""
+
+    at = TimeOf("at_ms")
+
+
+class FailedStep(Struct, array_like=True, frozen=True, gc=False):
+    """A call of a step that raised an exception. Its position identifies it."""
+
+    name: StepName
+    position: Annotated[int, Meta(ge=1, le=2**53)]
+    error: StepError
+    """The exception's type and message."""
+    is_replayed: bool
+    """Whether a replay raises the exception again. Otherwise the step runs again."""
+    note: StepNote = b""
+    at_ms: int = 0
+    """When the failure was first recorded. The cluster sets it."""
 
     at = TimeOf("at_ms")
 
@@ -62,6 +87,10 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     tasks: list[TaskId]
     has_timeout: bool
     """Whether the wait ends at the task's `not_before_at_ms`."""
+    is_first: bool = False
+    """Whether the earliest of the signals and tasks ends the wait."""
+    is_backoff: bool = False
+    """Whether this is the delay before the failed step `name` is tried again."""
 
 
 class ChildOutcome(Struct, array_like=True, frozen=True, gc=False):
@@ -96,6 +125,10 @@ class StepList(Struct, array_like=True, frozen=True, tag=89):
     children: list[ChildOutcome] = []
     restarts: int = 0
     """How often the task was restarted from an earlier step. Idempotency keys include it."""
+    failures: list[FailedStep] = []
+    """The failures of steps, in the order of their positions."""
+    divergence: str = ""
+    """How the latest replay that diverged differed from the recorded steps."""
 
     uuid = UuidOf("id")
 

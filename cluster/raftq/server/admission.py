@@ -20,10 +20,14 @@ from raftq.protocol.commands import (
     GroupDeleteQueue,
     GroupSetQueue,
     GroupSweep,
+    RecordFailures,
+    RecordStep,
     SetQueue,
     SetSchedule,
     Settlement,
     Signal,
+    StartWaits,
+    StepCommand,
     Suspend,
     Sweep,
     new_tasks,
@@ -47,12 +51,13 @@ from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, Unbin
 from raftq.protocol.values import AddToValue, DeleteValues, SetResult, SetValue
 from raftq.protocol.versions import (
     ENTRY_VERSION_6,
+    ENTRY_VERSION_8,
     ENTRY_VERSION_WITH_NAMES,
     ENTRY_VERSION_WITH_TOPICS,
 )
 from raftq.server.schedules import first_tick
 
-ClientCommand: TypeAlias = Enqueue | Settlement | Checkpoint | ControlCommand
+ClientCommand: TypeAlias = Enqueue | Settlement | StepCommand | ControlCommand
 """The calls that go into the log directly. A lease arrives as a `LeaseCall`, and only the leader
 fires schedules."""
 _COMMANDS: Final = frozenset(get_args(ClientCommand))
@@ -121,6 +126,8 @@ def admit(
             raise NotReady(f"a durable step {_NEEDS_ALL_NODES}")
         elif what := _version_6_feature(command):
             raise Conflict(f"{what} {_NEEDS_ALL_NODES}")
+    if version < ENTRY_VERSION_8 and isinstance(command, RecordStep | RecordFailures | StartWaits):
+        raise NotReady(f"recording the positions and failures of steps {_NEEDS_ALL_NODES}")
     if isinstance(command, SetSchedule | Bind | Publish) and _has_debounce(command):
         raise InvalidRequest("a schedule, a binding or a published task cannot be debounced")
     for queue in target_queues(command):

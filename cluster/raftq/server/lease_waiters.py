@@ -21,13 +21,19 @@ from typing import Final
 from raftq.consensus.contract import Replica
 from raftq.core.state.effects import Applied
 from raftq.protocol import limits
-from raftq.protocol.calls import LeaseCall, WatchCall, WorkerLeaseCall, is_prefetch_only
+from raftq.protocol.calls import (
+    LeaseCall,
+    ReplayLeaseCall,
+    WatchCall,
+    WorkerLeaseCall,
+    is_prefetch_only,
+)
 from raftq.protocol.commands import Enqueue, EnqueueParts, Requeue, RequeueItem
 from raftq.protocol.errors import NotLeader, RaftqError, RateLimited
 from raftq.protocol.fields import QueueName
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Leased, Reply
-from raftq.protocol.versions import ENTRY_VERSION_6
+from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_8
 from raftq.server.lingering import linger_ends_at_ms, linger_ms_of
 from raftq.server.watchers import Watchers
 
@@ -260,8 +266,12 @@ class LeaseWaiters:
                     self._propose(waiter, [])
 
     def _propose(self, waiter: _Waiter, reservations: list[tuple[QueueName, int]]) -> None:
+        call = waiter.call
+        # This is decided as late as possible, because the upgrade may finish while a call waits.
+        if type(call) is ReplayLeaseCall and self._replica.machine.entry_version < ENTRY_VERSION_8:
+            call = call.without_failures()
         try:
-            proposed = self._replica.propose(waiter.call.command(), waiter.deadline)
+            proposed = self._replica.propose(call.command(), waiter.deadline)
         except RaftqError as error:
             self._release(reservations)
             waiter.future.set_exception(error)
@@ -339,8 +349,8 @@ class LeaseWaiters:
         else:
             # A call that has passed over a task with steps must let the next one try, or it would
             # pass over that task forever.
-            takes_steps = isinstance(waiter.call, WorkerLeaseCall) and waiter.call.takes_steps
-            self._wait(waiter, at_front=takes_steps or not self._replica.machine.durable_bytes)
+            takes_all = type(waiter.call) is ReplayLeaseCall and waiter.call.takes_steps
+            self._wait(waiter, at_front=takes_all or not self._replica.machine.durable_bytes)
 
     def fail_all(self) -> None:
         """Fail every waiter with `NotLeader`, so that it is retried on the new leader."""

@@ -11,8 +11,20 @@ from typing import Final
 from msgspec import structs
 
 from raftq.core.machine import Machine
+from raftq.core.tasks.durable import failure_bytes
 from raftq.protocol import limits
-from raftq.protocol.commands import Ack, AckItem, Checkpoint, Extend, Fail, SetQueue, SetSchedule
+from raftq.protocol.commands import (
+    Ack,
+    AckItem,
+    Checkpoint,
+    Extend,
+    Fail,
+    RecordFailures,
+    RecordStep,
+    SetQueue,
+    SetSchedule,
+    StepCommand,
+)
 from raftq.protocol.errors import QueueFull, UnavailableError
 from raftq.protocol.history import ReportAttempts
 from raftq.protocol.topics import Bind, Binding
@@ -72,10 +84,12 @@ class Reserve:
             self._check_ack(command, machine)
         elif type(command) is SetValue or type(command) is SetResult or type(command) is AddToValue:
             self._check_value(command, machine)
-        elif type(command) is Checkpoint:
-            self._check_ack(
-                Ack([AckItem(command.token, command.value, command.follow_ups)]), machine
-            )
+        elif (
+            type(command) is Checkpoint
+            or type(command) is RecordStep
+            or type(command) is RecordFailures
+        ):
+            self._check_step(command, machine)
         elif type(command) is ReportAttempts:
             if error := self._shortage():  # Logs must not use up what acks need.
                 raise error
@@ -97,6 +111,14 @@ class Reserve:
                 if (size := _stored_bytes(item)) and not machine.lease_has_ended(item.token)
             ]
         )
+        self._check_size(size_bytes, spare_bytes)
+
+    def _check_step(self, command: StepCommand, machine: Machine) -> None:
+        spare_bytes = self._spare_bytes()
+        if spare_bytes < limits.DISK_RESERVE_BYTES and not machine.lease_has_ended(command.token):
+            self._check_size(_step_bytes(command), spare_bytes)
+
+    def _check_size(self, size_bytes: int, spare_bytes: int) -> None:
         # It is stored twice: in the journal, and in the next snapshot.
         if size_bytes and 2 * size_bytes > spare_bytes and (error := self._shortage()):
             raise error
@@ -153,6 +175,20 @@ def _stored_bytes(item: AckItem) -> int:
         tasks = [task for part in item.follow_ups for task in part.tasks]
         return size_bytes + sum([len(task.payload) + _OVERHEAD_BYTES for task in tasks])
     return size_bytes if size_bytes > _SMALL_BYTES else 0
+
+
+def _step_bytes(command: StepCommand) -> int:
+    """Return the same for a step, its children and its failures."""
+    size_bytes = 0
+    if isinstance(command, RecordStep | RecordFailures):
+        size_bytes = sum(map(failure_bytes, command.failures))
+    if isinstance(command, RecordStep):
+        size_bytes += len(command.note)
+    if size_bytes <= _SMALL_BYTES:
+        size_bytes = 0
+    if isinstance(command, Checkpoint):
+        size_bytes += _stored_bytes(AckItem(command.token, command.value, command.follow_ups))
+    return size_bytes
 
 
 def _without_details(command: Extend | Fail) -> Extend | Fail:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast, get_args
 from uuid import UUID
 
 from msgspec import structs
@@ -12,7 +12,6 @@ from raftq.protocol.calls import Call, PayloadCall, ResultCall, TaskCall, WhyCal
 from raftq.protocol.commands import (
     Ack,
     Cancel,
-    Checkpoint,
     Confirm,
     Edit,
     Enqueue,
@@ -22,6 +21,8 @@ from raftq.protocol.commands import (
     Fail,
     Requeue,
     Signal,
+    StartWaits,
+    StepCommand,
     Suspend,
 )
 from raftq.protocol.errors import (
@@ -54,7 +55,8 @@ _ID_FIELDS: Final[Mapping[type, str]] = {
     **dict.fromkeys((RecordCall, WorkflowCall), "task_id"),
     **dict.fromkeys((Edit, Signal, RetryTask, Erase), "id"),
 }
-_BY_TOKENS: Final = (Ack, Fail, Requeue, Extend, Suspend, ReportAttempts)
+_BY_TOKENS: Final = (Ack, Fail, Requeue, Extend, Suspend, StartWaits, ReportAttempts)
+_BY_TOKEN: Final = get_args(StepCommand)
 
 
 def names_extra_group(call: Any) -> bool:
@@ -66,7 +68,7 @@ def names_extra_group(call: Any) -> bool:
         return any([spread_group(task.id) for _, task in _new_tasks(call)])
     if kind is Cancel or kind is Confirm:
         return any(map(spread_group, call.ids))
-    if kind is Checkpoint:
+    if kind in _BY_TOKEN:
         return token_group(call.token) != HOME
     return kind in _ID_FIELDS and bool(spread_group(getattr(call, _ID_FIELDS[kind])))
 
@@ -146,7 +148,7 @@ async def _is_at_home(
     return True
 
 
-async def _checkpoint(directory: Directory, call: Checkpoint, timeout: float) -> object:
+async def _by_token(directory: Directory, call: StepCommand, timeout: float) -> object:
     group = await _group_of(directory, token_group(call.token), timeout)
     if await _is_gone(group, timeout):
         raise LeaseLost(f"the lease was granted by group {group.number}, {_GONE}")
@@ -266,5 +268,5 @@ HANDLERS: Final[Mapping[type, Handler]] = {
     Confirm: _by_ids,
     Enqueue: _enqueue,
     EnqueueParts: _enqueue,
-    Checkpoint: _checkpoint,
+    **dict.fromkeys(_BY_TOKEN, _by_token),
 }

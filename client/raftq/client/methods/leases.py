@@ -13,7 +13,13 @@ from raftq.client.arguments.times import Duration, milliseconds
 from raftq.client.methods.base import FALLBACK_SECONDS, ClientBase, is_unknown_call, single
 from raftq.client.transport.retries import CallTransport
 from raftq.protocol import limits
-from raftq.protocol.calls import AnnounceWorker, LeaseCall, WatchCall, WorkerLeaseCall
+from raftq.protocol.calls import (
+    AnnounceWorker,
+    LeaseCall,
+    ReplayLeaseCall,
+    WatchCall,
+    WorkerLeaseCall,
+)
 from raftq.protocol.commands import (
     Ack,
     AckItem,
@@ -31,6 +37,11 @@ from raftq.protocol.options import WorkerDescription
 from raftq.protocol.replies import Done, Leased, LeasedTask, Settled, SettledTask
 
 
+def _check_prefetch(call: WorkerLeaseCall) -> None:
+    if not 0 <= call.prefetch <= call.count:
+        raise InvalidRequest(f"prefetch is {call.prefetch}; expected 0 to {call.count} (count)")
+
+
 class LeaseMethods(ClientBase):
     def _initialize(
         self,
@@ -42,6 +53,7 @@ class LeaseMethods(ClientBase):
         super()._initialize(transport, timeout, random, wall_ms)
         self._cancelled_leases = CancelledLeases(transport)
         self._fallback_until = 0.0
+        self._replay_fallback_until = 0.0
 
     async def lease(
         self,
@@ -54,6 +66,7 @@ class LeaseMethods(ClientBase):
         request_id: str | None = None,
         prefetch: int | None = None,
         takes_steps: bool = False,
+        takes_failures: bool = False,
         linger: Duration = 0,
         timeout: Duration | None = None,
     ) -> list[LeasedTask]:
@@ -83,6 +96,8 @@ class LeaseMethods(ClientBase):
                 and has `needs_isolation` set. By default neither rule applies.
             takes_steps: Whether the caller can continue a task that has recorded durable steps. By
                 default it gets no such task. This implies a `prefetch` of at least 0.
+            takes_failures: Whether it can also continue a task that depends on a recorded failure,
+                a backoff or a race. By default it gets no such task. This implies `takes_steps`.
             linger: Within `wait`, keep waiting until `count` tasks are ready or the oldest one has
                 been ready for this long. This implies `prefetch=0`, and older nodes ignore it.
                 Defaults to 0.
@@ -96,8 +111,8 @@ class LeaseMethods(ClientBase):
             self.new_id().hex() if request_id is None else request_id,
             milliseconds(wait),
         )
-        if prefetch is not None or takes_steps or linger:
-            call = WorkerLeaseCall(
+        if prefetch is not None or takes_steps or takes_failures or linger:
+            call = (ReplayLeaseCall if takes_failures else WorkerLeaseCall)(
                 names,
                 count,
                 call.lease_ms,
@@ -105,10 +120,12 @@ class LeaseMethods(ClientBase):
                 call.request_id,
                 call.wait_ms,
                 prefetch or 0,
-                takes_steps,
+                takes_steps or takes_failures,
                 milliseconds(linger) if linger else 0,
             )
         try:
+            if isinstance(call, ReplayLeaseCall):
+                return await self._replay_lease(call, timeout)
             if isinstance(call, WorkerLeaseCall):
                 return await self._worker_lease(call, timeout)
             return (await self._call(call, Leased, timeout)).leases
@@ -116,12 +133,30 @@ class LeaseMethods(ClientBase):
             await self._cancelled_leases.requeue(call)
             raise
 
+    async def _replay_lease(
+        self, call: ReplayLeaseCall, timeout: Duration | None
+    ) -> list[LeasedTask]:
+        """Send a `replay_lease` call, or a `worker_lease` call to older nodes."""
+        _check_prefetch(call)
+        loop = asyncio.get_running_loop()
+        if loop.time() >= self._replay_fallback_until:
+            try:
+                return (await self._call(call, Leased, timeout)).leases
+            except RequestError as error:
+                if not is_unknown_call(error):
+                    raise
+                self._replay_fallback_until = loop.time() + FALLBACK_SECONDS
+        leases = await self._worker_lease(call.without_failures(), timeout)
+        if leases and leases[0].keeps_failures:
+            # The upgrade has finished, and these tasks may soon need a `replay_lease`.
+            self._replay_fallback_until = 0.0
+        return leases
+
     async def _worker_lease(
         self, call: WorkerLeaseCall, timeout: Duration | None
     ) -> list[LeasedTask]:
         """Send a `worker_lease` call, or a plain call without prefetch to older nodes."""
-        if not 0 <= call.prefetch <= call.count:
-            raise InvalidRequest(f"prefetch is {call.prefetch}; expected 0 to {call.count} (count)")
+        _check_prefetch(call)
         loop = asyncio.get_running_loop()
         if loop.time() >= self._fallback_until:
             try:
@@ -350,6 +385,8 @@ class CancelledLeases:
         If the original call was granted nothing, this one may be granted a task. Asking for it as
         prefetch ensures that requeueing it neither wastes a rate nor ends an expiry.
         """
+        if isinstance(call, ReplayLeaseCall):
+            call = call.without_failures()  # More nodes know it, and it finds the same leases.
         if isinstance(call, WorkerLeaseCall):
             as_prefetch = replace(call, count=1, prefetch=1, wait_ms=0)
             try:

@@ -5,11 +5,21 @@ from collections.abc import Sequence
 from raftq.client.arguments.ids import AnyId, task_id
 from raftq.client.arguments.times import Duration
 from raftq.client.methods.base import ClientBase, is_unknown_call
-from raftq.protocol.commands import Checkpoint, EnqueuePart, Signal, Suspend, SuspendItem
+from raftq.protocol.commands import (
+    Checkpoint,
+    EnqueuePart,
+    RecordFailures,
+    RecordStep,
+    Signal,
+    StartWaits,
+    Suspend,
+    SuspendItem,
+    WaitItem,
+)
 from raftq.protocol.errors import Conflict, RequestError
 from raftq.protocol.fields import Consistency
 from raftq.protocol.replies import Done, Settled, SettledTask
-from raftq.protocol.steps import Recorded, StepList, StepsCall
+from raftq.protocol.steps import FailedStep, Recorded, StepList, StepsCall
 
 
 class StepMethods(ClientBase):
@@ -20,23 +30,83 @@ class StepMethods(ClientBase):
         value: bytes,
         *,
         children: Sequence[EnqueuePart] = (),
+        position: int = 0,
+        note: bytes = b"",
+        failures: Sequence[FailedStep] = (),
         timeout: Duration | None = None,
     ) -> Recorded:
         """Record a step of a leased task, and enqueue its children atomically with it.
 
-        If the task has a step of this name, nothing changes and the reply has that step.
+        If the task has a step of this name, it stays as it is and the reply has that step. Use
+        `position`, `note` and `failures` only if the lease has `keeps_failures` set.
+
+        Args:
+            token: The lease's fencing token.
+            name: The step's name, which is unique in the task.
+            value: The step's value.
+            children: The tasks to enqueue if the step is new. None by default.
+            position: The step's number in the order in which the task sees its steps, failures and
+                waits, from 1. Defaults to 0, which means unknown.
+            note: Up to 32 KiB for a later replay, which are never displayed. Empty by default.
+            failures: Failures to record atomically with the step, as `record_failures` does. They
+                are also recorded if the step exists. None by default.
 
         Raises:
             LeaseLost: The lease has ended, or the task was cancelled.
             InvalidRequest, PayloadTooLarge: The task has too many steps, or they are too large.
         """
-        return await self._call(Checkpoint(token, name, value, list(children)), Recorded, timeout)
+        call: Checkpoint
+        if position or note or failures:
+            call = RecordStep(token, name, value, list(children), position, note, list(failures))
+        else:
+            call = Checkpoint(token, name, value, list(children))
+        return await self._call(call, Recorded, timeout)
+
+    async def record_failures(
+        self,
+        token: int,
+        failures: Sequence[FailedStep],
+        *,
+        escaped_wait: str | None = None,
+        divergence: str | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Record failed steps of a leased task whose lease has `keeps_failures` set.
+
+        A failure replaces the one at its position, except that one without `is_replayed` never
+        becomes replayed again. One that has neither `is_replayed` nor a note also replaces such
+        failures of its name from earlier calls. The call is idempotent.
+
+        Args:
+            token: The lease's fencing token.
+            failures: Up to 10,000 failures. The list may be empty.
+            escaped_wait: The wait whose error is about to end the attempt. If the task dies and
+                this is its last step, a retry starts the wait again. None by default.
+            divergence: How the replay differed from the recorded steps, in up to 1,000 characters.
+                By default an earlier text is kept.
+
+        Raises:
+            LeaseLost: The lease has ended, or the task was cancelled.
+            InvalidRequest, PayloadTooLarge: The task has too many failures, or they are too large.
+        """
+        call = RecordFailures(token, list(failures), escaped_wait, divergence)
+        await self._call(call, Done, timeout)
 
     async def suspend_many(
         self, items: Sequence[SuspendItem], *, timeout: Duration | None = None
     ) -> list[SettledTask]:
-        """End leases until a time, a signal or the end of other tasks, without using an attempt."""
-        return (await self._call(Suspend(list(items)), Settled, timeout)).items
+        """End leases until a time, a signal or the end of other tasks, without using an attempt.
+
+        An item may be a `WaitItem` if its lease has `keeps_failures` set.
+        """
+        waits = [each for each in items if isinstance(each, WaitItem)]
+        plain = [each for each in items if not isinstance(each, WaitItem)]
+        if not waits:
+            return (await self._call(Suspend(plain), Settled, timeout)).items
+        started = iter((await self._call(StartWaits(waits), Settled, timeout)).items)
+        # The plain items need their own call, because they may belong to a group of older nodes.
+        suspended = iter(await self.suspend_many(plain, timeout=timeout) if plain else ())
+        return [next(started if isinstance(each, WaitItem) else suspended) for each in items]
 
     async def signal(
         self, id: AnyId, name: str, value: bytes = b"", *, timeout: Duration | None = None

@@ -19,6 +19,7 @@ from raftq.core.commands import (
     task_end,
     topics,
     values,
+    waits,
 )
 from raftq.core.commands.time_back import set_time_back
 from raftq.core.commands.time_forward import step_time
@@ -41,6 +42,7 @@ from raftq.protocol.commands import (
     FireSchedule,
     FoundCluster,
     Lease,
+    RecordFailures,
     Requeue,
     SetLimit,
     SetQueue,
@@ -48,6 +50,7 @@ from raftq.protocol.commands import (
     SetSchedule,
     SetTimeBack,
     Signal,
+    StartWaits,
     StepTime,
     Suspend,
     Sweep,
@@ -89,7 +92,7 @@ def execute_entry(table: Table, entry: Entry, applied: Applied) -> None:
             done = key.place + 1
     _execute_all(table, entry.commands[done:] if done else entry.commands, applied)
     if table.durable.watchers:
-        steps.notify_watchers(table)
+        waits.notify_watchers(table)
 
 
 def _execute_all(table: Table, all_commands: Sequence[Command], applied: Applied) -> None:
@@ -204,10 +207,12 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return _each(table, settle.extend, items)
         case Checkpoint():
             return steps.checkpoint(table, command)
-        case Suspend(items=items):
-            return _each(table, steps.suspend, items)
+        case RecordFailures():
+            return steps.record_failures(table, command)
+        case Suspend() | StartWaits():
+            return _each(table, waits.suspend, command.items)
         case Signal():
-            return steps.signal(table, command)
+            return waits.signal(table, command)
         case EnqueueParts(parts=parts):
             return enqueue.enqueue_parts(table, parts)
         case Publish():

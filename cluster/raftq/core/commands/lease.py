@@ -26,8 +26,9 @@ from raftq.core.tasks.task import (
     line_number_of,
 )
 from raftq.protocol import limits
-from raftq.protocol.commands import Lease, WorkerLease
+from raftq.protocol.commands import Lease, ReplayLease, WorkerLease
 from raftq.protocol.replies import LeasedTask
+from raftq.protocol.versions import ENTRY_VERSION_8
 
 
 def lease(table: Table, command: Lease) -> Granted:
@@ -68,7 +69,6 @@ def _lease_from(
     count = len(granted) + min(leasable_count(table, queue), command.count - len(granted))
     is_worker = isinstance(command, WorkerLease)
     prefetch = command.prefetch if isinstance(command, WorkerLease) else 0
-    takes_steps = isinstance(command, WorkerLease) and command.takes_steps
     start_count = max(command.count - prefetch, 0)
     may_continue = True
     if count > max(start_count, len(granted)) and not queue_allows_prefetch(queue):
@@ -85,7 +85,7 @@ def _lease_from(
                 payload_bytes += sum([task.payload_bytes for task in leased])
                 continue
         task = table.task_in_line(queue.first())
-        is_skipped = task.durable is not None and not takes_steps and _pass_over(table, task)
+        is_skipped = task.durable is not None and _pass_over(table, task, command)
         if is_skipped or (
             task.extras is not None and (_expire(table, task) or _park(table, queue, task))
         ):
@@ -162,12 +162,15 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
 
     `isolates` is true if a `WorkerLease` granted the leases, so at most one of them has crashed.
     """
+    keeps_failures = table.entry_version >= ENTRY_VERSION_8
     for each in leases:
+        force_setattr(each, "keeps_failures", keeps_failures)
         task = table.by_token.get(each.token)
         if task is None:
             continue
-        if task.durable is not None:
-            force_setattr(each, "has_steps", bool(task.durable.steps or task.durable.restarts))
+        if (durable := task.durable) is not None:
+            has_steps = bool(durable.steps or durable.restarts or durable.failures)
+            force_setattr(each, "has_steps", has_steps)
         queue = table.queues[task.queue]
         if queue_allows_prefetch(queue) and task_allows_prefetch(table, task):
             force_setattr(each, "must_begin", False)
@@ -203,9 +206,17 @@ def set_queue_timer(table: Table, queue: ReadyQueue) -> None:
             table.queue_timers.arm(queue.name, at_ms)
 
 
-def _pass_over(table: Table, task: TaskRecord) -> bool:
-    """Delay a task that has steps, because this worker would run it again from the top."""
-    if not has_progressed(task):
+def _can_continue(command: Lease, task: TaskRecord) -> bool:
+    """Return whether a worker can replay everything that a task has recorded."""
+    if not (isinstance(command, WorkerLease) and command.takes_steps):
+        return not has_progressed(task)
+    needs_replay_lease = task.durable is not None and task.durable.needs_replay_lease
+    return isinstance(command, ReplayLease) or not needs_replay_lease
+
+
+def _pass_over(table: Table, task: TaskRecord, command: Lease) -> bool:
+    """Delay a task of which this worker would run steps again, and return whether it did."""
+    if _can_continue(command, task):
         return False
     table.take_out(task)
     task.not_before_at_ms = table.wall_now_ms + limits.PASSED_OVER_MS
@@ -250,6 +261,8 @@ def grant(table: Table, queue: ReadyQueue, task: TaskRecord, worker: str, lease_
     task.token = token
     table.by_token[token] = task
     task.released_by = None
+    if task.durable is not None:
+        task.durable.escaped_wait = None
     deadline_ms = table.lease_now_ms + lease_ms
     task.lease = LeaseRecord(worker, deadline_ms, table.wall_now_ms)
     table.count(queue, task.state, LEASED)

@@ -8,7 +8,7 @@ leased.
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import SCHEDULED, Blocked, TaskExtras, TaskRecord
-from raftq.protocol.steps import RecordedStep, StepKind
+from raftq.protocol.steps import StepKind
 from raftq.protocol.versions import ENTRY_VERSION_7
 
 
@@ -36,12 +36,14 @@ def place(table: Table, task: TaskRecord, *, at_front: bool = False) -> None:
 
 def _time_out(table: Table, task: TaskRecord, durable: Durable) -> None:
     """End the wait of a task whose start time has come. One without a timeout starts again."""
-    wait, durable.wait = durable.wait, None
-    if wait is not None and wait.has_timeout:
+    if (wait := durable.wait) is None:
+        return
+    table.durable.size_bytes -= durable.size_bytes
+    if wait.has_timeout and not wait.is_backoff:
         kind = StepKind.TIMEOUT if wait.signals or wait.tasks else StepKind.SLEEP
-        table.durable.size_bytes -= durable.size_bytes
-        table.add_step(task, RecordedStep(wait.name, kind, table.wall_now_ms))
-        table.durable.size_bytes += durable.size_bytes
+        table.add_step(task, durable.step_of_wait(kind, table.wall_now_ms))
+    durable.clear_wait()
+    table.durable.size_bytes += durable.size_bytes
 
 
 def is_ready_at_once(task: TaskRecord, extras: TaskExtras, now_ms: int) -> bool:

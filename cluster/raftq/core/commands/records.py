@@ -46,9 +46,7 @@ def retry_task(table: Table, command: RetryTask) -> Done | Rejected:
         return Rejected(Conflict.code, f"the task is {task.state}; only a dead task can be retried")
     if command.payload is not None and (error := _payload_error(task, command.payload)):
         return Rejected(InvalidRequest.code, error)
-    if command.from_step is not None and not (
-        task.durable and task.durable.step(command.from_step)
-    ):
+    if command.from_step is not None and not steps.has_record(task, command.from_step):
         return Rejected(InvalidRequest.code, f"the task has no step {command.from_step!r}")
     is_edited = command.payload is not None or command.from_step is not None
     if is_edited and (newer := debounce.newer_call(table, task)):

@@ -1,241 +1,203 @@
-"""The commands of durable tasks: recording a step, suspending, and signals."""
+"""The steps of durable tasks: recording values and failures, and restarting from a step."""
 
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager
-from typing import Final
+from collections.abc import Sequence
+from typing import TypeAlias
 
 from google_crc32c import value as crc32c
+from msgspec import structs
 
-from raftq.core.commands import readiness, settle
+from raftq.core.commands import waits
+from raftq.core.commands.durable_rules import (
+    ALL_FULL,
+    NO_STEPS,
+    changing,
+    is_being_checked,
+    limit_rejection,
+    note_rejection,
+)
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_of
 from raftq.core.state.table import Table
-from raftq.core.tasks.durable import Durable, bytes_of, shared
-from raftq.core.tasks.task import CANCELLED, LEASED, SettledBy, TaskRecord, is_final
+from raftq.core.tasks.durable import ITEM_BYTES, Durable, bytes_of, failure_bytes
+from raftq.core.tasks.task import CANCELLED, LEASED, TaskRecord
 from raftq.protocol import limits
-from raftq.protocol.commands import Checkpoint, Signal, SuspendItem
-from raftq.protocol.errors import (
-    Conflict,
-    InvalidRequest,
-    LeaseLost,
-    PayloadTooLarge,
-    QueueFull,
-    TaskCancelled,
-    UnknownTask,
-)
-from raftq.protocol.fields import FINISHED_STATES
-from raftq.protocol.replies import Done, Enqueued, Rejected, SettledTask
-from raftq.protocol.steps import ChildOutcome, Recorded, RecordedStep, StepKind, UnreadSignal, Wait
+from raftq.protocol.commands import Checkpoint, RecordFailures, RecordStep
+from raftq.protocol.errors import InvalidRequest, LeaseLost, TaskCancelled
+from raftq.protocol.replies import Done, Enqueued, Rejected
+from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepKind
 
-_NO_STEPS: Final = Durable()
-_ERROR_CHARACTERS: Final = 1_000
-_ALL_FULL: Final = Rejected(
-    QueueFull.code,
-    "the steps and signals of all tasks have reached their size limit: let some tasks finish, or "
-    "discard dead ones",
-    limits.RETRY_AFTER_MS,
-)
-
-
-@contextmanager
-def _changing(table: Table, task: TaskRecord) -> Generator[Durable]:
-    """Yield a task's durable state, and count the change of its size."""
-    table.work += 20
-    before = 0 if task.durable is None else task.durable.size_bytes
-    if task.durable is None:
-        table.tasks.own(task)
-        task.durable = Durable()
-    yield task.durable
-    table.durable.size_bytes += task.durable.size_bytes - before
+_FailureChanges: TypeAlias = dict[int, FailedStep | None]
+"""The failures to store by position, with None for one to remove."""
 
 
 def checkpoint(table: Table, command: Checkpoint) -> Recorded | Rejected:
     """Record a step and enqueue its children. The first value of a name is kept."""
-    task = table.by_token.get(command.token)
-    if task is not None and task.state is CANCELLED and task.lease is not None:
-        return Rejected(TaskCancelled.code, "the task was cancelled, so the step was not recorded")
-    if task is None or task.state is not LEASED:
-        return Rejected(LeaseLost.code, "the lease has ended, so the step was not recorded")
-    if _is_being_checked(task):
-        return Rejected(InvalidRequest.code, "the check of a prepared task cannot record steps")
-    known = task.durable or _NO_STEPS
+    task = _leased_task(table, command.token)
+    if isinstance(task, Rejected):
+        return task
+    known = task.durable or NO_STEPS
+    position, note = 0, b""
+    changes: _FailureChanges = {}
+    if isinstance(command, RecordStep):
+        position, note = command.position, command.note
+        if command.failures:
+            changes = _failure_changes(table, known, command.failures)
     if (earlier := known.step(command.name)) is not None:
-        return Recorded(earlier, False)
-    step = RecordedStep(command.name, StepKind.VALUE, table.wall_now_ms, command.value)
+        return _record_failures(table, task, changes) or Recorded(earlier, False)
+    now_ms = table.wall_now_ms
+    step = RecordedStep(command.name, StepKind.VALUE, now_ms, command.value, "", position, note)
     children = sum([len(part.tasks) for part in command.follow_ups])
-    if rejection := _limit_rejection(known, bytes_of(step), children):
+    if rejection := limit_rejection(known, bytes_of(step), children):
         return rejection
-    if table.durable.size_bytes + bytes_of(step) > limits.DURABLE_BYTES_MAX:
-        return _ALL_FULL
+    if rejection := _size_rejection(table, known, changes, bytes_of(step), len(note)):
+        return rejection
     if children and (rejection := rejection_of(table, command.follow_ups)):
         return rejection
-    with _changing(table, task) as durable:
+    with changing(table, task) as durable:
+        if changes:
+            _store_failures(table, task, durable, changes)
         table.add_step(task, step)
         task.failures = task.crashes = 0  # Each step has its own attempts.
         if children:
             enqueued = enqueue_parts(table, command.follow_ups, passes_quotas=True)
             assert isinstance(enqueued, Enqueued), "validated children were rejected"
-            _watch(table, task, durable, [each.id for each in enqueued.tasks])
+            waits.watch(table, task, durable, [each.id for each in enqueued.tasks])
     return Recorded(step, True)
 
 
-def _is_being_checked(task: TaskRecord) -> bool:
-    """Return whether a task is in its check queue. Its real run would inherit the check's steps."""
-    return task.extras is not None and task.extras.home_queue is not None
-
-
-def _limit_rejection(durable: Durable, step_bytes: int, children: int) -> Rejected | None:
-    advice = "continue in a follow-up task"
-    if len(durable.steps) >= limits.STEPS_MAX:
-        return Rejected(InvalidRequest.code, f"a task can have {limits.STEPS_MAX} steps: {advice}")
-    if len(durable.children or ()) + children > limits.STEP_CHILDREN_MAX:
-        text = f"a task can start or wait for {limits.STEP_CHILDREN_MAX} tasks: {advice}"
-        return Rejected(InvalidRequest.code, text)
-    if durable.step_bytes + step_bytes > limits.STEP_BYTES_MAX:
-        text = (
-            f"the steps of this task would take {durable.step_bytes + step_bytes} bytes, and the "
-            f"limit is {limits.STEP_BYTES_MAX}: store large values elsewhere and return a reference"
-        )
-        return Rejected(PayloadTooLarge.code, text)
-    return None
-
-
-def suspend(table: Table, item: SuspendItem) -> SettledTask:
-    """End a lease without using up an attempt, and start a wait. It may end at once."""
-    task = settle.task_of(table, item.token)
-    if task is None or task.state is not LEASED:
-        return settle.answer_retry(table, task, item.token, SettledBy.REQUEUE)
-    if _is_being_checked(task):
-        return SettledTask(None, InvalidRequest.code)
-    known = task.durable or _NO_STEPS
-    is_new = known.step(item.name) is None
-    has_timeout = item.timeout_ms is not None or item.until_ms > 0
-    if is_new:
-        unwatched = len(set(item.tasks) - (known.children or {}).keys())
-        if rejection := _limit_rejection(known, len(item.name), unwatched):
-            return SettledTask(None, rejection.code)
-        is_endless = not (has_timeout or item.signals or item.tasks)
-        if is_endless or (item.signals and item.tasks) or task.id in item.tasks:
-            return SettledTask(None, InvalidRequest.code)
-    settle.release(table, task, SettledBy.REQUEUE)
-    if is_new:
-        now_ms, latest_ms = table.wall_now_ms, table.wall_now_ms + limits.DELAY_MS_MAX
-        until_ms = max(now_ms + (item.timeout_ms or 0), item.until_ms) if has_timeout else latest_ms
-        task.not_before_at_ms = min(until_ms, latest_ms)
-        task.failures = task.crashes = 0
-        with _changing(table, task) as durable:
-            durable.wait = shared(Wait(item.name, item.signals, item.tasks, has_timeout))
-            durable.wait_since_ms = 0 if until_ms == item.until_ms else now_ms
-            table.mix_string(item.name)
-            _watch(table, task, durable, item.tasks)
-            _end_wait_if_satisfied(table, task, durable)
-    readiness.place(table, task, at_front=True)
-    return settle.answer(table, task, item.token, SettledBy.REQUEUE)
-
-
-def signal(table: Table, command: Signal) -> Done | Rejected:
-    task = table.tasks.get_by_id(command.id)
-    if task is None:
-        return Rejected(UnknownTask.code, "there is no such task, or it finished long ago")
-    if is_final(task):
-        return Rejected(Conflict.code, f"the task is {task.state}, so it cannot receive a signal")
-    known = task.durable or _NO_STEPS
-    is_awaited = known.wait is not None and command.name in known.wait.signals
-    if not is_awaited:
-        if len(known.signals) >= limits.SIGNALS_UNREAD_MAX:
-            text = (
-                f"the task has {limits.SIGNALS_UNREAD_MAX} signals that it has not waited for yet"
-            )
-            return Rejected(Conflict.code, f"{text}, which is the limit; send this one later")
-        if table.durable.size_bytes + len(command.value) > limits.DURABLE_BYTES_MAX:
-            return _ALL_FULL
-    with _changing(table, task) as durable:
-        durable.signals += (UnreadSignal(command.name, command.value, table.wall_now_ms),)
-        table.mix(task.sequence, crc32c(command.name.encode()), crc32c(command.value))
-        if is_awaited:
-            table.take_out(task)
-            _end_wait_if_satisfied(table, task, durable)
-    if is_awaited:
-        readiness.place(table, task)
+def record_failures(table: Table, command: RecordFailures) -> Done | Rejected:
+    """Record failed steps. Unlike a step's value, they do not restart the count of attempts."""
+    task = _leased_task(table, command.token)
+    if isinstance(task, Rejected):
+        return task
+    changes = _failure_changes(table, task.durable or NO_STEPS, command.failures)
+    if rejection := _record_failures(table, task, changes):
+        return rejection
+    if command.escaped_wait is not None:
+        with changing(table, task) as durable:
+            durable.escaped_wait = command.escaped_wait
+            table.mix(task.sequence, crc32c(command.escaped_wait.encode()))
+    if command.divergence is not None:
+        with changing(table, task) as durable:
+            durable.divergence = command.divergence
+            table.mix(task.sequence, crc32c(command.divergence.encode()))
     return Done(True, table.index)
 
 
-def notify_watchers(table: Table) -> None:
-    """Pass the outcomes of the tasks that the current entry finished to those that watch them."""
-    watchers = table.durable.watchers
-    finished = (event.ids for event in table.events if event.state in FINISHED_STATES)
-    for task_id in [each for ids in finished for each in ids if each in watchers]:
-        if (outcome := _outcome(table, task_id)) is None:
-            continue  # It was dead, and has been retried.
-        for sequence in sorted(watchers.pop(task_id, ())):
-            task = table.tasks.objects[sequence]
-            with _changing(table, task) as durable:
-                durable.set_child(task_id, outcome)
-                table.mix(sequence, crc32c(task_id))
-                is_woken = durable.wait is not None and _have_finished(table, durable, durable.wait)
-                if is_woken:
-                    table.take_out(task)
-                    _end_wait_if_satisfied(table, task, durable)
-            if is_woken:
-                readiness.place(table, task)
-            table.may_pause()
+def _leased_task(table: Table, token: int) -> TaskRecord | Rejected:
+    """Return the task whose steps the holder of a token may record."""
+    task = table.by_token.get(token)
+    if task is not None and task.state is CANCELLED and task.lease is not None:
+        return Rejected(TaskCancelled.code, "the task was cancelled, so the step was not recorded")
+    if task is None or task.state is not LEASED:
+        return Rejected(LeaseLost.code, "the lease has ended, so the step was not recorded")
+    if is_being_checked(task):
+        return Rejected(InvalidRequest.code, "the check of a prepared task cannot record steps")
+    return task
 
 
-def _watch(table: Table, task: TaskRecord, durable: Durable, ids: Sequence[bytes]) -> None:
-    """Copy the outcomes of tasks, now or when they finish. A failed one may have been retried."""
-    table.work += 3 * len(ids)
-    for task_id in ids:
-        known = (durable.children or {}).get(task_id)
-        if known is not None and not table.tasks.find(task_id):
-            continue
-        if task_id in (durable.children or ()) and known is None:
-            continue
-        outcome = _outcome(table, task_id)
-        durable.set_child(task_id, outcome)
-        if outcome is None:
-            table.durable.watchers.setdefault(task_id, set()).add(task.sequence)
+def _failure_changes(
+    table: Table, known: Durable, failures: Sequence[FailedStep]
+) -> _FailureChanges:
+    """Return what recording some failures changes.
+
+    A worker withdraws a failure by writing it again without `is_replayed`. A delayed duplicate of
+    the first write must not undo that. Of the failures that only inform operators, a name keeps
+    those of the latest command, so that the retries of a task do not accumulate them.
+    """
+    stored = known.failures or {}
+    table.work += 3 * len(failures)
+    changes: _FailureChanges = {}
+    for failure in failures:
+        earlier = changes.get(failure.position) or stored.get(failure.position)
+        if earlier is None:
+            changes[failure.position] = structs.replace(failure, at_ms=table.wall_now_ms)
+        elif earlier.is_replayed or not failure.is_replayed:
+            changes[failure.position] = structs.replace(failure, at_ms=earlier.at_ms)
+    if names := {each.name for each in failures if _is_informational(each)}:
+        table.work += len(stored) // 20
+        for position, failure in stored.items():
+            if failure.name in names and _is_informational(failure):
+                changes.setdefault(position, None)
+    return changes
 
 
-def _outcome(table: Table, task_id: bytes) -> ChildOutcome | None:
-    task = table.tasks.get_by_id(task_id)
-    if task is None:
-        return ChildOutcome(task_id, None)
-    if task.state not in FINISHED_STATES:
-        return None
-    error = (
-        task.history[-1].error[:_ERROR_CHARACTERS] if task.history and task.result is None else ""
+def _is_informational(failure: FailedStep) -> bool:
+    return not failure.is_replayed and not failure.note
+
+
+def _size_rejection(
+    table: Table, known: Durable, changes: _FailureChanges, step_bytes: int, note_bytes: int
+) -> Rejected | None:
+    """Check the limits for failures and a step. What adds nothing always passes."""
+    stored, added = known.failures or {}, 0
+    for position, failure in changes.items():
+        if (earlier := stored.get(position)) is not None:
+            added, note_bytes = added - 1, note_bytes - failure_bytes(earlier)
+        if failure is not None:
+            added, note_bytes = added + 1, note_bytes + failure_bytes(failure)
+    if len(stored) + added > limits.STEP_FAILURES_MAX:
+        text = f"a task can have {limits.STEP_FAILURES_MAX} failed steps"
+        return Rejected(InvalidRequest.code, f"{text}: continue in a follow-up task")
+    growth_bytes = step_bytes + note_bytes + ITEM_BYTES * added
+    is_full = (
+        growth_bytes > 0 and table.durable.size_bytes + growth_bytes > limits.DURABLE_BYTES_MAX
     )
-    is_tombstone = not task.sequence
-    return ChildOutcome(task_id, task.state, task.result, error, is_tombstone)
+    return note_rejection(known, note_bytes) or (ALL_FULL if is_full else None)
 
 
-def _have_finished(table: Table, durable: Durable, wait: Wait) -> bool:
-    children = durable.children or {}
-    table.work += len(wait.tasks) // 20
-    # Tasks tend to finish in order, so an unfinished one is found sooner from the end.
-    return bool(wait.tasks) and all(children[each] is not None for each in reversed(wait.tasks))
+def _record_failures(table: Table, task: TaskRecord, changes: _FailureChanges) -> Rejected | None:
+    if not changes:
+        return None
+    if rejection := _size_rejection(table, task.durable or NO_STEPS, changes, 0, 0):
+        return rejection
+    with changing(table, task) as durable:
+        _store_failures(table, task, durable, changes)
+    return None
 
 
-def _end_wait_if_satisfied(table: Table, task: TaskRecord, durable: Durable) -> None:
-    """Record the signal or the tasks for which a task without a place waits, if they are there."""
-    wait, now_ms = durable.wait, table.wall_now_ms
-    assert wait is not None
-    at = next((at for at, each in enumerate(durable.signals) if each.name in wait.signals), None)
-    if at is not None:
-        found = durable.signals[at]
-        durable.signals = durable.signals[:at] + durable.signals[at + 1 :]
-        step = RecordedStep(wait.name, StepKind.SIGNAL, now_ms, found.value, found.name)
-    elif _have_finished(table, durable, wait):
-        step = RecordedStep(wait.name, StepKind.TASKS, now_ms)
-    else:
-        return
-    table.add_step(task, step)
-    durable.wait, task.not_before_at_ms = None, now_ms
+def _store_failures(
+    table: Table, task: TaskRecord, durable: Durable, changes: _FailureChanges
+) -> None:
+    for position, failure in changes.items():
+        durable.set_failure(position, failure)
+        table.mix(task.sequence, position)
+        if failure is not None:
+            text = f"{failure.name} {failure.error}"
+            table.mix(failure.is_replayed, crc32c(text.encode()), crc32c(failure.note))
+
+
+def has_record(task: TaskRecord, name: str) -> bool:
+    """Return whether a task has a step or a failure of this name."""
+    known = task.durable or NO_STEPS
+    failures = (known.failures or {}).values()
+    return known.step(name) is not None or any(each.name == name for each in failures)
 
 
 def restart_from(table: Table, task: TaskRecord, name: str) -> None:
-    """Forget a step of a dead task and all later ones, with the signals that they received."""
-    with _changing(table, task) as durable:
-        durable.keep_steps([each.name for each in durable.steps].index(name))
+    """Drop a dead task's records from the first one of a name on, with the signals of its waits.
+
+    Positions decide what is later, because concurrent steps are not stored in their order. A step
+    of an older worker has no position, and is later than the steps that were stored before it.
+    """
+    with changing(table, task) as durable:
+        steps = durable.steps
+        records: list[RecordedStep | FailedStep] = [*steps, *(durable.failures or {}).values()]
+        table.work += len(records) // 5
+        positions = [each.position for each in records if each.name == name and each.position]
+        if (step := durable.step(name)) is not None and not step.position:
+            before = steps[: steps.index(step)]
+            positions.append(max([each.position for each in before], default=0) + 1)
+        first = min(positions)
+        kept: list[RecordedStep] = []
+        has_dropped = False
+        for each in steps:
+            is_later = each.position >= first if each.position else has_dropped or each is step
+            has_dropped = has_dropped or is_later
+            if not is_later:
+                kept.append(each)
+        durable.keep_steps(kept)
+        durable.drop_failures_from(first)
+        durable.escaped_wait, durable.divergence = None, ""
         durable.restarts += 1
         table.mix(task.sequence, len(durable.steps))

@@ -9,6 +9,7 @@ from raftq.core.commands import readiness
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.history_events import AttemptEnded, StepsDropped
 from raftq.core.state.table import Table
+from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import (
     CANCELLED,
     DEAD,
@@ -159,9 +160,11 @@ def retry_dead(table: Table, task: TaskRecord, *, is_restart: bool = False) -> N
     task.failures = task.crashes = 0
     task.finished_at_ms = 0
     durable = None if is_restart else task.durable
-    if durable and durable.steps and _repeats_wait(task, durable.steps[-1].kind):
+    if durable and durable.steps and _repeats_wait(task, durable):
         table.durable.size_bytes -= durable.size_bytes
-        durable.keep_steps(len(durable.steps) - 1)
+        if position := durable.steps[-1].position:
+            durable.drop_failures_from(position)  # They belong to the handler of the wait's error.
+        durable.keep_steps(durable.steps[:-1])
         table.durable.size_bytes += durable.size_bytes
     readiness.place(table, task)
     if task.extras is not None and task.extras.debounce is not None:
@@ -170,13 +173,17 @@ def retry_dead(table: Table, task: TaskRecord, *, is_restart: bool = False) -> N
         table.to_notify.append(task)
 
 
-def _repeats_wait(task: TaskRecord, last_step: StepKind) -> bool:
+def _repeats_wait(task: TaskRecord, durable: Durable) -> bool:
     """Return whether a retry starts the last wait again, because the task died of how it ended.
 
-    An error that the task caught is kept, because the task may already have acted on it.
+    An error that the task caught is kept, because the task may already have acted on it. An
+    older worker does not report which wait ended the attempt, so the error's text decides.
     """
+    last = durable.steps[-1]
+    if last.position:
+        return last.name == durable.escaped_wait and last.kind is not StepKind.VALUE
     error_type = task.history[-1].error.partition(":")[0] if task.history else ""
-    return last_step in _WAIT_ERRORS and error_type.endswith(_WAIT_ERRORS[last_step])
+    return last.kind in _WAIT_ERRORS and error_type.endswith(_WAIT_ERRORS[last.kind])
 
 
 def release_keys(table: Table, task: TaskRecord, queue: ReadyQueue) -> None:

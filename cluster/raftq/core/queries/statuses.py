@@ -75,6 +75,8 @@ def step_list(task: TaskRecord) -> StepList:
         list(durable.signals),
         [each for each in (durable.children or {}).values() if each is not None],
         durable.restarts,
+        [failure for _, failure in sorted((durable.failures or {}).items())],
+        durable.divergence,
     )
 
 

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftq.core.queues.ready_queue import LinePart
+from raftq.core.snapshots.durable_rows import DurableRow
 from raftq.core.snapshots.task_rows import DumpTimestamp, TaskRow, TaskSequence
 from raftq.core.state.groups import Groups
 from raftq.core.state.limit_keys import LimitRow
@@ -225,7 +226,13 @@ class ResultKeysChunk(Struct, array_like=True, frozen=True, tag=39):
     keys: list[str]
 
 
-class DurableChunk(Struct, array_like=True, frozen=True, tag=40):
+class DurableRowsChunk(Struct, array_like=True, frozen=True, tag=40):
+    """The steps and signals of tasks, up to entry version 7."""
+
+    rows: list[tuple[TaskSequence, DurableRow]]
+
+
+class DurableChunk(Struct, array_like=True, frozen=True, tag=48):
     rows: list[tuple[TaskSequence, Durable]]
 
 
@@ -317,6 +324,7 @@ Chunk: TypeAlias = (
     | FixedStartsChunk
     | QueueHistoryChunk
     | ResultKeysChunk
+    | DurableRowsChunk
     | DurableChunk
     | DebouncedChunk
     | ResumableChunk

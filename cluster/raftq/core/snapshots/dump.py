@@ -20,6 +20,7 @@ from raftq.core.snapshots.chunks import (
     DebouncedChunk,
     DeletedQueueChunk,
     DurableChunk,
+    DurableRowsChunk,
     EvictedIdsChunk,
     ExpectedStepChunk,
     ExpiringQueuesChunk,
@@ -55,6 +56,7 @@ from raftq.core.snapshots.chunks import (
     VersionedHeadChunk,
     payload_chunks,
 )
+from raftq.core.snapshots.durable_rows import durable_row
 from raftq.core.snapshots.task_rows import row_of, size_of
 from raftq.core.state.groups import Groups
 from raftq.core.state.table import Table
@@ -63,6 +65,7 @@ from raftq.core.tasks.task import TaskRecord, has_relatives_to_notify, is_untouc
 from raftq.protocol.topics import are_siblings
 from raftq.protocol.versions import (
     ENTRY_VERSION_7,
+    ENTRY_VERSION_8,
     ENTRY_VERSION_WITH_IDEMPOTENCY,
     ENTRY_VERSION_WITH_TOPICS,
     ENTRY_VERSIONS_READABLE,
@@ -210,7 +213,11 @@ def _dump_optional(table: Table) -> Iterator[Chunk]:
     yield from map(QueueHistoryChunk, _parts(sorted(table.history_ms.items())))
     objects = table.tasks.all_objects()
     durable = ((task.sequence, task.durable) for task in objects if task.durable is not None)
-    yield from map(DurableChunk, _sized(durable, lambda row: row[1].size_bytes))
+    for rows in _sized(durable, lambda row: row[1].size_bytes):
+        if table.entry_version >= ENTRY_VERSION_8:
+            yield DurableChunk(rows)
+        else:
+            yield DurableRowsChunk([(sequence, durable_row(each)) for sequence, each in rows])
     debounced = ((x.sequence, x.extras.debounce) for x in objects if x.extras and x.extras.debounce)
     yield from map(DebouncedChunk, _parts(debounced))
     outdated = (

@@ -14,6 +14,7 @@ from raftq.core.snapshots.chunks import (
     DebouncedChunk,
     DeletedQueueChunk,
     DurableChunk,
+    DurableRowsChunk,
     EvictedIdsChunk,
     ExpectedStepChunk,
     ExpiringQueuesChunk,
@@ -50,6 +51,7 @@ from raftq.core.snapshots.chunks import (
     VersionedHeadChunk,
     decode,
 )
+from raftq.core.snapshots.durable_rows import durable_of
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.durable import shared
@@ -74,6 +76,7 @@ from raftq.protocol.wire.codec import MALFORMED
 
 _TaskPartsChunk: TypeAlias = (
     DurableChunk
+    | DurableRowsChunk
     | ReadyTimesChunk
     | DebouncedChunk
     | OutdatedChunk
@@ -265,6 +268,9 @@ def _load_optional(
 def _load_task_parts(table: Table, chunk: _TaskPartsChunk) -> None:
     """Add what a task's row has no fields for."""
     match chunk:
+        case DurableRowsChunk():
+            rows = [(sequence, durable_of(row)) for sequence, row in chunk.rows]
+            _load_task_parts(table, DurableChunk(rows))
         case DurableChunk():
             for sequence, durable in chunk.rows:
                 durable.wait = durable.wait and shared(durable.wait)

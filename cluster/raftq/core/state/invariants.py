@@ -7,7 +7,7 @@ from raftq.core.state.debounced_calls import DebouncedCalls
 from raftq.core.state.retrying import is_retrying
 from raftq.core.state.table import Table
 from raftq.core.state.values import RESULT_OVERHEAD_BYTES, Values
-from raftq.core.tasks.durable import DurableTasks, bytes_of
+from raftq.core.tasks.durable import Durable, DurableTasks, bytes_of, failure_bytes
 from raftq.core.tasks.task import (
     BLOCKED,
     CANCELLED,
@@ -253,6 +253,7 @@ def _check_durable(table: Table, tasks: list[TaskRecord]) -> None:
         assert not is_final(task), "a finished task keeps its steps"
         assert durable.step_bytes == sum(map(bytes_of, durable.steps)), "steps are miscounted"
         assert len({x.name for x in durable.steps}) == len(durable.steps), "a step is there twice"
+        _check_failures(durable)
         if (wait := durable.wait) is not None:
             assert task.state is SCHEDULED, "a task waits and is not suspended"
             assert all(x.name not in wait.signals for x in durable.signals), "a signal was missed"
@@ -262,6 +263,17 @@ def _check_durable(table: Table, tasks: list[TaskRecord]) -> None:
             )
     assert table.durable.size_bytes == expected.size_bytes, "durable tasks are miscounted"
     assert table.durable.watchers == expected.watchers, "watchers are out of date"
+
+
+def _check_failures(durable: Durable) -> None:
+    failures = durable.failures or {}
+    assert all(at == each.position for at, each in failures.items()), "a failure is misplaced"
+    replayed = sum(each.is_replayed for each in failures.values())
+    assert durable.replayed_failures == replayed, "replayed failures are miscounted"
+    note_bytes = sum(len(each.note) for each in durable.steps)
+    note_bytes += sum(map(failure_bytes, failures.values()))
+    assert durable.note_bytes == note_bytes, "notes are miscounted"
+    assert durable.wait or not (durable.wait_position or durable.wait_note), "a wait left its note"
 
 
 def _check_debounced(table: Table, tasks: list[TaskRecord]) -> None:

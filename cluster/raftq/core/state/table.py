@@ -317,6 +317,8 @@ class Table:
         assert task.durable is not None
         task.durable.add_step(step)
         self.mix(task.sequence, crc32c(f"{step.kind} {step.name}".encode()), crc32c(step.value))
+        if step.position or step.note:
+            self.mix(step.position, crc32c(step.note))
 
     def put_scheduled(self, task: TaskRecord) -> None:
         self.change(task, SCHEDULED)

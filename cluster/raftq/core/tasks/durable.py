@@ -1,19 +1,27 @@
-"""The steps, signals and children of durable tasks.
+"""The steps, failures, signals and children of durable tasks.
 
 A suspended task is `scheduled`, and its start time is the timeout of its wait. Whatever ends the
 wait first is recorded as a step, so the log decides once between a signal and a timeout.
 """
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
 
 from msgspec import Struct
 
 from raftq.protocol import limits
-from raftq.protocol.steps import ChildOutcome, RecordedStep, UnreadSignal, Wait
+from raftq.protocol.steps import (
+    ChildOutcome,
+    FailedStep,
+    RecordedStep,
+    StepKind,
+    UnreadSignal,
+    Wait,
+)
 
 ITEM_BYTES: Final = 150
-"""The memory of a step, a signal or a child, in addition to its name and value."""
+"""The memory of a step, a failure, a signal or a child, in addition to its name and value."""
 
 
 class Durable(Struct, array_like=True, gc=False, eq=False):
@@ -30,6 +38,19 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     """The size of the children's results and errors."""
     wait_since_ms: int = 0
     """When the wait began, or 0 if it ends at a timestamp, which a change of the clock keeps."""
+    wait_position: int = 0
+    wait_note: bytes = b""
+    """The position and the note of the step that will end the wait, which may be shared."""
+    failures: dict[int, FailedStep] | None = None
+    """The failures of steps by position."""
+    replayed_failures: int = 0
+    note_bytes: int = 0
+    """The size of the failures and of the notes of the steps."""
+    has_raced_or_backed_off: bool = False
+    """Whether the task has used a wait with `is_first` or `is_backoff`."""
+    escaped_wait: str | None = None
+    """The wait whose error ended the latest attempt."""
+    divergence: str = ""
 
     def step(self, name: str) -> RecordedStep | None:
         for each in self.steps:
@@ -41,15 +62,52 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     def size_bytes(self) -> int:
         items = 1 + len(self.steps) + len(self.signals) + len(self.children or ())
         signal_bytes = sum([len(each.name) + len(each.value) for each in self.signals])
-        return ITEM_BYTES * items + self.step_bytes + self.result_bytes + signal_bytes
+        items += len(self.failures or ())
+        note_bytes = self.note_bytes + len(self.wait_note) + len(self.divergence)
+        return ITEM_BYTES * items + self.step_bytes + self.result_bytes + signal_bytes + note_bytes
+
+    @property
+    def needs_replay_lease(self) -> bool:
+        """Whether a worker that knows only values and plain waits would take another path."""
+        return self.replayed_failures > 0 or self.has_raced_or_backed_off
 
     def add_step(self, step: RecordedStep) -> None:
         self.steps += (step,)
         self.step_bytes += bytes_of(step)
+        self.note_bytes += len(step.note)
 
-    def keep_steps(self, count: int) -> None:
-        self.steps = self.steps[:count]
+    def keep_steps(self, steps: Iterable[RecordedStep]) -> None:
+        self.note_bytes -= sum([len(each.note) for each in self.steps])
+        self.steps = tuple(steps)
         self.step_bytes = sum(map(bytes_of, self.steps))
+        self.note_bytes += sum([len(each.note) for each in self.steps])
+
+    def set_failure(self, position: int, failure: FailedStep | None) -> None:
+        """Store a failure, or remove the one at a position."""
+        failures = self.failures or {}
+        if (earlier := failures.pop(position, None)) is not None:
+            self.note_bytes -= failure_bytes(earlier)
+            self.replayed_failures -= earlier.is_replayed
+        if failure is not None:
+            failures[position] = failure
+            self.note_bytes += failure_bytes(failure)
+            self.replayed_failures += failure.is_replayed
+        self.failures = failures or None
+
+    def drop_failures_from(self, position: int) -> None:
+        for each in [each for each in self.failures or () if each >= position]:
+            self.set_failure(each, None)
+
+    def step_of_wait(
+        self, kind: StepKind, now_ms: int, value: bytes = b"", signal: str = ""
+    ) -> RecordedStep:
+        """Return the step that ends the current wait."""
+        assert self.wait is not None
+        name = self.wait.name
+        return RecordedStep(name, kind, now_ms, value, signal, self.wait_position, self.wait_note)
+
+    def clear_wait(self) -> None:
+        self.wait, self.wait_position, self.wait_note = None, 0, b""
 
     def set_child(self, task_id: bytes, outcome: ChildOutcome | None) -> None:
         if self.children is None:
@@ -66,16 +124,22 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
 
 def shared(wait: Wait) -> Wait:
     """Return an equal wait that other tasks may use too, which saves 200 bytes for each one."""
-    return wait if wait.tasks else _shared(wait.name, tuple(wait.signals), wait.has_timeout)
+    if wait.tasks or wait.is_first:
+        return wait
+    return _shared(wait.name, tuple(wait.signals), wait.has_timeout, wait.is_backoff)
 
 
 @lru_cache(maxsize=1_024)
-def _shared(name: str, signals: tuple[str, ...], has_timeout: bool) -> Wait:
-    return Wait(name, list(signals), [], has_timeout)
+def _shared(name: str, signals: tuple[str, ...], has_timeout: bool, is_backoff: bool) -> Wait:
+    return Wait(name, list(signals), [], has_timeout, is_backoff=is_backoff)
 
 
 def bytes_of(step: RecordedStep) -> int:
     return len(step.name) + len(step.value)
+
+
+def failure_bytes(failure: FailedStep) -> int:
+    return len(failure.name) + len(failure.error.encode()) + len(failure.note)
 
 
 def _outcome_bytes(outcome: ChildOutcome | None) -> int:

@@ -223,8 +223,9 @@ def blocks_resuming(parent: TaskRecord, child: TaskRecord) -> bool:
 
 
 def has_progressed(task: TaskRecord) -> bool:
-    """Return whether a task has recorded a step or is suspended."""
-    return task.durable is not None and bool(task.durable.steps or task.durable.wait)
+    """Return whether a task has recorded a step or a replayed failure, or is suspended."""
+    durable = task.durable
+    return durable is not None and bool(durable.steps or durable.wait or durable.needs_replay_lease)
 
 
 def ready_since_ms(task: TaskRecord) -> int:

@@ -35,6 +35,7 @@ _RUN: Final = frozenset(
     {
         "lease",
         "worker_lease",
+        "replay_lease",
         "watch",
         "extend",
         "ack",
@@ -43,6 +44,9 @@ _RUN: Final = frozenset(
         "announce_worker",
         "report_attempts",
         "checkpoint",
+        "record_step",
+        "record_failures",
+        "start_waits",
         "suspend",
     }
 )

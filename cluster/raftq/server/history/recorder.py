@@ -262,7 +262,8 @@ class _EntryReader:
 
 
 def _as_recorded(step: RecordedStep) -> RecordedStep:
-    """Return a step without a value that is secret or large."""
+    """Return a step without its note, and without a value that is secret or large."""
+    step = structs.replace(step, note=b"")
     if step.value.startswith(SECRET_VALUE_PREFIX):
         return structs.replace(step, value=SECRET_VALUE_PREFIX)
     return step if len(step.value) <= limits.KIB else structs.replace(step, value=b"")

@@ -86,11 +86,12 @@ class _ScopeCheck:
                 | commands.Requeue()
                 | commands.Extend()
                 | commands.Suspend()
+                | commands.StartWaits()
             ):
                 return structs.replace(call, items=[self._item(each) for each in call.items])
             case commands.Cancel() | commands.Confirm():
                 return structs.replace(call, ids=[self._task(each) for each in call.ids])
-            case commands.Checkpoint():
+            case commands.Checkpoint() | commands.RecordFailures():
                 scoped: Call = self._item(call)
                 return scoped
             case calls.ResumesCall(task_ids=[_, *_]):

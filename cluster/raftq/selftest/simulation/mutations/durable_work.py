@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftq.app.execution.bisection import Bisection
-from raftq.core.commands import control, debounce, lease, steps, task_end
+from raftq.core.commands import control, debounce, lease, steps, task_end, waits
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.snapshots import chunks, dump
 from raftq.core.state.table import Table
@@ -60,25 +60,25 @@ def _unfenced() -> list[Patch]:
 
 
 def _early_signals_dropped() -> list[Patch]:
-    signal: Inside = original(steps, "signal")
+    signal: Inside = original(waits, "signal")
 
     def only_if_awaited(table: Table, command: Signal) -> object:
         task = table.tasks.get_by_id(command.id)
         is_awaited = task and task.durable and task.durable.wait and task.durable.wait.signals
         return signal(table, command) if is_awaited else Done(True, table.index)
 
-    return [(steps, "signal", only_if_awaited)]
+    return [(waits, "signal", only_if_awaited)]
 
 
 def _timeout_stays() -> list[Patch]:
-    end_wait: Inside = original(steps, "_end_wait_if_satisfied")
+    end_wait: Inside = original(waits, "_end_wait_if_satisfied")
 
     def keeping_it(table: Table, task: TaskRecord, durable: Durable) -> None:
         wait = durable.wait
         end_wait(table, task, durable)
         durable.wait = wait
 
-    return [(steps, "_end_wait_if_satisfied", keeping_it)]
+    return [(waits, "_end_wait_if_satisfied", keeping_it)]
 
 
 def _no_deadline() -> list[Patch]:

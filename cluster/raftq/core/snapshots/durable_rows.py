@@ -1,0 +1,61 @@
+"""The durable state of a task as the formats 7 and 8 store it.
+
+Later formats store `Durable` itself. These rows name their fields, so that a state machine that has
+not applied an entry of version 8 writes the same bytes however those structs grow.
+"""
+
+from typing import TypeAlias
+
+from raftq.core.tasks.durable import Durable
+from raftq.protocol.fields import TaskId, TaskState
+from raftq.protocol.steps import ChildOutcome, RecordedStep, StepKind, UnreadSignal, Wait
+
+_Child: TypeAlias = tuple[TaskId, TaskState | None, bytes | None, str, bool]
+DurableRow: TypeAlias = tuple[
+    list[tuple[str, StepKind, int, bytes, str]],
+    tuple[str, list[str], list[TaskId], bool] | None,
+    list[tuple[str, bytes, int]],
+    dict[bytes, _Child | None] | None,
+    int,
+    int,
+    int,
+    int,
+]
+
+
+def durable_row(durable: Durable) -> DurableRow:
+    wait, children = durable.wait, durable.children
+    return (
+        [(each.name, each.kind, each.at_ms, each.value, each.signal) for each in durable.steps],
+        None if wait is None else (wait.name, wait.signals, wait.tasks, wait.has_timeout),
+        [(each.name, each.value, each.at_ms) for each in durable.signals],
+        None if children is None else {id: _child_row(each) for id, each in children.items()},
+        durable.restarts,
+        durable.step_bytes,
+        durable.result_bytes,
+        durable.wait_since_ms,
+    )
+
+
+def _child_row(child: ChildOutcome | None) -> _Child | None:
+    if child is None:
+        return None
+    return (child.id, child.state, child.result, child.error, child.is_result_omitted)
+
+
+def durable_of(row: DurableRow) -> Durable:
+    steps, wait, signals, children, restarts, step_bytes, result_bytes, wait_since_ms = row
+    return Durable(
+        tuple([RecordedStep(*each) for each in steps]),
+        None if wait is None else Wait(*wait),
+        tuple([UnreadSignal(*each) for each in signals]),
+        None if children is None else {id: _child_of(each) for id, each in children.items()},
+        restarts,
+        step_bytes,
+        result_bytes,
+        wait_since_ms,
+    )
+
+
+def _child_of(row: _Child | None) -> ChildOutcome | None:
+    return None if row is None else ChildOutcome(*row)
