@@ -127,3 +127,36 @@ def was_committed(order: str) -> bool:
 @app.task(queue="m", name="scheduled_note")
 def scheduled(word: str) -> None:
     mark(word)
+
+
+def report_and_end(ending: str) -> None:
+    """Report progress twice, so that the second value falls into the pause between two requests."""
+    current().progress("first")
+    time.sleep(0.02)
+    current().progress("last")
+    if ending == "fail":
+        raise DoNotRetry("broken")
+    if ending == "wait":
+        current().wait_signal("never")
+
+
+@app.task(queue="m")
+def report_in_thread(ending: str) -> None:
+    report_and_end(ending)
+
+
+@app.task(queue="m", execution="process")
+def report_in_process(ending: str) -> None:
+    report_and_end(ending)
+
+
+@app.task(queue="m")
+async def report_on_loop(ending: str) -> None:
+    await asyncio.to_thread(report_and_end, "ack" if ending == "wait" else ending)
+    if ending == "wait":
+        await current().await_signal("never")
+
+
+@app.batch(size=2, wait="10ms")
+def report_in_batch(endings: list[str]) -> None:
+    report_and_end(endings[0])

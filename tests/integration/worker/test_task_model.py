@@ -192,3 +192,12 @@ def test_rejected_schedule_stops_the_worker(cluster: LocalCluster, tmp_path: Pat
     command.start("wrong:app")
     assert command.wait() == 2
     assert "schedule 'work'" in command.log and "61 * * * *" in command.log
+
+
+def test_the_last_progress_is_kept_however_a_task_runs_and_ends(app: App) -> None:
+    tasks = model_app.report_in_thread, model_app.report_in_process, model_app.report_on_loop
+    states = {"ack": TaskState.DONE, "fail": TaskState.DEAD, "wait": TaskState.SCHEDULED}
+    expected = [(task.enqueue(ending), states[ending]) for task in tasks for ending in states]
+    expected += [(model_app.report_in_batch.enqueue("ack"), TaskState.DONE) for _ in range(2)]
+    wait_until(lambda: all(job.status().state is state for job, state in expected))
+    assert [job.progress() for job, _ in expected] == ["last"] * len(expected)

@@ -10,9 +10,10 @@ import logging
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar
 
 from raftq.client.arguments.times import milliseconds
 from raftq.client.async_client import AsyncClient
@@ -36,7 +37,6 @@ _BATCH_BYTES_MAX: Final = limits.REQUEST_BYTES_MAX // 2
 """A request over the size limit would be rejected together with every outcome in it."""
 
 Settlement: TypeAlias = AckItem | FailItem | RequeueItem | SuspendItem
-T = TypeVar("T", bound="HeldLease | RequeueItem")
 Item = TypeVar("Item", bound=Settlement)
 Lease = TypeVar("Lease", bound="HeldLease")
 
@@ -112,7 +112,9 @@ class HeldLease:
     token: int
     held_until: float = math.inf
     progress: bytes | None = None
-    """The progress to send with the next extension."""
+    """The latest progress, until the cluster has recorded it."""
+    progress_sent: asyncio.Event | None = None
+    """Present while a request carries its progress, and set when that request ends."""
     is_settling: bool = False
     """Whether the outcome is queued. The response to it then shows whether the lease was lost."""
     is_lost: bool = False
@@ -183,6 +185,30 @@ class HeldLeases(Generic[Lease]):
             held.progress = progress
             self._has_progress.set()
 
+    def has_progress(self, token: int) -> bool:
+        """Return whether a lease has progress that the cluster has not recorded yet."""
+        return (held := self._held.get(token)) is not None and held.progress is not None
+
+    async def flush_progress(self, tokens: Iterable[int]) -> None:
+        """Record the last progress of leases of one group, or raise if the cluster is unavailable.
+
+        The cluster rejects progress after the end of a lease, so this must precede the outcome.
+        """
+        await self._flush([held for token in tokens if (held := self._held.get(token))])
+
+    async def _flush(self, held: Sequence[Lease]) -> None:
+        while unrecorded := [each for each in held if each.progress is not None]:
+            if in_flight := next((x.progress_sent for x in unrecorded if x.progress_sent), None):
+                await in_flight.wait()
+                continue
+            try:
+                await self._send_extensions(unrecorded, None)
+            except OUTAGE:
+                raise
+            except RaftqError as error:  # Rejected progress must not hold up the outcomes.
+                self._on_error(logging.WARNING, "extend_failed", error)
+            return
+
     async def keep_alive(self) -> None:
         """Extend all leases three times per lease duration, and send progress, until cancelled."""
         reporting = asyncio.create_task(self._send_progress())
@@ -214,15 +240,22 @@ class HeldLeases(Generic[Lease]):
     async def requeue(self, timeout: float, tokens: Iterable[int] | None = None) -> None:
         """Release the given leases, or all of them, and try for `timeout` to requeue the tasks."""
 
-        async def send(items: Sequence[RequeueItem]) -> None:
+        async def send(held: Sequence[Lease]) -> None:
+            left = timeout
+            if any(each.progress is not None for each in held):
+                left = timeout / 2
+                with suppress(RaftqError, TimeoutError):
+                    async with asyncio.timeout(left):
+                        await self._flush(held)
+            items = [RequeueItem(each.token) for each in held]
             try:
-                await self._client.requeue_many(items, timeout=timeout)
+                await self._client.requeue_many(items, timeout=left)
             except RaftqError as error:
                 self._on_error(logging.ERROR, "give_back_failed", error, leases=len(items))
 
         wanted = list(self._held if tokens is None else tokens)
-        items = [RequeueItem(token) for token in wanted if self.remove(token) is not None]
-        await asyncio.gather(*map(send, self._batches(items)))
+        released = [held for token in wanted if (held := self.remove(token)) is not None]
+        await asyncio.gather(*map(send, self._batches(released)))
 
     async def _send_progress(self) -> None:
         while True:
@@ -236,19 +269,11 @@ class HeldLeases(Generic[Lease]):
 
     async def _extend(self, held: Sequence[Lease], timeout: float) -> bool:
         """Extend leases, remove those that are lost, and return whether the cluster answered."""
-        lease_ms = milliseconds(self._lease_seconds)
-        items: list[ExtendItem] = []
-        for each in held:
-            items.append(ExtendItem(each.token, lease_ms, each.progress))
-            each.progress = None
         held_until = self._clock() + self._lease_seconds
         try:
-            outcomes = await self._client.extend_many(items, timeout=timeout)
+            outcomes = await self._send_extensions(held, timeout)
         except RaftqError as error:
             self._on_error(logging.WARNING, "extend_failed", error)
-            for each, item in zip(held, items, strict=True):
-                if each.progress is None:  # Otherwise newer progress has replaced it.
-                    each.progress = item.progress
             return False
         for each, outcome in zip(held, outcomes, strict=True):
             if not outcome.error_code:
@@ -258,9 +283,35 @@ class HeldLeases(Generic[Lease]):
                 self._on_lost(each, outcome.error_code)
         return True
 
-    def _batches(self, items: Sequence[T]) -> list[Sequence[T]]:
+    async def _send_extensions(
+        self, held: Sequence[Lease], timeout: float | None
+    ) -> list[SettledTask]:
+        """Extend leases with their progress.
+
+        Only one request at a time carries the progress of a lease. Otherwise a request that is
+        retried could overwrite a newer value.
+        """
+        lease_ms, sent = milliseconds(self._lease_seconds), asyncio.Event()
+        carried = {x: x.progress for x in held if x.progress is not None and not x.progress_sent}
+        for each in carried:
+            each.progress_sent = sent
+        items = [ExtendItem(each.token, lease_ms, carried.get(each)) for each in held]
+        try:
+            outcomes = await self._client.extend_many(items, timeout=timeout)
+        finally:
+            sent.set()
+            for each in carried:
+                each.progress_sent = None
+        for each, progress in carried.items():
+            if each.progress is progress:
+                each.progress = None
+            else:
+                self._has_progress.set()
+        return outcomes
+
+    def _batches(self, items: Sequence[Lease]) -> list[Sequence[Lease]]:
         """Divide items into requests. Each has one group, which cannot hold up another's."""
-        by_group: dict[int, list[T]] = {}
+        by_group: dict[int, list[Lease]] = {}
         for each in items:
             by_group.setdefault(token_group(each.token), []).append(each)
         size = self._batch_size
@@ -272,11 +323,13 @@ class Settlements:
 
     Each kind has at most one request in flight per Raft group, and the outcomes that arrive
     meanwhile form the next batch. Nothing waits for a batch to fill. An outage delays outcomes but
-    never drops them.
+    never drops them. Outcomes that must wait for their last progress have requests of their own, so
+    that they do not delay the others.
 
     Args:
         on_settled: Called with each item and the cluster's response to it.
         batch_size: The maximum number of items in one request.
+        leases: The leases whose progress is recorded before their outcomes. None by default.
     """
 
     def __init__(
@@ -285,14 +338,18 @@ class Settlements:
         on_settled: Callable[[Settlement, SettledTask], None],
         on_error: ErrorReporter = _log_error,
         batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX,
+        leases: HeldLeases[Any] | None = None,
     ) -> None:
         self._new_group = partial(_GroupSettlements, client, on_settled, on_error, batch_size)
-        self._by_group: dict[int, _GroupSettlements] = {}
+        self._leases = leases
+        self._by_group: dict[tuple[int, bool], _GroupSettlements] = {}
+        """By Raft group, and by whether progress is recorded first."""
 
     def add(self, item: Settlement) -> None:
-        number = token_group(item.token)
-        if (group := self._by_group.get(number)) is None:
-            group = self._by_group[number] = self._new_group()
+        has_progress = self._leases is not None and self._leases.has_progress(item.token)
+        key = token_group(item.token), has_progress
+        if (group := self._by_group.get(key)) is None:
+            group = self._by_group[key] = self._new_group(self._leases if has_progress else None)
         group.add(item)
 
     @property
@@ -308,8 +365,9 @@ class _GroupSettlements:
         on_settled: Callable[[Settlement, SettledTask], None],
         on_error: ErrorReporter,
         batch_size: int,
+        leases: HeldLeases[Any] | None,
     ) -> None:
-        shared = on_settled, on_error, batch_size
+        shared = on_settled, on_error, batch_size, leases
         self._acks = _Batcher[AckItem](client.ack_many, _ack_bytes, *shared)
         self._fails = _Batcher[FailItem](client.fail_many, lambda x: 4 * len(x.error), *shared)
         self._requeues = _Batcher[RequeueItem](client.requeue_many, lambda x: 0, *shared)
@@ -339,7 +397,9 @@ class _Batcher(Generic[Item]):
         on_settled: Callable[[Settlement, SettledTask], None],
         on_error: ErrorReporter,
         batch_size: int,
+        leases: HeldLeases[Any] | None,
     ) -> None:
+        self._leases = leases
         self._send = send
         self._size = size
         self._on_settled = on_settled
@@ -377,6 +437,8 @@ class _Batcher(Generic[Item]):
     async def _send_batch(self, batch: list[Item]) -> bool:
         """Send a batch, and return False if it must be retried."""
         try:
+            if self._leases is not None:
+                await self._leases.flush_progress([item.token for item in batch])
             settled = await self._send(batch)
         except OUTAGE as error:
             self._on_error(logging.WARNING, "settling_delayed", error, items=len(batch))

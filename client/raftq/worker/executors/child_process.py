@@ -49,6 +49,7 @@ class ChildProcess:
         self._log_fd: int | None = None
         self._reading: asyncio.Task[None] | None = None
         self._exiting: asyncio.Task[None] | None = None
+        self._run: Run | None = None
         self._timed: TimedRun | None = None
         self._has_new_steps = False
         self._tasks = 0
@@ -116,7 +117,7 @@ class ChildProcess:
         timed = TimedRun(
             worker_loop, run, limit, grace_seconds, self._interrupt, self._force_stop, lend
         )
-        self._timed, self._has_new_steps = timed, False
+        self._run, self._timed, self._has_new_steps = run, timed, False
         self._tasks += 1
         assert self._writer is not None
         request = child_messages.RunRequest(
@@ -135,7 +136,7 @@ class ChildProcess:
         try:
             return await timed.wait()
         finally:
-            self._timed, run.has_new_steps = None, self._has_new_steps
+            self._run, self._timed, run.has_new_steps = None, None, self._has_new_steps
             if self._log_fd is not None:
                 run.log += child_log.read(self._log_fd, run.token)
             self.was_interrupted = self.has_exited or self._was_signalled
@@ -198,8 +199,8 @@ class ChildProcess:
                         if self._timed is not None:
                             self._timed.extend(seconds)
                     case child_messages.ProgressReport(progress=progress):
-                        if self._timed is not None:
-                            self._timed.tell(progress)
+                        if self._run is not None:  # Not deferred, so that it precedes the outcome.
+                            self._run.tell(progress)
                     case child_messages.WaitingForTasks(ids=ids):
                         if self._timed is not None:
                             self._timed.wait_for(ids)

@@ -209,7 +209,7 @@ class Worker:
         self._is_quick = False
         """Whether the last attempt finished within `_QUICK_SECONDS`."""
         self._outcome: asyncio.Future[None] | None = None
-        self._settlements = Settlements(client, self._on_settled)
+        self._settlements = Settlements(client, self._on_settled, leases=self._leases)
         self._reports = defaultdict[int, AttemptReports](lambda: AttemptReports(client))
         """By Raft group."""
         self.on_activity: Callable[[], None] | None = None
