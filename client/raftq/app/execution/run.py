@@ -86,6 +86,7 @@ class Run:
         has_new_steps: Whether this run has recorded one, which restarts the count of attempts.
         journal: The durable steps of an App's task, once it uses any.
         group: For the worker's use: the attempts that were leased as one batch with this one.
+        keeps_failures: Whether the cluster records the positions, notes and failures of steps.
     """
 
     task_id: bytes
@@ -109,6 +110,7 @@ class Run:
     has_new_steps: bool = False
     journal: StepJournal | None = field(default=None, repr=False)
     group: LeaseGroup | None = field(default=None, repr=False)
+    keeps_failures: bool = False
 
     def write_log(self, text: str) -> None:
         """Append to the attempt's log. The caller masks secrets first. This is thread-safe."""
@@ -165,6 +167,7 @@ class Run:
             lease.payload,
             crashes=lease.crashes,
             has_steps=lease.has_steps,
+            keeps_failures=lease.keeps_failures,
         )
 
 

@@ -291,7 +291,7 @@ class Testing:
             ready[: limits.QUEUES_PER_LEASE_MAX],
             worker=_WORKER,
             lease=lease_seconds,
-            takes_steps=True,
+            takes_failures=True,
         )
         return await self._with_results(client, leases[0]) if leases else None
 

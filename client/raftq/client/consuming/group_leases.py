@@ -47,6 +47,7 @@ class LeaseTerms:
     lease_seconds: float
     takes_steps: bool
     clock: Callable[[], float]
+    takes_failures: bool = False
 
 
 @dataclass(slots=True)
@@ -222,6 +223,7 @@ class GroupLeases:
                     request_id=request_id,
                     prefetch=prefetch,
                     takes_steps=terms.takes_steps,
+                    takes_failures=terms.takes_failures,
                 )
                 break
             except RaftqError as error:

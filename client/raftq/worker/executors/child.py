@@ -19,6 +19,8 @@ from types import FrameType
 from typing import Final
 from uuid import UUID
 
+from msgspec import structs
+
 from raftq.app.application.app import App
 from raftq.app.application.loading import AppNotFound, load_app
 from raftq.app.execution.context_variables import isolated_context
@@ -29,6 +31,7 @@ from raftq.app.execution.run import Run
 from raftq.app.hooks.lifespan import open_in_child
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.retry_rules import ALWAYS, RetryRules
+from raftq.protocol.commands import WaitItem
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.options import NewTask
 from raftq.worker.executors import child_log, child_messages
@@ -89,6 +92,7 @@ class Child:
             request.payload,
             held_until=request.held_until,
             has_steps=request.has_steps,
+            keeps_failures=request.keeps_failures,
         )
         self._log_owner = (os.getpid(), run.token)
         try:
@@ -105,10 +109,8 @@ class Child:
                     run.check_lease()
                     write_log = partial(self._write_log, run)
                     result = perform(invocation, make_context(run, invocation, control, write_log))
-            except RunStopped as stop:  # An older worker reads only `is_late`, and requeues it.
-                failure = child_messages.RunFailure(
-                    str(stop), is_late=True, is_stopped=True, suspension=stop.suspension
-                )
+            except RunStopped as stop:
+                failure = _stopped(stop)
             except RequeueTask as late:
                 failure = child_messages.RunFailure(str(late), is_late=True)
             except BaseException as problem:
@@ -185,6 +187,14 @@ class _ChildControl:
     def extend(self, seconds: float) -> None:
         self._deadline = time.monotonic() + seconds
         self._child.send(child_messages.DeadlineExtended(seconds))
+
+
+def _stopped(stop: RunStopped) -> child_messages.RunFailure:
+    # An older worker reads only `is_late`, and requeues the task.
+    failure = child_messages.RunFailure(str(stop), is_late=True, is_stopped=True)
+    if isinstance(stop.suspension, WaitItem):
+        return structs.replace(failure, wait=stop.suspension)
+    return structs.replace(failure, suspension=stop.suspension)
 
 
 def _failure(

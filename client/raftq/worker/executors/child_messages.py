@@ -13,7 +13,7 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
-from raftq.protocol.commands import SuspendItem
+from raftq.protocol.commands import SuspendItem, WaitItem
 from raftq.protocol.options import NewTask
 
 LENGTH: Final = struct.Struct(">I")
@@ -33,6 +33,7 @@ class RunRequest(Struct, array_like=True, frozen=True):
     attempt: int
     held_until: float = math.inf
     has_steps: bool = False
+    keeps_failures: bool = False
 
 
 class ChildReady(Struct, array_like=True, frozen=True, tag=1):
@@ -58,6 +59,8 @@ class RunFailure(Struct, array_like=True, frozen=True):
     is_stopped: bool = False
     """Whether a durable task has unwound. With `suspension`, these are a `RunStopped`."""
     suspension: SuspendItem | None = None
+    wait: WaitItem | None = None
+    """Takes the place of `suspension` for a `WaitItem`, because the items carry no type tag."""
 
 
 class RunFinished(Struct, array_like=True, frozen=True, tag=3):

@@ -128,6 +128,7 @@ class ChildProcess:
             run.attempt,
             run.held_until,
             run.has_steps,
+            run.keeps_failures,
         )
         self._writer.write(child_messages.frame(request))
         timed.start_clock()
@@ -269,7 +270,7 @@ def _failure(failure: child_messages.RunFailure | None) -> Exception | None:
     if failure is None:
         return None
     if failure.is_stopped:
-        return RunStopped(failure.text, failure.suspension)
+        return RunStopped(failure.text, failure.wait or failure.suspension)
     if failure.is_late:
         return RequeueTask(failure.text)
     if failure.is_unread:
