@@ -8,7 +8,7 @@ from typing import Final, get_args
 
 import msgpack
 import pytest
-from tests.support.command_strategies import OF_GROUPS, OF_HISTORY, OF_STEPS, OF_TOPICS
+from tests.support.command_strategies import OF_FAILURES, OF_GROUPS, OF_HISTORY, OF_STEPS, OF_TOPICS
 from tests.support.recorded_entries import (
     FIXTURES,
     History,
@@ -24,12 +24,8 @@ from raftq.protocol.commands import (
     Command,
     DeleteQueue,
     FoundCluster,
-    RecordFailures,
-    RecordStep,
-    ReplayLease,
     RequeueItem,
     SetTimeBack,
-    StartWaits,
     StepTime,
     WorkerLease,
 )
@@ -45,7 +41,7 @@ SINCE: Final = {
     **dict.fromkeys(OF_HISTORY, 6),
     **dict.fromkeys(OF_STEPS, 6),
     **dict.fromkeys(OF_GROUPS, 6),
-    **dict.fromkeys((ReplayLease, RecordStep, RecordFailures, StartWaits), 8),
+    **dict.fromkeys(OF_FAILURES, 8),
 }
 """The entry version that introduced each command."""
 RECORDINGS: Final = sorted(FIXTURES.glob("entries_*.bin"))

@@ -35,6 +35,9 @@ from raftq.protocol.commands import (
     GroupSetQueue,
     GroupSweep,
     Lease,
+    RecordFailures,
+    RecordStep,
+    ReplayLease,
     Requeue,
     RequeueItem,
     SetLimit,
@@ -43,10 +46,12 @@ from raftq.protocol.commands import (
     SetSchedule,
     SetTimeBack,
     Signal,
+    StartWaits,
     StepTime,
     Suspend,
     SuspendItem,
     Sweep,
+    WaitItem,
     WorkerLease,
 )
 from raftq.protocol.fields import (
@@ -82,6 +87,7 @@ from raftq.protocol.options import (
     TaskOptions,
 )
 from raftq.protocol.placement import in_group
+from raftq.protocol.steps import FailedStep
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
@@ -469,6 +475,37 @@ OF_STEPS: Final[Kinds] = {
     Suspend: st.builds(Suspend, st.lists(_suspend_items, min_size=1, max_size=2)),
     Signal: st.builds(Signal, _place_ids, _signal_names, st.sampled_from([b"", b"1", b"22"])),
 }
+_positions = st.integers(1, 6)
+_notes = st.sampled_from([b"", b"", b"note"])
+_failed_steps = st.lists(
+    st.builds(FailedStep, _step_names, _positions, _errors, st.booleans(), _notes), max_size=3
+)
+_wait_items = st.builds(
+    lambda item, *more: WaitItem(*astuple(item), *more),
+    _suspend_items,
+    _positions,
+    _notes,
+    st.just(False),
+    _rarely,
+)
+OF_FAILURES: Final[Kinds] = {
+    RecordStep: st.builds(
+        lambda step, *more: RecordStep(*astuple(step), *more),
+        OF_STEPS[Checkpoint],
+        _positions,
+        _notes,
+        _failed_steps,
+    ),
+    RecordFailures: st.builds(
+        RecordFailures,
+        _tokens,
+        _failed_steps,
+        st.none() | _step_names,
+        st.sampled_from([None, None, "", "skipped"]),
+    ),
+    StartWaits: st.builds(StartWaits, st.lists(_wait_items, min_size=1, max_size=2)),
+    ReplayLease: st.builds(lambda lease: ReplayLease(*astuple(lease)), worker_leases),
+}
 _DEBOUNCE: Final[dict[str, Strategy]] = {
     "debounce_key": st.sampled_from(["d1", "d1", "d2"]),
     "debounce_max_ms": st.sampled_from([0, 300, 2_500]),
@@ -492,6 +529,7 @@ _step_leases = st.builds(
     st.integers(1, 3),
     st.integers(1, 1_000).map(str),
 )
+_replay_leases = _step_leases.map(lambda lease: ReplayLease(*astuple(lease)))
 
 
 def _durable_commands(options, *often):
@@ -505,6 +543,12 @@ def _durable_commands(options, *often):
 DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
     "steps": _durable_commands(
         st.one_of(*THEMES.values()), _step_leases, OF_STEPS[Suspend], *[*OF_STEPS.values()] * 2
+    ),
+    "failures": _durable_commands(
+        st.one_of(*THEMES.values()),
+        *[_replay_leases, *OF_FAILURES.values()] * 3,
+        *[deaths, st.builds(RetryTask, _place_ids, st.none(), st.none() | _step_names)] * 2,
+        *OF_STEPS.values(),
     ),
     "resuming": _durable_commands(_dependent, deaths, deaths, _retries),
     "debounce": _durable_commands(
@@ -558,6 +602,7 @@ in_groups = _durable_commands(_spreadable, *[weighted(*OF_GROUPS.values(), *OF_S
 KINDS: Final[Kinds] = {
     **OF_GROUPS,
     **OF_STEPS,
+    **OF_FAILURES,
     **OF_TOPICS,
     **OF_HISTORY,
     **_enqueues(new_tasks),
@@ -613,14 +658,18 @@ class Scene:
             place = drawn.items[0].token
             if place < _PLACES:  # Nothing is leased yet, so lease something instead.
                 return Lease(["a", "b", "c"], 1 + place % 4, 1_000, "w4", f"instead-{place}")
+        if not self._tokens and isinstance(drawn, RecordStep | RecordFailures | StartWaits):
+            return ReplayLease([*QUEUES], 2, 2_500, "w4", f"after-{self._newest_token}", 0, True)
         if not self._tokens and isinstance(drawn, Checkpoint | Suspend):
             return WorkerLease([*QUEUES], 2, 2_500, "w4", f"after-{self._newest_token}", 0, True)
         match drawn:
             case Checkpoint():
                 children = self._parts(drawn.follow_ups)
                 return replace(drawn, token=self._token(drawn.token), follow_ups=children)
-            case Suspend():
-                return Suspend([self._suspension(item) for item in drawn.items])
+            case RecordFailures():
+                return replace(drawn, token=self._token(drawn.token))
+            case Suspend() | StartWaits():
+                return replace(drawn, items=[self._suspension(item) for item in drawn.items])
             case Enqueue():
                 return Enqueue(drawn.queue, self._tasks(drawn.tasks))
             case EnqueueParts():

@@ -34,6 +34,9 @@ from raftq.protocol.commands import (
     GroupSetQueue,
     GroupSweep,
     Lease,
+    RecordFailures,
+    RecordStep,
+    ReplayLease,
     Requeue,
     RequeueItem,
     SetLimit,
@@ -42,10 +45,12 @@ from raftq.protocol.commands import (
     SetSchedule,
     SetTimeBack,
     Signal,
+    StartWaits,
     StepTime,
     Suspend,
     SuspendItem,
     Sweep,
+    WaitItem,
     WorkerLease,
 )
 from raftq.protocol.fields import SweepAction
@@ -72,7 +77,7 @@ from raftq.protocol.options import (
     TaskOptions,
 )
 from raftq.protocol.replies import CommandReply, Done
-from raftq.protocol.steps import Recorded, RecordedStep, StepKind
+from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepKind
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
@@ -146,6 +151,25 @@ STORIES: Final[Mapping[type[Command], Story]] = {
         _LEASED,
         Suspend([SuspendItem(1, "approval", signals=["yes"])]),
         [Signal(task_id(1), "yes", b""), WorkerLease(["q"], 1, LEASE_MS, "rival", "r", 0, True)],
+    ),
+    ReplayLease: Story([_TASKS], ReplayLease(["q"], 1, LEASE_MS, "w", "mine", 1), [_lease("r")]),
+    RecordStep: Story(
+        _LEASED,
+        RecordStep(1, "refund", b"1", [], 2, b"note", [FailedStep("ship", 1, "OSError", True)]),
+        [RecordFailures(1, [FailedStep("ship", 1, "OSError", False)])],
+        hears=Recorded(
+            RecordedStep("refund", StepKind.VALUE, START_AT_MS, b"1", "", 2, b"note"), False
+        ),
+    ),
+    RecordFailures: Story(
+        _LEASED,
+        RecordFailures(1, [FailedStep("ship", 1, "OSError", True)]),
+        [RecordFailures(1, [FailedStep("ship", 1, "OSError", False)])],
+    ),
+    StartWaits: Story(
+        _LEASED,
+        StartWaits([WaitItem(1, "ship", 0, is_backoff=True)]),
+        [ReplayLease(["q"], 1, LEASE_MS, "rival", "r", 0, True)],
     ),
     Signal: Story([_TASK], Signal(task_id(1), "yes", b"")),
     FoundCluster: Story([], FoundCluster("c1"), [FoundCluster("c2")]),

@@ -25,6 +25,9 @@ from raftq.protocol.commands import (
     FireSchedule,
     GroupSetQueue,
     Lease,
+    RecordFailures,
+    RecordStep,
+    ReplayLease,
     Requeue,
     RequeueItem,
     SetLimit,
@@ -32,10 +35,12 @@ from raftq.protocol.commands import (
     SetQuota,
     SetSchedule,
     Signal,
+    StartWaits,
     StepTime,
     Suspend,
     SuspendItem,
     Sweep,
+    WaitItem,
     WorkerLease,
 )
 from raftq.protocol.fields import BackoffKind, OnConflict, OnParentFailure, Overlap, SweepAction
@@ -61,6 +66,7 @@ from raftq.protocol.options import (
     TaskOptions,
 )
 from raftq.protocol.replies import Done, Leased, Rejected
+from raftq.protocol.steps import FailedStep
 from raftq.protocol.topics import Bind, Publish
 from raftq.protocol.values import AddToValue, SetValue
 
@@ -96,6 +102,7 @@ async def before_the_snapshot(propose: Propose) -> None:
     await _settings(propose)
     await _names(propose)
     await _durable(propose)
+    await _failures(propose, "failures", 130)
     await _debounced(propose)
     await _groups(propose)
     await _do(
@@ -114,6 +121,7 @@ async def before_the_snapshot(propose: Propose) -> None:
 
 async def after_the_snapshot(propose: Propose) -> None:
     """Create the journal's contents: more tasks, and changes to the snapshot's tasks."""
+    await _failures(propose, "later-failures", 135)
     await _do(propose, Enqueue("plain", _plain_tasks(range(10, 13))))
     ready, requeued = await _lease(propose, "plain", 2, "behind-the-snapshot")
     await _do(
@@ -275,6 +283,23 @@ async def _durable(propose: Propose) -> None:
     )
     (child,) = await _lease(propose, "children", 1, "child")
     await _do(propose, Ack([AckItem(child, b"for the parent")]))
+
+
+async def _failures(propose: Propose, queue: str, first: int) -> None:
+    """Positions, notes, failed steps, a backoff, a wait that ended an attempt, and a divergence."""
+    await _do(propose, Enqueue(queue, _plain_tasks(range(first, first + 3))))
+    reply = await propose(ReplayLease([queue], 3, LEASE_MS, "worker@host", queue, 0, True))
+    backing_off, waiting, dead = [lease.token for lease in reply.leases]
+    caught = FailedStep("ship", 1, "OSError: no route", True, b"the exception")
+    await _do(
+        propose,
+        RecordFailures(backing_off, [caught]),
+        StartWaits([WaitItem(backing_off, "ship", HOUR_MS, is_backoff=True)]),
+        RecordStep(waiting, "refund", b"receipt", [], 2, b"digests", [caught]),
+        StartWaits([WaitItem(waiting, "approval", signals=["yes"], position=3, note=b"version")]),
+        RecordFailures(dead, [FailedStep("ship", 1, "OSError", False)], "approval", "skipped"),
+        Fail([FailItem(dead, "outage", is_final=True)]),
+    )
 
 
 async def _debounced(propose: Propose) -> None:

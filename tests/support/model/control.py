@@ -195,6 +195,24 @@ def _move_waiting(world: World, task: SlowTask, to_queue: str) -> None:
         change(world, task, was, by)
 
 
+def _restart(task: SlowTask, name: str) -> None:
+    """Drop the records from a name on. A step without a position follows those stored before it."""
+    starts = [x.position for x in task.steps + task.failed_steps if x.name == name and x.position]
+    for at, step in enumerate(task.steps):
+        if step.name == name and not step.position:
+            starts.append(1 + max([0, *(each.position for each in task.steps[:at])]))
+    first = min(starts)
+    dropped = [at for at, x in enumerate(task.steps) if x.name == name or x.position >= first]
+    task.steps = [
+        step
+        for at, step in enumerate(task.steps)
+        if at not in dropped and (step.position or not dropped or at < dropped[0])
+    ]
+    task.failed_steps = [each for each in task.failed_steps if each.position < first]
+    task.escaped_wait, task.divergence = None, ""
+    task.restarts += 1
+
+
 def redrive(world: World, task: SlowTask, from_step: str | None = None) -> bool:
     """Retry a dead task and resume its descendants, unless another task holds its unique key."""
     if debounce.replace_dead(world, task):
@@ -202,8 +220,11 @@ def redrive(world: World, task: SlowTask, from_step: str | None = None) -> bool:
     if not moves.take_unique_key_again(world, task):
         return False
     if from_step is not None:
-        del task.steps[[each.name for each in task.steps].index(from_step) :]
-        task.restarts += 1
+        _restart(task, from_step)
+    elif task.steps and (last := task.steps[-1]).position:
+        if last.name == task.escaped_wait and last.kind != "value":
+            task.steps.pop()
+            task.failed_steps = [x for x in task.failed_steps if x.position < last.position]
     elif task.steps and task.steps[-1].kind in ("timeout", "tasks"):
         raised = "WaitTimeout" if task.steps[-1].kind == "timeout" else "TaskFailed"
         if task.history[-1].error.split(":")[0].endswith(raised):

@@ -16,7 +16,7 @@ from tests.support.model.world import (
 )
 
 from raftq.protocol import limits
-from raftq.protocol.commands import Lease, WorkerLease
+from raftq.protocol.commands import Lease, ReplayLease, WorkerLease
 from raftq.protocol.replies import Leased, LeasedTask
 
 
@@ -102,7 +102,7 @@ def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask
         is_prefetch = is_worker and len(granted) >= command.count - command.prefetch
         if is_prefetch and _queue_forbids_prefetch(world, queue):
             return False
-        if _passes_over(world, task, takes_steps=is_worker and command.takes_steps):
+        if _passes_over(world, task, command):
             parked += 1
             continue
         crashed = task.crashes > 0 and task.history[-1].end in ("crashed", "lease ran out")
@@ -118,9 +118,11 @@ def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask
     return True
 
 
-def _passes_over(world: World, task: SlowTask, *, takes_steps: bool) -> bool:
+def _passes_over(world: World, task: SlowTask, command: Lease) -> bool:
     """Take a task from its line if this lease must not get it, and return whether it must not."""
-    if task.is_mid_run and not takes_steps:
+    takes_steps = isinstance(command, WorkerLease) and command.takes_steps
+    is_capable = takes_steps and (isinstance(command, ReplayLease) or not task.needs_replay_lease)
+    if task.is_mid_run and not is_capable:
         take_out(world, task)
         task.not_before_at_ms = world.wall_now_ms + limits.PASSED_OVER_MS
         change(world, task, SCHEDULED)
@@ -151,6 +153,7 @@ def _grant(world: World, task: SlowTask, command: Lease) -> None:
     change(world, task, LEASED)
     outdate_dead(world, task)
     world.tokens += 1
+    task.escaped_wait = None
     task.token, task.ended_by, task.worker = world.tokens, None, command.worker
     deadline_ms = world.lease_now_ms + command.lease_ms
     task.lease = SlowLease(command.worker, deadline_ms, world.wall_now_ms)

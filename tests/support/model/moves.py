@@ -55,9 +55,11 @@ def pass_gates(
 def _time_out(world: World, task: SlowTask) -> None:
     """End a wait by time. A wait without a timeout was edited, and the task starts it again."""
     wait, task.wait = task.wait, None
-    if wait.has_timeout:
+    if wait.has_timeout and not wait.is_backoff:
         kind = StepKind.TIMEOUT if wait.signals or wait.tasks else StepKind.SLEEP
-        task.steps.append(RecordedStep(wait.name, kind, world.wall_now_ms))
+        task.steps.append(
+            RecordedStep(wait.name, kind, world.wall_now_ms, b"", "", *task.wait_fields)
+        )
 
 
 def has_order_key(world: World, task: SlowTask) -> bool:
@@ -102,6 +104,7 @@ def end(world: World, task: SlowTask, state: TaskState) -> None:
 def _pass_on(world: World, task: SlowTask) -> None:
     if task.is_final:
         task.steps, task.wait, task.signals, task.watched, task.restarts = [], None, [], {}, 0
+        task.failed_steps, task.has_new_waits, task.divergence = [], False, ""
     world.over.append(task)
     if task.lease is None:
         leave(world, task)

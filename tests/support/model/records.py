@@ -45,7 +45,7 @@ def retry_task(world, command):
         is_named_by_call = task.function is not None and not task.options.name
         if not new.payload or (is_named_by_call and function != task.function):
             return Rejected("invalid_request", "")
-    if command.from_step not in (None, *(each.name for each in task.steps)):
+    if command.from_step not in (None, *(each.name for each in task.steps + task.failed_steps)):
         return Rejected("invalid_request", "")
     if (command.payload, command.from_step) != (None, None) and debounce.newer_call(world, task):
         return Rejected("conflict", "")

@@ -10,7 +10,7 @@ from tests.support.model.buckets import SlowBucket
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import KeyLimit, NewTask, QueueSettings, Quota, Schedule, TaskOptions
 from raftq.protocol.replies import Attempt, CommandReply, SettledTask
-from raftq.protocol.steps import ChildOutcome, RecordedStep, UnreadSignal, Wait
+from raftq.protocol.steps import ChildOutcome, FailedStep, RecordedStep, UnreadSignal, Wait
 
 SCHEDULED, BLOCKED, READY = TaskState.SCHEDULED, TaskState.BLOCKED, TaskState.READY
 LEASED, DONE, DEAD = TaskState.LEASED, TaskState.DONE, TaskState.DEAD
@@ -79,6 +79,13 @@ class SlowTask:
     watched: dict[bytes, ChildOutcome | None] = field(default_factory=dict)
     """The tasks that it started or waited for, with the outcomes of the finished ones."""
     restarts: int = 0
+    wait_fields: tuple[int, bytes] = (0, b"")
+    """The position and the note of the step that ends its wait."""
+    failed_steps: list[FailedStep] = field(default_factory=list)
+    has_new_waits: bool = False
+    """Whether it has used a wait that older workers do not know."""
+    escaped_wait: str | None = None
+    divergence: str = ""
     debounce_key: str | None = None
     start_by_ms: int = 0
     """The earliest deadline of the debounced calls that it stands for, or 0."""
@@ -103,7 +110,11 @@ class SlowTask:
     @property
     def is_mid_run(self) -> bool:
         """Return whether running it from the top would lose a step or a wait."""
-        return bool(self.steps or self.wait)
+        return bool(self.steps or self.wait or self.needs_replay_lease)
+
+    @property
+    def needs_replay_lease(self) -> bool:
+        return self.has_new_waits or any(each.is_replayed for each in self.failed_steps)
 
     @property
     def options(self) -> TaskOptions:
