@@ -165,6 +165,7 @@ STORIES: Final[Mapping[type[Command], Story]] = {
         _LEASED,
         RecordFailures(1, [FailedStep("ship", 1, "OSError", True)]),
         [RecordFailures(1, [FailedStep("ship", 1, "OSError", False)])],
+        hears=Done(False, 0),
     ),
     StartWaits: Story(
         _LEASED,

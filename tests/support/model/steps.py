@@ -83,10 +83,11 @@ def record_failures(world: World, command: RecordFailures) -> Done | Rejected:
     failures = _with_failures(world, task, command.failures)
     if code := _notes_exceeded(task, failures, b""):
         return Rejected(code, "")
+    before = (task.failed_steps, task.escaped_wait, task.divergence)
     task.failed_steps, task.escaped_wait = failures, command.escaped_wait or task.escaped_wait
     if command.divergence is not None:
         task.divergence = command.divergence
-    return Done(True, world.index)
+    return Done((task.failed_steps, task.escaped_wait, task.divergence) != before, world.index)
 
 
 def checkpoint(world: World, command: RecordStep) -> Recorded | Rejected:

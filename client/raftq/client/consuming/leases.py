@@ -20,7 +20,14 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.isolation import Isolation
 from raftq.client.consuming.outages import OUTAGE
 from raftq.protocol import limits
-from raftq.protocol.commands import AckItem, ExtendItem, FailItem, RequeueItem, SuspendItem
+from raftq.protocol.commands import (
+    AckItem,
+    ExtendItem,
+    FailItem,
+    RequeueItem,
+    SuspendItem,
+    WaitItem,
+)
 from raftq.protocol.errors import RaftqError, RequestError
 from raftq.protocol.placement import token_group
 from raftq.protocol.replies import LeasedTask, SettledTask
@@ -67,6 +74,7 @@ class LeaseRequest:
         now: float,
         on_error: ErrorReporter = _log_error,
         takes_steps: bool = False,
+        takes_failures: bool = False,
     ) -> None:
         self._lease = partial(
             client.lease,
@@ -74,6 +82,7 @@ class LeaseRequest:
             lease=lease_seconds,
             request_id=client.new_id().hex(),
             takes_steps=takes_steps,
+            takes_failures=takes_failures,
         )
         self._isolation = isolation
         self._on_error = on_error
@@ -465,4 +474,5 @@ def _ack_bytes(item: AckItem) -> int:
 
 
 def _suspend_bytes(item: SuspendItem) -> int:
-    return 18 * len(item.tasks) + 4 * sum(map(len, (item.name, *item.signals)))
+    note_bytes = len(item.note) if isinstance(item, WaitItem) else 0
+    return note_bytes + 18 * len(item.tasks) + 4 * sum(map(len, (item.name, *item.signals)))

@@ -180,6 +180,7 @@ class _SpreadRequest(LeaseRequest):
             terms.lease_seconds,
             terms.clock(),
             takes_steps=terms.takes_steps,
+            takes_failures=terms.takes_failures,
         )
         self._spread = spread
 

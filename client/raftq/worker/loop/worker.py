@@ -117,6 +117,8 @@ class Worker:
             example by a C call that holds the GIL. Defaults to False.
         takes_steps: Whether the handler can continue tasks that have recorded durable steps.
             Defaults to False, which leaves them to other workers.
+        takes_failures: Whether it can also continue those that depend on a recorded failure, a
+            backoff or a race. This implies `takes_steps`. Defaults to False.
         batches: For `raftq worker`: the queues to lease in batches, which have slots of their own.
         spread: The queues to declare as spread. Those among `queues` are leased from every Raft
             group. None by default.
@@ -142,6 +144,7 @@ class Worker:
         clock: Callable[[], float] = machine_seconds,
         uses_keeper: bool = False,
         takes_steps: bool = False,
+        takes_failures: bool = False,
         batches: Sequence[BatchQueue] = (),
         spread: Collection[str] = (),
     ) -> None:
@@ -182,7 +185,7 @@ class Worker:
         self._abandoning = asyncio.Event()
         self._is_retired = False
 
-        terms = LeaseTerms(self.name, lease_seconds, takes_steps, clock)
+        terms = LeaseTerms(self.name, lease_seconds, takes_steps, clock, takes_failures)
         shared = [spread] if isinstance(spread, str) else spread
         self._spread = SpreadQueues(client, shared, terms, about) if shared else None
 
@@ -190,7 +193,13 @@ class Worker:
             if self._spread is not None:
                 return self._spread.new_request(self._isolation)
             return LeaseRequest(
-                client, self._isolation, self.name, lease_seconds, clock(), takes_steps=takes_steps
+                client,
+                self._isolation,
+                self.name,
+                lease_seconds,
+                clock(),
+                takes_steps=takes_steps,
+                takes_failures=takes_failures,
             )
 
         self._poller = LeasePoller(

@@ -70,17 +70,17 @@ def record_failures(table: Table, command: RecordFailures) -> Done | Rejected:
     task = _leased_task(table, command.token)
     if isinstance(task, Rejected):
         return task
-    changes = _failure_changes(table, task.durable or NO_STEPS, command.failures)
+    known = task.durable or NO_STEPS
+    changes = _failure_changes(table, known, command.failures)
     if rejection := _record_failures(table, task, changes):
         return rejection
-    if command.escaped_wait is not None:
-        with changing(table, task) as durable:
-            durable.escaped_wait = command.escaped_wait
-            table.mix(task.sequence, crc32c(command.escaped_wait.encode()))
-    if command.divergence is not None:
-        with changing(table, task) as durable:
-            durable.divergence = command.divergence
-            table.mix(task.sequence, crc32c(command.divergence.encode()))
+    escaped_wait = command.escaped_wait or known.escaped_wait
+    divergence = known.divergence if command.divergence is None else command.divergence
+    if (escaped_wait, divergence) == (known.escaped_wait, known.divergence):
+        return Done(bool(changes), table.index)
+    with changing(table, task) as durable:
+        durable.escaped_wait, durable.divergence = escaped_wait, divergence
+        table.mix(task.sequence, crc32c(f"{escaped_wait} {divergence}".encode()))
     return Done(True, table.index)
 
 
@@ -119,7 +119,7 @@ def _failure_changes(
         for position, failure in stored.items():
             if failure.name in names and _is_informational(failure):
                 changes.setdefault(position, None)
-    return changes
+    return {at: failure for at, failure in changes.items() if failure != stored.get(at)}
 
 
 def _is_informational(failure: FailedStep) -> bool:
