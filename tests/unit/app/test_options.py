@@ -8,8 +8,8 @@ from uuid import UUID
 import pytest
 from tests.support.fake_access import FakeAccess
 
-from raftq.app.application.backoff import pause_ms
 from raftq.app.errors import InvalidArguments, InvalidTask
+from raftq.app.execution.backoff import pause_ms
 from raftq.app.jobs.job import Job
 from raftq.client import backoff
 from raftq.protocol.commands import Cancel, Confirm

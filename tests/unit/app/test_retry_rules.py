@@ -8,10 +8,10 @@ import pytest
 from raftq import TaskFailed, current
 from raftq.app.errors import InvalidTask, RunFailed
 from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.failures import failed
 from raftq.app.execution.run import Run, failure
 from raftq.protocol.fields import TaskState
 from raftq.worker import App, DoNotRetry, RetryLater
-from raftq.worker.executors.timed_run import failed
 
 
 def group(*errors):

@@ -8,7 +8,6 @@ from functools import cached_property, partial
 from types import MappingProxyType
 from typing import Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
 
-from raftq.app.application.backoff import pause_ms
 from raftq.app.application.builtin_tasks import join, when_failed
 from raftq.app.application.declarations import Declarations, shared
 from raftq.app.application.declared_schedules import (
@@ -21,6 +20,7 @@ from raftq.app.application.registry import is_interactive_redefinition
 from raftq.app.application.schedules import sync_schedules
 from raftq.app.application.topics import Topic, sync_bindings
 from raftq.app.errors import InvalidTask, TimeLimitExceeded
+from raftq.app.execution.backoff import pause_ms
 from raftq.app.hooks import Hook
 from raftq.app.jobs.connections import ClusterConnection
 from raftq.app.jobs.job import Completing, Job, agather, gather

@@ -16,7 +16,7 @@ from uuid import UUID
 import msgspec
 from msgspec import Raw, Struct
 
-from raftq.app.errors import InvalidTask, UnstorableResult
+from raftq.app.errors import InvalidTask, RunFailed, UnstorableResult
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.serialization import envelope
 from raftq.app.serialization.annotations import shown
@@ -88,6 +88,9 @@ class ItemOutcome(Struct, array_like=True, frozen=True):
     error: str | None = None
     delay_ms: int | None = None
     is_final: bool = False
+
+    def failure(self) -> RunFailed | None:
+        return None if self.error is None else RunFailed(self.error, self.delay_ms, self.is_final)
 
 
 class WrongBatchResult(UnstorableResult):

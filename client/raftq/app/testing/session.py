@@ -2,23 +2,22 @@
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
+from functools import partial
 from time import time_ns
 from typing import Any, ClassVar, Final, Self, TypeAlias
 
 from msgspec import structs
 
 from raftq.app.errors import NotRunning
-from raftq.app.execution.parent_results import with_results
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.app.serialization import envelope
 from raftq.app.tasks.batch import batch_queues
 from raftq.app.tasks.context import current
-from raftq.app.tasks.patterns import for_listener
 from raftq.app.tasks.task import Task
 from raftq.app.testing.attempt import InlineAttempt
-from raftq.app.testing.batches import calls_of
+from raftq.app.testing.call import InlineCall
 from raftq.app.testing.memory_access import (
     AppUnderTest,
     MemoryAccess,
@@ -26,6 +25,7 @@ from raftq.app.testing.memory_access import (
     MemoryCluster,
     open_cluster,
 )
+from raftq.app.testing.planned_calls import calls_of
 from raftq.app.testing.records import EnqueuedCall, RunRecord
 from raftq.client.arguments.error_messages import did_you_mean
 from raftq.client.arguments.times import Duration, milliseconds
@@ -92,6 +92,7 @@ class Testing:
         self._live: ClusterAccess | None = None
         """The App's real connections, while the test replaces them."""
         self._runner: asyncio.Runner | None = None
+        self._new_call: Final = partial(InlineCall, app, self._cluster)
         self._failures: list[tuple[str | None, BaseException]] = []
         self._crashes_after_steps = False
 
@@ -162,13 +163,13 @@ class Testing:
             InvalidRequest: The App cannot decode the task, or the task is an `async def` and an
                 event loop is running (use `arun_one`).
         """
-        lease = self._access.run(lambda client: self._take(client, queue, _ALIVE_SECONDS))
-        return None if lease is None else self._run([lease])[0]
+        attempt = self._access.run(lambda client: self._take(client, queue, _ALIVE_SECONDS))
+        return None if attempt is None else self._run([attempt])[0]
 
     async def arun_one(self, *, queue: str | None = None) -> RunRecord | None:
         """Async version of `run_one`. An `async def` runs on this loop, and a `def` in a thread."""
-        lease = await self._take(await self._access.client(), queue, _ALIVE_SECONDS)
-        return None if lease is None else (await self._arun([lease]))[0]
+        attempt = await self._take(await self._access.client(), queue, _ALIVE_SECONDS)
+        return None if attempt is None else (await self._arun([attempt]))[0]
 
     def run_pending(self, *, queue: str | None = None, fail_fast: bool = True) -> list[RunRecord]:
         """Run tasks until none is ready, including new tasks and retries, and return the records.
@@ -185,8 +186,8 @@ class Testing:
             InvalidRequest: See `run_one`. It is also raised after 10,000 attempts.
         """
         runs = _Runs(fail_fast)
-        while leases := self._access.run(lambda client: self._take_batch(client, queue)):
-            for record in self._run(leases):
+        while attempts := self._access.run(lambda client: self._take_batch(client, queue)):
+            for record in self._run(attempts):
                 runs.add(record)
         return runs.records
 
@@ -195,8 +196,8 @@ class Testing:
     ) -> list[RunRecord]:
         """Async version of `run_pending`."""
         runs = _Runs(fail_fast)
-        while leases := await self._take_batch(await self._access.client(), queue):
-            for record in await self._arun(leases):
+        while attempts := await self._take_batch(await self._access.client(), queue):
+            for record in await self._arun(attempts):
                 runs.add(record)
         return runs.records
 
@@ -237,10 +238,10 @@ class Testing:
         Raises:
             InvalidRequest: No task is ready.
         """
-        lease = self._access.run(lambda client: self._take(client, queue, _DYING_SECONDS))
-        attempt = self._victim(lease)
+        taken = self._access.run(lambda client: self._take(client, queue, _DYING_SECONDS))
+        attempt = _victim(taken)
         if after_run:
-            for call in calls_of(self._app, [attempt]):
+            for call in calls_of([attempt], self._new_call):
                 self._perform(call)
         self._cluster.advance(attempt.lease.lease_ms)
         return self._access.run(lambda client: self._after_death(client, attempt))
@@ -248,9 +249,9 @@ class Testing:
     async def akill_worker(self, *, queue: str | None = None, after_run: bool = False) -> RunRecord:
         """Async version of `kill_worker`."""
         client = await self._access.client()
-        attempt = self._victim(await self._take(client, queue, _DYING_SECONDS))
+        attempt = _victim(await self._take(client, queue, _DYING_SECONDS))
         if after_run:
-            for call in calls_of(self._app, [attempt]):
+            for call in calls_of([attempt], self._new_call):
                 await call.arun()
         self._cluster.advance(attempt.lease.lease_ms)
         return await self._after_death(client, attempt)
@@ -282,7 +283,7 @@ class Testing:
 
     async def _take(
         self, client: AsyncClient, queue: str | None, lease_seconds: float
-    ) -> LeasedTask | None:
+    ) -> InlineAttempt | None:
         self._check_running()
         ready = [each for each in self._cluster.ready_queues() if queue in (None, each)]
         if not ready:
@@ -293,83 +294,66 @@ class Testing:
             lease=lease_seconds,
             takes_failures=True,
         )
-        return await self._with_results(client, leases[0]) if leases else None
+        return await self._attempt(client, leases[0]) if leases else None
 
-    async def _take_batch(self, client: AsyncClient, queue: str | None) -> list[LeasedTask]:
+    async def _take_batch(self, client: AsyncClient, queue: str | None) -> list[InlineAttempt]:
         """Lease the next task and, if its queue belongs to a batch task, the rest of its batch."""
         first = await self._take(client, queue, _ALIVE_SECONDS)
         if first is None:
             return []
-        task = batch_queues(self._app.tasks).get(first.queue)
+        task = batch_queues(self._app.tasks).get(first.lease.queue)
         if task is None or task.batching.size == 1:
             return [first]
         others = await client.lease(
-            first.queue, worker=_WORKER, count=task.batching.size - 1, lease=_ALIVE_SECONDS
+            first.lease.queue, worker=_WORKER, count=task.batching.size - 1, lease=_ALIVE_SECONDS
         )
-        return [first, *[await self._with_results(client, each) for each in others]]
+        return [first, *[await self._attempt(client, each) for each in others]]
 
-    async def _with_results(self, client: AsyncClient, lease: LeasedTask) -> LeasedTask:
-        """Return the lease with its parents' results filled into the payload."""
-        try:
-            packed = envelope.unpack(lease.payload)
-            if packed.extras.takes is None:
-                packed = await for_listener(client, lease.task_id, packed)
-                return structs.replace(lease, payload=envelope.packed(packed))
-            serializer = self._app.resolve_task(packed).serializer
-        except InvalidRequest:
-            return lease  # Decoding the payload reports this error later.
-        packed = await with_results(client, lease.task_id, packed, serializer)
-        return structs.replace(lease, payload=envelope.packed(packed))
+    async def _attempt(self, client: AsyncClient, lease: LeasedTask) -> InlineAttempt:
+        attempt = InlineAttempt(self._app, self._cluster, lease)
+        await attempt.fetch(client)
+        return attempt
 
-    def _run(self, leases: Sequence[LeasedTask]) -> list[RunRecord]:
+    def _run(self, attempts: Sequence[InlineAttempt]) -> list[RunRecord]:
         try:
-            attempts = [self._attempt(lease) for lease in leases]
-            for call in calls_of(self._app, [each for each in attempts if not each.is_forced]):
+            for call in self._calls(attempts):
                 self._perform(call)
         except BaseException:  # A mistake in the test or an interrupt, not a task failure.
-            self._access.run(lambda client: _requeue(client, leases))
+            self._access.run(lambda client: _requeue(client, attempts))
             raise
-        return [self._access.run(each.record) for each in attempts]
+        return [self._access.run(attempt.record) for attempt in attempts]
 
-    async def _arun(self, leases: Sequence[LeasedTask]) -> list[RunRecord]:
+    async def _arun(self, attempts: Sequence[InlineAttempt]) -> list[RunRecord]:
         client = await self._access.client()
         try:
-            attempts = [self._attempt(lease) for lease in leases]
-            for call in calls_of(self._app, [each for each in attempts if not each.is_forced]):
+            for call in self._calls(attempts):
                 await call.arun()
         except BaseException:
-            await _requeue(client, leases)
+            await _requeue(client, attempts)
             raise
-        return [await each.record(client) for each in attempts]
+        return [await attempt.record(client) for attempt in attempts]
 
-    def _attempt(self, lease: LeasedTask) -> InlineAttempt:
-        """Return the attempt for a lease, already failed if `fail_next` applies to it."""
-        attempt = InlineAttempt(self._app, lease)
-        if self._crashes_after_steps:
-            attempt.crash_after_step()
-        for index, (name, error) in enumerate(self._failures):
-            if name in (None, attempt.task.name):
-                del self._failures[index]
-                attempt.fail(error)
-                break
-        return attempt
+    def _calls(self, attempts: Sequence[InlineAttempt]) -> Iterator[InlineCall]:
+        """Decode the attempts, inject the faults that the test asked for, and plan the calls."""
+        for attempt in attempts:
+            attempt.read()
+            attempt.dies_after_step = self._crashes_after_steps
+            for index, (name, error) in enumerate(self._failures):
+                if name in (None, attempt.task.name) and not attempt.has_ended:
+                    del self._failures[index]
+                    attempt.fail(error)
+                    break
+        return calls_of(attempts, self._new_call)
 
-    def _perform(self, attempt: InlineAttempt) -> None:
+    def _perform(self, call: InlineCall) -> None:
         if self._runner is None:
             self._runner = asyncio.Runner()
-        if attempt.task.is_async and is_loop_running():
+        if (task := call.invocation.task).is_async and is_loop_running():
             raise InvalidRequest(
-                f"task {attempt.task.name!r} is async def and a loop runs here: "
+                f"task {task.name!r} is async def and a loop runs here: "
                 "await arun_one, arun_pending or akill_worker"
             )
-        attempt.run(self._runner)
-
-    def _victim(self, lease: LeasedTask | None) -> InlineAttempt:
-        if lease is None:
-            raise InvalidRequest("no task is due; enqueue one or advance the clock first")
-        attempt = InlineAttempt(self._app, lease)
-        attempt.is_forced = True
-        return attempt
+        call.run(self._runner)
 
     async def _after_death(self, client: AsyncClient, attempt: InlineAttempt) -> RunRecord:
         return attempt.recorded((await client.task(attempt.lease.task_id)).state)
@@ -405,8 +389,16 @@ class _Runs:
             )
 
 
-async def _requeue(client: AsyncClient, leases: Sequence[LeasedTask]) -> None:
-    await client.requeue_many([RequeueItem(lease.token) for lease in leases])
+def _victim(attempt: InlineAttempt | None) -> InlineAttempt:
+    if attempt is None:
+        raise InvalidRequest("no task is due; enqueue one or advance the clock first")
+    attempt.read()
+    attempt.is_forced = True
+    return attempt
+
+
+async def _requeue(client: AsyncClient, attempts: Sequence[InlineAttempt]) -> None:
+    await client.requeue_many([RequeueItem(attempt.lease.token) for attempt in attempts])
 
 
 def is_in_worker() -> bool:

@@ -15,7 +15,9 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.app.errors import NotRunning
+from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
+from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import restore_root_logger
 from raftq.app.execution.outcomes import RequeueTask, RunStopped
 from raftq.app.execution.perform import aperform, register_task_loop, unregister_task_loop
@@ -25,14 +27,7 @@ from raftq.app.tasks.task import Invocation
 from raftq.worker.executors import started_programs
 from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
 from raftq.worker.executors.thread_interrupts import Limited, interrupt_run, thread_traceback
-from raftq.worker.executors.timed_run import (
-    GRACE_SECONDS,
-    Interrupted,
-    TimedRun,
-    failed,
-    limit_seconds,
-    make_context,
-)
+from raftq.worker.executors.timed_run import GRACE_SECONDS, Interrupted, TimedRun
 
 _log = logging.getLogger(__name__)
 _CHECK_SECONDS: Final = 1.0

@@ -18,7 +18,7 @@ import time
 import traceback
 from collections.abc import Coroutine, Generator
 from types import FrameType, TracebackType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 from raftq.app.errors import TimeLimitExceeded
 from raftq.app.execution.perform import aperform, perform
@@ -76,15 +76,6 @@ class Limited(Generator[Any, None, R]):
                 task.uncancel()  # Later awaits must not see a pending cancellation.
             error = LimitReached()
         return self.work.throw(error)
-
-
-def without_group(error: BaseException) -> BaseException:
-    """Unwrap a `LimitReached` from the exception group in which a `TaskGroup` has put it."""
-    if not isinstance(error, BaseExceptionGroup):
-        return error
-    group = cast("BaseExceptionGroup[BaseException]", error)
-    limit, rest = group.split(LimitReached)
-    return group if limit is None or rest is not None else without_group(limit.exceptions[0])
 
 
 _INSPECTIONS: Final = 20

@@ -14,7 +14,9 @@ from enum import Enum, auto
 from queue import SimpleQueue
 from typing import Final
 
+from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
+from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import restore_root_logger
 from raftq.app.execution.outcomes import RequeueTask, StillRunning
 from raftq.app.execution.perform import perform
@@ -28,14 +30,7 @@ from raftq.worker.executors.thread_interrupts import (
     interrupt_run,
     thread_traceback,
 )
-from raftq.worker.executors.timed_run import (
-    GRACE_SECONDS,
-    Interrupted,
-    TimedRun,
-    failed,
-    limit_seconds,
-    make_context,
-)
+from raftq.worker.executors.timed_run import GRACE_SECONDS, Interrupted, TimedRun
 
 _log = logging.getLogger(__name__)
 _REQUEUE_DELAY_SECONDS: Final = 2.0

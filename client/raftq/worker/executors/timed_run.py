@@ -7,27 +7,21 @@ it returns within the grace period still counts.
 """
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
-from types import TracebackType
 from typing import Final
 from uuid import UUID
 
-from raftq.app.errors import RunFailed, TimeLimitExceeded
+from raftq.app.errors import RunFailed
 from raftq.app.errors.remote_error import RemoteError, type_name
+from raftq.app.execution.failures import time_limit_text
 from raftq.app.execution.outcomes import RunCrashed, StillRunning
 from raftq.app.execution.run import Run
-from raftq.app.jobs.run_control import RunControl
-from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
-from raftq.app.tasks.context import Context
-from raftq.app.tasks.retry_rules import ALWAYS, RetryRules, terms
-from raftq.app.tasks.task import Invocation
+from raftq.app.serialization.secrets import SecretMask
 from raftq.protocol.options import NewTask
 from raftq.worker.executors.thread_bridge import LoopBridge
-from raftq.worker.executors.thread_interrupts import LimitReached, without_group
+from raftq.worker.executors.thread_interrupts import LimitReached
 
 GRACE_SECONDS: Final = 5.0
 """How long code may take to finish after it was interrupted at its time limit."""
@@ -39,9 +33,6 @@ _UNWANTED_SECONDS: Final = 60.0
 """How long unstoppable code without a time limit may continue once its result is unwanted."""
 _LEND_SECONDS: Final = 0.1
 """How long an attempt waits before it lends its slot. Most waits for finished tasks are shorter."""
-_INTERNAL_PATHS: Final = tuple(
-    str(Path(__file__).parents[2] / package) for package in ("app", "worker")
-)
 
 
 class Interrupted(BaseException):
@@ -235,7 +226,7 @@ class TimedRun:
             self._lending.end()
         if self._exceeded_seconds is not None and error is not None and not _is_specific(error):
             self._error = RunFailed(
-                _time_text(self._exceeded_seconds, _traceback_of(error, self._run.secrets))
+                time_limit_text(self._exceeded_seconds, _traceback_of(error, self._run.secrets))
             )
         if self._timer is not None:
             self._timer.cancel()
@@ -293,7 +284,7 @@ class TimedRun:
         if where is None:
             self._set_timer(self._grace_seconds, self._on_grace_expired)
         elif self._exceeded_seconds is not None:
-            self.end(None, StillRunning(_time_text(self._exceeded_seconds, where)))
+            self.end(None, StillRunning(time_limit_text(self._exceeded_seconds, where)))
         else:  # The result is unwanted, but the time limit still applies.
             self._exceeded_seconds = self._limit_seconds or _UNWANTED_SECONDS
             left = self._exceeded_seconds
@@ -310,67 +301,11 @@ def _is_done() -> bool:
     return True
 
 
-def make_context(
-    run: Run,
-    invocation: Invocation,
-    control: RunControl,
-    write_log: Callable[[str], None] | None = None,
-) -> Context:
-    return Context(
-        UUID(bytes=run.task_id),
-        invocation.task.name,
-        run.queue,
-        run.attempt,
-        run.token,
-        control,
-        invocation.headers,
-        invocation.task.app,
-        invocation.secrets,
-        write_log or run.write_log,
-        run,
-        batch=invocation.batch,
-    )
-
-
-def limit_seconds(invocation: Invocation) -> float | None:
-    return None if invocation.timeout_ms is None else invocation.timeout_ms / 1_000
-
-
-def failed(
-    error: BaseException, retrying: RetryRules = ALWAYS, secrets: SecretMask = NO_SECRETS
-) -> RunFailed:
-    """Convert an exception to a failure, without the worker's own frames in its traceback.
-
-    `secrets` are masked before the text is truncated.
-    """
-    error = without_group(error)
-    calls = error.__traceback__
-    while calls is not None and calls.tb_next is not None and _is_internal(calls):
-        calls = calls.tb_next
-    recorded = RemoteError.of(error.with_traceback(calls)).masked(secrets.text)
-    return RunFailed(recorded.text, *terms(error, retrying))
-
-
-def _is_internal(calls: TracebackType) -> bool:
-    path = calls.tb_frame.f_code.co_filename
-    return path.startswith(_INTERNAL_PATHS) or path == contextlib.__file__
-
-
 def _is_specific(error: BaseException) -> bool:
     """Return whether an attempt that exceeded its limit failed with a more specific error."""
     if isinstance(error, StillRunning):
         return True
     return isinstance(error, RunFailed) and RemoteError.parse(error.text).type not in _STOPPED_BY
-
-
-def is_time_limit_failure(error: RunFailed) -> bool:
-    """Return whether an attempt failed because it was stopped at its time limit."""
-    return RemoteError.parse(error.text).type == type_name(TimeLimitExceeded)
-
-
-def _time_text(seconds: float, where: str) -> str:
-    message = f"the run was stopped at its time limit of {seconds:g} s"
-    return RemoteError(type_name(TimeLimitExceeded), message, where).text
 
 
 def _traceback_of(error: BaseException, secrets: SecretMask) -> str:

@@ -5,44 +5,40 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from typing import Final, NoReturn
-from uuid import UUID
+from typing import Final
 
 from raftq.app.application.app import App
-from raftq.app.application.backoff import pause_ms
 from raftq.app.errors import (
-    InvalidArguments,
     RunFailed,
-    TimeLimitExceeded,
-    UnknownTaskName,
-    UnreadablePayload,
 )
-from raftq.app.execution.context_variables import isolated_context
-from raftq.app.execution.outcomes import ChildStartupFailed, LeaseEnded, RequeueTask, RunStopped
-from raftq.app.execution.parent_results import with_results
-from raftq.app.execution.run import Run, default_retry_delay
-from raftq.app.hooks import Failure, Hook
+from raftq.app.execution.app_attempts import (
+    UNREADABLE,
+    apply_retry_rules,
+    complete_call,
+    read_call,
+    resolve_prepared,
+)
+from raftq.app.execution.failure_hooks import call_failed_hooks
+from raftq.app.execution.failures import failed
+from raftq.app.execution.outcomes import ChildStartupFailed, RequeueTask, RunStopped
+from raftq.app.execution.run import Run
+from raftq.app.hooks import Hook
 from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.tasks.batch import BatchTask
-from raftq.app.tasks.patterns import for_listener
-from raftq.app.tasks.task import Invocation
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.foreign import FRAMEWORKS, PassedOn
 from raftq.protocol import limits
 from raftq.protocol.commands import FailItem
-from raftq.protocol.errors import Conflict, RaftqError, UnavailableError
+from raftq.protocol.errors import RaftqError
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.requeue_reason import to_progress
-from raftq.protocol.topics import is_copy
 from raftq.worker.executors.child_process import ChildOptions
 from raftq.worker.executors.event_loop import LoopExecutor
 from raftq.worker.executors.processes import ProcessExecutor
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.threads import ThreadExecutor
-from raftq.worker.executors.timed_run import failed, is_time_limit_failure
 from raftq.worker.loop.batch_runner import run_item
 from raftq.worker.loop.queue_discovery import OpenQueueApp, QueueDiscovery
 from raftq.worker.loop.settings import QueuePlan, WorkerSettings
@@ -50,8 +46,7 @@ from raftq.worker.loop.worker import Worker
 
 _log = logging.getLogger(__name__)
 
-_UNREADABLE: Final = (UnknownTaskName, UnreadablePayload, InvalidArguments, ChildStartupFailed)
-"""Errors that a worker with another version of the code may not have."""
+_UNREADABLE: Final = (*UNREADABLE, ChildStartupFailed)
 UNREADABLE_DELAY_SECONDS: Final = 10.0
 """The delay of an unreadable task. During a deployment, a newer worker is usually up by then."""
 _UNREADABLE_TRACKED_MAX: Final = 100_000
@@ -150,13 +145,8 @@ class AppWorker:
                 raise RequeueTask(
                     "the task is for another framework's worker", delay, is_known=True
                 )
-            invocation = await self._decode(run, packed)
-            run.secrets, run.keeps_log = invocation.secrets, invocation.task.keeps_logs
-            if invocation.has_backoff:
-                run.pause_ms = default_retry_delay
-            elif (own := invocation.task.policy.fixed) is not None and own.backoff is not None:
-                # A task that was enqueued by name does not carry its declared backoff.
-                run.pause_ms = partial(pause_ms, own.backoff)
+            completed = await complete_call(self._app, self._client, run, packed)
+            invocation = read_call(self._app, run, completed, packed.extras.takes is not None)
             execute = self._executors[invocation.task.execution]
             try:
                 if isinstance(invocation.task, BatchTask):
@@ -166,7 +156,7 @@ class AppWorker:
                         run.group.arrive(run.token)
                     result = await execute(run, invocation)
             except RunFailed as error:
-                _apply_retry_rules(error, run, invocation, packed.extras)
+                apply_retry_rules(error, run, invocation, packed.extras)
                 raise
             except RunStopped as stop:
                 if self._logs_runs and stop.suspension is not None:
@@ -182,74 +172,8 @@ class AppWorker:
                 extra={**run.log_fields, "seconds": round(time.monotonic() - started_at, 3)},
             )
         if invocation.is_check:
-            await self._resolve_prepared(run, invocation, result)
+            await resolve_prepared(self._client, run, invocation, result)
         return result
-
-    async def _decode(self, run: Run, packed: envelope.Envelope) -> Invocation:
-        """Decode a task's call, including the parent results that it takes as an argument.
-
-        Raises:
-            UnknownTaskName, UnreadablePayload, InvalidArguments: This worker cannot decode it.
-            RequeueTask: The cluster is unavailable, and decoding needs data from it.
-            RunFailed: The task can never run.
-        """
-        takes_results = packed.extras.takes is not None
-        try:
-            if packed.extras.is_json:
-                packed = await for_listener(self._client, run.task_id, packed)
-                run.name, run.payload = packed.name, envelope.packed(packed)
-            if takes_results:
-                serializer = self._app.resolve_task(packed).serializer
-                packed = await with_results(self._client, run.task_id, packed, serializer)
-                run.payload = envelope.packed(packed)  # A child process decodes it again.
-            return self._app.read_packed(packed, run.queue)
-        except UnavailableError as error:
-            raise RequeueTask(
-                f"could not fetch the task's name or its parents' results: {error}"
-            ) from None
-        except _UNREADABLE as error:
-            if takes_results and isinstance(error, InvalidArguments) and error.argument:
-                raise failed(error) from None  # The task does not accept its parent's result.
-            is_unchecked = packed.extras.is_json or packed.extras.edited
-            if is_unchecked and isinstance(error, InvalidArguments):
-                # No App has validated these arguments, and the producer should get the error now.
-                raise RunFailed(failed(error).text, is_final=True) from None
-            raise
-        except Exception as error:
-            raise failed(error) from None
-
-    async def _resolve_prepared(
-        self, run: Run, invocation: Invocation, result: bytes | None
-    ) -> NoReturn:
-        """Confirm or cancel a prepared task according to its check's result, which ends the lease.
-
-        Raises:
-            LeaseEnded: The task was confirmed or cancelled.
-            RunFailed: The request failed, so the check will be retried.
-        """
-        try:
-            if invocation.task.decode_result(result):
-                await self._client.confirm(run.task_id)
-            else:
-                await self._client.cancel(run.task_id)
-        except Conflict as error:
-            _log.info("decided_meanwhile", extra={**run.log_fields, "error": str(error)})
-        except Exception as error:
-            raise failed(error) from None
-        raise LeaseEnded
-
-
-def _apply_retry_rules(
-    error: RunFailed, run: Run, invocation: Invocation, extras: envelope.Extras
-) -> None:
-    """Make a failure final if the task's retry rules or attempt limit require it."""
-    task = invocation.task
-    if is_time_limit_failure(error) and task.retrying.is_final(TimeLimitExceeded()):
-        error.is_final = True
-    # Crashes do not count against the attempt limit, and each durable step has its own attempts.
-    failures = 1 if run.has_new_steps else run.attempt - run.crashes
-    if extras.is_json and not is_copy(run.task_id) and 0 < task.attempts_max <= failures:
-        error.is_final = True
 
 
 class UnreadableTasks:
@@ -304,29 +228,9 @@ class FailureHooks:
         self._thread = ThreadPoolExecutor(1, "raftq-hooks")
 
     def notify(self, run: Run, item: FailItem, is_last: bool) -> None:
-        if not self._hooks:
-            return
-        failure = Failure(
-            UUID(bytes=run.task_id),
-            run.name or "",
-            run.queue,
-            run.attempt,
-            item.error,
-            item.is_crash,
-            is_last,
-        )
-        self._thread.submit(lambda: isolated_context().run(self._call_hooks, failure))
+        if self._hooks:
+            self._thread.submit(call_failed_hooks, self._hooks, run, item, is_last)
 
     async def close(self) -> None:
         closing = asyncio.create_task(asyncio.to_thread(self._thread.shutdown))
         await asyncio.wait([closing], timeout=_HOOKS_CLOSE_SECONDS)
-
-    def _call_hooks(self, failure: Failure) -> None:
-        for hook in self._hooks:
-            try:
-                hook.failed(failure)
-            except Exception:
-                _log.exception(
-                    "hook_failed",
-                    extra={"task_id": str(failure.task_id), "task_name": failure.name},
-                )

@@ -173,10 +173,7 @@ async def _call(part: Sequence[_Member]) -> None:
             if log:
                 each.run.write_log(log)
     for each, outcome in zip(part, outcomes, strict=True):
-        if outcome.error is None:
-            each.finish(outcome.result, None)
-        else:
-            each.finish(None, RunFailed(outcome.error, outcome.delay_ms, outcome.is_final))
+        each.finish(outcome.result, outcome.failure())
 
 
 def _on_failure(search: Bisection[_Member], part: list[_Member], error: Exception) -> None:

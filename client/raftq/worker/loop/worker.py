@@ -16,15 +16,12 @@ from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
-from raftq.app.errors import InvalidStep
-from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.lease_group import LeaseGroup
 from raftq.app.execution.outcomes import (
     LeaseEnded,
     RequeueTask,
     RunCrashed,
-    RunStopped,
     StillRunning,
 )
 from raftq.app.execution.run import (
@@ -36,7 +33,7 @@ from raftq.app.execution.run import (
     success,
     with_retry_delay,
 )
-from raftq.app.tasks.step_journal import OLD_NODES
+from raftq.app.execution.settlements import failure_for_rejection, outcome_of
 from raftq.client.arguments.times import Duration, milliseconds, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.group_leases import TURN_SECONDS, LeaseTerms
@@ -48,13 +45,10 @@ from raftq.client.consuming.reports import AttemptReports
 from raftq.client.consuming.spread_queues import SpreadQueues
 from raftq.client.methods.leases import error_text
 from raftq.protocol import limits
-from raftq.protocol.commands import AckItem, FailItem, RequeueItem, SuspendItem
+from raftq.protocol.commands import FailItem, RequeueItem, SuspendItem
 from raftq.protocol.errors import (
     InvalidRequest,
-    LeaseLost,
-    OutcomeUnknown,
     TaskCancelled,
-    UnknownMethod,
 )
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import AttemptReport
@@ -67,9 +61,6 @@ from raftq.worker.loop.slots import AttemptLease, LeasePoller, Share, SlotLender
 
 _log = logging.getLogger(__name__)
 
-_LEASE_CODES: Final = frozenset({LeaseLost.code, TaskCancelled.code})
-"""Rejections that concern the lease itself rather than the follow-ups of an ack."""
-_ENDED_CODES: Final = _LEASE_CODES | {OutcomeUnknown.code}
 _QUICK_SECONDS: Final = 0.002
 _CANCEL_SECONDS: Final = 2.0
 """How long cancelled handlers may clean up before their tasks are requeued anyway."""
@@ -484,12 +475,7 @@ class Worker:
         except (Exception, SystemExit, asyncio.CancelledError) as error:
             if self._is_requeueing and not run.is_cancelled:
                 return  # This worker interrupted it, so it is requeued rather than failed.
-            if isinstance(error, RunStopped) and error.suspension is not None:
-                outcome = error.suspension
-            elif isinstance(error, RequeueTask):
-                outcome = self._requeue_item(run, error)
-            else:
-                outcome = failure(run, error)
+            outcome = outcome_of(run, error)
         self._settle(held, outcome)
 
     async def _confirm(self, held: AttemptLease) -> None:
@@ -533,12 +519,11 @@ class Worker:
 
     def _on_settled(self, item: Settlement, outcome: SettledTask) -> None:
         code = outcome.error_code
-        if code and isinstance(item, AckItem) and item.follow_ups and code not in _LEASE_CODES:
-            # The cluster changed nothing and the lease is still held, so fail the attempt.
-            self._fail_for_follow_ups(item, code)
-            return
-        if code and isinstance(item, SuspendItem) and code not in _ENDED_CODES:
-            self._fail_for_suspension(item, code)
+        if code and (failed := failure_for_rejection(item, code)) is not None:
+            if (held := self._leases.get(item.token)) is not None:
+                self._settle(held, failed)
+            else:  # It may have been cancelled since, and this releases what it holds.
+                self._settlements.add(failed)
             return
         held = self._leases.remove(item.token)
         if code == TaskCancelled.code:
@@ -550,29 +535,6 @@ class Worker:
             _log.warning("outcome_refused", extra={**fields, "code": code})
         elif held is not None and self._on_failed is not None and isinstance(item, FailItem):
             self._on_failed(held.run, item, outcome.state is TaskState.DEAD)
-
-    def _fail_for_follow_ups(self, item: AckItem, code: str) -> None:
-        failed = FailItem(item.token, f"{code}: the cluster rejected a follow-up of this attempt")
-        self.failures_total += 1
-        held = self._leases.get(item.token)
-        if held is not None:
-            log_failure(held.run, failed)
-            self._report_log(held.run)
-            failed = with_retry_delay(held.run, failed)
-        self._settlements.add(failed)
-
-    def _fail_for_suspension(self, item: SuspendItem, code: str) -> None:
-        """Fail a task whose wait was rejected. A retry would only be rejected again."""
-        reason = (
-            f"the cluster rejected it ({code}). A task can have {limits.STEPS_MAX} steps with "
-            f"{limits.STEP_BYTES_MAX} bytes in all, and wait for {limits.STEP_CHILDREN_MAX} tasks"
-        )
-        error = InvalidStep(
-            f"the task cannot wait at step {item.name!r}: "
-            + (OLD_NODES if code == UnknownMethod.code else reason)
-        )
-        if (held := self._leases.get(item.token)) is not None:
-            self._settle(held, FailItem(item.token, RemoteError.of(error).text, is_final=True))
 
     def _on_removed(self, token: int) -> None:
         self._isolation.remove(token)
@@ -596,11 +558,6 @@ class Worker:
             self._release_slot(run)
             if run.is_cancelled:
                 self._settlements.add(RequeueItem(run.token))
-
-    def _requeue_item(self, run: Run, error: RequeueTask) -> RequeueItem:
-        if not error.is_known:
-            _log.warning("run_given_back", extra={**run.log_fields, "reason": str(error)})
-        return RequeueItem(run.token, milliseconds(error.delay_seconds))
 
     def _give_up(self, run: Run, failed: FailItem) -> None:
         self.failures_total += 1

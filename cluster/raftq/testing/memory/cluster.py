@@ -2,12 +2,16 @@
 
 from raftq.client import AsyncClient, Client
 from raftq.common.uuid7 import Uuid7
+from raftq.protocol.commands import Extend, ExtendItem
+from raftq.protocol.errors import LeaseLost, TaskCancelled
+from raftq.protocol.fields import TaskState
+from raftq.protocol.replies import LeasedTask
 from raftq.testing.memory.broker import MemoryBroker
 from raftq.testing.memory.clients import async_client, client
 
 
 class Cluster(MemoryBroker):
-    """An in-memory broker that also creates clients and task ids."""
+    """An in-memory broker that also has what the worker of a test needs."""
 
     def __init__(self, start_at_ms: int) -> None:
         super().__init__(start_at_ms)
@@ -25,6 +29,20 @@ class Cluster(MemoryBroker):
         """Return a new task id. The sequence is deterministic, and the method is thread-safe."""
         with self._lock:
             return self._ids()
+
+    def lease_error(self, task_id: bytes, token: int) -> str | None:
+        """Return the error code with which a lease has ended, or None if it is still held."""
+        with self._lock:
+            status = self._machine.task(task_id)
+        if status is None or status.token != token:
+            return LeaseLost.code
+        if status.state is TaskState.CANCELLED:
+            return TaskCancelled.code
+        return None if status.state is TaskState.LEASED else LeaseLost.code
+
+    def report_progress(self, lease: LeasedTask, progress: bytes) -> None:
+        """Store a running task's progress at once. This is thread-safe."""
+        self.execute(Extend([ExtendItem(lease.token, lease.lease_ms, progress)]))
 
 
 def open_cluster(start_at_ms: int) -> Cluster:

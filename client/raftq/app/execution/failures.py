@@ -1,0 +1,60 @@
+"""Converts the exception of a task's function to the failure that the cluster records."""
+
+import asyncio
+import contextlib
+from pathlib import Path
+from types import TracebackType
+from typing import Final, cast
+
+from raftq.app.errors import RunFailed, TimeLimitExceeded
+from raftq.app.errors.remote_error import RemoteError, type_name
+from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
+from raftq.app.tasks.retry_rules import ALWAYS, RetryRules, terms
+
+_INTERNAL_PATHS: Final = tuple(
+    str(Path(__file__).parents[2] / package) for package in ("app", "worker")
+)
+
+
+def failed(
+    error: BaseException, retrying: RetryRules = ALWAYS, secrets: SecretMask = NO_SECRETS
+) -> RunFailed:
+    """Convert an exception to a failure, without the worker's own frames in its traceback.
+
+    `secrets` are masked before the text is truncated.
+    """
+    error = _without_group(error)
+    calls = error.__traceback__
+    while calls is not None and calls.tb_next is not None and _is_internal(calls):
+        calls = calls.tb_next
+    recorded = RemoteError.of(error.with_traceback(calls)).masked(secrets.text)
+    return RunFailed(recorded.text, *terms(error, retrying))
+
+
+def _without_group(error: BaseException) -> BaseException:
+    """Unwrap the interrupt at a time limit from the group in which a `TaskGroup` has put it."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error
+    group = cast("BaseExceptionGroup[BaseException]", error)
+    limit, rest = group.split(_is_time_limit_interrupt)
+    return group if limit is None or rest is not None else _without_group(limit.exceptions[0])
+
+
+def _is_time_limit_interrupt(error: BaseException) -> bool:
+    return isinstance(error, asyncio.CancelledError) and isinstance(error, TimeLimitExceeded)
+
+
+def _is_internal(calls: TracebackType) -> bool:
+    path = calls.tb_frame.f_code.co_filename
+    return path.startswith(_INTERNAL_PATHS) or path == contextlib.__file__
+
+
+def time_limit_text(seconds: float, where: str) -> str:
+    """Return the error text of an attempt that was stopped at the traceback `where`."""
+    message = f"the run was stopped at its time limit of {seconds:g} s"
+    return RemoteError(type_name(TimeLimitExceeded), message, where).text
+
+
+def is_time_limit_failure(error: RunFailed) -> bool:
+    """Return whether an attempt failed because it was stopped at its time limit."""
+    return RemoteError.parse(error.text).type == type_name(TimeLimitExceeded)

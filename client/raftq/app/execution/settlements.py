@@ -1,0 +1,57 @@
+"""Chooses how to end the lease of an attempt that did not simply succeed."""
+
+import logging
+from typing import Final
+
+from raftq.app.errors import InvalidStep
+from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.outcomes import RequeueTask, RunStopped
+from raftq.app.execution.run import Run, failure
+from raftq.app.tasks.step_journal import OLD_NODES
+from raftq.client.arguments.times import milliseconds
+from raftq.client.consuming.leases import Settlement
+from raftq.protocol import limits
+from raftq.protocol.commands import AckItem, FailItem, RequeueItem, SuspendItem
+from raftq.protocol.errors import LeaseLost, OutcomeUnknown, TaskCancelled, UnknownMethod
+
+_log = logging.getLogger(__name__)
+_LEASE_CODES: Final = frozenset({LeaseLost.code, TaskCancelled.code})
+"""Rejections that concern the lease itself rather than the outcome."""
+
+
+def outcome_of(run: Run, error: BaseException) -> Settlement:
+    """Return the outcome for a handler that raised: a suspension, a requeue or a failure."""
+    if isinstance(error, RunStopped) and error.suspension is not None:
+        return error.suspension
+    if not isinstance(error, RequeueTask):
+        return failure(run, error)
+    if not error.is_known:
+        _log.warning("run_given_back", extra={**run.log_fields, "reason": str(error)})
+    return RequeueItem(run.token, milliseconds(error.delay_seconds))
+
+
+def failure_for_rejection(item: Settlement, code: str) -> FailItem | None:
+    """Return the failure to record for a rejected outcome, or None if the lease has ended.
+
+    When the cluster rejects follow-ups or a wait, it changes nothing and the lease is still held.
+    """
+    if code in _LEASE_CODES:
+        return None
+    if isinstance(item, AckItem) and item.follow_ups:
+        return FailItem(item.token, f"{code}: the cluster rejected a follow-up of this attempt")
+    if isinstance(item, SuspendItem) and code != OutcomeUnknown.code:
+        # A retry would only be rejected again.
+        return FailItem(item.token, RemoteError.of(rejected_wait(item, code)).text, is_final=True)
+    return None
+
+
+def rejected_wait(item: SuspendItem, code: str) -> InvalidStep:
+    """Return the error of a task whose wait the cluster has rejected with `code`."""
+    reason = (
+        f"the cluster rejected it ({code}). A task is limited to {limits.STEPS_MAX} steps with "
+        f"{limits.STEP_BYTES_MAX} bytes in all, and a wait to {limits.STEP_CHILDREN_MAX} tasks"
+    )
+    return InvalidStep(
+        f"the task cannot wait at step {item.name!r}: "
+        + (OLD_NODES if code == UnknownMethod.code else reason)
+    )
