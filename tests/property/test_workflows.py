@@ -22,7 +22,7 @@ from raftq.protocol.commands import (
     Lease,
     Sweep,
 )
-from raftq.protocol.fields import OnParentFailure, SweepAction, TaskState
+from raftq.protocol.fields import FINISHED_STATES, OnParentFailure, SweepAction, TaskState
 from raftq.protocol.options import NewTask, TaskFilter, TaskOptions
 from raftq.protocol.replies import LeasedTask, Settled
 
@@ -92,7 +92,8 @@ def test_join_fires_exactly_once_when_all_members_have_finished(
 
 def check_join(join: TaskState, members: list[TaskState], policy: OnParentFailure) -> None:
     if join in (TaskState.READY, TaskState.LEASED):
-        assert policy is OnParentFailure.RUN or all(each is DONE for each in members)
+        needed = FINISHED_STATES if policy is OnParentFailure.RUN else {DONE}
+        assert all(each in needed for each in members)
     if all(each is DONE for each in members):
         assert join is not TaskState.BLOCKED
     if policy is OnParentFailure.CANCEL and {DEAD, CANCELLED} & set(members):

@@ -117,6 +117,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "crash-isolation": ("prefetch", 3, 0),
     "resume": ("resuming", 3, 1),
     "resume-join": ("resuming", 3, 1),
+    "resume-released": ("resuming", 3, 1),
     "resume-cancelled": ("resuming", 3, 1),
     "step-once": ("durable-steps", 3, 1),
     "step-children": ("durable-steps", 3, 1),

@@ -10,7 +10,7 @@ from typing import Final
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import clock, debounce
+from raftq.core.commands import clock, debounce, task_end
 from raftq.core.commands.enqueue_plan import existing_task
 from raftq.core.commands.execute import execute_entry
 from raftq.core.commands.groups import group_table
@@ -62,7 +62,7 @@ from raftq.protocol.replies import (
     Why,
 )
 from raftq.protocol.steps import StepList
-from raftq.protocol.versions import ENTRY_VERSION_7, STATE_FORMATS
+from raftq.protocol.versions import ENTRY_VERSION_7, ENTRY_VERSION_8, STATE_FORMATS
 from raftq.protocol.wire.entries import decode_entry
 
 _ENTRY_WORK: Final = 30
@@ -107,6 +107,8 @@ class Machine:
         table.begin_entry(index, entry.version)
         if version_before < ENTRY_VERSION_7 <= entry.version:
             debounce.outdate_after_upgrade(table)
+        if version_before < ENTRY_VERSION_8 <= entry.version:
+            task_end.notify_after_upgrade(table)
         applied = Applied(index=index, commands=entry.commands)
         clock.advance(table, entry.lease_advance_ms, entry.wall_at_ms)
         execute_entry(table, entry, applied)

@@ -33,14 +33,15 @@ def pass_gates(
     """Pass a task through the gates, starting at the given one, until one of them stops it.
 
     A returned task goes before the others. `is_at_start` means that the task is new, or that its
-    start time has come.
+    start time has come. The parents are always checked, because one may have come back.
     """
     if task.wait is not None and task.not_before_at_ms <= world.wall_now_ms:
         _time_out(world, task)
     if first <= 1 and task.is_unconfirmed and task.home_queue is None:
         change(world, task, BLOCKED, "unconfirmed")
-    elif first <= 2 and task.waits_for and task.home_queue is None:
+    elif task.waits_for and task.home_queue is None and task.wait is None:
         change(world, task, BLOCKED, "parents")
+        give_up_order_key(world, task)
     elif task.not_before_at_ms > world.wall_now_ms:
         change(world, task, SCHEDULED)
     elif not has_order_key(world, task):
@@ -159,6 +160,20 @@ def notify_children(world: World) -> None:
         for child in list(world.tasks):
             if parent.new.id in child.waits_for and not child.is_final:
                 _notify_child(world, child, parent)
+            elif parent.new.id in child.options.depends_on and not child.is_final:
+                _take_back_release(world, child, parent)
+
+
+def _take_back_release(world: World, child: SlowTask, parent: SlowTask) -> None:
+    """Let a released child wait again if its parent has come back."""
+    if parent.state in FINISHED_STATES:
+        return
+    child.waits_for.append(parent.new.id)
+    is_past_parents = child.state is READY or child.blocked_by in ("order_key", "limit_key")
+    is_delayed = child.state is SCHEDULED and child.wait is None
+    if (is_past_parents or is_delayed) and child.home_queue is None:
+        take_out(world, child)
+        pass_gates(world, child, 2)
 
 
 def _notify_child(world: World, child: SlowTask, parent: SlowTask) -> None:

@@ -48,6 +48,8 @@ def test_join_that_tolerates_failure_waits_until_its_parents_finish() -> None:
     tasks = of(a=TaskOptions(), c=join)
     assert not rules(tasks, (A, DEAD), (C, READY))
     assert rules(tasks, (A, LEASED), (C, READY)) == ["early-join"]
+    assert not rules(tasks, (A, DEAD), (A, READY), (C, READY))
+    assert rules(tasks, (A, DEAD), (C, READY), (A, READY), (C, LEASED)) == ["early-join"]
 
 
 def test_done_cancelled_and_expired_are_final() -> None:

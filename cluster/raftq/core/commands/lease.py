@@ -75,6 +75,7 @@ def _lease_from(
         count, may_continue = start_count, False
     payload_bytes = sum([each.payload_bytes for each in granted])
     passed_over = 0
+    has_pending_notifications = bool(table.to_notify)
     is_rated = queue.settings.rate is not None
     while len(granted) < count and queue.ready:
         left = count - len(granted)
@@ -85,6 +86,10 @@ def _lease_from(
                 payload_bytes += sum([task.payload_bytes for task in leased])
                 continue
         task = table.task_in_line(queue.first())
+        if has_pending_notifications and task_end.may_wait_again(table, task):
+            # The retry of an ancestor may not have reached it. The next entries will show that.
+            table.became_ready[queue.name] = None
+            break
         is_skipped = task.durable is not None and _pass_over(table, task, command)
         if is_skipped or (
             task.extras is not None and (_expire(table, task) or _park(table, queue, task))
@@ -141,9 +146,14 @@ def queue_allows_prefetch(queue: ReadyQueue) -> bool:
 
 
 def task_allows_prefetch(table: Table, task: TaskRecord) -> bool:
-    """Return the same for a task's own options. A lease also ends the task's expiry."""
+    """Return the same for a task's own options.
+
+    A lease also ends the task's expiry, and the retry of a failed parent cannot block it any more.
+    """
     if task.extras is None:
         return True
+    if task_end.may_wait_again(table, task):
+        return False
     options = task.extras.options
     if options.expires_at_ms or options.expires_after_ms or options.crashes_max:
         return False

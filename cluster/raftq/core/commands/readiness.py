@@ -2,12 +2,12 @@
 
 A task is ready when it is confirmed, its parents have finished, its start time has been reached and
 it holds its order key, checked in this order. Its limit key is checked only when it is about to be
-leased.
+leased. A suspended task stays scheduled until its wait ends, and is checked then.
 """
 
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
-from raftq.core.tasks.task import SCHEDULED, Blocked, TaskExtras, TaskRecord
+from raftq.core.tasks.task import SCHEDULED, Blocked, TaskExtras, TaskRecord, is_suspended
 from raftq.protocol.steps import StepKind
 from raftq.protocol.versions import ENTRY_VERSION_7
 
@@ -21,6 +21,8 @@ def place(table: Table, task: TaskRecord, *, at_front: bool = False) -> None:
         _time_out(table, task, task.durable)
     if (blocked_by := _blocked_by(task)) is not None:
         table.put_blocked(task, blocked_by)
+        # A task that waits again may be ahead of its retried parent, which would deadlock both.
+        leave_order_key(table, task)
     elif task.not_before_at_ms > table.wall_now_ms:
         table.put_scheduled(task)
     elif _has_order_key(table, task):
@@ -60,7 +62,7 @@ def _blocked_by(task: TaskRecord) -> Blocked | None:
     if extras is not None and extras.confirm_by_ms:
         return Blocked.UNCONFIRMED
     if extras is not None and extras.waits_for and extras.home_queue is None:
-        return Blocked.PARENTS
+        return None if is_suspended(task) else Blocked.PARENTS
     return None
 
 
@@ -70,3 +72,14 @@ def _has_order_key(table: Table, task: TaskRecord) -> bool:
     if extras is None or extras.options.order_key is None or extras.home_queue is not None:
         return True
     return table.order_keys.enter(extras.options.order_key, task.sequence)
+
+
+def leave_order_key(table: Table, task: TaskRecord) -> None:
+    """Remove a task from the queue of its order key, and unblock the task that acquires the key."""
+    key = None if task.extras is None else task.extras.options.order_key
+    if key is None or not (sequence := table.order_keys.leave(key, task.sequence)):
+        return
+    following = table.tasks.objects[sequence]
+    if following.extras is not None and following.extras.blocked_by is Blocked.ORDER_KEY:
+        following.extras.blocked_by = None
+        place(table, following)

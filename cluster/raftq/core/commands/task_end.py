@@ -23,12 +23,15 @@ from raftq.core.tasks.task import (
     due_since_ms,
     is_final,
     is_resumable,
+    is_suspended,
+    must_wait_again,
 )
 from raftq.protocol import limits
+from raftq.protocol.commands import WAITING
 from raftq.protocol.fields import FINISHED_STATES, OnParentFailure, TaskState
 from raftq.protocol.replies import Attempt
 from raftq.protocol.steps import StepKind
-from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_WITH_IDEMPOTENCY
+from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_8, ENTRY_VERSION_WITH_IDEMPOTENCY
 
 _WAIT_ERRORS: Final = {StepKind.TIMEOUT: "WaitTimeout", StepKind.TASKS: "TaskFailed"}
 """The exception that a task can receive from a wait, by the kind of step that ended the wait."""
@@ -191,9 +194,7 @@ def release_keys(table: Table, task: TaskRecord, queue: ReadyQueue) -> None:
     extras = task.extras
     is_unlinked = True
     if extras is not None:
-        key = extras.options.order_key
-        if key is not None and (following := table.order_keys.leave(key, task.sequence)):
-            _unblock(table, table.tasks.objects[following])
+        readiness.leave_order_key(table, task)
         is_unlinked = (
             not is_final(task) or not extras.parents or _unlink(table, task, extras.parents)
         )
@@ -203,15 +204,8 @@ def release_keys(table: Table, task: TaskRecord, queue: ReadyQueue) -> None:
         keep_outcomes(table, [task], queue)
 
 
-def _unblock(table: Table, task: TaskRecord) -> None:
-    extras = task.extras
-    if extras is not None and extras.blocked_by is Blocked.ORDER_KEY:
-        extras.blocked_by = None
-        readiness.place(table, task)
-
-
 def notify_relatives(table: Table) -> None:
-    """Notify the children of finished tasks, and unlink those tasks from their parents.
+    """Notify the children of tasks that finished or came back, and unlink the finished tasks.
 
     Call this after each command, and after each enqueue within a command. Tasks are processed in
     the order in which they finished. The work per entry is bounded, and later entries continue it.
@@ -236,6 +230,8 @@ def _notify_children(table: Table, parent: TaskRecord) -> bool:
         child = table.tasks.objects[sequence]
         if child.extras is not None and parent.sequence in child.extras.waits_for:
             _notify(table, child, child.extras, parent)
+        elif table.entry_version >= ENTRY_VERSION_8 and must_wait_again(child, parent):
+            _wait_again(table, child, parent)
         table.work += 2
         table.may_pause()
     return True
@@ -261,6 +257,42 @@ def _notify(table: Table, child: TaskRecord, extras: TaskExtras, parent: TaskRec
     elif has_finished and not extras.waits_for and extras.blocked_by is Blocked.PARENTS:
         extras.blocked_by = None
         readiness.place(table, child)
+
+
+def _wait_again(table: Table, child: TaskRecord, parent: TaskRecord) -> None:
+    """Make the next attempt of a child wait for a parent that has come back.
+
+    A child that is leased, dead or suspended is blocked when it is placed next. A child that is
+    unconfirmed, being checked or blocked by another parent keeps its place too.
+    """
+    extras = child.extras
+    assert extras is not None
+    has_passed_parents = not (extras.waits_for or extras.confirm_by_ms or extras.home_queue)
+    extras.waits_for.add(parent.sequence)
+    table.mix(child.sequence, parent.sequence)
+    if has_passed_parents and child.state in WAITING and not is_suspended(child):
+        table.take_out(child)
+        readiness.place(table, child)
+
+
+def may_wait_again(table: Table, task: TaskRecord) -> bool:
+    """Return whether a task was released by a failure that a retry can undo, or has just undone."""
+    extras = task.extras
+    if extras is None or extras.options.on_parent_failure is not OnParentFailure.RUN:
+        return False
+    table.work += len(extras.parents) // 5
+    are_final = all(is_final(table.tasks.objects[each]) for each in extras.parents)
+    return not are_final and table.entry_version >= ENTRY_VERSION_8
+
+
+def notify_after_upgrade(table: Table) -> None:
+    """Make the children wait whose parents came back in entries before version 8."""
+    objects = table.tasks.objects
+    for parent in table.tasks.all_objects():
+        if any(must_wait_again(objects[each], parent) for each in sorted(parent.children or ())):
+            table.to_notify.append(parent)
+        table.work += 1 + len(parent.children or ())
+        table.may_pause()
 
 
 def _unlink_rest(table: Table, child: TaskRecord) -> bool:

@@ -19,6 +19,7 @@ from raftq.core.tasks.task import (
     blocks_resuming,
     is_final,
     is_resumable,
+    is_suspended,
     is_untouched,
     line_number_of,
 )
@@ -26,6 +27,7 @@ from raftq.core.tasks.task_store import TaskStore
 from raftq.core.tasks.tombstones import ID_BYTES, TOMBSTONE_BYTES
 from raftq.protocol.commands import WAITING
 from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, TaskState
+from raftq.protocol.versions import ENTRY_VERSION_8
 
 
 def check_invariants(table: Table) -> None:
@@ -40,6 +42,7 @@ def check_invariants(table: Table) -> None:
     _check_order(table, tasks)
     _check_limits(table, tasks)
     _check_family(table, tasks)
+    _check_parents_finish_first(table, tasks)
     _check_results(table.values)
     retrying = Counter(task.queue for task in tasks if is_retrying(task))
     assert table.retrying.by_queue == retrying, "retrying tasks are miscounted"
@@ -232,6 +235,24 @@ def _check_family(table: Table, tasks: list[TaskRecord]) -> None:
             assert sequence in parents, "waits for a task that is not a parent"
             is_waiting = not is_final(by_sequence[sequence])
             assert is_waiting or sequence in to_notify, "waits for a finished parent"
+
+
+def _check_parents_finish_first(table: Table, tasks: list[TaskRecord]) -> None:
+    """No attempt can start while a parent is unfinished, even if that parent had failed before."""
+    to_notify = {task.sequence for task in table.to_notify}
+    queued_for_keys = {each for _, sequences in table.order_keys for each in sequences}
+    for task in tasks:
+        extras = task.extras
+        if extras is None or is_final(task):
+            continue
+        if extras.waits_for and task.state in WAITING and not is_suspended(task):
+            is_held_back = extras.blocked_by in (Blocked.PARENTS, Blocked.UNCONFIRMED)
+            assert is_held_back or extras.home_queue, "a task can start before its parents finish"
+            assert task.sequence not in queued_for_keys, "a task can block its parent's order key"
+        if table.entry_version >= ENTRY_VERSION_8:
+            for sequence in sorted(set(extras.parents) - extras.waits_for - to_notify):
+                has_finished = table.tasks.objects[sequence].state in FINISHED_STATES
+                assert has_finished, "a task does not wait for an unfinished parent"
 
 
 def _check_resumable(table: Table, tasks: list[TaskRecord]) -> None:

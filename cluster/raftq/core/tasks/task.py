@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from raftq.core.tasks.durable import Durable
 from raftq.protocol import limits
-from raftq.protocol.fields import TERMINAL_STATES, OnParentFailure, TaskState
+from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, OnParentFailure, TaskState
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Attempt
 
@@ -30,7 +30,7 @@ TRANSITIONS: Final[dict[TaskState | None, dict[TaskState, str]]] = {
     },
     SCHEDULED: {
         SCHEDULED: "edit",
-        BLOCKED: "start time reached, but its key is held",
+        BLOCKED: "start time reached, but its key is held, or a failed parent came back",
         READY: "start time reached, or its wait ended",
         CANCELLED: "cancel",
         EXPIRED: "not started in time",
@@ -44,7 +44,7 @@ TRANSITIONS: Final[dict[TaskState | None, dict[TaskState, str]]] = {
     },
     READY: {
         SCHEDULED: "edit with a delay, or it has steps and the worker cannot run those",
-        BLOCKED: "its limit key has no free slot",
+        BLOCKED: "its limit key has no free slot, or a failed parent came back",
         READY: "edit, or move",
         LEASED: "lease",
         CANCELLED: "cancel",
@@ -53,7 +53,7 @@ TRANSITIONS: Final[dict[TaskState | None, dict[TaskState, str]]] = {
     LEASED: {
         READY: "fail, requeue, or the lease expired",
         SCHEDULED: "fail with a backoff, requeue with a delay, or suspend",
-        BLOCKED: "confirmed during its check, then blocked for another reason",
+        BLOCKED: "confirmed during its check and then blocked, or a failed parent came back",
         DONE: "ack",
         DEAD: "fail or crash once too often",
         CANCELLED: "cancel, or a newer debounced call replaces its retry",
@@ -141,7 +141,7 @@ class TaskExtras(Struct, gc=False, eq=False):
     home_not_before_at_ms: int = 0
     """While the task is in its check queue, its original start time."""
     waits_for: set[int] = set()
-    """The sequence numbers of the parents that it still waits for."""
+    """The sequence numbers of the parents that its next attempt waits for."""
     wait_timer_ms: int = 0
     """The time for which it is registered in `Table.wait_timers`, or 0."""
     parents: list[int] = []
@@ -220,6 +220,17 @@ def blocks_resuming(parent: TaskRecord, child: TaskRecord) -> bool:
     if parent.state is DEAD:
         return policy is OnParentFailure.CANCEL
     return parent.state in (CANCELLED, EXPIRED) and policy is not OnParentFailure.RUN
+
+
+def must_wait_again(child: TaskRecord, parent: TaskRecord) -> bool:
+    """Return whether a parent whose failure released a child has been retried or has resumed."""
+    assert child.extras is not None
+    is_released = parent.sequence not in child.extras.waits_for and not is_final(child)
+    return is_released and parent.state not in FINISHED_STATES
+
+
+def is_suspended(task: TaskRecord) -> bool:
+    return task.durable is not None and task.durable.wait is not None
 
 
 def has_progressed(task: TaskRecord) -> bool:

@@ -65,7 +65,10 @@ def check_moves(moves: Iterable[Move], tasks: ModelTasks) -> Iterator[Violation]
                 held[move.task_id] = None
                 yield from _keys(move, options, held, tasks)
             yield from _unconfirmed(move, options, tasks)
-        if move.state in (TaskState.READY, TaskState.LEASED):
+        # A task that a failure released can be ready until the retry of its parent reaches it.
+        runs_anyway = options.on_parent_failure is OnParentFailure.RUN
+        may_wait_again = runs_anyway and any(each in revived_at for each in options.depends_on)
+        if move.state is TaskState.LEASED or (move.state is TaskState.READY and not may_wait_again):
             yield from _parents(move, options, states)
 
 

@@ -130,6 +130,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         lambda: _returning(task_end, "has_failed_parent", False),
         _RESUMING,
     ),
+    "resume-released": Mutation(
+        "a task that a failure released does not wait for its retried parent",
+        lambda: _returning(task_end, "must_wait_again", False),
+        _RESUMING,
+    ),
     "resume-cancelled": Mutation(
         "a task that a person has cancelled resumes",
         lambda: _returning(control, "is_resumable", False),

@@ -1,13 +1,15 @@
 """Tasks of workflows die and are retried, while nodes die.
 
 Each client is the producer, the worker and the operator of its own workflows, so it knows which
-tasks must run. It starts a new workflow after an error.
+tasks must run. Each workflow has a cleanup task that failures release. The client always requeues
+it, so the check of transitions sees whether it is leased while a retried parent is unfinished.
+A client starts a new workflow after an error.
 """
 
 from functools import partial
 from typing import Final
 
-from raftq.protocol.fields import TaskState
+from raftq.protocol.fields import OnParentFailure, TaskState
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.scenarios.workloads import (
@@ -35,6 +37,7 @@ async def _run_workflow(cluster: SimCluster, context: ClientContext) -> None:
         await context.pause(0.04)
         if not await workflow.work():
             await workflow.operate()
+    await context.client.cancel_many([workflow.cleanup])
 
 
 class _Workflow:
@@ -47,8 +50,12 @@ class _Workflow:
             for at, each in enumerate(ids)
         }
         options = {each: TaskOptions(depends_on=self._parents[each]) for each in ids}
+        self.cleanup = self._client.new_id()
+        options[self.cleanup] = TaskOptions(
+            depends_on=ids[-2:], on_parent_failure=OnParentFailure.RUN
+        )
         cluster.model.tasks.options.update(options)
-        self.tasks = [NewTask(each, each, options=options[each]) for each in ids]
+        self.tasks = [NewTask(each, each, options=options[each]) for each in options]
         self.pending = ids
         """The tasks that still have to succeed, parents first."""
         self._dead: list[bytes] = []
@@ -57,6 +64,9 @@ class _Workflow:
         """Let the ready tasks succeed or die, and return whether there were any."""
         leases = await self._client.lease(self.queue, worker=self.queue, count=_TASKS, lease=600)
         for lease in leases:
+            if lease.task_id == self.cleanup:
+                await self._client.requeue(lease.token)
+                continue
             is_due = lease.task_id in self.pending and lease.payload == lease.task_id
             text = f"{lease} had succeeded or been cancelled, or has lost its payload"
             self._cluster.expect(is_due, "resumed-wrongly", text)
@@ -66,7 +76,7 @@ class _Workflow:
             else:
                 await self._client.ack(lease.token)
                 self.pending = [each for each in self.pending if each != lease.task_id]
-        return bool(leases)
+        return any(lease.task_id != self.cleanup for lease in leases)
 
     async def operate(self) -> None:
         """Sometimes cancel a task, retry a dead one, and check the states of the others."""
