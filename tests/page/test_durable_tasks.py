@@ -13,7 +13,14 @@ from tests.page.actions import (
     signed_in,
 )
 from tests.page.browser import CHROMIUM, chromium
-from tests.support.durable_tasks import dead_group, dead_with_steps, debounced, suspended
+from tests.support.durable_tasks import (
+    dead_group,
+    dead_with_steps,
+    debounced,
+    in_backoff,
+    suspended,
+    with_failed_steps,
+)
 from tests.support.secured import SecuredCluster
 
 from raftq.client import Client
@@ -85,6 +92,32 @@ def test_a_retry_restarts_from_a_chosen_step(page, client, button):
     press(page, "Confirm")
     expect(page.locator("h1")).to_contain_text("ready")
     assert [each.name for each in client.steps(id).steps] == ["reserve"]
+
+
+def test_failed_steps_are_listed_in_order_and_can_be_run_again(page, client):
+    lease = with_failed_steps(client, "shop.saga", tries=150)
+    client.record_failures(lease.token, [], divergence="the step 'pack' was skipped")
+    client.fail(lease.token, "OSError: refused", is_final=True)
+    page.set_viewport_size({"width": 390, "height": 800})
+    check_fit_and_accessibility(page, f"task?id={lease.uuid}")
+    names = page.locator("td[data-label=Step]")
+    expect(names).to_have_text(["charge", *["ship"] * 3, "…", *["ship"] * 3, "refund", "mail"])
+    expect(row(page, "try 150 of 150: CarrierDown: <b>")).to_contain_text("failed (replayed)")
+    expect(row(page, "mail")).to_contain_text("failed (runs again)")
+    expect_text(page, "the step 'pack' was skipped", "144 more failures")
+    press(page, "Show 100", "Show 44")
+    expect(names).to_have_count(153)
+    press(page, "Retry")
+    page.get_by_label("Recorded steps").select_option("ship")
+    press(page, "Confirm")
+    expect(names).to_have_text(["charge"])
+
+
+def test_a_backoff_and_a_wait_for_the_first_event_are_described(page, client):
+    open_view(page, f"task?id={in_backoff(client, 'shop.backoff')}")
+    expect_text(page, "the next try of the step ship")
+    press(page, "Run now")
+    expect(page.locator("h1")).to_contain_text("ready")
 
 
 def test_bulk_actions_count_the_descendants_beforehand(page, client):

@@ -252,7 +252,7 @@ def test_why_names_what_holds_a_task_back(data: st.DataObject) -> None:
             first = why.reasons[0].rule
             match task.state:
                 case TaskState.SCHEDULED:
-                    assert first in ("not_before", "sleep", "signal", "tasks")
+                    assert first in ("not_before", "sleep", "backoff", "signal", "tasks", "first")
                     assert (first == "not_before") == (play.machine.steps(task.id).wait is None)
                     assert task.not_before_at_ms > play.wall_at_ms
                 case TaskState.BLOCKED:

@@ -3,8 +3,11 @@
 import msgspec
 from tests.support.history import payload
 
-from raftq.protocol.commands import SuspendItem
+from raftq.protocol.commands import SuspendItem, WaitItem
 from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.steps import FailedStep
+
+NOTE = b"secret-note!"
 
 
 def with_steps(client, queue):
@@ -27,6 +30,36 @@ def dead_with_steps(client, queue):
     lease = with_steps(client, queue)
     client.fail(lease.token, "OSError: no route", is_final=True)
     return str(lease.uuid)
+
+
+def with_failed_steps(client, queue, tries=2):
+    """Return the lease of a saga that caught a failure of `ship`, and then failed in `mail`."""
+    client.enqueue(queue, payload("fulfil", 7))
+    (lease,) = client.lease(queue, worker="w1", takes_steps=True)
+    failures = [
+        FailedStep("ship", 1 + n, f"try {n} of {tries}: CarrierDown: <b>\x1b[2J", True, NOTE)
+        for n in range(1, tries + 1)
+    ]
+    client.checkpoint(lease.token, "charge", b"\x01", position=1, note=NOTE)
+    client.checkpoint(lease.token, "refund", b"\x02", position=tries + 2, failures=failures)
+    client.record_failures(lease.token, [FailedStep("mail", tries + 3, "OSError: refused", False)])
+    return lease
+
+
+def in_backoff(client, queue):
+    lease = with_failed_steps(client, queue)
+    client.suspend_many([WaitItem(lease.token, "ship", timeout_ms=3_600_000, is_backoff=True)])
+    return str(lease.uuid)
+
+
+def waiting_for_first(client, queue):
+    """Return the ids of a task that waits for the signal `stop` or two tasks, and of those."""
+    lease = with_steps(client, queue)
+    others = [client.enqueue(queue, payload("quote"), delay="1h").uuid for _ in range(2)]
+    tasks = [each.bytes for each in others]
+    wait = WaitItem(lease.token, "race", signals=["stop"], tasks=tasks, position=3, is_first=True)
+    client.suspend_many([wait])
+    return [str(each) for each in (lease.uuid, *others)]
 
 
 def dead_group(client, queue):

@@ -1,9 +1,27 @@
-"""Format a durable task's steps, its unread signals and what it waits for."""
+"""Format a durable task's steps and their failures, its unread signals and what it waits for."""
+
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Final
+from uuid import UUID
 
 from raftq.cli import output, times
 from raftq.cli.output import counted, safe
-from raftq.protocol.steps import SECRET_VALUE_PREFIX, RecordedStep, StepKind, StepList, Wait
+from raftq.cli.terminal import Toned
+from raftq.protocol.fields import TERMINAL_STATES, TaskState
+from raftq.protocol.steps import (
+    SECRET_VALUE_PREFIX,
+    FailedStep,
+    RecordedStep,
+    StepKind,
+    StepList,
+    Wait,
+)
 from raftq.protocol.wire import envelope
+
+_FAILURES_AT_EACH_END: Final = 3
+"""Of a long run of failures, only this many are shown at its start and at its end."""
+_CANCELLED: Final = "cancelled by the task"
 
 
 def signal_names(wait: Wait) -> str:
@@ -15,29 +33,38 @@ def wait_fields(found: StepList) -> dict[str, object]:
     wait, until_ms = found.wait, found.wait_until_ms
     if wait is None:
         return {}
-    if wait.signals:
-        what = f"the signal {signal_names(wait)}"
-    elif wait.tasks:
-        unfinished = set(wait.tasks) - {each.id for each in found.children}
-        what = f"{len(unfinished):,} of {counted(len(set(wait.tasks)), 'task')}"
-    else:
-        what = "the end of its sleep"
     return {
-        "waits for": f"{what}, in the step {safe(wait.name)}",
+        "waits for": _awaited(found, wait),
         "until": "no timeout" if until_ms is None else times.timestamp(until_ms, times.now_ms()),
     }
 
 
-def print_steps(found: StepList) -> None:
-    """Print the tables of recorded steps and of unread signals, if there are any."""
-    if found.steps:
+def _awaited(found: StepList, wait: Wait) -> str:
+    if wait.is_backoff:
+        return f"the next try of the step {safe(wait.name)}"
+    events = [f"the signal {signal_names(wait)}"] if wait.signals else []
+    tasks = set(wait.tasks)
+    if tasks and wait.is_first:
+        events.append(f"any of {len(tasks):,} tasks" if len(tasks) > 1 else "1 task")
+    elif tasks:
+        unfinished = tasks - {each.id for each in found.children}
+        events.append(f"{len(unfinished):,} of {counted(len(tasks), 'task')}")
+    return f"{' or '.join(events) or 'the end of its sleep'}, in the step {safe(wait.name)}"
+
+
+def print_steps(found: StepList, state: TaskState | None) -> None:
+    """Print the tables of steps and of unread signals. `state` is None for an evicted task."""
+    may_replay = state is not None and state not in TERMINAL_STATES
+    if found.steps or found.failures:
         print()
-        rows = [
-            (safe(each.name), _outcome(each), times.short_timestamp(each.at_ms), _value(each.value))
-            for each in found.steps
-        ]
-        columns = ("step", "outcome", "recorded", "value")
+        last = "value or error" if found.failures else "value"
+        columns, rows = ("step", "outcome", "recorded", last), list(_rows(found, may_replay))
         output.print_table(columns, rows, drop=("recorded",), shorten=("step",), cut_last=True)
+    if may_replay and any(each.is_replayed for each in found.failures):
+        print("\nA replayed failure is repeated without running its step.")
+        if state is TaskState.DEAD:
+            print("To run a step again, with all later ones:")
+            print(f"    raftq task retry {found.uuid} --from-step STEP")
     if found.signals:
         print()
         unread = [
@@ -45,6 +72,41 @@ def print_steps(found: StepList) -> None:
             for each in found.signals
         ]
         output.print_table(("unread signal", "received", "value"), unread, cut_last=True)
+
+
+def _in_order(found: StepList) -> list[RecordedStep | FailedStep]:
+    """Merge steps and failures by position. A step without one follows those listed before it."""
+    placed: list[tuple[int, RecordedStep | FailedStep]] = [(x.position, x) for x in found.failures]
+    highest = 0
+    for step in found.steps:
+        highest = max(highest, step.position)
+        placed.append((step.position or highest, step))
+    return [record for _, record in sorted(placed, key=lambda pair: pair[0])]
+
+
+def _rows(found: StepList, may_replay: bool) -> Iterator[tuple[object, ...]]:
+    records = _in_order(found)
+    newest = {record.name: record for record in records}
+
+    def row(record: RecordedStep | FailedStep) -> tuple[object, ...]:
+        name, at = safe(record.name), times.short_timestamp(record.at_ms)
+        if isinstance(record, RecordedStep):
+            return name, _outcome(record), at, _step_value(record)
+        outcome = "cancelled" if record.error == _CANCELLED else "failed"
+        if may_replay and record.is_replayed:
+            outcome += " (replayed)"
+        elif may_replay and newest[record.name] is record:
+            outcome += " (runs again)"
+        return name, Toned(outcome, "bad"), at, safe(record.error)
+
+    for kind, group in groupby(records, type):
+        run = list(group)
+        hidden = len(run) - 2 * _FAILURES_AT_EACH_END
+        if kind is FailedStep and hidden > 1:
+            yield from map(row, run[:_FAILURES_AT_EACH_END])
+            yield "...", f"{hidden:,} more failures", "", "--json lists them"
+            run = run[-_FAILURES_AT_EACH_END:]
+        yield from map(row, run)
 
 
 def _outcome(step: RecordedStep) -> str:
@@ -58,7 +120,13 @@ def _outcome(step: RecordedStep) -> str:
         case StepKind.TIMEOUT:
             return "timed out"
         case StepKind.TASKS:
-            return "tasks finished"
+            return "task finished first" if step.value else "tasks finished"
+
+
+def _step_value(step: RecordedStep) -> str:
+    if step.kind is StepKind.TASKS and step.value:
+        return str(UUID(bytes=step.value))
+    return _value(step.value)
 
 
 def _value(stored: bytes) -> str:

@@ -5,6 +5,7 @@ import { BulkAction, Descendants } from "./bulk.js";
 import { Action, Field, html } from "./components.js";
 import { link, zone } from "./format.js";
 import { escapeBidi } from "./html.js";
+import { inOrder, isFailure } from "./task-steps.js";
 
 const KEEP = '"***"'; // The node keeps the stored argument.
 
@@ -38,16 +39,23 @@ function editedArguments(fields, values) {
 // The part of a retry's dialog that shows what resumes, and offers to run steps again.
 async function resumeFields({ task, steps, base }) {
   const { descendants } = await get(`${base}v1/resumes`, { task_ids: task.id });
-  const option = ({ name }) => html`<option value=${name}>Run again from ${name}</option>`;
+  const records = steps ? inOrder(steps) : [];
+  const newest = new Map(records.map((each) => [each.name, each]));
+  const option = (record) =>
+    html`<option value=${record.name}>
+      ${`Run again from ${record.name}${isFailure(record) ? " (failed)" : ""}`}
+    </option>`;
+  const hasReplayed = records.some((each) => each.is_replayed);
   return html`<${Descendants} count=${descendants} isRetry /> ${
-      steps?.steps.length > 0 &&
+      records.length > 0 &&
       html`<label
         >Recorded steps<select name="from_step">
           <option value="">Keep them and continue</option>
-          ${steps.steps.map(option)}
+          ${[...newest.values()].map(option)}
         </select></label
       >`
-    }`;
+    }
+    ${hasReplayed && html`<p class="dim">A replayed failure that you keep is repeated without running its step.</p>`}`;
 }
 
 function RetrySteps({ record }) {
@@ -197,7 +205,7 @@ function Erase({ path, task }) {
 
 export function Actions({ record }) {
   const { task, status, path, isFinished, steps } = record;
-  const hasSteps = steps?.steps.length > 0 && may("retry_task");
+  const hasSteps = (steps?.steps.length > 0 || steps?.failures?.length > 0) && may("retry_task");
   const waits = ["ready", "scheduled", "blocked"].includes(status?.state);
   const bulkAction = (action, label) =>
     html`<${BulkAction} action=${action} label=${label} wanted=${{ ids: [task.id] }} />`;

@@ -1,4 +1,5 @@
 // The parts of a task's view that show its steps, its unread signals and what it waits for.
+import { useState } from "preact/hooks";
 import { html, Table, TaskLink } from "./components.js";
 import { number, pluralize, span, timestamp } from "./format.js";
 
@@ -6,11 +7,24 @@ export const NIL_BASE64 = "wA=="; // None in MessagePack. Any other null could n
 const OUTCOMES = { value: "done", sleep: "slept", timeout: "timed out", tasks: "tasks finished" };
 const CHARACTERS_SHOWN = 200;
 const TASKS_SHOWN = 5;
+const FAILURES_AT_EACH_END = 3;
+const FAILURES_PER_CLICK = 100;
+const CANCELLED = "cancelled by the task";
+
+const nameColumn = (label) => [label, (row) => html`<b>${row.name ?? "…"}</b>`];
+const timeColumn = (label) => [
+  label,
+  (row) => row.at_ms && timestamp(row.at_ms),
+  "number nowrap dim",
+];
 
 function valueCell({ value, value_base64 }) {
   if (!value_base64 && value === null) return null;
   const isDecoded = value !== null || value_base64 === NIL_BASE64;
-  const text = isDecoded ? JSON.stringify(value) : `base64: ${value_base64}`;
+  return shortened(isDecoded ? JSON.stringify(value) : `base64: ${value_base64}`);
+}
+
+function shortened(text) {
   if (text.length <= CHARACTERS_SHOWN) return html`<code>${text}</code>`;
   return html`<details>
     <summary><code>${text.slice(0, CHARACTERS_SHOWN / 4)}…</code></summary>
@@ -19,11 +33,15 @@ function valueCell({ value, value_base64 }) {
 }
 
 function awaited({ wait, children }) {
-  if (wait.signals.length) return `the signal ${wait.signals.join(" or ")}`;
-  if (!wait.tasks.length) return "the end of its sleep";
+  if (wait.is_backoff) return `the next try of the step ${wait.name}`;
+  const signals = wait.signals.length ? `the signal ${wait.signals.join(" or ")}` : "";
+  if (!wait.tasks.length) return signals || "the end of its sleep";
   const [all, finished] = [new Set(wait.tasks), new Set(children.map((each) => each.id))];
   const left = [...all].filter((id) => !finished.has(id));
-  return html`${`${number(left.length)} of ${pluralize(all.size, "task")}`}
+  let tasks = pluralize(all.size, "task");
+  if (!wait.is_first) tasks = `${number(left.length)} of ${tasks}`;
+  else if (all.size > 1) tasks = `any of ${tasks}`;
+  return html`${signals ? `${signals} or ${tasks}` : tasks}
   ${left.slice(0, TASKS_SHOWN).map((id) => html`<div><${TaskLink} of=${{ id }} /></div>`)}`;
 }
 
@@ -38,17 +56,86 @@ export function waitDetails(steps, now) {
   };
 }
 
-export function Steps({ record: { steps } }) {
-  const time = (label) => [label, (each) => timestamp(each.at_ms), "number nowrap dim"];
-  const name = (label) => [label, (each) => html`<b>${each.name}</b>`];
-  const value = ["Value", valueCell, "text"];
-  const outcome = ["Outcome", (each) => OUTCOMES[each.kind] ?? `signal ${each.signal}`];
-  const section = (label, columns, rows) =>
-    rows?.length > 0 &&
-    html`<h2>${label}</h2>
-      <${Table} label=${label} isStacked columns=${columns} rows=${rows} />`;
+// Merge steps and failures by position. A step without one follows those listed before it.
+export function inOrder({ steps, failures = [] }) {
+  let highest = 0;
+  const placed = steps.map((step) => {
+    highest = Math.max(highest, step.position ?? 0);
+    return { ...step, position: step.position || highest };
+  });
+  return [...failures, ...placed].sort((a, b) => a.position - b.position);
+}
+
+export const isFailure = (record) => "error" in record;
+
+// Replace the middle of each long run of failures with one row. `opened` has the number of
+// additional rows that the user has requested for a run, by its first position.
+function collapsed(records, opened) {
+  const runs = [];
+  for (const record of records) {
+    const run = runs.at(-1);
+    if (run && isFailure(record) && isFailure(run[0])) run.push(record);
+    else runs.push([record]);
+  }
+  return runs.flatMap((run) => {
+    const [{ position }] = run;
+    const head = FAILURES_AT_EACH_END + (opened[position] ?? 0);
+    const hidden = run.length - head - FAILURES_AT_EACH_END;
+    if (hidden < 2) return run;
+    return [...run.slice(0, head), { hidden, position }, ...run.slice(-FAILURES_AT_EACH_END)];
+  });
+}
+
+function stepOutcome({ kind, signal, value }) {
+  if (kind === "tasks" && value) return "task finished first";
+  return OUTCOMES[kind] ?? `signal ${signal}`;
+}
+
+function failureOutcome(failure, mayReplay, isNewest) {
+  let text = failure.error === CANCELLED ? "cancelled" : "failed";
+  if (mayReplay && failure.is_replayed) text += " (replayed)";
+  else if (mayReplay && isNewest) text += " (runs again)";
+  return html`<span class="failed">${text}</span>`;
+}
+
+function StepTable({ steps, mayReplay }) {
+  const [opened, setOpened] = useState({});
+  const records = inOrder(steps);
+  if (!records.length) return null;
+  const newest = new Map(records.map((each) => [each.name, each]));
+  const open = ({ position }) =>
+    setOpened({ ...opened, [position]: (opened[position] ?? 0) + FAILURES_PER_CLICK });
+  function outcome(row) {
+    if (row.hidden) return `${number(row.hidden)} more failures`;
+    if (isFailure(row)) return failureOutcome(row, mayReplay, newest.get(row.name) === row);
+    return stepOutcome(row);
+  }
+  function value(row) {
+    const count = Math.min(row.hidden, FAILURES_PER_CLICK);
+    if (row.hidden) return html`<button onClick=${() => open(row)}>Show ${count}</button>`;
+    if (isFailure(row)) return shortened(row.error);
+    if (row.kind === "tasks" && row.value) return html`<${TaskLink} of=${{ id: row.value }} />`;
+    return valueCell(row);
+  }
+  const columns = [
+    nameColumn("Step"),
+    ["Outcome", outcome, "nowrap"],
+    [records.some(isFailure) ? "Value or error" : "Value", value, "text"],
+    timeColumn("Recorded"),
+  ];
+  const isExplained = mayReplay && records.some((each) => each.is_replayed);
+  return html`<h2>Steps</h2>
+    <${Table} label="Steps" isStacked columns=${columns} rows=${collapsed(records, opened)} />
+    ${isExplained && html`<p class="hint dim">A replayed failure is repeated without running its step.</p>`}`;
+}
+
+export function Steps({ record: { steps, isFinished } }) {
+  if (!steps) return null;
+  const columns = [nameColumn("Signal"), ["Value", valueCell, "text"], timeColumn("Received")];
   return [
-    section("Steps", [name("Step"), outcome, value, time("Recorded")], steps?.steps),
-    section("Unread signals", [name("Signal"), value, time("Received")], steps?.signals),
+    html`<${StepTable} key=${steps.id} steps=${steps} mayReplay=${!isFinished} />`,
+    steps.signals.length > 0 &&
+      html`<h2>Unread signals</h2>
+        <${Table} label="Unread signals" isStacked columns=${columns} rows=${steps.signals} />`,
   ];
 }

@@ -5,7 +5,7 @@ import { firstLine, number, span, timestamp } from "./format.js";
 
 const ATTEMPTS_SHOWN = 20;
 
-const Step = ({ at, state, children }) =>
+const Entry = ({ at, state, children }) =>
   html`<li class=${tone(state)}>
     <time class="dim">${timestamp(at)}</time><${State} of=${state} />${children}
   </li>`;
@@ -23,7 +23,7 @@ function Output({ label, text, isOpen }) {
 
 function Attempt({ of, readAt, isOpen }) {
   const duration = span((of.ended_at_ms ?? readAt) - of.began_at_ms);
-  return html`<${Step} at=${of.began_at_ms} state=${of.end}>
+  return html`<${Entry} at=${of.began_at_ms} state=${of.end}>
     <span>attempt ${of.number}${of.worker && ` on ${of.worker}`}, ${duration}</span>
     <${Output}
       label=${isOpen ? "Error" : `Error: ${firstLine(of.error)}`}
@@ -40,11 +40,11 @@ export function Timeline({ record: { task, status, attempts, steps }, readAt }) 
   const latest = attempts.findLast((each) => each.error || each.log);
   const hasEnd = task.finished_at_ms && attempts.at(-1)?.end !== task.state;
   return html`<h2>Timeline</h2>
-    <ol class="card steps">
-      <${Step} at=${task.enqueued_at_ms} state="enqueued" />
+    <ol class="card timeline">
+      <${Entry} at=${task.enqueued_at_ms} state="enqueued" />
       ${hidden > 0 && html`<li><button onClick=${() => setComplete(true)}>Show ${number(hidden)} earlier</button></li>`}
       ${attempts.slice(hidden).map((each) => html`<${Attempt} key="${each.began_at_ms} ${each.number}" of=${each} readAt=${readAt} isOpen=${each === latest} />`)}
-      ${status?.state === "scheduled" && steps?.wait?.has_timeout !== false && html`<${Step} at=${status.not_before_at_ms} state="due" />`}
-      ${hasEnd && html`<${Step} at=${task.finished_at_ms} state=${task.state} />`}
+      ${status?.state === "scheduled" && steps?.wait?.has_timeout !== false && html`<${Entry} at=${status.not_before_at_ms} state="due" />`}
+      ${hasEnd && html`<${Entry} at=${task.finished_at_ms} state=${task.state} />`}
     </ol>`;
 }

@@ -43,12 +43,15 @@ function Summary({ record, readAt }) {
   const call = record.fullCall || task.call;
   const newer = status?.replaced_by ?? record.replaced_by;
   const hasLimit = status && !record.isFinished;
+  const divergence = record.steps?.divergence;
+  const reasons = why?.reasons.filter((each) => each.rule !== "diverged");
   const details = {
     Call: call && html`<code>${call}</code>`,
     Result: valueOf(record, "result"),
     Error: task.state !== "done" && task.error && html`<code class="failed">${task.error}</code>`,
-    Status: why?.reasons.map((each) => each.text).join("; "),
+    Status: reasons?.map((each) => each.text).join("; "),
     ...waitDetails(record.steps, readAt),
+    Diverged: divergence && html`<span class="failed">${divergence}</span>`,
     "Caused by": status?.cause && html`<${TaskLink} of=${status.cause} />`,
     Resumes: record.is_resumable && "when its dead ancestor is retried",
     "Replaced by": newer && html`<${TaskLink} of=${{ id: newer }} />`,

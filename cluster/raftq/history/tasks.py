@@ -41,7 +41,9 @@ _TEXT_COLUMNS: Final = ("call", "error", "keys", "worker")
 
 def outcome(db: sqlite3.Connection, request: GetOutcome) -> TaskStatus | None:
     found = _finished(db, request.task_id)
-    return structs.replace(found[1], steps=[]) if found and found[2] > request.now_ms else None
+    if found is None or found[2] <= request.now_ms:
+        return None
+    return structs.replace(found[1], steps=[], failed_steps=[], divergence="")
 
 
 def _finished(db: sqlite3.Connection, task_id: bytes) -> tuple[TaskSummary, TaskStatus, int] | None:

@@ -17,7 +17,7 @@ from raftq.protocol.options import (
     WorkerDescription,
 )
 from raftq.protocol.readable import TimeOf, UuidOf
-from raftq.protocol.steps import Recorded, RecordedStep, StepList
+from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepList
 from raftq.protocol.topics import BindingList, Published
 from raftq.protocol.values import Sum, ValueList
 
@@ -199,7 +199,9 @@ class TaskStatus(Struct, array_like=True, frozen=True, tag=103):
     replaced_by: TaskId | None = None
     """If it was cancelled by debouncing, a newer call whose outcome stands for this one's."""
     steps: list[RecordedStep] = []
-    """Only the history stores the steps here. Replies leave it empty; see `StepsCall`."""
+    failed_steps: list[FailedStep] = []
+    divergence: str = ""
+    """Only the history stores these three fields. Replies leave them empty; see `StepsCall`."""
 
     uuid = UuidOf("id")
     enqueued_at = TimeOf("enqueued_at_ms")
@@ -231,9 +233,9 @@ class Reason(Struct, array_like=True, frozen=True):
     """One reason why a task is not running."""
 
     rule: str
-    """`not_before`, `sleep`, `signal`, `tasks`, `parents`, `order_key`, `limit_key`, `unconfirmed`,
-    `behind`, `paused`, `queue_concurrency`, `queue_rate`, `given_back`, `leased`, `over` or
-    `nothing`."""
+    """`not_before`, `sleep`, `backoff`, `signal`, `tasks`, `first`, `parents`, `order_key`,
+    `limit_key`, `unconfirmed`, `behind`, `paused`, `queue_concurrency`, `queue_rate`, `given_back`,
+    `leased`, `over` or `nothing`. `diverged` may follow any of them."""
     text: str
     facts: dict[str, int | str | list[str]]
 

@@ -7,6 +7,7 @@ These *positions* start at 1 and may have gaps. Position 0 marks a record of an 
 node. A *note* holds what a worker needs for a replay. The cluster never interprets or displays it.
 """
 
+from collections.abc import Iterator
 from enum import StrEnum
 from typing import Annotated, Final, TypeAlias
 
@@ -41,8 +42,26 @@ class StepKind(StrEnum):
     """All tasks of a wait had finished."""
 
 
-class RecordedStep(Struct, array_like=True, frozen=True, gc=False):
-    """A completed step. If a signal completed it, `signal` is its name and `value` its value."""
+class _Masked(Struct, frozen=True, gc=False):
+    """A record whose `repr`, and whose output in rich, omits its note and masks a secret value."""
+
+    def __rich_repr__(self) -> Iterator[tuple[str, object]]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        for name in self.__struct_fields__:
+            if name != "note":
+                value: object = getattr(self, name)
+                is_secret = isinstance(value, bytes) and value.startswith(SECRET_VALUE_PREFIX)
+                yield name, "***" if is_secret else value
+
+    def __repr__(self) -> str:
+        fields = ", ".join(f"{name}={value!r}" for name, value in self.__rich_repr__())
+        return f"{type(self).__name__}({fields})"
+
+
+class RecordedStep(_Masked, array_like=True, frozen=True, gc=False):
+    """A completed step. If a signal completed it, `signal` is its name and `value` its value.
+
+    If it waited for the first of several events and a task won, `value` is that task's id.
+    """
 
     name: str
     kind: StepKind
@@ -55,8 +74,11 @@ class RecordedStep(Struct, array_like=True, frozen=True, gc=False):
     at = TimeOf("at_ms")
 
 
-class FailedStep(Struct, array_like=True, frozen=True, gc=False):
-    """A call of a step that raised an exception. Its position identifies it."""
+class FailedStep(_Masked, array_like=True, frozen=True, gc=False):
+    """A call of a step that raised an exception. Its position identifies it.
+
+    With `is_replayed`, a replay repeats the failure without running the step.
+    """
 
     name: StepName
     position: Annotated[int, Meta(ge=1, le=2**53)]
@@ -80,7 +102,11 @@ class UnreadSignal(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Wait(Struct, array_like=True, frozen=True, gc=False):
-    """The step at which a task is suspended. Without signals and tasks, it is a sleep."""
+    """The step at which a task is suspended.
+
+    Without signals and tasks it is a sleep, or with `is_backoff` the delay before the next try of
+    a failed step. With `is_first`, the earliest of the signals and tasks ends it.
+    """
 
     name: str
     signals: list[str]
@@ -115,7 +141,10 @@ class StepsCall(Struct, array_like=True, frozen=True, tag=89, forbid_unknown_fie
 
 
 class StepList(Struct, array_like=True, frozen=True, tag=89):
-    """The steps of a task, in the order in which they completed."""
+    """The steps of a task in the order in which they completed, and its failed steps.
+
+    `position` gives the order across both lists. It is 0 if an older version recorded the step.
+    """
 
     id: TaskId
     steps: list[RecordedStep] = []

@@ -1,16 +1,28 @@
 """Steps, signals, resumed workflows and replaced calls, from the command line and over HTTP."""
 
+import base64
 import json
+import re
+from uuid import uuid4
 
 import msgspec
 import pytest
 from tests.support.clusters import raftq_inside
-from tests.support.durable_tasks import dead_group, dead_with_steps, suspended
+from tests.support.durable_tasks import (
+    NOTE,
+    dead_group,
+    dead_with_steps,
+    in_backoff,
+    suspended,
+    with_failed_steps,
+    with_steps,
+)
 from tests.support.nodes import call, new_queue
 
-from raftq.client import Client, Conflict
+from raftq.client import Client, Conflict, UnknownTask
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.auth.credentials import token_line
+from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep
 
 GRANTS = {"admin": "", "mail": ":queue=mail*", "view": ":role=view", "produce": ":role=produce"}
 DAY_MS = 86_400_000
@@ -116,6 +128,110 @@ def test_the_status_shows_the_wait_the_steps_and_unread_signals(client, raftq, q
     steps = json.loads(raftq("status", id, "--json").out)["steps"]
     assert steps["wait"] is None and steps["steps"][-1]["value"] == {"by": "Ada"}
     assert "signal approved" in raftq("status", id).out
+
+
+def step_rows(text):
+    """Return the name and the outcome of each row in the table of steps."""
+    (table,) = [each for each in text.split("\n\n") if each.startswith("step ")]
+    return [tuple(re.split(" {2,}", line)[:2]) for line in table.splitlines()[1:]]
+
+
+def test_the_status_lists_failed_steps_in_order_and_a_retry_can_name_one(client, raftq, queue):
+    lease = with_failed_steps(client, queue)
+    client.fail(lease.token, "OSError: refused", is_final=True)
+    text = raftq("status", str(lease.uuid)).out
+    assert step_rows(text) == [
+        ("charge", "done"),
+        ("ship", "failed (replayed)"),
+        ("ship", "failed (replayed)"),
+        ("refund", "done"),
+        ("mail", "failed (runs again)"),
+    ]
+    assert "try 2 of 2: CarrierDown" in text and "\x1b" not in text
+    (command,) = re.findall(r"raftq (task retry .*)", text)
+    raftq(*command.replace("STEP", "ship").split())
+    assert step_rows(raftq("status", str(lease.uuid)).out) == [("charge", "done")]
+
+
+def test_steps_without_a_position_keep_their_place(client, raftq, queue):
+    lease = with_steps(client, queue)
+    client.checkpoint(lease.token, "later", b"", position=5)
+    failures = [FailedStep("earlier", 3, "OSError", False), FailedStep("last", 6, "Error", True)]
+    client.checkpoint(lease.token, "earlier", b"", position=4, failures=failures)
+    client.checkpoint(lease.token, "old", b"")
+    rows = step_rows(raftq("status", str(lease.uuid)).out)
+    assert " ".join(name for name, _ in rows) == "reserve charge earlier earlier later old last"
+    assert rows[2] == ("earlier", "failed")
+
+
+def test_a_long_run_of_failures_is_collapsed_except_in_json(client, raftq, queue):
+    id = str(with_failed_steps(client, queue, tries=500).uuid)
+    rows = step_rows(raftq("status", id).out)
+    assert len(rows) == 10 and rows[4] == ("...", "494 more failures")
+    assert len(json.loads(raftq("status", id, "--json").out)["steps"]["failures"]) == 501
+
+
+def test_notes_are_never_shown(client, http, raftq, queue):
+    lease = with_failed_steps(client, queue)
+    client.checkpoint(lease.token, "pin", SECRET_VALUE_PREFIX + NOTE, position=9)
+    id, stored = str(lease.uuid), client.steps(lease.uuid)
+    assert stored.steps[0].note == stored.failures[0].note == NOTE
+    found = http(f"GET /v1/tasks/{id}/steps").json
+    assert found["failures"][0].keys() == {"name", "position", "error", "is_replayed", "at_ms"}
+    assert [each["position"] for each in found["steps"]] == [1, 4, 9]
+    shown = [
+        repr(stored),
+        repr([*stored.failures[0].__rich_repr__()]),
+        json.dumps([found, http(f"GET /v1/tasks/{id}/record").json]),
+        raftq("status", id).out,
+        raftq("status", id, "--json").out,
+    ]
+    for text in shown:
+        assert NOTE.decode() not in text and base64.b64encode(NOTE).decode() not in text
+    record = client.record(id).steps
+    assert not any(each.note for each in (*record.steps, *record.failures))
+
+
+def test_the_history_keeps_failed_steps_until_the_task_is_erased(client, raftq, queue):
+    lease = with_failed_steps(client, queue)
+    client.record_failures(lease.token, [], divergence="the step 'pack' was skipped")
+    before = client.steps(lease.uuid).failures
+    client.ack(lease.token)
+    record = client.record(lease.uuid).steps
+    assert record.failures == [msgspec.structs.replace(each, note=b"") for each in before]
+    assert not any(each.note for each in record.steps)
+    text = raftq("status", str(lease.uuid)).out
+    assert step_rows(text)[-3:] == [("ship", "failed"), ("refund", "done"), ("mail", "failed")]
+    assert "the step 'pack' was skipped" in text
+    client.erase(lease.uuid)
+    with pytest.raises(UnknownTask):
+        client.record(lease.uuid)
+
+
+def test_the_history_shortens_the_errors_of_very_many_failed_steps(client, queue):
+    client.enqueue(queue, b"")
+    (lease,) = client.lease(queue, worker="w1")
+    failures = [FailedStep("poll", n, "x" * 1_000, True) for n in range(1, 2_001)]
+    client.record_failures(lease.token, failures)
+    client.ack(lease.token)
+    assert [len(each.error) for each in client.record(lease.uuid).steps.failures] == [500] * 2_000
+
+
+def test_a_divergence_is_explained_even_if_it_contains_an_id(client, raftq, queue):
+    lease, divergence = with_steps(client, queue), f"the step 'ship-{uuid4()}' was skipped"
+    client.record_failures(lease.token, [], divergence=divergence)
+    client.fail(lease.token, "InvalidStep", is_final=True)
+    assert [each.rule for each in client.why(lease.uuid).reasons] == ["over", "diverged"]
+    assert divergence in raftq("task", "why", str(lease.uuid)).out
+    assert divergence in raftq("status", str(lease.uuid)).out
+
+
+def test_a_backoff_names_its_step_and_a_retry_ends_it(client, raftq, queue):
+    id = in_backoff(client, queue)
+    (reason,) = client.why(id).reasons
+    assert reason.rule == "backoff" and "try 2 of 2: CarrierDown" in reason.text
+    assert "next try of the step ship" in raftq("status", id).out
+    assert client.retry(id) == "ready"
 
 
 def test_a_signal_with_exact_digits_is_shown_as_its_value(client, raftq, queue):

@@ -2,7 +2,8 @@
 
 import json
 
-from tests.support.released import SECOND_COMMIT, unpack
+from tests.support.durable_tasks import in_backoff, with_failed_steps
+from tests.support.released import SECOND_COMMIT, THIRD_COMMIT, unpack
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
@@ -42,3 +43,30 @@ def test_a_released_client_reads_durable_tasks_and_leases_none_with_steps(tmp_pa
         ["scheduled", "cancelled", "cancelled", "leased"],
         ["signal", "over", "over", "leased"],
     ]
+
+
+READER = """
+import json, sys
+from raftq.client import Client
+
+with Client(sys.argv[1]) as client:
+    rules = [[each.rule for each in client.why(id).reasons] for id in sys.argv[2:]]
+    names = [[each.name for each in client.record(id).steps.steps] for id in sys.argv[2:]]
+    print(json.dumps([rules, names]))
+"""
+
+
+def test_a_released_client_reads_tasks_with_failed_steps_and_a_divergence(tmp_path):
+    release = unpack(tmp_path / "old", THIRD_COMMIT)
+    (tmp_path / "program.py").write_text(READER)
+    with LocalCluster(tmp_path / "nodes", 1) as cluster, Client(cluster.addresses) as client:
+        dead, done = with_failed_steps(client, "dead"), with_failed_steps(client, "done")
+        client.record_failures(dead.token, [], divergence="a step was skipped")
+        client.fail(dead.token, "InvalidStep", is_final=True)
+        client.ack(done.token)
+        ids = [in_backoff(client, "backoff"), str(dead.uuid), str(done.uuid)]
+        with release.start(tmp_path / "program.py", cluster.nodes[0].native, *ids) as program:
+            output, _ = program.communicate(timeout=60)
+    rules, names = json.loads(output)
+    assert rules == [["backoff"], ["over", "diverged"], ["over"]]
+    assert names == [["charge", "refund"]] * 3

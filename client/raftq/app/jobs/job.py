@@ -152,7 +152,15 @@ class Job(Generic[R_co]):
         return decode_untyped(self._serializer, status.progress)
 
     def steps(self) -> StepList:
-        """Return the steps, unread signals and current wait of an unfinished or dead task."""
+        """Return the steps, unread signals and current wait of an unfinished or dead task.
+
+        The failed steps are in `failures`. `Client.record` has the steps of a finished task.
+
+        Example:
+            >>> job = add.enqueue(1, 2)
+            >>> [(failure.name, failure.error) for failure in job.steps().failures]
+            []
+        """
         return self.access.run(lambda client: client.steps(self.id))
 
     async def asteps(self) -> StepList:

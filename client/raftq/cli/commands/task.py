@@ -83,8 +83,7 @@ def why(
         output.print_json(output.json_of(found))
         return
     print(found.state)
-    for each in found.reasons:
-        output.print_fields({each.rule: reason_text(each)})
+    output.print_fields({each.rule: reason_text(each) for each in found.reasons})
 
 
 @app.command()
@@ -245,7 +244,11 @@ def retry(
     ] = None,
     from_step: Annotated[
         str | None,
-        option("STEP", "Forget this step of a dead task and all later ones, and run them again."),
+        option(
+            "STEP",
+            "Forget this step of a dead task and all later ones, and run them again. It may be a "
+            "step that failed.",
+        ),
     ] = None,
     *,
     where: FilterKeywords,
@@ -254,8 +257,8 @@ def retry(
     """Retry dead tasks by id, or all dead tasks that match the filter options.
 
     A task continues after its last recorded step, and the descendants that its death cancelled
-    resume. A scheduled task that is selected by id becomes ready immediately, unless it is
-    suspended in a step.
+    resume. A scheduled task that is selected by id becomes ready immediately, unless it sleeps
+    in a step or waits for signals or tasks.
     """
     values: dict[str, object] = {}
     for each in edits or ():

@@ -11,6 +11,7 @@ from raftq.cli import history_text, output, step_text
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
 from raftq.cli.suggestions import explain_unknown, read_id
 from raftq.cli.task_text import call_fields, call_json, error_lines, task_fields, toned
+from raftq.cli.terminal import Toned
 from raftq.cli.waiting import final_status
 from raftq.client import AsyncClient, Consistency, RaftqError, TaskStatus, UnknownTask
 from raftq.client.arguments.times import seconds
@@ -130,9 +131,11 @@ def _print(found: _Found, all_logs: bool) -> None:
         fields["state"] = "scheduled (suspended)"
         fields.pop("not before", None)
         fields |= step_text.wait_fields(steps)
+    if steps is not None and steps.divergence:
+        fields["diverged"] = Toned(output.safe(steps.divergence), "warning")
     output.print_fields({"id": fields.pop("id"), **called, **fields})
     if steps is not None:
-        step_text.print_steps(steps)
+        step_text.print_steps(steps, None if status is None else status.state)
     if report is not None and report.attempts:
         print()
         history_text.print_attempts(report.attempts, newest)

@@ -118,10 +118,11 @@ class ControlMethods(ClientBase):
     ) -> TaskState:
         """Retry a dead task with its failure count reset, or start a scheduled task now.
 
-        Returns the task's state. Other unfinished tasks, including suspended ones, do not change,
-        so this is idempotent. The descendants that the task's death cancelled resume; `resumes`
-        counts them. A dead debounced call is cancelled instead if a newer call of its key is
-        waiting or has started. `timeout` applies to each of up to three requests.
+        Returns the task's state. Other unfinished tasks do not change, so this is idempotent. That
+        includes suspended ones, except during the backoff of a step. The descendants that the
+        task's death cancelled resume; `resumes` counts them. A dead debounced call is cancelled
+        instead if a newer call of its key is waiting or has started. `timeout` applies to each of
+        up to three requests.
 
         Args:
             id: The task.
@@ -131,7 +132,7 @@ class ControlMethods(ClientBase):
                 field of a pydantic model stays unset unless its value changes.
             kwargs: Replaces all keyword arguments in the same way.
             from_step: Forget this step of a dead task and all later ones, so that they run again.
-                By default, the task resumes after its last recorded step.
+                It may be a step that failed. By default, the task resumes after its last step.
 
         Raises:
             UnknownTask: No task has this id.
@@ -172,13 +173,14 @@ class ControlMethods(ClientBase):
         return found.state
 
     async def _is_suspended(self, task: TaskStatus, timeout: Duration | None) -> bool:
-        """Return whether a task waits in a step. Starting it now would make that wait time out."""
+        """Return whether a task is in a wait that would time out if the task started now."""
         if not task.token:  # It has never run.
             return False
         try:
-            return (await self._call(StepsCall(task.id), StepList, timeout)).wait is not None
+            wait = (await self._call(StepsCall(task.id), StepList, timeout)).wait
         except UnknownMethod:  # Older nodes have no steps.
             return False
+        return wait is not None and not wait.is_backoff
 
     async def resumes(
         self,

@@ -77,7 +77,7 @@ def _drop_contents(table: Table, task: TaskRecord, acked: LeaseRecord | None) ->
     if (durable := task.durable) is not None:
         table.work += len(durable.children or ())
         table.durable.remove(task.sequence, durable)
-        table.history_events.append(StepsDropped(task, durable.steps))
+        table.history_events.append(StepsDropped(task, durable))
         task.durable = None
 
 

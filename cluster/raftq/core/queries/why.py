@@ -23,7 +23,7 @@ from raftq.protocol import limits
 from raftq.protocol.fields import FINISHED_STATES
 from raftq.protocol.replies import Cause, Reason
 from raftq.protocol.requeue_reason import from_progress
-from raftq.protocol.steps import Wait
+from raftq.protocol.steps import FailedStep, Wait
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LATEST_MS = 253_402_300_799_000
@@ -35,6 +35,14 @@ _AHEAD_MAX = 10_000
 
 def reasons(table: Table, task: TaskRecord) -> list[Reason]:
     """Return the reasons why a task is not running, in the order in which they must be resolved."""
+    found = _state_reasons(table, task)
+    if task.durable is not None and (divergence := task.durable.divergence):
+        text = f"a replay diverged from its recorded steps: {divergence}"
+        found.append(Reason("diverged", text, {"divergence": divergence}))
+    return found
+
+
+def _state_reasons(table: Table, task: TaskRecord) -> list[Reason]:
     if task.durable is not None and task.durable.wait is not None:
         return [_suspended(task, task.durable, task.durable.wait)]
     if task.state is SCHEDULED:
@@ -71,21 +79,36 @@ def _finished(table: Table, task: TaskRecord) -> Reason:
 
 def _suspended(task: TaskRecord, durable: Durable, wait: Wait) -> Reason:
     details: dict[str, int | str | list[str]] = {"step": wait.name}
+    signals = f"the signal {' or '.join(map(repr, wait.signals))}"
+    unfinished = [each for each in wait.tasks if (durable.children or {})[each] is None]
     if wait.signals:
-        rule, text = "signal", f"it waits for the signal {' or '.join(map(repr, wait.signals))}"
         details["signals"] = list(wait.signals)
+    if wait.tasks:
+        details["tasks"] = [str(UUID(bytes=each)) for each in unfinished[:_SHOWN_MAX]]
+    if wait.is_backoff:
+        rule, text = "backoff", f"it waits for the next try of the step {wait.name!r}"
+    elif wait.is_first and wait.tasks:
+        tasks = f"any of {len(wait.tasks)} tasks" if len(wait.tasks) > 1 else "1 task"
+        events = f"{signals} or {tasks}" if wait.signals else tasks
+        rule, text = "first", f"it waits for {events}"
+    elif wait.signals:
+        rule, text = "signal", f"it waits for {signals}"
     elif wait.tasks:
-        unfinished = [each for each in wait.tasks if (durable.children or {})[each] is None]
-        names = [str(UUID(bytes=each)) for each in unfinished[:_SHOWN_MAX]]
         rule, text = "tasks", f"it waits for {len(unfinished)} of {len(wait.tasks)} tasks"
-        details["tasks"] = names
     else:
         rule, text = "sleep", f"it sleeps in the step {wait.name!r}"
     if not wait.has_timeout:
         return Reason(rule, f"{text}, without a timeout", details)
     until = _EPOCH + timedelta(milliseconds=min(task.not_before_at_ms, _LATEST_MS))
     text += f" until {until:%Y-%m-%d %H:%M:%S} UTC"
+    if wait.is_backoff and (failure := _last_failure(durable, wait.name)):
+        text += f"; the last error was: {failure.error.partition(chr(10))[0]}"
     return Reason(rule, text, {**details, "until_ms": task.not_before_at_ms})
+
+
+def _last_failure(durable: Durable, name: str) -> FailedStep | None:
+    failures = [each for each in (durable.failures or {}).values() if each.name == name]
+    return max(failures, key=lambda failure: failure.position, default=None)
 
 
 def _not_before(task: TaskRecord) -> Reason:

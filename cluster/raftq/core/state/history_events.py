@@ -6,10 +6,10 @@ The events refer to live records, so a node must read them before it applies the
 from typing import NamedTuple, TypeAlias
 
 from raftq.core.state.values import KeptValue
+from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import LeaseRecord, TaskRecord
 from raftq.protocol.history import Erase, ReportAttempts
 from raftq.protocol.replies import Attempt
-from raftq.protocol.steps import RecordedStep
 
 Finished: TypeAlias = tuple[TaskRecord, LeaseRecord | None, int]
 """A task that is done, cancelled or expired, the lease that acked it, and its payload's size."""
@@ -39,10 +39,10 @@ class Ticked(NamedTuple):
 
 
 class StepsDropped(NamedTuple):
-    """The steps of a task that has finished."""
+    """The durable state of a task that has finished, which no longer changes."""
 
     task: TaskRecord
-    steps: tuple[RecordedStep, ...]
+    durable: Durable
 
 
 class ResultWritten(NamedTuple):

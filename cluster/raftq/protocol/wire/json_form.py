@@ -32,32 +32,28 @@ from raftq.protocol.replies import (
     Settings,
     TaskPage,
 )
-from raftq.protocol.steps import SECRET_VALUE_PREFIX
+from raftq.protocol.steps import SECRET_VALUE_PREFIX, RecordedStep, StepKind
 from raftq.protocol.wire.envelope import HIDDEN, UNREADABLE, call_payload, json_value
 
 # ---------------------------------------------------------------- exceptions to the rule
 
 _OMITTED: Final = {
     "Leased.is_repeat",
-    "LeasedTask.payload",
     "LeasedTask.must_begin",
     "LeasedTask.crashes",
     "LeasedTask.needs_isolation",
     "LeasedTask.dies_on_crash",
     "LeasedTask.has_steps",
     "LeasedTask.keeps_failures",
-    "RecordedStep.position",
     "RecordedStep.note",
     "FailedStep.note",
-    "StepList.failures",
-    "StepList.divergence",
-    "Wait.is_first",
-    "Wait.is_backoff",
     "TaskStatus.steps",
+    "TaskStatus.failed_steps",
+    "TaskStatus.divergence",
     "Settings.quota",
 }
-"""A retry looks like the first response, a worker gets only base64, and the quota has its own
-route."""
+"""A retry looks like the first response, notes are secret, and the quota has its own route."""
+_ONLY_BASE64: Final = {"LeasedTask.payload"}
 _ONLY_IF_SET: Final = {
     "TaskStatus.cause",
     "TaskStatus.replaced_by",
@@ -67,7 +63,7 @@ _ONLY_IF_SET: Final = {
 _MAY_BE_A_CALL: Final = {"NewTask.payload", "Schedule.payload"}
 _DECODED_FOR_CALLS: Final = {"TaskStatus.result", "TaskStatus.progress", "TaskReport.result"}
 _MAY_BE_A_VALUE: Final = {"AckItem.result", "ExtendItem.progress"}
-_MESSAGEPACK: Final = {"Signal.value", "RecordedStep.value", "UnreadSignal.value"}
+_MESSAGEPACK: Final = {"Signal.value", "UnreadSignal.value"}
 """These fields are JSON values instead of strings, and null if the bytes are not MessagePack."""
 _GENERATED_BY_NODE: Final = {"NewTask.id"}
 """The node generates these fields if the request omits them."""
@@ -213,10 +209,10 @@ def _all_json(fields: list[_Field]) -> list[Any]:
 def _in_json(kind: type[Struct], field: structs.FieldInfo, is_request: bool) -> _Field:
     name, value = field.name, f"value.{field.name}"
     path = f"{kind.__name__}.{name}"
-    if _bytes_max(field.type) is not None:
-        return _bytes_in_request(field, path) if is_request else _bytes_in_answer(field, path)
     if path in _OMITTED:
         return _Field([], "", "")
+    if _bytes_max(field.type) is not None:
+        return _bytes_in_request(field, path) if is_request else _bytes_in_answer(field, path)
     if path in _GENERATED_BY_NODE and is_request:
         read = f"new_id() if {value} is None else {value}.bytes"
         return _Field([(name, UUID | None, None)], f"UUID(bytes={value})", read)
@@ -248,8 +244,10 @@ def _bytes_in_request(field: structs.FieldInfo, path: str) -> _Field:
 def _bytes_in_answer(field: structs.FieldInfo, path: str) -> _Field:
     name, value = field.name, f"value.{field.name}"
     encoded = (f"{name}_base64", bytes | None if get_origin(field.type) in _UNIONS else bytes)
-    if path in _OMITTED:
+    if path in _ONLY_BASE64:
         return _Field([encoded], value, "")
+    if path == "RecordedStep.value":
+        return _Field([(name, Any), encoded], "*step_value(value)", "")
     if path in _MESSAGEPACK:
         return _Field([(name, Any), encoded], f"*value_and_bytes({value})", "")
     json: list[Any] = [(name, str | None), encoded]
@@ -337,6 +335,12 @@ def _text(data: bytes | None) -> str | None:
 
 def _value_and_bytes(data: bytes) -> tuple[object, bytes]:
     return (HIDDEN, b"") if data.startswith(SECRET_VALUE_PREFIX) else (json_value(data), data)
+
+
+def _step_value(step: RecordedStep) -> tuple[object, bytes]:
+    if step.kind is StepKind.TASKS and step.value:
+        return str(UUID(bytes=step.value)), step.value
+    return _value_and_bytes(step.value)
 
 
 def _text_or_base64(data: bytes) -> tuple[str | None, str | None]:
@@ -431,6 +435,7 @@ _KNOWN: Final[dict[str, Any]] = {
     "payload_of": _payload,
     "json_value": json_value,
     "value_and_bytes": _value_and_bytes,
+    "step_value": _step_value,
     "UUID": UUID,
     "text_of": _text,
     "text_or_base64": _text_or_base64,

@@ -14,6 +14,7 @@ from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
 from raftq.consensus.long_reads import LongReads
 from raftq.core.machine import Machine
+from raftq.core.queries.statuses import step_list
 from raftq.history.messages import StoredRecord, StoredWorkflows
 from raftq.protocol.errors import UnavailableError, UnknownTask
 from raftq.protocol.fields import TERMINAL_STATES
@@ -185,12 +186,24 @@ def _report(
         attempts.append(
             AttemptRecord(status.attempts, status.worker, status.leased_at_ms, None, "running")
         )
-    steps = StepList(task.id, status.steps) if status.steps else None
+    steps = None
     if live is not None and live.durable is not None:
-        steps = machine.steps(task.id)
+        steps = _without_notes(step_list(live))
+    elif status.steps or status.failed_steps or status.divergence:
+        steps = StepList(
+            task.id, status.steps, failures=status.failed_steps, divergence=status.divergence
+        )
     return TaskReport(
         *(task, status.result, status.is_call, attempts, stored.workflow, stored.schedule),
         *(coverage, steps, status.is_resumable, status.replaced_by),
+    )
+
+
+def _without_notes(found: StepList) -> StepList:
+    return structs.replace(
+        found,
+        steps=[structs.replace(each, note=b"") for each in found.steps],
+        failures=[structs.replace(each, note=b"") for each in found.failures],
     )
 
 

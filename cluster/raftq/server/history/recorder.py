@@ -12,18 +12,21 @@ from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.core.state import history_events as events
 from raftq.core.state.effects import Applied
+from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import TaskRecord, due_since_ms, is_final, state_of
 from raftq.history import messages
 from raftq.history.messages import Batch, Change, EntryChanges, Outcomes, WorkflowMember, encode
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.history import Erase, ReportAttempts
-from raftq.protocol.steps import SECRET_VALUE_PREFIX, RecordedStep
+from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep, RecordedStep
 from raftq.protocol.wire.summaries import size_summary, summary_of
 from raftq.server.history.link import HistoryLink
 
 _log = logging.getLogger(__name__)
 
+_STEP_ERRORS_CHARACTERS_MAX: Final = 1_000_000
+"""The total length of the errors of one task's failed steps."""
 _FLUSH_SECONDS: Final = 1.0
 _IDLE_SECONDS: Final = 5.0
 """An idle node still reports the time, by which old records are removed."""
@@ -134,7 +137,7 @@ class _EntryReader:
         self._machine = machine
         self._changes: list[Change] = []
         self._members: set[int] = set()
-        self._steps: dict[int, list[RecordedStep]] = {}
+        self._durable: dict[int, Durable] = {}
         self._causes: dict[int, TaskRecord] = {}
         self._work = 0
 
@@ -172,8 +175,8 @@ class _EntryReader:
                 self._count_work(len(parents))
             case events.Ticked(schedule, tick_at_ms, task) if is_recorded(task.queue):
                 add(messages.Tick(task.sequence, task.id, task.queue, schedule, tick_at_ms))
-            case events.StepsDropped(task, steps):
-                self._steps[task.sequence] = [*map(_as_recorded, steps)]
+            case events.StepsDropped(task, durable):
+                self._durable[task.sequence] = durable
             case events.ResultWritten(kept):
                 add(messages.Result(kept.key, kept.value, kept.ends_at_ms))
             case events.ResultsRemoved(keys):
@@ -213,7 +216,7 @@ class _EntryReader:
                 and task.priority == limits.PRIORITY_DEFAULT
                 and task.not_before_at_ms == task.enqueued_at_ms
                 and not task.attempts_max
-                and task.sequence not in self._steps
+                and task.sequence not in self._durable
             ):
                 due_at_ms, details = task.enqueued_at_ms, None
             else:
@@ -253,12 +256,14 @@ class _EntryReader:
         self._count_work(10)
         status = self._machine.final_status(task, self._causes)
         # A task that is cancelled while it runs has lost its lease by the time it is evicted.
-        status = structs.replace(status, worker=None, leased_at_ms=None)
-        return encode(
-            structs.replace(
-                status, result=None, errors=[], steps=self._steps.get(task.sequence, [])
+        status = structs.replace(status, worker=None, leased_at_ms=None, result=None, errors=[])
+        if (durable := self._durable.get(task.sequence)) is not None:
+            steps, failures = [*map(_as_recorded, durable.steps)], _recorded_failures(durable)
+            status = structs.replace(
+                status, steps=steps, failed_steps=failures, divergence=durable.divergence
             )
-        )
+            self._count_work(len(steps) + len(failures))
+        return encode(status)
 
 
 def _as_recorded(step: RecordedStep) -> RecordedStep:
@@ -267,6 +272,16 @@ def _as_recorded(step: RecordedStep) -> RecordedStep:
     if step.value.startswith(SECRET_VALUE_PREFIX):
         return structs.replace(step, value=SECRET_VALUE_PREFIX)
     return step if len(step.value) <= limits.KIB else structs.replace(step, value=b"")
+
+
+def _recorded_failures(durable: Durable) -> list[FailedStep]:
+    """Return a task's failed steps without their notes. Many failures get shortened errors."""
+    failures = sorted((durable.failures or {}).items())
+    characters = _STEP_ERRORS_CHARACTERS_MAX // max(len(failures), 1)
+    return [
+        structs.replace(failure, error=failure.error[:characters], note=b"")
+        for _, failure in failures
+    ]
 
 
 def _last_start(task: TaskRecord) -> tuple[int, str]:

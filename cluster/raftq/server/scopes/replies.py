@@ -23,6 +23,8 @@ _ROWS: Final[dict[type, tuple[str, str]]] = {
     replies.WorkerList: ("workers", "worker"),
 }
 """For each type of page: the field with its rows, and the row field that serves as the cursor."""
+_ABOUT_OWN_STEPS: Final = frozenset({"sleep", "backoff", "signal", "diverged"})
+"""The reasons that quote only what the task itself has recorded, where any UUID may occur."""
 
 
 async def visible_page(grant: Grant, call: Call, ask: Callable[[Call], Awaitable[Reply]]) -> Reply:
@@ -76,6 +78,8 @@ def visible_reply(grant: Grant, machine: Machine, reply: Reply) -> Reply:
 
 
 def _reason(grant: Grant, machine: Machine, reason: Reason) -> Reason:
+    if reason.rule in _ABOUT_OWN_STEPS:
+        return reason
     named = re.findall(r"\b[0-9a-f]{32}\b", f"{reason.text} {reason.facts}".replace("-", ""))
     if all(grant.covers(machine.queue_of_task(bytes.fromhex(each)) or "") for each in named):
         return reason
