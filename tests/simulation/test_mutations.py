@@ -124,6 +124,8 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "step-fencing": ("durable-steps", 3, 1),
     "steps-dump": ("durable-steps", 3, 1),
     "steps-routing": ("durable-steps", 3, 1),
+    "failures-routing": ("durable-steps", 3, 1),
+    "failures-lost": ("durable-steps", 3, 1),
     "early-signal": ("durable-steps", 3, 1),
     "wait-once": ("durable-steps", 3, 1),
     "debounce-max": ("debounce", 3, 1),

@@ -17,6 +17,7 @@ from raftq.protocol.commands import (
     FailItem,
     RequeueItem,
     SuspendItem,
+    WaitItem,
 )
 from raftq.protocol.errors import ERRORS_BY_CODE, StorageError
 from raftq.protocol.operations import METHODS
@@ -50,6 +51,7 @@ from raftq.protocol.replies import (
     TaskStatus,
     Why,
 )
+from raftq.protocol.steps import FailedStep
 
 PAGE = Path(__file__).parents[3] / "docs" / "development" / "native-protocol.md"
 ITEMS: dict[str, type[msgspec.Struct]] = {
@@ -60,6 +62,8 @@ ITEMS: dict[str, type[msgspec.Struct]] = {
     "requeue": RequeueItem,
     "extend": ExtendItem,
     "suspend": SuspendItem,
+    "start_waits": WaitItem,
+    "record_failures": FailedStep,
     "report_attempts": history.AttemptReport,
 }
 FIELDS = r"^\| `(\w+)` \|"
@@ -175,6 +179,8 @@ def test_every_limit_is_the_real_one() -> None:
         limits.RATE_MAX,
         limits.AGEING_MS_DEFAULT,
         limits.SCHEDULE_PAYLOAD_BYTES_MAX,
+        limits.STEP_NOTE_BYTES_MAX,
+        limits.STEP_NOTES_BYTES_MAX,
     ):
         assert re.search(rf"\b{number}\b", text), number
     assert f" {limits.NATIVE_IDLE_TIMEOUT_MS // limits.MINUTE_MS} minutes" in text

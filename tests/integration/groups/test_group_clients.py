@@ -10,7 +10,7 @@ from tests.support.clusters import wait_until
 from tests.support.installations import clusters, installation
 
 from raftq import AsyncClient, Client, Conflict, InvalidRequest, RaftqError
-from raftq.protocol.commands import AckItem, ExtendItem
+from raftq.protocol.commands import AckItem, ExtendItem, WaitItem
 from raftq.protocol.errors import CommitTimeout, ForgottenTask, LeaseLost, QueueFull, UnknownTask
 from raftq.protocol.options import NewTask
 from raftq.protocol.placement import in_group, spread_group, token_group
@@ -184,6 +184,9 @@ FIRST_CALLS = {
     "ack": lambda fresh, held: fresh.ack(held.token) == "done",
     "extend": lambda fresh, held: fresh.extend(held.token, 5) == "leased",
     "checkpoint": lambda fresh, held: fresh.checkpoint(held.token, "s", b"").is_new,
+    "record_step": lambda fresh, held: fresh.checkpoint(held.token, "s", b"", position=1).is_new,
+    "record_failures": lambda fresh, held: fresh.record_failures(held.token, []) is None,
+    "start_waits": lambda fresh, held: fresh.suspend_many([WaitItem(held.token, "s", 0)])[0].state,
     "signal": lambda fresh, held: fresh.signal(held.task_id, "yes", b"") is None,
     "enqueue": lambda fresh, held: not fresh.enqueue(held.queue, b"p", id=held.task_id).created,
     "tasks": lambda fresh, held: len(list(fresh.tasks(queue=held.queue))) == 1,

@@ -8,8 +8,9 @@ from tests.support.nodes import call
 from raftq.client import Client, RaftqError
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.auth.credentials import token_line
-from raftq.protocol.commands import EnqueuePart, SuspendItem
+from raftq.protocol.commands import EnqueuePart, SuspendItem, WaitItem
 from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.steps import FailedStep
 
 GRANTS = {"admin": "", "mail": ":queue=mail.*"}
 
@@ -55,22 +56,38 @@ def test_a_task_of_another_queue_has_no_steps_and_takes_no_signals(admin, mail):
     assert (untouched.steps, untouched.wait, untouched.signals) == ([], None, [])
 
 
-def test_a_step_starts_children_only_in_the_queues_of_the_token(mail):
+def test_a_task_of_another_queue_takes_no_failures(admin, mail):
+    foreign, failures = running(admin, "pay.failures"), [FailedStep("ship", 1, "OSError", True)]
+    assert code_of(mail.record_failures, foreign.token, failures) == "lease_lost"
+    assert code_of(mail.checkpoint, foreign.token, "x", b"", failures=failures) == "lease_lost"
+    (settled,) = mail.suspend_many([WaitItem(foreign.token, "ship", 1, is_backoff=True)])
+    assert settled.error_code == "lease_lost" and admin.steps(foreign.task_id).failures == []
+    own = running(mail, "mail.failures")
+    mail.record_failures(own.token, failures)
+    assert len(mail.steps(own.task_id).failures) == 1
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_a_step_starts_children_only_in_the_queues_of_the_token(mail, position):
     own, child = running(mail, "mail.parents"), NewTask(mail.new_id(), b"")
     foreign = [EnqueuePart("pay", [child])]
-    assert code_of(mail.checkpoint, own.token, "start", b"", children=foreign) == "forbidden"
+    assert (
+        code_of(mail.checkpoint, own.token, "start", b"", children=foreign, position=position)
+        == "forbidden"
+    )
     assert mail.checkpoint(
-        own.token, "start", b"", children=[EnqueuePart("mail.x", [child])]
+        own.token, "start", b"", children=[EnqueuePart("mail.x", [child])], position=position
     ).is_new
 
 
-def test_a_wait_reveals_nothing_about_a_task_of_another_queue(admin, mail):
+@pytest.mark.parametrize("item", [SuspendItem, WaitItem])
+def test_a_wait_reveals_nothing_about_a_task_of_another_queue(admin, mail, item):
     foreign = running(admin, "pay.results")
     admin.ack(foreign.token, b"secret")
 
     def outcome_of(task_id):
         own = running(mail, f"mail.{task_id.hex()}")
-        mail.suspend_many([SuspendItem(own.token, "join", tasks=[task_id])])
+        mail.suspend_many([item(own.token, "join", tasks=[task_id])])
         (outcome,) = mail.steps(own.task_id).children
         return outcome.state, outcome.result
 

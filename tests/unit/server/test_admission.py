@@ -15,12 +15,16 @@ from raftq.protocol.commands import (
     Enqueue,
     EnqueuePart,
     EnqueueParts,
+    RecordFailures,
+    RecordStep,
     SetQueue,
     SetSchedule,
     Signal,
+    StartWaits,
     Suspend,
     SuspendItem,
     Sweep,
+    WaitItem,
 )
 from raftq.protocol.errors import Conflict, DiskFull, InvalidRequest, NotReady, RateLimited
 from raftq.protocol.fields import SweepAction
@@ -90,6 +94,19 @@ def test_durable_work_stays_out_of_the_log_until_the_upgrade_has_finished(comman
             admit(command, machine, lambda: 0)
     else:
         assert admit(command, machine, lambda: 0) == command
+
+
+@pytest.mark.parametrize(
+    "command",
+    [RecordStep(1, "charge", b""), RecordFailures(1, []), StartWaits([WaitItem(1, "nap", 1)])],
+)
+def test_positions_and_failures_stay_out_of_the_log_until_the_upgrade_has_finished(command):
+    machine = Machine()
+    machine.apply(encode_entry(7, 0, 0, []), 1)
+    with pytest.raises(NotReady, match="finish the upgrade"):
+        admit(command, machine, lambda: 0)
+    machine.apply(encode_entry(8, 0, 0, []), 2)
+    assert admit(command, machine, lambda: 0) == command
 
 
 @pytest.mark.parametrize("name", [".", ".."])

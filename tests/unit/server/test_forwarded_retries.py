@@ -11,7 +11,7 @@ from tests.support.fake_replica import FakeReplica
 from tests.support.repetitions import STORIES, Story
 
 from raftq.protocol.calls import Call
-from raftq.protocol.commands import Enqueue
+from raftq.protocol.commands import Enqueue, RecordFailures
 from raftq.protocol.errors import ConnectionLost, LeadershipLost, NoLeader
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import ClusterStatus, Reply, Settled
@@ -64,6 +64,8 @@ async def test_a_retried_forwarded_call_gets_the_first_response(
         reply = structs.replace(reply, index=first.index)
     if isinstance(first, Recorded):  # The step's name identifies a retry.
         first = structs.replace(first, is_new=False)
+    if isinstance(call, RecordFailures):  # The positions identify a retry.
+        first = structs.replace(first, is_changed=False, index=reply.index)
     assert reply == first
 
 

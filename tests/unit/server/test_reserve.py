@@ -13,12 +13,15 @@ from raftq.protocol.commands import (
     ExtendItem,
     Fail,
     FailItem,
+    RecordFailures,
+    RecordStep,
     SetQueue,
     SetSchedule,
 )
 from raftq.protocol.errors import DiskFull, QueueFull, RateLimited
 from raftq.protocol.limits import KIB, MIB
 from raftq.protocol.options import NewTask, QueueChanges, Schedule
+from raftq.protocol.steps import FailedStep
 from raftq.protocol.topics import Bind
 from raftq.protocol.values import AddToValue, DeleteValues, SetValue
 from raftq.server.reserve import Reserve
@@ -63,6 +66,21 @@ def test_writes_that_finish_no_task_are_rejected_until_the_shortage_ends(short, 
         leader.admit(command)
     leader.short = None
     assert leader.admit(command) is command
+
+
+def test_at_the_floor_only_small_failures_and_notes_are_recorded():
+    leader = Leader(spare_bytes=0)
+    (token,) = leader.leased(1)
+    small, large = ([FailedStep("ship", 1, "x", True, bytes(size))] for size in (10, 16 * KIB))
+    assert leader.admit(RecordFailures(token, small))
+    for command in (
+        RecordFailures(token, large),
+        RecordStep(token, "refund", b"", failures=large),
+        RecordStep(token, "refund", b"", note=bytes(16 * KIB)),
+        RecordStep(token, "refund", bytes(16 * KIB)),
+    ):
+        with pytest.raises(DiskFull):
+            leader.admit(command)
 
 
 def test_each_lease_pays_for_one_result_of_the_largest_size():

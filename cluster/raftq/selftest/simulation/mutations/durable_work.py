@@ -11,7 +11,7 @@ from raftq.core.snapshots import chunks, dump
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import LEASED, Debounce, TaskRecord
-from raftq.protocol.commands import Checkpoint, Signal
+from raftq.protocol.commands import Checkpoint, Signal, WorkerLease
 from raftq.protocol.replies import Done
 from raftq.protocol.steps import Recorded
 from raftq.selftest.patching import Patch, original
@@ -153,6 +153,16 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "steps-routing": Mutation(
         "a worker without steps gets a task that has some",
         lambda: _returning(lease, "_pass_over", False),
+        _STEPS,
+    ),
+    "failures-routing": Mutation(
+        "a worker without failures gets a task that has one",
+        lambda: [(lease, "ReplayLease", WorkerLease)],
+        _STEPS,
+    ),
+    "failures-lost": Mutation(
+        "a confirmed failure is not stored",
+        lambda: _returning(Durable, "set_failure", None),
         _STEPS,
     ),
     "early-signal": Mutation("a signal before its wait is lost", _early_signals_dropped, _STEPS),

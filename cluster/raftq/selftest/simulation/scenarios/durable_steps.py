@@ -1,7 +1,7 @@
-"""Tasks record steps, start children, sleep and wait for signals, while nodes die.
+"""Tasks record steps and failures, start children, sleep and wait for signals, while nodes die.
 
 The workers compete for the tasks, and some stall until another has their task. One worker is of
-a release that has no steps.
+a release that has no steps, and one of a release that has no failures.
 """
 
 import asyncio
@@ -9,12 +9,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftq.protocol.commands import EnqueuePart, SuspendItem
+from raftq.protocol.commands import EnqueuePart, SuspendItem, WaitItem
 from raftq.protocol.errors import Conflict, LeaseLost
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import LeasedTask
-from raftq.protocol.steps import RecordedStep, StepKind, StepList
+from raftq.protocol.steps import FailedStep, RecordedStep, StepKind, StepList
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.scenarios.workloads import (
     inject_node_faults,
@@ -29,13 +29,14 @@ _STALL_POLLS: Final = 100
 _SLEEP_MS: Final = 100
 _TIMEOUT_MS: Final = 200
 _SIGNAL: Final = "approved"
+_FAILURE: Final = FailedStep("ship", 1, "OSError: no route", True, b"the exception")
 
 
 async def durable_steps(cluster: SimCluster) -> None:
     """A step is recorded once and only under a valid lease, and a wait ends once."""
     orders = _Orders(cluster)
     programs = [orders.start, orders.start, orders.run_children, orders.work_without_steps]
-    programs += [orders.work] * 4
+    programs += [*[orders.work] * 4, orders.work_without_failures]
     start_unrecorded(cluster, {f"durable{n}": repeated(cluster, x) for n, x in enumerate(programs)})
     await inject_node_faults(cluster)
 
@@ -47,6 +48,8 @@ class _Order:
     steps: dict[str, RecordedStep] = field(default_factory=dict[str, RecordedStep])
     children: set[bytes] = field(default_factory=set[bytes])
     newest_token: int = 0
+    has_failed: bool = False
+    """Whether the cluster has confirmed the failure of a step."""
     has_waited: bool = False
     """Whether any worker has asked to wait for the signal."""
     is_signalled: bool = False
@@ -72,7 +75,7 @@ class _Orders:
 
     async def work(self, context: ClientContext) -> None:
         for lease in await context.client.lease(
-            self._queue, worker=context.name, lease=_LEASE_SECONDS, wait=0.3, takes_steps=True
+            self._queue, worker=context.name, lease=_LEASE_SECONDS, wait=0.3, takes_failures=True
         ):
             order = self._orders[lease.task_id]
             order.newest_token = max(order.newest_token, lease.token)
@@ -89,7 +92,9 @@ class _Orders:
         await context.pause(0.02)
         if stalls or "charge" not in steps or context.random.random() < 0.3:
             await self._charge(context, lease, order)
-        if "sleep" not in steps:
+        if lease.keeps_failures and not order.has_failed and context.random.random() < 0.2:
+            await self._fail_step(context, lease, order)
+        elif "sleep" not in steps:
             await client.suspend_many([SuspendItem(token, "sleep", _SLEEP_MS)])
         elif "approval" not in steps:
             order.has_waited = True
@@ -109,6 +114,14 @@ class _Orders:
         self._expect(not is_stale, "stale-step", f"{lease} was superseded, but got {recorded}")
         self._note(order, recorded.step)
 
+    async def _fail_step(self, context: ClientContext, lease: LeasedTask, order: _Order) -> None:
+        is_stale = order.newest_token > lease.token
+        await context.client.record_failures(lease.token, [_FAILURE])
+        self._expect(not is_stale, "stale-step", f"{lease} was superseded, but recorded a failure")
+        order.has_failed = True
+        backoff = WaitItem(lease.token, _FAILURE.name, _SLEEP_MS, is_backoff=True)
+        await context.client.suspend_many([backoff])
+
     def _note(self, order: _Order, step: RecordedStep) -> None:
         first = order.steps.setdefault(step.name, step)
         self._expect(step == first, "step-twice", f"{first} was recorded again as {step}")
@@ -116,12 +129,16 @@ class _Orders:
     async def _read_steps(
         self, context: ClientContext, task_id: bytes, order: _Order
     ) -> dict[str, RecordedStep]:
-        known, is_signalled = sorted(order.steps), order.is_signalled
+        known, is_signalled, has_failed = sorted(order.steps), order.is_signalled, order.has_failed
         listed = await context.client.steps(task_id)
         steps = {each.name: each for each in listed.steps}
         if known and not steps and (await context.client.task(task_id)).state is TaskState.DONE:
             raise LeaseLost("another worker has finished the task")
         self._expect(steps.keys() >= set(known), "step-lost", f"{listed} lacks one of {known}")
+        notes = [each.note for each in listed.failures]
+        self._expect(
+            not has_failed or notes == [_FAILURE.note], "step-lost", f"{listed} lacks its failure"
+        )
         for each in listed.steps:
             self._note(order, each)
         if is_signalled:
@@ -156,11 +173,25 @@ class _Orders:
 
     async def work_without_steps(self, context: ClientContext) -> None:
         with_steps = {task_id for task_id, order in self._orders.items() if order.steps}
+        await self._lease_none_of(context, with_steps, takes_steps=False)
+
+    async def work_without_failures(self, context: ClientContext) -> None:
+        with_failures = {task_id for task_id, order in self._orders.items() if order.has_failed}
+        await self._lease_none_of(context, with_failures, takes_steps=True)
+
+    async def _lease_none_of(
+        self, context: ClientContext, excluded: set[bytes], *, takes_steps: bool
+    ) -> None:
         for lease in await context.client.lease(
-            self._queue, worker=context.name, count=2, lease=_LEASE_SECONDS, wait=0.1
+            self._queue,
+            worker=context.name,
+            count=2,
+            lease=_LEASE_SECONDS,
+            wait=0.1,
+            takes_steps=takes_steps,
         ):
-            text = f"{lease} has steps, and went to a worker that cannot run them"
-            self._expect(lease.task_id not in with_steps, "steps-misrouted", text)
+            text = f"{lease} went to a worker that cannot replay its steps"
+            self._expect(lease.task_id not in excluded, "steps-misrouted", text)
             with suppress(LeaseLost):
                 await context.client.requeue(lease.token)
         await context.pause(0.3)

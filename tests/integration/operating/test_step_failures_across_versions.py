@@ -1,0 +1,147 @@
+"""Recorded failures of steps with released clients, workers and nodes."""
+
+import json
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from tests.support.clusters import ENVIRONMENT, wait_until
+from tests.support.nodes import call
+from tests.support.released import THIRD_COMMIT, UpgradableNode, unpack
+
+from raftq.client import Client
+from raftq.local_cluster import LocalCluster
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.steps import FailedStep
+from raftq.protocol.wire.envelope import call_payload
+
+SECONDS = 60
+CAUGHT = FailedStep("ship", 1, "OSError: no route", True, b"the exception")
+READER = """
+import json, sys
+from raftq.client import Client
+
+with Client(sys.argv[1]) as client:
+    listed = client.steps(sys.argv[2])
+    print(json.dumps([[each.name for each in listed.steps], listed.wait.name]))
+"""
+APP = """
+import sys
+from raftq import App
+
+app = App()
+
+@app.task
+def version() -> str:
+    return "old" if sys.flags.no_site else "new"
+"""
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    return unpack(tmp_path_factory.mktemp("released"), THIRD_COMMIT)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with LocalCluster(tmp_path_factory.mktemp("nodes"), 1) as cluster:
+        yield cluster
+
+
+def take(client, queue, wait=SECONDS):
+    (lease,) = client.lease(queue, worker="new", lease="1h", wait=wait, takes_failures=True)
+    return lease
+
+
+def test_a_released_client_reads_steps_with_positions(tmp_path, release, cluster):
+    (tmp_path / "reader.py").write_text(READER)
+    with Client(cluster.addresses) as client:
+        client.enqueue("read", b"")
+        lease = take(client, "read")
+        client.checkpoint(lease.token, "refund", b"", position=2, note=b"x", failures=[CAUGHT])
+        client.suspend_many([WaitItem(lease.token, "ship", 3_600_000, is_backoff=True)])
+    with release.start(tmp_path / "reader.py", cluster.addresses, str(lease.uuid)) as reader:
+        output, _ = reader.communicate(timeout=SECONDS)
+    assert json.loads(output) == [["refund"], "ship"]
+
+
+def test_a_released_worker_leaves_a_task_with_a_replayed_failure_to_a_new_one(
+    tmp_path, release, cluster
+):
+    (tmp_path / "tasks.py").write_text(APP)
+
+    def start_worker(*flags, **environment):
+        command = [sys.executable, *flags, "-m", "raftq", "worker", "tasks:app"]
+        environment = ENVIRONMENT | environment | {"RAFTQ_ADDRESSES": cluster.addresses}
+        return subprocess.Popen(command, cwd=tmp_path, env=environment)
+
+    def enqueue():
+        return client.enqueue("default", call_payload("version", [], {})).uuid
+
+    with Client(cluster.addresses) as client:
+        failed = enqueue()
+        token = take(client, "default").token
+        client.record_failures(token, [CAUGHT])
+        client.requeue(token)
+        workers = [start_worker("-S", **release.environment)]
+        try:
+            assert client.result(enqueue(), wait=SECONDS).result.endswith(b"old")
+            assert client.task(failed).token == token
+            workers.append(start_worker())
+            assert client.result(failed, wait=SECONDS).result.endswith(b"new")
+        finally:
+            for worker in workers:
+                worker.terminate()
+                worker.wait(SECONDS)
+
+
+def test_a_new_client_leases_before_during_and_after_an_upgrade(tmp_path, release):
+    cluster = LocalCluster(tmp_path, 3)
+    cluster.nodes[:] = [UpgradableNode(cluster, number, release) for number in (1, 2, 3)]
+
+    def upgrade(node):
+        node.upgrade()
+        wait_until(node.is_ready, SECONDS)
+
+    def run_through(node):
+        """Return whether the lease of a new client that knows only this node keeps failures."""
+        with Client(node.native, timeout=SECONDS) as fresh:
+            fresh.enqueue("q", b"")
+            lease = take(fresh, "q")
+            fresh.ack(lease.token)
+        return lease.keeps_failures
+
+    with cluster, Client(cluster.addresses, timeout=SECONDS) as client:
+        leader = cluster.wait_leader()
+        first, second = [node for node in cluster.nodes if node is not leader]
+        client.enqueue("carried", b"")
+        carried = take(client, "carried")
+        assert not carried.keeps_failures
+        client.checkpoint(carried.token, "charge", b"")
+        client.requeue(carried.token)
+
+        upgrade(first)
+        assert [run_through(first), run_through(second)] == [False, False]
+        upgrade(leader)
+        assert call(first, "POST", "/v1/cluster/transfer-leader", {"to": first.id}).status == 200
+        assert [run_through(first), run_through(second)] == [False, False]
+
+        with ThreadPoolExecutor() as pool, Client(first.native, timeout=SECONDS) as idle:
+            waiting = pool.submit(take, idle, "later")
+            upgrade(second)
+            wait_until(lambda: run_through(first), SECONDS)
+            client.enqueue("later", b"")
+            assert waiting.result().keeps_failures
+
+        # This client has fallen back to the old call, and must return to the new one at once.
+        carried = take(client, "carried")
+        assert carried.keeps_failures and carried.has_steps
+        client.checkpoint(carried.token, "refund", b"", position=2, failures=[CAUGHT])
+        client.requeue(carried.token)
+        assert take(client, "carried", wait=0).task_id == carried.task_id
+        listed = client.steps(carried.task_id)
+        assert [(each.name, each.position) for each in listed.steps] == [
+            ("charge", 0),
+            ("refund", 2),
+        ]
