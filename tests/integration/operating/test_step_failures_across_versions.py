@@ -27,14 +27,14 @@ with Client(sys.argv[1]) as client:
     print(json.dumps([[each.name for each in listed.steps], listed.wait.name]))
 """
 APP = """
-import sys
 from raftq import App
+from raftq.protocol import steps
 
 app = App()
 
 @app.task
 def version() -> str:
-    return "old" if sys.flags.no_site else "new"
+    return "new" if hasattr(steps, "FailedStep") else "old"
 """
 
 

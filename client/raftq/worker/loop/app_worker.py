@@ -97,7 +97,7 @@ class AppWorker:
             on_failed=self._on_failed,
             about=WorkerDescription(app=settings.target.partition(",")[0], app_version=app.version),
             uses_keeper=True,
-            takes_steps=True,
+            takes_failures=True,
             batches=plan.batches,
             spread=app.spread,
         )
