@@ -43,6 +43,7 @@ from raftq.protocol.history import Erase, ReportAttempts, RetryTask
 from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Quota, Schedule, TaskFilter
 from raftq.protocol.steps import (
     FailedStep,
+    MaskedRepr,
     SignalName,
     SignalValue,
     StepError,
@@ -182,7 +183,7 @@ class Checkpoint(Struct, array_like=True, frozen=True, tag=51, forbid_unknown_fi
     follow_ups: Annotated[list[EnqueuePart], Meta(max_length=limits.BATCHES_MAX)] = []
 
 
-class RecordStep(Checkpoint, tag=65, frozen=True):
+class RecordStep(Checkpoint, MaskedRepr, tag=65, frozen=True):
     """A `Checkpoint` with a position, a note and earlier failures (entry version 8).
 
     The failures are recorded even if the step exists, but not if the command is rejected.
@@ -229,7 +230,7 @@ class Suspend(Struct, array_like=True, frozen=True, tag=52, forbid_unknown_field
     ]
 
 
-class WaitItem(SuspendItem, frozen=True):
+class WaitItem(SuspendItem, MaskedRepr, frozen=True):
     """A `SuspendItem` whose step gets a position and a note (entry version 8)."""
 
     position: StepPosition = 0

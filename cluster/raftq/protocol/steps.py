@@ -7,11 +7,10 @@ These *positions* start at 1 and may have gaps. Position 0 marks a record of an 
 node. A *note* holds what a worker needs for a replay. The cluster never interprets or displays it.
 """
 
-from collections.abc import Iterator
 from enum import StrEnum
 from typing import Annotated, Final, TypeAlias
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from raftq.protocol import limits
 from raftq.protocol.fields import TASK_NAME_PATTERN, Consistency, TaskId, TaskState
@@ -42,22 +41,26 @@ class StepKind(StrEnum):
     """All tasks of a wait had finished."""
 
 
-class _Masked(Struct, frozen=True, gc=False):
+class MaskedRepr(Struct, array_like=True, frozen=True):
     """A record whose `repr`, and whose output in rich, omits its note and masks a secret value."""
 
-    def __rich_repr__(self) -> Iterator[tuple[str, object]]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        for name in self.__struct_fields__:
-            if name != "note":
-                value: object = getattr(self, name)
-                is_secret = isinstance(value, bytes) and value.startswith(SECRET_VALUE_PREFIX)
-                yield name, "***" if is_secret else value
+    def __rich_repr__(self) -> list[tuple[str, object]]:
+        return [
+            (name, "***" if _is_secret(value) else value)
+            for name, value in structs.asdict(self).items()
+            if name != "note"
+        ]
 
     def __repr__(self) -> str:
         fields = ", ".join(f"{name}={value!r}" for name, value in self.__rich_repr__())
         return f"{type(self).__name__}({fields})"
 
 
-class RecordedStep(_Masked, array_like=True, frozen=True, gc=False):
+def _is_secret(value: object) -> bool:
+    return isinstance(value, bytes) and value.startswith(SECRET_VALUE_PREFIX)
+
+
+class RecordedStep(MaskedRepr, array_like=True, frozen=True, gc=False):
     """A completed step. If a signal completed it, `signal` is its name and `value` its value.
 
     If it waited for the first of several events and a task won, `value` is that task's id.
@@ -74,7 +77,7 @@ class RecordedStep(_Masked, array_like=True, frozen=True, gc=False):
     at = TimeOf("at_ms")
 
 
-class FailedStep(_Masked, array_like=True, frozen=True, gc=False):
+class FailedStep(MaskedRepr, array_like=True, frozen=True, gc=False):
     """A call of a step that raised an exception. Its position identifies it.
 
     With `is_replayed`, a replay repeats the failure without running the step.

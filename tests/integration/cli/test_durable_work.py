@@ -22,6 +22,7 @@ from tests.support.nodes import call, new_queue
 from raftq.client import Client, Conflict, UnknownTask
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.auth.credentials import token_line
+from raftq.protocol.commands import RecordStep, WaitItem
 from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep
 
 GRANTS = {"admin": "", "mail": ":queue=mail*", "view": ":role=view", "produce": ":role=produce"}
@@ -181,6 +182,7 @@ def test_notes_are_never_shown(client, http, raftq, queue):
     assert [each["position"] for each in found["steps"]] == [1, 4, 9]
     shown = [
         repr(stored),
+        repr([WaitItem(1, "wait", note=NOTE), RecordStep(1, "step", b"", [], note=NOTE)]),
         repr([*stored.failures[0].__rich_repr__()]),
         json.dumps([found, http(f"GET /v1/tasks/{id}/record").json]),
         raftq("status", id).out,
