@@ -27,14 +27,14 @@ _install_aliases()
 # ruff: noqa: F405
 __all__ = [
     "App", "ArgumentChangedWarning", "AsyncClient", "BatchItem", "BatchTask", "Chain", "Client",
-    "Conflict", "Context",
-    "DoNotRetry", "Draft", "FailedTask", "Failure", "Flow", "Forbidden", "ForgottenTask", "Group",
-    "Hook", "InvalidArguments", "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs",
-    "KeyTaken", "NoLeader", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge",
-    "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater",
-    "Secret", "Signature", "Step", "Suspended", "Task", "TaskFailed", "TaskState",
-    "TimeLimitExceeded", "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload",
-    "UnreadableResult", "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
+    "Conflict", "Context", "DoNotRetry", "Draft", "FailedTask", "Failure", "Flow", "Forbidden",
+    "ForgottenTask", "Group", "Hook", "InvalidArguments", "InvalidRequest", "InvalidStep",
+    "InvalidTask", "Job", "Jobs", "KeyTaken", "NoLeader", "NotRunning", "OutcomeUnknown",
+    "Outgoing", "PayloadTooLarge", "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal",
+    "ResultTimeout", "RetryLater", "Secret", "Signature", "Step", "StepTimeout", "Suspended",
+    "Task", "TaskFailed", "TaskState", "TimeLimitExceeded", "UnavailableError", "UnknownTask",
+    "UnknownTaskName", "UnreadablePayload", "UnreadableResult", "UnstorableResult", "WaitTimeout",
+    "backoff", "current", "shared_task",
 ]
 # fmt: on
 

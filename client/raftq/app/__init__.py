@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         NotRunning,
         ResultTimeout,
         RetryLater,
+        StepTimeout,
         Suspended,
         TaskFailed,
         TimeLimitExceeded,
@@ -67,14 +68,14 @@ if TYPE_CHECKING:
 # fmt: off
 __all__ = [
     "App", "ArgumentChangedWarning", "AsyncClient", "BatchItem", "BatchTask", "Chain", "Client",
-    "Conflict", "Context",
-    "DoNotRetry", "Draft", "FailedTask", "Failure", "Flow", "Forbidden", "ForgottenTask", "Group",
-    "Hook", "InvalidArguments", "InvalidRequest", "InvalidStep", "InvalidTask", "Job", "Jobs",
-    "KeyTaken", "NoLeader", "NotRunning", "OutcomeUnknown", "Outgoing", "PayloadTooLarge",
-    "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal", "ResultTimeout", "RetryLater",
-    "Secret", "Signature", "Step", "Suspended", "Task", "TaskFailed", "TaskState",
-    "TimeLimitExceeded", "UnavailableError", "UnknownTask", "UnknownTaskName", "UnreadablePayload",
-    "UnreadableResult", "UnstorableResult", "WaitTimeout", "backoff", "current", "shared_task",
+    "Conflict", "Context", "DoNotRetry", "Draft", "FailedTask", "Failure", "Flow", "Forbidden",
+    "ForgottenTask", "Group", "Hook", "InvalidArguments", "InvalidRequest", "InvalidStep",
+    "InvalidTask", "Job", "Jobs", "KeyTaken", "NoLeader", "NotRunning", "OutcomeUnknown",
+    "Outgoing", "PayloadTooLarge", "QueueFull", "RaftqError", "RateLimited", "ReceivedSignal",
+    "ResultTimeout", "RetryLater", "Secret", "Signature", "Step", "StepTimeout", "Suspended",
+    "Task", "TaskFailed", "TaskState", "TimeLimitExceeded", "UnavailableError", "UnknownTask",
+    "UnknownTaskName", "UnreadablePayload", "UnreadableResult", "UnstorableResult", "WaitTimeout",
+    "backoff", "current", "shared_task",
 ]
 # fmt: on
 
@@ -84,7 +85,7 @@ _EXPORTS = {
     "raftq.app.errors": (
         "ArgumentChangedWarning DoNotRetry InvalidArguments InvalidTask NotRunning ResultTimeout "
         "RetryLater TaskFailed TimeLimitExceeded UnknownTaskName UnreadablePayload "
-        "UnreadableResult UnstorableResult InvalidStep Suspended WaitTimeout"
+        "UnreadableResult UnstorableResult InvalidStep StepTimeout Suspended WaitTimeout"
     ),
     "raftq.app.errors.failed_task": "FailedTask",
     "raftq.app.hooks": "Failure Hook Outgoing",

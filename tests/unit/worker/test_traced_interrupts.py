@@ -7,12 +7,12 @@ import pytest
 
 PROGRAM = """
 import sys, threading
-from raftq.worker.executors import thread_interrupts
+from raftq.client import interrupts
 
 def call():
     return "called"
 
-thread_interrupts._is_safe_to_interrupt = lambda frame: True
+interrupts._is_safe_to_interrupt = lambda *_: True
 lock, errors = threading.Lock(), []
 lock.acquire()
 
@@ -27,9 +27,9 @@ thread = threading.Thread(target=blocked)
 sys.setswitchinterval(60)  # The thread keeps the GIL until it blocks.
 thread.start()
 sys.setswitchinterval(0.005)
-assert thread_interrupts.interrupt_run(thread.ident, KeyError)
+assert interrupts.interrupt_thread(thread.ident, KeyError, ())
 if sys.argv[1] == "withdrawn":
-    thread_interrupts.clear_in_thread(thread.ident)
+    interrupts.clear_in_thread(thread.ident)
 sys.settrace(lambda *_: None)
 print(call())
 sys.settrace(None)

@@ -4,6 +4,7 @@ Tasks raise `RetryLater` and `DoNotRetry`. The errors that raftq raises to a cal
 `RaftqError`, and errors from the cluster keep their own types.
 """
 
+import asyncio
 from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
@@ -173,6 +174,16 @@ class WaitTimeout(RaftqError, TimeoutError):
     code = "wait_timeout"
 
 
+class StepTimeout(RaftqError, TimeoutError):
+    """A step's function did not finish within the `timeout` of `run.options`.
+
+    This is an ordinary failure of the step, so it is retried. The function was cancelled or
+    interrupted, but a request that it had already sent may still take effect.
+    """
+
+    code = "step_timeout"
+
+
 class Suspended(BaseException):
     """Unwinds a durable task that waits, or whose lease has ended. Let it propagate.
 
@@ -217,6 +228,26 @@ class TimeLimitExceeded(Exception):
     """The attempt exceeded its `timeout` and was stopped. This counts as a failure."""
 
     __module__ = _WORKER_MODULE
+
+
+class _NoException(type):
+    """Creates a class that is a `TimeLimitExceeded` and a cancellation, but not an `Exception`.
+
+    A retry loop with `except Exception` therefore cannot swallow it.
+    """
+
+    def mro(cls) -> list[type]:
+        return [kind for kind in super().mro() if kind is not Exception]
+
+
+class LimitReached(TimeLimitExceeded, asyncio.CancelledError, metaclass=_NoException):
+    """Raised in a task's code at its time limit."""
+
+    __module__ = TimeLimitExceeded.__module__
+    __qualname__ = TimeLimitExceeded.__qualname__
+
+    def __str__(self) -> str:
+        return "the attempt has reached its time limit"
 
 
 class RunFailed(Exception):

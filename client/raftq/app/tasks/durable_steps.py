@@ -1,11 +1,8 @@
 """Steps that record a value: the call of a function, or the start of child tasks."""
 
-import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from contextvars import ContextVar
-from typing import Any, Final, TypeVar, cast
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -14,17 +11,13 @@ from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
 from raftq.app.serialization.step_values import step_type
 from raftq.app.tasks.drafts import DraftBatch
+from raftq.app.tasks.durable.step_calls import acall, call
 from raftq.app.tasks.flows import not_a_workflow
 from raftq.app.tasks.step_journal import RunningStep, StepJournal, running_step
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.steps import StepKind
 
 J = TypeVar("J")
-step_thread_scope: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
-    "raftq_step_thread_scope", default=nullcontext
-)
-"""Entered in the thread in which `astep` runs a plain function. Hooks run in another thread, so one
-that manages thread-local resources sets this."""
 
 
 def step(
@@ -42,7 +35,7 @@ def step(
         running = journal.begin(name)
         outer = running_step.set(running)
         try:
-            value = call_step(function, args, kwargs)
+            value = call(name, function, args, kwargs, None)
         finally:
             running_step.reset(outer)
         if inspect.iscoroutine(value):
@@ -72,38 +65,13 @@ async def astep(
         running = journal.begin(name)
         outer = running_step.set(running)
         try:
-            value = await acall_step(function, args, kwargs)
+            value = await acall(name, function, args, kwargs, None)
         finally:
             running_step.reset(outer)
         stored = kind.encode(name, value, journal.task_name, journal.secrets)
         return kind.decode(await journal.arecord(running, stored), "step", name)
     finally:
         journal.end(name)
-
-
-def call_step(
-    function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
-) -> object:
-    """Call a step's function. The worker recognizes this frame, and may interrupt what it calls."""
-    return function(*args, **kwargs)
-
-
-async def acall_step(
-    function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
-) -> object:
-    """The equivalent of `call_step` that runs a plain function in a thread."""
-    if inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True:
-        value: object = function(*args, **kwargs)
-    else:
-        value = await asyncio.to_thread(_call_in_thread, function, args, kwargs)
-    return await cast(Awaitable[object], value) if inspect.isawaitable(value) else value
-
-
-def _call_in_thread(
-    function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
-) -> object:
-    with step_thread_scope.get()():
-        return function(*args, **kwargs)
 
 
 def _checked_function(name: str, function: object) -> Callable[..., object]:

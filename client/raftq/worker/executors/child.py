@@ -23,6 +23,7 @@ from msgspec import structs
 
 from raftq.app.application.app import App
 from raftq.app.application.loading import AppNotFound, load_app
+from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.failures import failed
@@ -39,7 +40,6 @@ from raftq.protocol.options import NewTask
 from raftq.worker.executors import child_log, child_messages
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
 from raftq.worker.executors.memory import memory_bytes
-from raftq.worker.executors.thread_interrupts import LimitReached
 from raftq.worker.executors.timed_run import Interrupted
 
 _EXIT_ORPHANED: Final = 1

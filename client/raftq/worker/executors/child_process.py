@@ -16,8 +16,9 @@ from raftq.app.execution.logs import Level, Style
 from raftq.app.execution.outcomes import RequeueTask, RunCrashed, RunStopped
 from raftq.app.execution.run import Run
 from raftq.app.tasks.task import Invocation
+from raftq.common import started_programs
 from raftq.common.interpreter import module_command
-from raftq.worker.executors import child_log, child_messages, started_programs
+from raftq.worker.executors import child_log, child_messages
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.timed_run import Interrupted, TimedRun
 

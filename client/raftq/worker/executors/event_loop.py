@@ -24,9 +24,10 @@ from raftq.app.execution.perform import aperform, register_task_loop, unregister
 from raftq.app.execution.run import Run
 from raftq.app.tasks.context import current
 from raftq.app.tasks.task import Invocation
-from raftq.worker.executors import started_programs
+from raftq.client.interrupts import thread_traceback
+from raftq.common import started_programs
 from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
-from raftq.worker.executors.thread_interrupts import Limited, interrupt_run, thread_traceback
+from raftq.worker.executors.thread_interrupts import Limited, interrupt_run
 from raftq.worker.executors.timed_run import GRACE_SECONDS, Interrupted, TimedRun
 
 _log = logging.getLogger(__name__)

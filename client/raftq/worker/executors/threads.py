@@ -14,6 +14,7 @@ from enum import Enum, auto
 from queue import SimpleQueue
 from typing import Final
 
+from raftq.app.errors import LimitReached
 from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.failures import failed
@@ -22,14 +23,10 @@ from raftq.app.execution.outcomes import RequeueTask, StillRunning
 from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
 from raftq.app.tasks.task import Invocation
-from raftq.worker.executors import started_programs
+from raftq.client.interrupts import clear_in_thread, thread_traceback
+from raftq.common import started_programs
 from raftq.worker.executors.thread_bridge import LoopBridge
-from raftq.worker.executors.thread_interrupts import (
-    LimitReached,
-    clear_in_thread,
-    interrupt_run,
-    thread_traceback,
-)
+from raftq.worker.executors.thread_interrupts import interrupt_run
 from raftq.worker.executors.timed_run import GRACE_SECONDS, Interrupted, TimedRun
 
 _log = logging.getLogger(__name__)

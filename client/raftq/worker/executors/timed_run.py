@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 from uuid import UUID
 
-from raftq.app.errors import RunFailed
+from raftq.app.errors import LimitReached, RunFailed
 from raftq.app.errors.remote_error import RemoteError, type_name
 from raftq.app.execution.failures import time_limit_text
 from raftq.app.execution.outcomes import RunCrashed, StillRunning
@@ -21,7 +21,6 @@ from raftq.app.execution.run import Run
 from raftq.app.serialization.secrets import SecretMask
 from raftq.protocol.options import NewTask
 from raftq.worker.executors.thread_bridge import LoopBridge
-from raftq.worker.executors.thread_interrupts import LimitReached
 
 GRACE_SECONDS: Final = 5.0
 """How long code may take to finish after it was interrupted at its time limit."""

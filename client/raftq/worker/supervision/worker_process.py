@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
+from raftq.common import started_programs
 from raftq.common.interpreter import module_command
-from raftq.worker.executors import started_programs
 from raftq.worker.loop.settings import WorkerSettings
 from raftq.worker.supervision import link
 

@@ -19,7 +19,7 @@ from tests.unit.worker.executors.bench import call, executing, lines, result
 from raftq.app.errors import RunFailed
 from raftq.app.execution.outcomes import StillRunning
 from raftq.app.tasks.task import Task
-from raftq.worker.executors import started_programs
+from raftq.common import started_programs
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="they are found in /proc")
 IGNORE_SIGTERM = "trap '' TERM;"
@@ -141,7 +141,7 @@ def test_thread_owns_its_processes_but_not_the_shared_helpers(method: str) -> No
     # A new interpreter is needed, because the helpers start only once in a process.
     script = """
 import multiprocessing, sys, threading, time
-from raftq.worker.executors import started_programs
+from raftq.common import started_programs
 
 def start():
     process = multiprocessing.get_context(sys.argv[1]).Process(target=time.sleep, args=(60,))

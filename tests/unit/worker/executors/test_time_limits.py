@@ -14,9 +14,10 @@ from tests.unit.worker.executors.bench import GRACE, call, executing, lines, res
 from raftq.app.errors import RunFailed
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.outcomes import RequeueTask, StillRunning
+from raftq.client.interrupts import clear_in_thread
 from raftq.worker.executors import thread_interrupts
 from raftq.worker.executors.event_loop import LoopExecutor
-from raftq.worker.executors.thread_interrupts import clear_in_thread, interrupt_run
+from raftq.worker.executors.thread_interrupts import interrupt_run
 from raftq.worker.executors.timed_run import Interrupted
 
 

@@ -1,0 +1,1 @@
+"""Durable steps: recording what a task has acted on, and replaying it."""

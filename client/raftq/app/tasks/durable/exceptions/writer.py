@@ -1,0 +1,195 @@
+"""Converts an exception and the values that it refers to into their stored form."""
+
+import re
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, Flag
+from types import FunctionType, ModuleType
+from typing import Any, Final, NamedTuple, cast
+
+from raftq.app.tasks.durable.exceptions import format as stored
+from raftq.app.tasks.durable.exceptions.format import Opaque, Value
+from raftq.app.tasks.durable.exceptions.loaded_classes import name_of
+from raftq.app.tasks.durable.exceptions.unstored import (
+    NotStorable,
+    StandIn,
+    Unstored,
+    original_class,
+)
+
+_VALUES_MAX: Final = 30_000
+"""Bounds the work of one attempt at writing a record."""
+_NESTING_MAX: Final = 24
+_PRIVATE_NAME: Final = re.compile(
+    r"passw|secret|token|auth(?!or(?!iz))|cookie|credential|api_?key|private_?key|^_.*hash", re.I
+)
+"""These attributes are left out of the objects that an exception refers to. Clients and requests
+have credentials, and a cached hash is wrong in another process."""
+_PRIVATE_HEADER: Final = re.compile(
+    r"(proxy-)?authorization|cookie|[\w-]*(api-?key|-token|secret)|password", re.I
+)
+"""A collection in such an object is left out if it has one of these as an item or a key."""
+
+
+class Detail(NamedTuple):
+    depth: int
+    """How many levels of objects are kept below an exception."""
+    length: int
+    """The greatest length of a string."""
+    items: int
+    """The greatest length of a collection."""
+
+
+class ErrorWriter:
+    """Writes one record. `depth` counts the objects between the exception and a value."""
+
+    def __init__(self, detail: Detail) -> None:
+        self._detail = detail
+        self._values = 0
+        self._ancestors: list[object] = []
+        self._classes: dict[type, list[stored.ErrorClass]] = {}
+
+    def error(self, error: BaseException, depth: int = 0) -> stored.Error:
+        self._ancestors.append(error)
+        try:
+            return self._error(error, depth)
+        finally:
+            self._ancestors.pop()
+
+    def _error(self, error: BaseException, depth: int) -> stored.Error:
+        kind, state = type(error), _state_of(error)
+        members: tuple[BaseException, ...] = ()
+        if issubclass(kind, BaseExceptionGroup):
+            members = vars(BaseExceptionGroup)["exceptions"].__get__(error)
+            state.pop("exceptions", None)
+        if issubclass(kind, AttributeError) and state.get("obj") is not None:
+            state["obj"] = object()  # It is whatever the step was working with.
+        if state.get("__context__") is state.get("__cause__"):
+            state.pop("__context__", None)  # The reader restores it.
+        written = stored.Error(
+            self._classes_of(kind),
+            {name: self._value(value, depth) for name, value in state.items()},
+            {f"__{show.__name__}__": self._result(show, error) for show in (str, repr)},
+            [self.error(member, depth) for member in members],
+        )
+        if stored.is_pydantic_error(kind):
+            written.line_errors = self._result(lambda failure: failure.errors(), error)
+        return written
+
+    def _result(self, function: Callable[[Any], object], error: BaseException) -> Value:
+        try:
+            result = function(error)
+        except Exception:
+            return Opaque()
+        return self._value(result, 0)
+
+    def _classes_of(self, kind: type) -> list[stored.ErrorClass]:
+        if kind not in self._classes:
+            self._classes[kind] = [
+                stored.ErrorClass(name_of(base), self._members_of(base))
+                for base in original_class(kind).__mro__
+                if base not in (object, StandIn)
+            ]
+        return self._classes[kind]
+
+    def _members_of(self, kind: type) -> dict[str, Value]:
+        if kind.__module__ == "builtins":
+            return {}
+        return {
+            name: self._value(member, self._detail.depth)
+            for name, member in vars(kind).items()
+            if not name.startswith("_")
+        }
+
+    def _value(self, value: Any, depth: int) -> Value:
+        self._values += 1
+        if self._values > _VALUES_MAX:
+            raise NotStorable
+        kind = cast(type, type(value))
+        if value is None or kind in (bool, float) or (kind is int and -(2**63) <= value < 2**63):
+            return cast(Value, value)
+        owners = [owner for owner in self._ancestors if type(owner) not in stored.BUILTINS]
+        if owners and owners[-1] is value and issubclass(kind, BaseException):
+            return stored.Itself()
+        if id(value) in map(id, self._ancestors) or len(self._ancestors) > _NESTING_MAX:
+            return Opaque()
+        self._ancestors.append(value)
+        try:
+            return self._compound(value, kind, depth) if self._detail.length else Opaque()
+        except Exception:
+            if self._values > _VALUES_MAX:
+                raise
+            return Opaque()  # For example, another thread has changed a collection.
+        finally:
+            self._ancestors.pop()
+
+    def _compound(self, value: Any, kind: type, depth: int) -> Value:
+        if kind in (str, bytes) and len(value) > self._detail.length:
+            return Opaque()
+        if kind is bytes:
+            return stored.Binary(value)
+        if kind is str:
+            with suppress(UnicodeEncodeError):
+                value.encode()
+                return cast(str, value)
+        if kind in stored.BUILTINS:
+            if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
+                return Opaque()
+            parts = stored.BUILTINS[kind].split(value)
+            if depth and any(map(_is_private_header, parts)):
+                return Opaque()
+            return stored.Builtin(kind.__name__, [self._value(part, depth) for part in parts])
+        if issubclass(kind, BaseException):
+            return self._error(value, depth)
+        if issubclass(kind, type | ModuleType | FunctionType | Unstored):
+            return Opaque()
+        return _constant(value, kind) or self._object(value, original_class(kind), depth)
+
+    def _object(self, value: Any, kind: type, depth: int) -> Value:
+        is_copyable = stored.is_copyable(kind)
+        content = stored.CONTENTS[stored.native_base(kind)](value) if is_copyable else None
+        if content is None and depth >= self._detail.depth - (not is_copyable):
+            return Opaque()
+        state = {
+            name: Opaque() if _PRIVATE_NAME.search(name) else self._value(field, depth + 1)
+            for name, field in _state_of(value, has_fields=is_copyable).items()
+            if is_copyable or not name.startswith("_")
+        }
+        if not is_copyable:
+            return Opaque(state)
+        return stored.Instance(name_of(kind), state, self._value(content, depth))
+
+
+def _state_of(value: Any, has_fields: bool = True) -> dict[str, Any]:
+    """Return an object's attributes without running its code.
+
+    Args:
+        has_fields: Whether to read computed native fields. Those of an unknown class may block.
+    """
+    kind = cast(type, type(value))
+    state: dict[str, Any] = {}
+    with suppress(AttributeError):
+        state.update(object.__getattribute__(value, "__dict__"))
+    for name, field in stored.native_fields(kind).items():
+        if has_fields or type(field).__name__ == "member_descriptor":
+            with suppress(AttributeError):  # A slot may be empty.
+                state[name] = field.__get__(value)
+    if issubclass(kind, StandIn):  # A replayed exception is the context of a new one.
+        state.update(kind.__overrides__)
+    return state
+
+
+def _constant(value: Any, kind: type) -> stored.Constant | None:
+    if issubclass(kind, Enum):
+        return stored.Constant(name_of(kind), value.value if issubclass(kind, Flag) else value.name)
+    for owner in (kind, sys.modules.get(kind.__module__)):
+        for name, member in list(getattr(owner, "__dict__", {}).items()):
+            if member is value and name.isupper():
+                return stored.Constant(name_of(kind), name)
+    return None
+
+
+def _is_private_header(part: Any) -> bool:
+    text = part.decode("latin-1") if type(part) is bytes and len(part) < 64 else part
+    return type(text) is str and len(text) < 64 and _PRIVATE_HEADER.fullmatch(text) is not None

@@ -1,0 +1,169 @@
+"""The threads that run plain step functions, and how a call in one of them is stopped.
+
+Each call gets a thread at once: an idle one, or else a new one. The threads are daemons, so a
+function that hangs does not keep the process from exiting.
+"""
+
+import os
+import signal
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from contextvars import ContextVar, copy_context
+from queue import Empty, SimpleQueue
+from typing import Final, TypeAlias
+
+from raftq.client.interrupts import clear_in_thread, interrupt_thread
+from raftq.common import started_programs
+
+step_thread_scope: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
+    "raftq_step_thread_scope", default=nullcontext
+)
+"""Entered around a step's function in a thread of the pool. Hooks run in another thread, so one
+that manages thread-local resources sets this."""
+
+_IDLE_SECONDS: Final = 30.0
+"""How long a thread waits for another call before it exits."""
+_RETRY_SECONDS: Final = 0.02
+"""How soon to retry when a function is at a place where it cannot be interrupted."""
+_KILL_SECONDS: Final = 5.0
+"""How long the subprocesses of a stopped call may take to exit before they are killed."""
+
+_Work: TypeAlias = Callable[[], Callable[[], None] | None]
+"""Runs in a thread, and may return a callback to call once that thread is available again."""
+_idle: Final[deque[SimpleQueue[_Work]]] = deque()
+"""The inboxes of the idle threads. The newest is used first, so that surplus threads expire."""
+os.register_at_fork(after_in_child=_idle.clear)
+
+
+def _submit(work: _Work) -> None:
+    try:
+        inbox = _idle.pop()
+    except IndexError:
+        inbox = SimpleQueue[_Work]()
+        threading.Thread(target=_serve, args=[inbox], name="raftq-step", daemon=True).start()
+    inbox.put(work)
+
+
+def _serve(inbox: SimpleQueue[_Work]) -> None:
+    while True:
+        try:
+            notify = inbox.get(timeout=_IDLE_SECONDS)()
+        except Empty:
+            with suppress(ValueError):  # A caller has just taken this thread.
+                _idle.remove(inbox)
+                return
+        else:
+            _idle.append(inbox)
+            if notify is not None:
+                notify()
+            del notify  # It may refer to large values, and the thread may be idle for long.
+
+
+class StepInterrupted(BaseException):
+    """Raised in a step's function when its caller has stopped waiting for it."""
+
+
+class ThreadedCall:
+    """One call of a function in a thread of the pool, with its creator's context variables."""
+
+    def __init__(
+        self, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> None:
+        self._function, self._args, self._kwargs = function, args, kwargs
+        self._context = copy_context()
+        self._value: object = None
+        self._error: BaseException | None = None
+        self._lock = threading.Lock()
+        """Ensures that an interrupt reaches only this call, and not the thread's next one."""
+        self._thread: threading.Thread | None = None
+        """The thread, while it is calling the function."""
+        self._started_at = 0.0
+        self._is_abandoned = False
+        self._was_interrupted = False
+
+    def start(self, notify: Callable[[], None]) -> None:
+        """Start the call. Its thread calls `notify` when it has finished."""
+
+        def work() -> Callable[[], None]:
+            self._context.run(self._run)
+            return notify
+
+        _submit(work)
+
+    def result(self) -> object:
+        """Return the finished call's value, or raise its exception."""
+        try:
+            if self._error is not None:
+                raise self._error
+            return self._value
+        finally:
+            self._error = None  # Its traceback refers to this object.
+
+    def abandon(self) -> None:
+        """Prevent the function from starting, but let it finish if it has started."""
+        self._is_abandoned = True
+
+    def stop(self) -> None:
+        """Interrupt the function and end its subprocesses, without waiting for either."""
+        self.abandon()
+        programs = self._interrupt()
+        if programs is None or programs:
+            with suppress(RuntimeError):  # No thread can be started.
+                _submit(lambda: self._finish_stopping(programs))
+
+    def _run(self) -> None:
+        try:
+            with step_thread_scope.get()():
+                try:
+                    with self._lock:
+                        if self._is_abandoned:
+                            return
+                        self._thread = threading.current_thread()
+                        self._started_at = time.monotonic()
+                    try:
+                        self._value = _call_function(self._function, self._args, self._kwargs)
+                    finally:
+                        self._disable_interrupts()
+                except StepInterrupted:  # It may have arrived just after the function had ended.
+                    self._disable_interrupts()
+        except BaseException as error:
+            self._error = error
+
+    def _disable_interrupts(self) -> None:
+        with self._lock:
+            self._thread = None
+            if self._was_interrupted:
+                clear_in_thread(threading.get_ident())
+
+    def _interrupt(self) -> list[started_programs.Program] | None:
+        """Return the subprocesses that were asked to exit, or None if this must be retried."""
+        with self._lock:
+            thread = self._thread
+            if thread is None or thread.ident is None or thread.native_id is None:
+                return []
+            if not interrupt_thread(thread.ident, StepInterrupted, (_call_function.__code__,)):
+                return None
+            self._was_interrupted = True
+            seconds = time.monotonic() - self._started_at
+            programs = started_programs.started_by_thread(thread.native_id, seconds)
+        # Subprocesses are signalled second, or the function would treat their exit as a result.
+        started_programs.send(programs, signal.SIGTERM)
+        return programs
+
+    def _finish_stopping(self, programs: list[started_programs.Program] | None) -> None:
+        while programs is None:
+            time.sleep(_RETRY_SECONDS)
+            programs = self._interrupt()
+        if programs:
+            time.sleep(_KILL_SECONDS)
+            started_programs.send(programs, signal.SIGKILL)
+
+
+def _call_function(
+    function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+) -> object:
+    """Only what this frame calls is interrupted."""
+    return function(*args, **kwargs)
