@@ -1,6 +1,7 @@
 """Retrying a dead task resumes an App's workflow, on a real worker and in `app.testing()`."""
 
 from importlib import import_module
+from uuid import uuid4
 
 import pytest
 from tests.support.clusters import raftq_inside, start_raftq
@@ -11,7 +12,7 @@ from raftq.local_cluster import LocalCluster
 
 APP = """
 from pathlib import Path
-from raftq import App, Secret, current
+from raftq import App, FailedTask, Secret, current
 
 app = App()
 OUTAGE, SHIPPED = (Path(__file__).with_name(each) for each in ("outage", "shipped"))
@@ -27,6 +28,15 @@ def ship(paid: int | list[int], to: str) -> str:
     with SHIPPED.open("a") as file:
         print(to, file=file)
     return f"{paid} to {to}"
+
+@app.task(queue="shop", max_attempts=1)
+def pack(cents: int) -> None:
+    charge(cents)
+    current().wait_signal("packed")
+
+@app.task(queue="refunds", max_attempts=1)
+def refund(failure: FailedTask) -> str:
+    return failure.state
 
 def new_pin() -> Secret[str]:
     return "hunter2"
@@ -133,3 +143,18 @@ def test_a_task_reads_a_json_signal_and_its_secret_step_is_never_shown(shop):
     assert job.result("60s") == "7 {'by': 1}"
     check_that_the_pin_is_hidden()
     assert b"hunter2" not in shop.client.record(job.id).steps.steps[0].value
+
+
+@pytest.mark.parametrize("shop", ["worker"], indirect=True)
+def test_a_failure_callback_is_blocked_by_a_retry_and_cancelled_by_its_success(shop):
+    callback = shop.app.job(uuid4())
+    refund = shop.refund.options(id=callback.id, delay="1h").s()
+    job, dead = failed_in_outage(shop, shop.pack.s(5).on_failure(refund), 1)
+    shop.app.job(job.flow_ids[-1]).result("60s")  # That task enqueues the callback.
+    shop.client.retry(*dead)
+    shop.client.edit(callback.id, delay=0)
+    assert callback.status().state == "blocked"
+    job.signal("packed")
+    with pytest.raises(TaskFailed, match="is cancelled"):
+        callback.result("60s")
+    wait_until(lambda: callback.status().worker is None, "the end of the lease", 60)

@@ -4,16 +4,16 @@ They run on ordinary workers. An older worker requeues them, like any task that 
 """
 
 from typing import Any
+from uuid import UUID
 
 import msgspec
 from msgspec import structs
 
-from raftq.app.errors.failed_task import FailedTask
 from raftq.app.serialization import envelope
 from raftq.app.tasks.context import current
 from raftq.app.tasks.drafts import Draft
-from raftq.protocol.fields import TaskState
-from raftq.protocol.options import NewTask
+from raftq.protocol.fields import OnParentFailure
+from raftq.protocol.options import NewTask, TaskOptions
 
 
 def join(results: list[Any], is_of_joins: bool = False) -> list[Any]:
@@ -21,18 +21,29 @@ def join(results: list[Any], is_of_joins: bool = False) -> list[Any]:
     return [each for part in results for each in part] if is_of_joins else results
 
 
-def when_failed(queue: str, follower: bytes) -> None:
-    """Enqueue `follower` with the parent's failure as its first argument, if the parent failed."""
-    run = current()
-    (parent,) = run.parents()
-    status = parent.status()
-    if status.state is TaskState.DONE:
+def when_failed(queue: str, follower: bytes, failure: dict[str, str] | None = None) -> None:
+    """Enqueue the callback `follower` if the worker has passed the fields of a `FailedTask`."""
+    if failure is None:
         return
+    run = current()
     assert run.app is not None
     new = msgspec.msgpack.decode(follower, type=NewTask)
     packed = envelope.unpack(new.payload)
     task = run.app.resolve_task(packed)
-    failure = task.serializer.encode(msgspec.to_builtins(FailedTask.of(status)))
-    payload = envelope.packed(envelope.with_first(packed, failure))
-    new = structs.replace(new, payload=payload)
+    if packed.extras.takes is not None:
+        packed = envelope.with_first(packed, task.serializer.encode(failure))
+    failed_id = UUID(failure["task_id"]).bytes
+    packed = structs.replace(packed, extras=structs.replace(packed.extras, failure_of=failed_id))
+    options = _as_child(new.options or TaskOptions(), failed_id)
+    new = structs.replace(new, payload=envelope.packed(packed), options=options)
     run.follow_up(Draft(run.app, queue, new, task.decode_result))
+
+
+def _as_child(options: TaskOptions, failed_id: bytes) -> TaskOptions:
+    """Let the cluster block a callback while its workflow runs again, if its options allow that.
+
+    A debounced task cannot have parents, and other parents have their own `on_parent_failure`.
+    """
+    if options.depends_on or options.debounce_key is not None:
+        return options
+    return structs.replace(options, depends_on=[failed_id], on_parent_failure=OnParentFailure.RUN)

@@ -14,6 +14,7 @@ from raftq.app.errors import (
     UnreadablePayload,
 )
 from raftq.app.execution.backoff import pause_ms
+from raftq.app.execution.failure_callbacks import check_still_failed, with_failure
 from raftq.app.execution.failures import failed, is_time_limit_failure
 from raftq.app.execution.outcomes import LeaseEnded, RequeueTask
 from raftq.app.execution.parent_results import with_results
@@ -22,6 +23,7 @@ from raftq.app.jobs.run_control import RunControl
 from raftq.app.serialization import envelope
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.tasks.context import Context
+from raftq.app.tasks.flows import WHEN_FAILED
 from raftq.app.tasks.patterns import for_listener
 from raftq.app.tasks.task import Invocation, Task
 from raftq.client.async_client import AsyncClient
@@ -44,11 +46,11 @@ class CallReader(Protocol):
 async def complete_call(
     app: CallReader, client: AsyncClient, run: Run, packed: Envelope
 ) -> Envelope:
-    """Add what only the cluster knows to a call: its listener's name and its parents' results.
+    """Add what only the cluster knows to a call: its listener's name and its parents' outcomes.
 
     Raises:
         UnknownTaskName: This App has no such task.
-        RequeueTask: The cluster is unavailable.
+        RequeueTask: The cluster is unavailable, or a failure callback's workflow was retried.
         RunFailed: The cluster no longer has the data.
     """
     try:
@@ -59,11 +61,16 @@ async def complete_call(
             serializer = app.resolve_task(packed).serializer
             packed = await with_results(client, run.task_id, packed, serializer)
             run.payload = envelope.packed(packed)  # A child process decodes it again.
+        if packed.name == WHEN_FAILED:
+            packed = await with_failure(client, run, packed)
+            run.payload = envelope.packed(packed)
+        if packed.extras.failure_of is not None:
+            await check_still_failed(client, run, packed.extras.failure_of)
     except UnavailableError as error:
         raise RequeueTask(
             f"could not fetch the task's name or its parents' results: {error}"
         ) from None
-    except UNREADABLE:
+    except (RequeueTask, *UNREADABLE):
         raise
     except Exception as error:
         raise failed(error) from error

@@ -194,6 +194,7 @@ class Single(Flow[Job[R_co]]):
         """Return this workflow with a callback that receives a `FailedTask` if the workflow fails.
 
         A workflow fails when its last task is dead, cancelled or expired, whichever task caused it.
+        If the workflow is retried, the callback waits for it, and is cancelled if it succeeds.
         """
         return WithCallback(self, step, when_failed=True)
 

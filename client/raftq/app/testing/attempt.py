@@ -13,7 +13,7 @@ from raftq.app.execution.app_attempts import (
     resolve_prepared,
 )
 from raftq.app.execution.failures import failed
-from raftq.app.execution.outcomes import LeaseEnded, RunStopped
+from raftq.app.execution.outcomes import LeaseEnded, RequeueTask, RunStopped
 from raftq.app.execution.run import Run, success, with_retry_delay
 from raftq.app.execution.settlements import failure_for_rejection, outcome_of, rejected_wait
 from raftq.app.serialization import envelope
@@ -55,6 +55,8 @@ class InlineAttempt:
             await complete_call(self._app, client, self.run, envelope.unpack(self.lease.payload))
         except UNREADABLE:
             pass  # `read` raises the same error, on the test's thread.
+        except RequeueTask as requeue:
+            self._ending = requeue
         except RunFailed as failure:
             self._error, self._ending = failure.__cause__, failure
 

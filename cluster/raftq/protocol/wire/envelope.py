@@ -65,6 +65,8 @@ class Extras(Struct, frozen=True, omit_defaults=True):
     marked: dict[int | str, bytes] = {}
     """Copies of those JSON values that need class tags or unset fields inside them, with these
     marks. A worker that does not know this field reads the values without them."""
+    failure_of: bytes | None = None
+    """For an `on_failure` callback, the id of the task that must still be failed when it runs."""
 
 
 class Envelope(Struct, array_like=True, frozen=True):
