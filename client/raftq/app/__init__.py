@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from raftq.app.tasks.batch import BatchTask
     from raftq.app.tasks.context import BatchItem, Context, current
     from raftq.app.tasks.drafts import Draft
-    from raftq.app.tasks.durable_waits import ReceivedSignal
+    from raftq.app.tasks.durable.waits import ReceivedSignal
     from raftq.app.tasks.flows import Chain, Flow, Group, Signature, Step
     from raftq.app.tasks.task import Task
     from raftq.client import AsyncClient, Client, TaskState, backoff
@@ -94,7 +94,7 @@ _EXPORTS = {
     "raftq.app.tasks.batch": "BatchTask",
     "raftq.app.tasks.context": "BatchItem Context current",
     "raftq.app.tasks.drafts": "Draft",
-    "raftq.app.tasks.durable_waits": "ReceivedSignal",
+    "raftq.app.tasks.durable.waits": "ReceivedSignal",
     "raftq.app.tasks.flows": "Chain Flow Group Signature Step",
     "raftq.app.tasks.task": "Task",
     "raftq.client": "AsyncClient Client TaskState backoff",

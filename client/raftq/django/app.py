@@ -15,6 +15,7 @@ from msgspec import structs
 from raftq.app.errors import UnstorableResult
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.serialization.envelope import Envelope
+from raftq.app.tasks.durable.ending import verdict_of
 from raftq.app.tasks.options import DeclarationOptions, Policy
 from raftq.app.tasks.retry_rules import terms
 from raftq.app.tasks.task import Task
@@ -178,6 +179,7 @@ def _is_final(error: BaseException, run: Context, status: TaskStatus) -> bool:
         return False  # The worker is stopping, and requeues the task.
     _, is_final = terms(error)
     journal = None if run.run is None else run.run.journal
+    is_final = is_final or (journal is not None and verdict_of(journal, error).is_final)
     # The status is from the start of the attempt, and each recorded step resets the count.
     failures = 0 if journal is not None and journal.has_new_steps else status.failures
     return is_final or failures + 1 >= status.attempts_max

@@ -9,8 +9,8 @@ import pytest
 from tests.support.fake_access import FakeAccess
 
 from raftq.app.errors import InvalidArguments, InvalidTask
-from raftq.app.execution.backoff import pause_ms
 from raftq.app.jobs.job import Job
+from raftq.app.tasks.backoff import pause_ms
 from raftq.client import backoff
 from raftq.protocol.commands import Cancel, Confirm
 from raftq.protocol.fields import BackoffKind, OnConflict, OnParentFailure, TaskState

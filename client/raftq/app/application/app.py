@@ -20,13 +20,13 @@ from raftq.app.application.registry import is_interactive_redefinition
 from raftq.app.application.schedules import sync_schedules
 from raftq.app.application.topics import Topic, sync_bindings
 from raftq.app.errors import InvalidTask, TimeLimitExceeded
-from raftq.app.execution.backoff import pause_ms
 from raftq.app.hooks import Hook
 from raftq.app.jobs.connections import ClusterConnection
 from raftq.app.jobs.job import Completing, Job, agather, gather
 from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import decode_untyped
+from raftq.app.tasks.backoff import pause_ms
 from raftq.app.tasks.drafts import Draft, around_sending, enqueue_drafts
 from raftq.app.tasks.flows import JOIN, WHEN_FAILED, Chain, Flow, Group, Single
 from raftq.app.tasks.spreading import Spreading, spread_queues

@@ -1,4 +1,4 @@
-"""The `@app.task`, `@app.batch` and `@shared_task` decorators."""
+"""The `@app.task`, `@app.durable`, `@app.batch` and `@shared_task` decorators."""
 
 import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -6,6 +6,7 @@ from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
 from weakref import WeakValueDictionary, ref
 
 from raftq.app.application.registry import Registry
+from raftq.app.errors import InvalidTask
 from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.tasks.batch import AsyncBatchTask, Batching, SyncBatchTask
@@ -18,6 +19,7 @@ from raftq.protocol.errors import InvalidRequest
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+_VERSION_MAX: Final = 2**63 - 1
 
 
 class Declarations:
@@ -123,6 +125,58 @@ class Declarations:
         declaring = TaskDecorator(self, checked_options(options, TASK_OPTIONS, "@app.task"))
         return declaring if function is None else declaring(function)
 
+    @overload
+    def durable(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> AsyncTask[P, R]: ...
+    @overload
+    def durable(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
+    @overload
+    def durable(
+        self, function: None = None, /, *, version: int = 1, **options: Unpack[DeclarationOptions]
+    ) -> "TaskDecorator": ...
+    def durable(
+        self, function: Callable[..., Any] | None = None, /, *, version: int = 1, **options: Any
+    ) -> "Task[..., Any] | TaskDecorator":
+        """Register a function as a task whose durable steps follow strict rules.
+
+        The function's code outside of steps must do the same in every run. A replay that skips a
+        recorded step, passes it other arguments or spawns other children raises `InvalidStep`
+        before any new step runs. If the task goes on after a step has failed, and then lets the
+        exception escape, it is dead instead of running that step again.
+
+        Example:
+            >>> @app.durable(queue="orders")
+            ... def order(count: str) -> str:
+            ...     run = current()
+            ...     try:
+            ...         return f"{run.step('parse', int, count)} ordered"
+            ...     except ValueError:
+            ...         run.sleep("pause", 0)  # The replay raises the same ValueError.
+            ...         return "declined"
+            >>> job = order.enqueue("many")
+            >>> _ = testing.run_pending()
+            >>> job.result()
+            'declined'
+
+        Args:
+            version: Raise this number when you remove or rename steps, or change their arguments,
+                while tasks are in progress. Steps that another version recorded are still found
+                by name, but are not checked. Defaults to 1.
+            options: The options of `App.task`.
+
+        Raises:
+            InvalidTask: The function or a value is invalid, or another task has the same name.
+            InvalidRequest: An option is unknown, or was passed together with its alias.
+        """
+        if type(version) is not int or not 1 <= version <= _VERSION_MAX:
+            raise InvalidTask(
+                f"version is {version!r}; it must be a whole number, 1 to {_VERSION_MAX}"
+            )
+        checked = checked_options(options, TASK_OPTIONS, "@app.durable")
+        declaring = TaskDecorator(self, checked, version)
+        return declaring if function is None else declaring(function)
+
     def batch(
         self, *, size: int = 100, wait: Duration = "200ms", **options: Unpack[DeclarationOptions]
     ) -> "BatchDecorator":
@@ -208,9 +262,12 @@ class Declarations:
 
 
 class TaskDecorator:
-    def __init__(self, declarations: Declarations, options: DeclarationOptions) -> None:
+    def __init__(
+        self, declarations: Declarations, options: DeclarationOptions, version: int = 0
+    ) -> None:
         self._declarations = declarations
         self._options = options
+        self._version = version
 
     @overload
     def __call__(  # type: ignore[overload-overlap]
@@ -219,7 +276,9 @@ class TaskDecorator:
     @overload
     def __call__(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
     def __call__(self, function: Callable[..., Any], /) -> Task[..., Any]:
-        return self._declarations.declare(function, self._options)
+        task = self._declarations.declare(function, self._options)
+        task.version = self._version
+        return task
 
 
 class BatchDecorator:

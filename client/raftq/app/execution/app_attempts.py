@@ -13,7 +13,6 @@ from raftq.app.errors import (
     UnknownTaskName,
     UnreadablePayload,
 )
-from raftq.app.execution.backoff import pause_ms
 from raftq.app.execution.failure_callbacks import check_still_failed, with_failure
 from raftq.app.execution.failures import failed, is_time_limit_failure
 from raftq.app.execution.outcomes import LeaseEnded, RequeueTask
@@ -22,6 +21,7 @@ from raftq.app.execution.run import Run, default_retry_delay
 from raftq.app.jobs.run_control import RunControl
 from raftq.app.serialization import envelope
 from raftq.app.serialization.envelope import Envelope
+from raftq.app.tasks.backoff import pause_ms
 from raftq.app.tasks.context import Context
 from raftq.app.tasks.flows import WHEN_FAILED
 from raftq.app.tasks.patterns import for_listener
@@ -135,8 +135,9 @@ def limit_seconds(invocation: Invocation) -> float | None:
 def apply_retry_rules(
     error: RunFailed, run: Run, invocation: Invocation, extras: envelope.Extras
 ) -> None:
-    """Make a failure final if the task's retry rules or attempt limit require it."""
+    """Make a failure final if the task's retry rules, attempt limit or steps require it."""
     task = invocation.task
+    error.is_final |= run.is_final
     if is_time_limit_failure(error) and task.retrying.is_final(TimeLimitExceeded()):
         error.is_final = True
     # Crashes do not count against the attempt limit, and each durable step has its own attempts.

@@ -48,8 +48,10 @@ class RequeueTask(Exception):
 
 
 class RunStopped(RequeueTask):
-    """A durable task has unwound, to be suspended or else because its lease has ended."""
+    """A durable task has unwound, to be suspended or else requeued."""
 
-    def __init__(self, reason: str, suspension: SuspendItem | None) -> None:
-        super().__init__(reason, is_known=True)
+    def __init__(
+        self, reason: str, suspension: SuspendItem | None, delay_seconds: float = 0.0
+    ) -> None:
+        super().__init__(reason, delay_seconds, is_known=True)
         self.suspension: Final = suspension

@@ -15,7 +15,8 @@ from raftq.app.errors import UnstorableResult
 from raftq.app.execution.outcomes import RunStopped
 from raftq.app.hooks import Hook, entered
 from raftq.app.tasks.context import Context, running_as
-from raftq.app.tasks.step_journal import DurableRun
+from raftq.app.tasks.durable.drivers import run_blocking
+from raftq.app.tasks.durable.ending import end_run
 from raftq.app.tasks.task import Invocation
 from raftq.client.thread_bridge import wait_for_lock
 
@@ -28,61 +29,51 @@ def perform(invocation: Invocation, context: Context) -> bytes | None:
         UnstorableResult: The result cannot be serialized or is too large.
         RunStopped: The task must be suspended, or has lost its lease.
     """
-    run, result = context.run, None
+    run, task, result = context.run, invocation.task, None
     with _task_scope(invocation, context):
         try:
-            if run is not None and run.has_steps:
-                context.journal.load()
-            result = invocation.task.function(*invocation.args, **invocation.kwargs)
+            if run is not None:
+                run.caller = threading.get_ident()
+                if run.has_steps or task.version or run.journal:
+                    run_blocking(context.journal.start(run, task.version))
+            result = task.function(*invocation.args, **invocation.kwargs)
             if result is not None and inspect.isawaitable(result):
                 if not inspect.iscoroutine(result):
                     problem = "is an awaitable, which is never awaited: make it async def"
-                    raise UnstorableResult(invocation.task.name, problem)
+                    raise UnstorableResult(task.name, problem)
                 result = result_of(result)
         except BaseException as error:
-            if run is None or run.journal is None or not _is_stopped(run, error):
+            if run is None or run.journal is None or not run_blocking(end_run(run, error)):
                 raise
         else:
             if run is not None and run.journal is not None:
-                _is_stopped(run, None)
+                run_blocking(end_run(run, None))
     if run is not None and run.journal is not None and (stop := run.journal.stop):
-        raise RunStopped(stop.reason, stop.suspension)
-    return None if result is None else invocation.task.encode_result(result)
+        raise RunStopped(stop.reason, stop.suspension, stop.delay_seconds)
+    return None if result is None else task.encode_result(result)
 
 
 async def aperform(invocation: Invocation, context: Context) -> bytes | None:
     """The equivalent of `perform` for an `async def` task."""
-    run, result = context.run, None
+    run, task, result = context.run, invocation.task, None
     with _task_scope(invocation, context):
         try:
-            if run is not None and run.has_steps:
-                await context.journal.aload()
-            result = await invocation.task.function(*invocation.args, **invocation.kwargs)
+            if run is not None:
+                run.caller = asyncio.current_task()
+                if run.has_steps or task.version or run.journal:
+                    await context.journal.start(run, task.version)
+            result = await task.function(*invocation.args, **invocation.kwargs)
+        except GeneratorExit:
+            raise
         except BaseException as error:
-            if run is None or run.journal is None:
-                raise
-            if isinstance(error, Exception):
-                await run.journal.finish_running_steps()
-            if not _is_stopped(run, error):
+            if run is None or run.journal is None or not await end_run(run, error):
                 raise
         else:
             if run is not None and run.journal is not None:
-                await run.journal.finish_running_steps()
-                _is_stopped(run, None)
+                await end_run(run, None)
     if run is not None and run.journal is not None and (stop := run.journal.stop):
-        raise RunStopped(stop.reason, stop.suspension)
-    return invocation.task.encode_result(result)
-
-
-def _is_stopped(run: DurableRun, error: BaseException | None) -> bool:
-    """Close a run's journal, and return whether its stop replaces the function's own outcome.
-
-    This is called inside the hooks' contexts, so that they see a suspension as a normal exit.
-    """
-    assert run.journal is not None
-    run.journal.close()
-    run.has_new_steps = run.journal.has_new_steps
-    return run.journal.absorbs(error)
+        raise RunStopped(stop.reason, stop.suspension, stop.delay_seconds)
+    return task.encode_result(result)
 
 
 def _task_scope(invocation: Invocation, context: Context) -> AbstractContextManager[None]:

@@ -20,8 +20,8 @@ from raftq.app.execution.lease_group import LeaseGroup
 from raftq.app.execution.outcomes import RequeueTask, StillRunning
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.tasks.drafts import in_parts
+from raftq.app.tasks.durable.journal import StepJournal
 from raftq.app.tasks.retry_rules import terms
-from raftq.app.tasks.step_journal import StepJournal
 from raftq.client.methods.leases import error_text
 from raftq.protocol import limits
 from raftq.protocol.commands import AckItem, FailItem
@@ -87,6 +87,8 @@ class Run:
         journal: The durable steps of an App's task, once it uses any.
         group: For the worker's use: the attempts that were leased as one batch with this one.
         keeps_failures: Whether the cluster records the positions, notes and failures of steps.
+        is_final: Whether the durable steps rule out a retry if this attempt fails.
+        caller: The asyncio task, or the id of the thread, that calls an App's function.
     """
 
     task_id: bytes
@@ -111,6 +113,8 @@ class Run:
     journal: StepJournal | None = field(default=None, repr=False)
     group: LeaseGroup | None = field(default=None, repr=False)
     keeps_failures: bool = False
+    is_final: bool = False
+    caller: object = field(default=None, repr=False)
 
     def write_log(self, text: str) -> None:
         """Append to the attempt's log. The caller masks secrets first. This is thread-safe."""

@@ -23,6 +23,11 @@ class RunControl(Protocol):
     @property
     def is_cancelled(self) -> bool: ...
 
+    @property
+    def is_unwanted(self) -> bool:
+        """Whether the worker is about to interrupt the attempt and discard its outcome."""
+        ...
+
     def extend(self, seconds: float) -> None:
         """Move the deadline to `seconds` from now, without blocking."""
         ...

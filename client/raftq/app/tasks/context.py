@@ -19,11 +19,17 @@ from raftq.app.jobs.job import Job, agather, gather
 from raftq.app.jobs.run_control import RunControl, Running, current_run
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.stored_results import pack_progress
-from raftq.app.tasks import durable_steps, durable_waits
 from raftq.app.tasks.drafts import DraftBatch, Producer
-from raftq.app.tasks.durable_waits import ReceivedSignal
+from raftq.app.tasks.durable import children, spawns, waits
+from raftq.app.tasks.durable.drivers import Driver, run_blocking
+from raftq.app.tasks.durable.journal import DurableRun, StepJournal
+from raftq.app.tasks.durable.operation import Operation
+from raftq.app.tasks.durable.options import NO_OPTIONS, StepPolicy
+from raftq.app.tasks.durable.steps import StepOptions
+from raftq.app.tasks.durable.waits import ReceivedSignal
+from raftq.app.tasks.retry_rules import Exceptions
 from raftq.app.tasks.spreading import NOT_SPREAD, Spreading, placed
-from raftq.app.tasks.step_journal import DurableRun, RunningStep, StepJournal, running_step
+from raftq.client.arguments.rates import BackoffText
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.protocol.errors import InvalidRequest
@@ -40,7 +46,7 @@ _creating_journal: Final = threading.Lock()
 
 
 class FollowUp(Protocol[J_co]):
-    """A draft, step, chain or group."""
+    """A draft, signature, chain or group."""
 
     def plan(self) -> DraftBatch[J_co]: ...
 
@@ -197,7 +203,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
     def _joinable(self, name: str, jobs: object) -> list[Job[Any]]:
         """Return the jobs of a join, which must be in this task's Raft group."""
-        wanted = durable_waits.as_jobs(jobs)
+        wanted = children.as_jobs(jobs)
         spreading: Spreading | None = getattr(self.app, "spreading", None)
         if spreading is not None:
             is_spread = spreading.is_spread(self.task_id.bytes, self.queue, self.token)
@@ -217,8 +223,11 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
         The value is stored like a result, and is decoded by the function's return annotation, also
         in the first run. The function runs at least once, because its worker may die before the
-        value is recorded; pass `idempotency_key` to the services that it calls. If the function
-        raises, nothing is recorded.
+        value is recorded; pass `idempotency_key` to the services that it calls.
+
+        If the function raises and the task goes on to another step or wait, the exception is
+        recorded, and later runs raise it again. If the exception ends the attempt before that, the
+        retry calls the function again. Use `options` to give a step retries of its own.
 
         Example:
             >>> @app.task
@@ -233,10 +242,11 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             function: The function. The remaining arguments are passed to it, and are not stored.
 
         Raises:
-            InvalidStep: The name is used twice, the value cannot be stored, or a limit is exceeded.
+            InvalidStep: The name is used twice, the value cannot be stored, a limit is exceeded,
+                or the replay of an `@app.durable` task has diverged.
             UnreadableResult: The recorded value does not match the return annotation.
         """
-        return cast(R, durable_steps.step(self.journal, name, function, args, kwargs))
+        return StepOptions(self.journal, NO_OPTIONS).step(name, function, *args, **kwargs)
 
     @overload
     async def astep(
@@ -250,7 +260,53 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Async version of `step`. A plain `def` runs in a thread. Steps may run concurrently."""
-        return await durable_steps.astep(self.journal, name, function, args, kwargs)
+        return await StepOptions(self.journal, NO_OPTIONS).astep(name, function, *args, **kwargs)
+
+    def options(
+        self,
+        *,
+        max_attempts: int | None = None,
+        backoff: BackoffText | None = None,
+        timeout: Duration | None = None,
+        retry_for: Exceptions | None = None,
+        fail_on: Exceptions = (),
+    ) -> StepOptions:
+        """Return an object whose `step` and `astep` have retries or a time limit of their own.
+
+        The cluster counts the tries, and a backoff suspends the task like a sleep. The task
+        receives only the last exception. If it lets that one escape, it is dead immediately.
+
+        Example:
+            >>> @app.durable
+            ... def parse(text: str) -> str:
+            ...     patient = current().options(max_attempts=2, backoff="1m", timeout="30s")
+            ...     try:
+            ...         return f"read {patient.step('read', int, text)}"
+            ...     except ValueError:
+            ...         return "gave up"
+            >>> job = parse.enqueue("ten")
+            >>> testing.run_one().suspended_at
+            'read'
+            >>> testing.advance("1m")
+            >>> testing.run_one().result
+            'gave up'
+
+        Args:
+            max_attempts: How often the function may fail. By default its first exception reaches
+                the task.
+            backoff: The delay before another try: `backoff(…)`, or a first delay that then
+                doubles. Defaults to the App's backoff. `RetryLater` chooses its own delay.
+            timeout: The time limit of each try, at which it fails with `StepTimeout`. A plain `def`
+                then runs in a thread of its own. Unlimited by default.
+            retry_for: Try again only after these exceptions. Defaults to all exceptions.
+            fail_on: Never try again after these exceptions, nor after `DoNotRetry`.
+
+        Raises:
+            InvalidStep: A value is invalid, or an option about retries lacks `max_attempts`.
+        """
+        journal, default = self.journal, getattr(self.app, "backoff", None)
+        policy = StepPolicy.of(max_attempts, backoff, timeout, retry_for, fail_on, default)
+        return StepOptions(journal, policy)
 
     @property
     def idempotency_key(self) -> str:
@@ -264,7 +320,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
                 "idempotency_key belongs to a step: read current().idempotency_key inside the "
                 "step's function, or use task_id for the whole task"
             )
-        return step.idempotency_key
+        return self.journal.idempotency_key(step)
 
     def sleep(self, name: str, duration: Duration | datetime) -> None:
         """Suspend the task for a duration, or until a datetime with a time zone.
@@ -287,11 +343,11 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         Raises:
             InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
         """
-        durable_waits.sleep(self.journal, name, duration).end()
+        run_blocking(waits.sleep(*self._blocking, name, duration))
 
     async def asleep(self, name: str, duration: Duration | datetime) -> None:
         """Async version of `sleep`. It first lets the task's running steps finish."""
-        await durable_waits.sleep(self.journal, name, duration).aend()
+        await waits.sleep(*self._async, name, duration)
 
     @overload
     def wait_signal(
@@ -343,10 +399,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             UnreadableResult: The value does not match `type`. The next wait gets the next signal.
             InvalidStep: A step is running, or a limit is exceeded.
         """
-        journal = self.journal
-        return durable_waits.received(
-            journal, durable_waits.for_signal(journal, names, step, timeout).end(), type
-        )
+        return run_blocking(waits.for_signal(*self._blocking, names, step, timeout, type))
 
     @overload
     async def await_signal(
@@ -372,11 +425,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         step: str | None = None,
     ) -> ReceivedSignal[Any]:
         """Async version of `wait_signal`. It first lets the task's running steps finish."""
-        ended = await durable_waits.for_signal(self.journal, names, step, timeout).aend()
-        return durable_waits.received(self.journal, ended, type)
+        return await waits.for_signal(*self._async, names, step, timeout, type)
 
     def spawn(self, name: str, work: "FollowUp[J]") -> J:
         """Start child tasks exactly once, as a step. Later runs of this task get the same jobs.
+
+        If a later run lists the same children in another order, as a set does, each one gets its
+        own job.
 
         Example:
             >>> @app.task
@@ -400,13 +455,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             KeyTaken: Another unfinished task has a child's unique key. Nothing was started.
             InvalidStep: The name is used twice, or a limit is exceeded.
         """
-        durable_steps.check_work(name, work)
-        return durable_steps.spawn(self.journal, name, self._plan(work))
+        spawns.check_work(name, work)
+        return run_blocking(spawns.spawn(*self._blocking, name, self._plan(work)))
 
     async def aspawn(self, name: str, work: "FollowUp[J]") -> J:
         """Async version of `spawn`."""
-        durable_steps.check_work(name, work)
-        return await durable_steps.aspawn(self.journal, name, self._plan(work))
+        spawns.check_work(name, work)
+        return await spawns.spawn(*self._async, name, self._plan(work))
 
     @overload
     def join(self, name: str, jobs: Job[R], *, timeout: Duration | datetime | None = None) -> R: ...
@@ -435,11 +490,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
         """
         wanted = self._joinable(name, jobs)
-        if wanted:
-            if waiting := durable_waits.for_jobs(self.journal, name, wanted, timeout):
-                waiting.end()
-            durable_waits.fill_outcomes(self.journal, name, wanted)
-        results = [job.result() for job in wanted]
+        results = run_blocking(waits.join(*self._blocking, name, wanted, timeout)) if wanted else []
         return results[0] if isinstance(jobs, Job) else results
 
     @overload
@@ -459,12 +510,78 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     ) -> Any:
         """Async version of `join`. It first lets the task's running steps finish."""
         wanted = self._joinable(name, jobs)
-        if wanted:
-            if waiting := durable_waits.for_jobs(self.journal, name, wanted, timeout):
-                await waiting.aend()
-            durable_waits.fill_outcomes(self.journal, name, wanted)
-        results = [await job.aresult() for job in wanted]
+        results = await waits.join(*self._async, name, wanted, timeout) if wanted else []
         return results[0] if isinstance(jobs, Job) else results
+
+    def first(
+        self,
+        name: str,
+        *events: str | Job[R],
+        timeout: Duration | datetime | None = None,
+        type: Any = Any,
+    ) -> ReceivedSignal[Any] | Job[R]:
+        """Suspend the task until a signal arrives or a job finishes, and return the earliest.
+
+        Other signals are kept for later waits, and other jobs continue.
+
+        Example:
+            >>> @app.durable
+            ... def quote() -> str:
+            ...     run = current()
+            ...     job = run.spawn("ask", add.s(1, 2))
+            ...     winner = run.first("race", "withdrawn", job, timeout="1h")
+            ...     return f"offered {job.result()}" if winner is job else "withdrawn"
+            >>> job = quote.enqueue()
+            >>> _ = testing.run_pending()
+            >>> job.result()
+            'offered 3'
+
+        Args:
+            name: The step's name.
+            events: Up to 16 signal names, and jobs from `spawn`.
+            timeout: A duration or a datetime. Unlimited by default. It cancels no job.
+            type: The type to which a signal's value is decoded. By default it stays as it was sent.
+
+        Returns:
+            The signal, or the job as it was passed. The job may have failed: its `result()` returns
+            or raises at once.
+
+        Raises:
+            WaitTimeout: Nothing happened in time.
+            InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
+        """
+        signals, jobs = self._events(name, events)
+        return run_blocking(waits.first(*self._blocking, name, signals, jobs, timeout, type))
+
+    async def afirst(
+        self,
+        name: str,
+        *events: str | Job[R],
+        timeout: Duration | datetime | None = None,
+        type: Any = Any,
+    ) -> ReceivedSignal[Any] | Job[R]:
+        """Async version of `first`. It first lets the task's running steps finish."""
+        signals, jobs = self._events(name, events)
+        return await waits.first(*self._async, name, signals, jobs, timeout, type)
+
+    def _events(self, name: str, events: Sequence[object]) -> tuple[list[str], list[Job[Any]]]:
+        """Split the events of `first` into signal names and jobs."""
+        for each in events:
+            if not isinstance(each, str | Job):
+                raise InvalidStep(
+                    f"step {name!r} waits for signal names and jobs, but got "
+                    f"{type(each).__qualname__}; unpack a list, as in first(name, *jobs)"
+                )
+        signals = [each for each in events if isinstance(each, str)]
+        return signals, self._joinable(name, [x for x in events if not isinstance(x, str)])
+
+    @property
+    def _blocking(self) -> tuple[StepJournal, Driver]:
+        return self.journal, self.journal.blocking
+
+    @property
+    def _async(self) -> tuple[StepJournal, Driver]:
+        return self.journal, self.journal.async_driver()
 
     @property
     def journal(self) -> StepJournal:
@@ -480,15 +597,15 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         return run.journal
 
     @property
-    def _running_step(self) -> RunningStep | None:
-        step = running_step.get()
-        return step if step and self.run and step.journal is self.run.journal else None
+    def _running_step(self) -> Operation | None:
+        journal = self.run and self.run.journal
+        return journal.current_step if journal else None
 
     def _reject_in_batch(self, feature: str, kind: type[Exception] = InvalidRequest) -> None:
         if self.batch:
             raise kind(
                 f"{feature} cannot be used in the batch function {self.name!r}, because one call "
-                "serves many tasks; use it in an ordinary task, such as the next step of a chain"
+                "serves many tasks; use it in an ordinary task, such as the next task of a chain"
             )
 
     # ------------------------------------------------------------ parents

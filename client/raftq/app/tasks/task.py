@@ -311,6 +311,8 @@ class Task(Enqueueable[P, R]):
     """The name in payloads, without the module."""
     execution: Final[ExecutionKind]
     is_async: Final[bool]
+    version = 0
+    """The `version` of an `@app.durable` task, or 0 for any other task."""
 
     def __init__(
         self,

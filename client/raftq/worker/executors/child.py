@@ -124,7 +124,7 @@ class Child:
         restore_root_logger(run.token)
         follow_ups = run.follow_ups if failure is None else []
         return child_messages.RunFinished(
-            result, failure, memory_bytes(), follow_ups, run.has_new_steps
+            result, failure, memory_bytes(), follow_ups, run.has_new_steps, run.is_final
         )
 
     def _write_log(self, run: Run, text: str) -> None:
@@ -177,6 +177,10 @@ class _ChildControl:
         """A child that is stopped does not learn the reason."""
         return self._child.is_stopping
 
+    @property
+    def is_unwanted(self) -> bool:
+        return self._child.is_stopping
+
     def tell(self, progress: bytes) -> None:
         self._child.send(child_messages.ProgressReport(progress))
 
@@ -193,7 +197,8 @@ class _ChildControl:
 
 def _stopped(stop: RunStopped) -> child_messages.RunFailure:
     # An older worker reads only `is_late`, and requeues the task.
-    failure = child_messages.RunFailure(str(stop), is_late=True, is_stopped=True)
+    delay_ms = round(stop.delay_seconds * 1_000)
+    failure = child_messages.RunFailure(str(stop), delay_ms, is_late=True, is_stopped=True)
     if isinstance(stop.suspension, WaitItem):
         return structs.replace(failure, wait=stop.suspension)
     return structs.replace(failure, suspension=stop.suspension)

@@ -71,6 +71,7 @@ class RunFinished(Struct, array_like=True, frozen=True, tag=3):
     memory_bytes: int
     follow_ups: list[tuple[str, NewTask]] = []
     has_new_steps: bool = False
+    is_final: bool = False
 
 
 class ProgressReport(Struct, array_like=True, frozen=True, tag=4):

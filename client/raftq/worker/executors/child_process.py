@@ -53,7 +53,6 @@ class ChildProcess:
         self._exiting: asyncio.Task[None] | None = None
         self._run: Run | None = None
         self._timed: TimedRun | None = None
-        self._has_new_steps = False
         self._tasks = 0
         self._memory_bytes = 0
         self._was_signalled = False
@@ -119,7 +118,7 @@ class ChildProcess:
         timed = TimedRun(
             worker_loop, run, limit, grace_seconds, self._interrupt, self._force_stop, lend
         )
-        self._run, self._timed, self._has_new_steps = run, timed, False
+        self._run, self._timed = run, timed
         self._tasks += 1
         assert self._writer is not None
         request = child_messages.RunRequest(
@@ -139,7 +138,7 @@ class ChildProcess:
         try:
             return await timed.wait()
         finally:
-            self._run, self._timed, run.has_new_steps = None, None, self._has_new_steps
+            self._run, self._timed = None, None
             if self._log_fd is not None:
                 run.log += child_log.read(self._log_fd, run.token)
             self.was_interrupted = self.has_exited or self._was_signalled
@@ -209,8 +208,7 @@ class ChildProcess:
                             self._timed.wait_for(ids)
                     case child_messages.RunFinished() as finished:
                         self._memory_bytes = finished.memory_bytes
-                        self._has_new_steps = finished.has_new_steps
-                        self._take_follow_ups(finished)
+                        self._update_run(finished)
                         self._end_run(finished.result, _failure(finished.failure))
         self.has_exited = True
         how = await self._describe_exit()
@@ -224,9 +222,10 @@ class ChildProcess:
         await asyncio.sleep(_FINAL_OUTPUT_SECONDS)
         reader.feed_eof()
 
-    def _take_follow_ups(self, finished: child_messages.RunFinished) -> None:
-        if self._timed is not None:
-            self._timed.follow_up(finished.follow_ups)
+    def _update_run(self, finished: child_messages.RunFinished) -> None:
+        if (run := self._run) is not None:
+            run.has_new_steps, run.is_final = finished.has_new_steps, finished.is_final
+            run.follow_up(finished.follow_ups)
 
     def _end_run(self, result: bytes | None, error: BaseException | None) -> None:
         if self._timed is not None:
@@ -272,7 +271,8 @@ def _failure(failure: child_messages.RunFailure | None) -> Exception | None:
     if failure is None:
         return None
     if failure.is_stopped:
-        return RunStopped(failure.text, failure.wait or failure.suspension)
+        suspension = failure.wait or failure.suspension
+        return RunStopped(failure.text, suspension, (failure.delay_ms or 0) / 1_000)
     if failure.is_late:
         return RequeueTask(failure.text)
     if failure.is_unread:

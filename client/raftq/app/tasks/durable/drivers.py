@@ -1,0 +1,128 @@
+"""The difference between `step` and `astep`: how to call a function, send a request and wait.
+
+Every operation is written once, as a coroutine that takes a driver. With the blocking driver that
+coroutine never yields, so `run_blocking` completes it without an event loop.
+"""
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
+
+from raftq.app.jobs.connections import ClusterAccess
+from raftq.app.jobs.job import Job
+from raftq.app.jobs.run_control import RunControl
+from raftq.app.tasks.durable import step_calls
+from raftq.app.tasks.durable.operation import Operation
+from raftq.app.tasks.durable.turns import Turn, Turns
+from raftq.client.async_client import AsyncClient
+from raftq.client.consuming.outages import OUTAGE
+from raftq.client.direct_calls import Inline
+from raftq.protocol.errors import LeaseLost, RaftqError
+
+T = TypeVar("T")
+Request: TypeAlias = Callable[[AsyncClient], Coroutine[Any, Any, T]]
+Call: TypeAlias = tuple[Callable[..., object], Sequence[object], Mapping[str, object]]
+"""A function with its arguments."""
+_log: Final = logging.getLogger(__name__)
+_RETRY_SECONDS: Final = 0.2
+
+
+class Driver(Protocol):
+    @property
+    def turns(self) -> Turns | None:
+        """None if operations continue at once, in the order in which they are called."""
+        ...
+
+    async def call(
+        self, name: str, call: Call, timeout_seconds: float | None
+    ) -> tuple[object, Exception | None]:
+        """Return a function's value or its exception. A coroutine cannot raise StopIteration."""
+        ...
+
+    async def send(self, request: Request[T]) -> T:
+        """Send an idempotent request until it is answered, or raise LeaseLost once the lease is."""
+        ...
+
+    async def wait(self, operation: Operation, turn: Turn) -> None: ...
+
+    async def result(self, job: Job[T]) -> T: ...
+
+
+class BlockingDriver:
+    turns: Final = None
+
+    def __init__(self, access: ClusterAccess, control: RunControl) -> None:
+        self._access: Final = access
+        self._control: Final = control
+
+    async def call(
+        self, name: str, call: Call, timeout_seconds: float | None
+    ) -> tuple[object, Exception | None]:
+        try:
+            return step_calls.call(name, *call, timeout_seconds), None
+        except Exception as error:
+            return None, error
+
+    async def send(self, request: Request[T]) -> T:
+        while True:
+            try:
+                return self._access.run(Inline(request))
+            except OUTAGE as error:
+                _check_may_retry(self._access, self._control, error)
+            threading.Event().wait(_RETRY_SECONDS)  # The worker can interrupt this, unlike a sleep.
+
+    async def wait(self, operation: Operation, turn: Turn) -> None:
+        """Return at once."""
+
+    async def result(self, job: Job[T]) -> T:
+        return job.result()
+
+
+class AsyncDriver:
+    def __init__(self, access: ClusterAccess, control: RunControl, turns: Turns) -> None:
+        self._access: Final = access
+        self._control: Final = control
+        self.turns: Final = turns
+
+    async def call(
+        self, name: str, call: Call, timeout_seconds: float | None
+    ) -> tuple[object, Exception | None]:
+        try:
+            return await step_calls.acall(name, *call, timeout_seconds), None
+        except Exception as error:
+            return None, error
+
+    async def send(self, request: Request[T]) -> T:
+        while True:
+            try:
+                return await request(await self._access.client())
+            except OUTAGE as error:
+                _check_may_retry(self._access, self._control, error)
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    async def wait(self, operation: Operation, turn: Turn) -> None:
+        await self.turns.wait(operation, turn)
+
+    async def result(self, job: Job[T]) -> T:
+        return await job.aresult()
+
+
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Return the result of a coroutine that uses the blocking driver."""
+    try:
+        work.send(None)
+    except StopIteration as finished:
+        result: T = finished.value
+        return result
+    work.close()
+    raise AssertionError("a blocking operation has yielded")
+
+
+def _check_may_retry(access: ClusterAccess, control: RunControl, error: RaftqError) -> None:
+    if control.is_lost:
+        raise LeaseLost("the lease was lost while the cluster was unavailable") from None
+    if not access.is_live:
+        raise error  # Nothing changes by itself in testing mode.
+    _log.warning("step_delayed", extra={"error": str(error)})

@@ -1,0 +1,151 @@
+"""The failures of operations that a task has received in this run.
+
+A failure is *held* at first. It is recorded before any other operation begins, because that
+operation may act on it. A failure that ends the attempt before then is never replayed, so the
+retry runs its step again.
+"""
+
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import structs
+
+from raftq.app.errors import InvalidStep
+from raftq.app.errors.remote_error import headline, type_name
+from raftq.app.serialization.secrets import SecretMask
+from raftq.app.tasks.durable import exception_records, notes
+from raftq.app.tasks.durable.notes import Note
+from raftq.app.tasks.durable.operation import Operation
+from raftq.protocol import limits
+from raftq.protocol.steps import FailedStep
+
+CANCELLED: Final = "cancelled by the task"
+_DETAILED_BYTES_MAX: Final = 1 * limits.MIB
+"""Once the failures of a task take this much, further ones keep only their classes."""
+
+
+@dataclass(slots=True, eq=False)
+class Failure:
+    operation: Operation
+    error: BaseException
+    stored: FailedStep
+    note: Note
+    is_recorded: bool
+    number: int
+    """How many failures the task had received before this one."""
+
+    @property
+    def is_cancellation(self) -> bool:
+        return self.note.cancelled_ms is not None
+
+
+class Failures:
+    """The threads of a task may share this."""
+
+    def __init__(self, recorded: Sequence[FailedStep], secrets: SecretMask) -> None:
+        self._secrets: Final = secrets
+        self._lock: Final = threading.RLock()
+        self._count = len(recorded)
+        self._bytes = sum(map(_bytes_of, recorded))
+        self._held: list[Failure] = []
+        self.received: Final[list[Failure]] = []
+        """The held and the recorded failures, in the order in which the task received them."""
+        self.received_count = 0
+
+    def hold(self, operation: Operation, error: BaseException, note: Note) -> None:
+        """Note a new failure, or raise InvalidStep if the task has too many."""
+        with self._lock:
+            if self._is_full:  # A loop that polls one step loses only its count of calls.
+                self._drop([x for x in self._held if x.stored.name == operation.name][-1:])
+            stored = self.describe(operation, operation.position, error, note)
+            self._held.append(self._receive(operation, error, stored, note, is_recorded=False))
+
+    def note_replayed(self, operation: Operation, error: BaseException) -> None:
+        record = operation.record
+        assert record is not None
+        assert isinstance(record.stored, FailedStep)
+        with self._lock:
+            self._receive(operation, error, record.stored, record.note, is_recorded=True)
+
+    def _receive(
+        self,
+        operation: Operation,
+        error: BaseException,
+        stored: FailedStep,
+        note: Note,
+        *,
+        is_recorded: bool,
+    ) -> Failure:
+        failure = Failure(operation, error, stored, note, is_recorded, self.received_count)
+        self.received.append(failure)
+        self.received_count += 1
+        return failure
+
+    def describe(
+        self,
+        operation: Operation,
+        position: int,
+        error: BaseException,
+        note: Note,
+        prefix: str = "",
+    ) -> FailedStep:
+        """Return the record of a failure, and count it towards the task's limits."""
+        with self._lock:
+            if self._is_full:
+                raise InvalidStep(
+                    f"step {operation.name!r} failed, and a task can record "
+                    f"{limits.STEP_FAILURES_MAX} failures: continue in a follow-up task"
+                ) from error
+            is_brief = self._bytes > _DETAILED_BYTES_MAX
+            text = CANCELLED
+            if note.cancelled_ms is None:
+                shown, message = headline(error)
+                text = type_name(type(shown)) + ("" if is_brief else f": {message}")
+                exception = exception_records.record_of(error, only_class=is_brief)
+                note = structs.replace(note, exception=exception, children=None)
+            text = shortened(prefix + self._secrets.text(text))
+            stored = FailedStep(operation.name, position, text, True, notes.encode(note))
+            self._count += 1
+            self._bytes += _bytes_of(stored)
+            return stored
+
+    @property
+    def _is_full(self) -> bool:
+        return self._count >= limits.STEP_FAILURES_MAX
+
+    def held(self) -> list[Failure]:
+        return list(self._held)
+
+    def held_before(self, operation: Operation) -> list[Failure]:
+        """Return the held failures that the task may have acted on by calling an operation."""
+        return [each for each in self.held() if each.number < operation.seen_failures]
+
+    def note_recorded(self, failures: Sequence[Failure]) -> None:
+        with self._lock:
+            for each in failures:
+                each.is_recorded = True
+            self._held = [each for each in self._held if not each.is_recorded]
+
+    def drop_inner(self, outer: Operation) -> None:
+        """Drop the held failures inside a step that has ended. Its own outcome replaces them."""
+        if self._held:
+            with self._lock:
+                self._drop([each for each in self._held if each.operation.outer is outer])
+
+    def _drop(self, failures: Sequence[Failure]) -> None:
+        for each in failures:
+            self._held.remove(each)
+            self.received.remove(each)
+            self._count -= 1
+            self._bytes -= _bytes_of(each.stored)
+
+
+def shortened(text: str) -> str:
+    """Return a text that the cluster accepts with a failure."""
+    return text[: limits.STEP_ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
+
+
+def _bytes_of(stored: FailedStep) -> int:
+    return len(stored.error) + len(stored.note)

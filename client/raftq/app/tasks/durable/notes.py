@@ -1,0 +1,46 @@
+"""What a worker stores with a step or a failure in order to replay it."""
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct, field
+
+
+class Note(Struct, omit_defaults=True, gc=False):
+    """The cluster stores a note as opaque bytes. The keys are short, because it is in memory."""
+
+    version: int = field(default=0, name="v")
+    """The version of a strict task, or 0 for any other task."""
+    arguments: bytes | None = field(default=None, name="a")
+    """The digest of the step's arguments, if they are checked."""
+    children: list[bytes] | None = field(default=None, name="c")
+    """For a spawn, the digest of each job."""
+    is_loose: bool = field(default=False, name="l")
+    """Whether a replay may skip or reorder the operation, because it was called inside another
+    step or from another thread."""
+    is_branch: bool = field(default=False, name="b")
+    """Whether it was called by another asyncio task than the one that runs the task's function."""
+    late_ms: int = field(default=0, name="t")
+    """If a timer or I/O outside of steps preceded the call, how long the run had lasted by then."""
+
+    exception: bytes = field(default=b"", name="e")
+    is_try: bool = field(default=False, name="r")
+    """Whether the step was tried again by its own options, so that the task never saw this."""
+    is_final: bool = field(default=False, name="f")
+    """Whether the step's own tries are used up."""
+    cancelled_ms: int | None = field(default=None, name="x")
+    """If the task cancelled the operation, how long the run had lasted by then."""
+    forgotten_at: int = field(default=0, name="g")
+    """For a failure that is no longer replayed, the last position that may have depended on it."""
+
+
+_encoder: Final = msgspec.msgpack.Encoder()
+_decoder: Final = msgspec.msgpack.Decoder(Note)
+
+
+def encode(note: Note) -> bytes:
+    return _encoder.encode(note)
+
+
+def decode(stored: bytes) -> Note:
+    return _decoder.decode(stored) if stored else Note()

@@ -1,0 +1,41 @@
+"""One call of a step, a spawn or a wait, from the call until it returns or raises."""
+
+import asyncio
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftq.app.tasks.durable.notes import Note
+from raftq.app.tasks.durable.replay import Record
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.options import NewTask
+
+
+@dataclass(slots=True, eq=False)
+class Operation:
+    name: str
+    note: Note
+    token: int
+    """The fencing token of the run that called it."""
+    outer: "Operation | None"
+    """The step whose function called it."""
+    record: Record | None
+    """Its recorded outcome, or None if it is new."""
+    tries: list[Record]
+    """The failed tries that its own options have used up in earlier runs."""
+    seen_failures: int
+    """How many failures the task had received when it made the call."""
+    position: int = 0
+    """The position of its outcome, or 0 while it has none."""
+    wait: WaitItem | None = None
+    """What it suspends the task for."""
+    task: "asyncio.Task[Any] | None" = None
+    """The asyncio task that awaits it, or None for a blocking call."""
+    is_running: bool = False
+    """Whether it is a step or a spawn that has begun."""
+    follow_ups: list[tuple[str, NewTask]] = field(default_factory=lambda: [])
+    """The tasks to enqueue when it is recorded."""
+
+
+running_step: Final[ContextVar[Operation | None]] = ContextVar("raftq_step", default=None)
+"""The step whose function is running."""

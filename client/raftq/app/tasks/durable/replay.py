@@ -1,0 +1,92 @@
+"""What earlier runs of a task have recorded, and how much of it this run has reached."""
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from raftq.app.tasks.durable import notes
+from raftq.app.tasks.durable.notes import Note
+from raftq.protocol.steps import FailedStep, RecordedStep, StepList
+
+
+@dataclass(slots=True, eq=False)
+class Record:
+    """The outcome of one call of an operation."""
+
+    stored: RecordedStep | FailedStep
+    note: Note
+    is_optional: bool = False
+    """Whether a correct replay may not reach it, for example because it belongs to the handler of
+    a failure that has since been forgotten."""
+
+    @property
+    def name(self) -> str:
+        return self.stored.name
+
+    @property
+    def position(self) -> int:
+        return self.stored.position
+
+    @property
+    def is_cancellation(self) -> bool:
+        return self.note.cancelled_ms is not None
+
+
+class Replay:
+    """The records of a task. A name has one for each call: its failures, and then its value."""
+
+    def __init__(self, found: StepList, version: int) -> None:
+        self._version: Final = version
+        self._pending: dict[str, deque[Record]] = {}
+        """By name, the records that this run has not received yet."""
+        failures = [Record(each, notes.decode(each.note)) for each in found.failures]
+        values = [Record(each, notes.decode(each.note)) for each in found.steps]
+        forgotten = [
+            (each.position, each.note.forgotten_at) for each in failures if each.note.forgotten_at
+        ]
+        replayed = [
+            x for x, stored in zip(failures, found.failures, strict=True) if stored.is_replayed
+        ]
+        for record in replayed + values:
+            calls = self._pending.setdefault(record.name, deque())
+            # A call can be interrupted while its value is being recorded. The task never saw it.
+            is_superseded = bool(calls) and calls[-1].position >= record.position
+            record.is_optional = is_superseded or any(
+                start < record.position <= end for start, end in forgotten
+            )
+            calls.append(record)
+        ordered = sorted(replayed + values, key=lambda each: each.position)
+        self.unreached: Final = dict.fromkeys(filter(self.is_binding, ordered))
+        """The binding records whose operations this run has not called yet, in order."""
+        self.last_position: Final = max([x.position for x in failures + values], default=0)
+
+    def is_binding(self, record: Record) -> bool:
+        """Return whether every correct replay repeats the call that made a record."""
+        is_exempt = record.is_optional or record.note.is_loose or not record.position
+        return not is_exempt and record.note.version == self._version
+
+    def has_record(self, name: str) -> bool:
+        return bool(self._pending.get(name))
+
+    def look_up(self, name: str) -> tuple[Record | None, list[Record]]:
+        """Return the outcome of the next call of a name, if any, and that call's failed tries."""
+        tries: list[Record] = []
+        for record in self._pending.get(name, ()):
+            self.unreached.pop(record, None)
+            if not record.note.is_try:
+                return record, tries
+            tries.append(record)
+        return None, tries
+
+    def finish_call(self, name: str) -> None:
+        """Drop the records that `look_up` returned, so that the next call gets the next ones."""
+        calls = self._pending.get(name)
+        while calls and calls.popleft().note.is_try:
+            pass
+
+    def unread_steps(self) -> Iterator[RecordedStep]:
+        """Yield the values and ended waits that this run has not received and may still need."""
+        for calls in list(self._pending.values()):
+            if calls and not calls[0].is_optional and isinstance(calls[0].stored, RecordedStep):
+                yield calls[0].stored
