@@ -14,6 +14,7 @@ from msgspec import structs
 
 from raftq.app.errors import UnstorableResult
 from raftq.app.errors.remote_error import RemoteError
+from raftq.app.execution.outcomes import Interrupted
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.tasks.durable.ending import verdict_of
 from raftq.app.tasks.options import DeclarationOptions, Policy
@@ -40,7 +41,6 @@ from raftq.django.transactions import CHECK_QUEUE_PREFIX, DjangoHook
 from raftq.protocol.errors import InvalidRequest, QueueFull, RequestError
 from raftq.protocol.wire.envelope import HIDDEN
 from raftq.worker import App, Context, current
-from raftq.worker.executors.timed_run import Interrupted
 
 _log = logging.getLogger(__name__)
 _MODES: Final = ("on_commit", "two_phase", "at_once")

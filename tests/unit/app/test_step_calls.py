@@ -13,10 +13,10 @@ from tests.support.asyncs import asynchronous, until
 
 from raftq import App, StepTimeout, current
 from raftq.app.errors import LimitReached
+from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.jobs.run_control import current_run
 from raftq.app.tasks.durable import step_threads
 from raftq.app.tasks.durable.step_calls import ATTEMPT_THREADS_MAX, acall, call, step_thread_scope
-from raftq.worker.executors.thread_interrupts import Limited, interrupt_run
 
 DEADLINE = 20
 SHORT = 0.05

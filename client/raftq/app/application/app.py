@@ -411,13 +411,15 @@ class App(Declarations, ClusterConnection):
 
     # ------------------------------------------------------------ testing
 
-    def testing(self, start: datetime | None = None) -> Testing:
+    def testing(self, start: datetime | None = None, *, realistic: bool = False) -> Testing:
         """Return a context manager in which this App uses an in-memory cluster. See `Testing`.
 
         Args:
             start: The initial wall time, with a time zone. Defaults to the current time.
+            realistic: Whether time limits, rates, schedules, the App's default backoff and all
+                hooks apply, as they do on a worker. Defaults to False.
         """
-        return Testing(self, start)
+        return Testing(self, start, realistic=realistic)
 
     def run_without_cluster(self) -> None:
         """Run tasks in this process from now on, one at a time, for a development server.

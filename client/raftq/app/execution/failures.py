@@ -6,14 +6,19 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, cast
 
-from raftq.app.errors import RunFailed, TimeLimitExceeded
+from raftq.app.errors import LimitReached, RunFailed, TimeLimitExceeded
 from raftq.app.errors.remote_error import RemoteError, type_name
+from raftq.app.execution.outcomes import Interrupted, StillRunning
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.tasks.retry_rules import ALWAYS, RetryRules, terms
 
 _INTERNAL_PATHS: Final = tuple(
     str(Path(__file__).parents[2] / package) for package in ("app", "worker")
 )
+_STOPPED_BY: Final = frozenset(
+    type_name(kind) for kind in (Interrupted, LimitReached, asyncio.CancelledError)
+)
+"""The errors of an attempt that merely obeyed an interrupt."""
 
 
 def failed(
@@ -36,17 +41,27 @@ def _without_group(error: BaseException) -> BaseException:
     if not isinstance(error, BaseExceptionGroup):
         return error
     group = cast("BaseExceptionGroup[BaseException]", error)
-    limit, rest = group.split(_is_time_limit_interrupt)
+    limit, rest = group.split(LimitReached)
     return group if limit is None or rest is not None else _without_group(limit.exceptions[0])
-
-
-def _is_time_limit_interrupt(error: BaseException) -> bool:
-    return isinstance(error, asyncio.CancelledError) and isinstance(error, TimeLimitExceeded)
 
 
 def _is_internal(calls: TracebackType) -> bool:
     path = calls.tb_frame.f_code.co_filename
     return path.startswith(_INTERNAL_PATHS) or path == contextlib.__file__
+
+
+def after_time_limit(error: BaseException, seconds: float, secrets: SecretMask) -> BaseException:
+    """Return how an attempt ends that was interrupted at its time limit and then raised `error`.
+
+    That is a time-limit failure, unless the attempt failed with a more specific error.
+    """
+    if not isinstance(error, RunFailed):
+        where = RemoteError.of(error).masked(secrets.text).traceback
+        return RunFailed(time_limit_text(seconds, where))
+    remote = RemoteError.parse(error.text)
+    if isinstance(error, StillRunning) or remote.type not in _STOPPED_BY:
+        return error
+    return RunFailed(time_limit_text(seconds, remote.traceback))
 
 
 def time_limit_text(seconds: float, where: str) -> str:

@@ -6,6 +6,13 @@ from raftq.app.errors import RunFailed
 from raftq.protocol.commands import SuspendItem
 
 
+class Interrupted(BaseException):
+    """Raised in a task's code to stop it. It is not an Exception, because tasks must not catch
+    it."""
+
+    __module__ = "raftq.worker.executors.timed_run"  # Older workers expect this name from a child.
+
+
 class StillRunning(RunFailed):
     """The attempt exceeded its time limit, and only the exit of the process can stop it.
 

@@ -45,9 +45,11 @@ class InlineAttempt:
         self.is_forced = False
         self.dies_after_step = False
         """Whether the worker crashes as soon as the function has recorded a new step."""
+        self.failure: FailItem | None = None
+        """The failure that `record` has sent, if any."""
         self._stored: bytes | None = None
         self._error: BaseException | None = None
-        self._ending: Exception | None = None
+        self._ending: BaseException | None = None
 
     async def fetch(self, client: AsyncClient) -> None:
         """Fetch the parts of the call that are not in the lease."""
@@ -90,7 +92,7 @@ class InlineAttempt:
         self.end(None, error, failed(error, self.task.retrying, self.run.secrets))
 
     def end(
-        self, stored: bytes | None, error: BaseException | None, ending: Exception | None
+        self, stored: bytes | None, error: BaseException | None, ending: BaseException | None
     ) -> None:
         """Take the outcome of the function. See `InlineCall` for the two exceptions."""
         self._stored, self._error, self._ending = stored, error, ending
@@ -123,7 +125,7 @@ class InlineAttempt:
     async def _settle(self, client: AsyncClient, item: Settlement) -> TaskState | None:
         """End the lease and return the task's state, or None if the lease had already ended."""
         if isinstance(item, FailItem):
-            item = with_retry_delay(self.run, item)
+            item = self.failure = with_retry_delay(self.run, item)
         try:
             return await _send(client, item)
         except RaftqError as error:

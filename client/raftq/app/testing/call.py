@@ -1,26 +1,29 @@
 """Calls a task's function in a test, where a worker would use an executor."""
 
 import asyncio
-import time
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from typing import Final
-from uuid import UUID
 
 from msgspec import structs
 
+from raftq.app.errors import LimitReached, Suspended, TimeLimitExceeded
 from raftq.app.errors.groups import leaves
+from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
-from raftq.app.execution.failures import failed
-from raftq.app.execution.outcomes import RunStopped
+from raftq.app.execution.failures import after_time_limit, failed
+from raftq.app.execution.outcomes import Interrupted, RunStopped
 from raftq.app.execution.perform import aperform, perform
 from raftq.app.execution.run import Run
+from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.tasks.task import Invocation
+from raftq.app.testing.control import InlineControl
 from raftq.app.testing.memory_access import AppUnderTest, MemoryCluster
-from raftq.protocol.errors import TaskCancelled
-from raftq.protocol.options import NewTask
 
-_FAILURES: Final = (Exception, SystemExit, asyncio.CancelledError)
+_FAILURES: Final = (Exception, SystemExit, asyncio.CancelledError, Suspended, Interrupted)
 """The exceptions that fail an attempt. Others, such as Ctrl-C and `pytest.fail`, end the test."""
 
 
@@ -28,8 +31,14 @@ class InlineCall:
     """One call of a function, for one attempt or for the attempts of a batch (`runs`)."""
 
     def __init__(
-        self, app: AppUnderTest, cluster: MemoryCluster, runs: Sequence[Run], invocation: Invocation
+        self,
+        app: AppUnderTest,
+        cluster: MemoryCluster,
+        is_interruptible: bool,
+        runs: Sequence[Run],
+        invocation: Invocation,
     ) -> None:
+        self._is_interruptible = is_interruptible
         self.invocation: Final = invocation
         self.control: Final = InlineControl(cluster, runs, limit_seconds(invocation))
         # A shared task belongs to the newest App, which need not be the one under test.
@@ -39,92 +48,78 @@ class InlineCall:
         self.result: bytes | None = None
         self.error: BaseException | None = None
         """What the function raised, unless it only unwound to be suspended or requeued."""
-        self.ending: Exception | None = None
+        self.ending: BaseException | None = None
         """What an executor would raise."""
 
     def run(self, runner: asyncio.Runner) -> None:
         """Run the function on this thread, using the runner's loop for a coroutine."""
-        variables = isolated_context()
+        if not self.invocation.task.is_async:
+            isolated_context().run(self._perform)
+            return
         try:
-            if self.invocation.task.is_async:
-                work = aperform(self.invocation, self.context)
-                self.result = runner.run(work, context=variables)
-            else:
-                self.result = variables.run(perform, self.invocation, self.context)
-        except BaseException as error:
+            with suppress(asyncio.CancelledError):
+                runner.run(self._aperform(), context=isolated_context())
+        except SystemExit as error:  # In another asyncio task, it breaks out of the loop.
             self._on_error(error)
-        finally:
-            self.control.close()
 
     async def arun(self) -> None:
         """Run a coroutine on this loop, or any other function in a thread, as a worker does."""
         test = asyncio.current_task()
         assert test is not None
         cancellations = test.cancelling()
-        await asyncio.create_task(self._arun(), context=isolated_context())
-        if test.cancelling() > cancellations and isinstance(self.error, asyncio.CancelledError):
-            raise self.error  # The test itself was cancelled, and has passed that on.
-
-    async def _arun(self) -> None:
+        is_async = self.invocation.task.is_async
+        work = self._aperform() if is_async else asyncio.to_thread(self._perform)
         try:
-            if self.invocation.task.is_async:
-                self.result = await aperform(self.invocation, self.context)
-            else:
-                self.result = await asyncio.to_thread(perform, self.invocation, self.context)
+            await asyncio.create_task(work, context=isolated_context())
+        except asyncio.CancelledError:
+            if test.cancelling() > cancellations:
+                raise  # The test itself was cancelled, and has passed that on.
+
+    def _perform(self) -> None:
+        try:
+            with self._watched(partial(interrupt_run, threading.get_ident())):
+                self.result = perform(self.invocation, self.context)
         except BaseException as error:
             self._on_error(error)
         finally:
             self.control.close()
 
+    async def _aperform(self) -> None:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
+        limited = Limited(aperform(self.invocation, self.context))
+
+        def interrupt(kind: type[BaseException]) -> bool:
+            limited.is_at_limit = kind is LimitReached
+            loop.call_soon_threadsafe(task.cancel)
+            return True
+
+        try:
+            with self._watched(interrupt):
+                self.result = await limited
+        except BaseException as error:
+            self._on_error(error)
+            if isinstance(error, asyncio.CancelledError):
+                raise  # It may come from Ctrl-C or from the test, which the caller can find out.
+        finally:
+            self.control.close()
+
+    def _watched(
+        self, interrupt: Callable[[type[BaseException]], bool]
+    ) -> AbstractContextManager[None]:
+        return self.control.watched(interrupt) if self._is_interruptible else nullcontext()
+
     def _on_error(self, error: BaseException) -> None:
+        secrets = self.invocation.secrets
         if isinstance(error, RunStopped):
             self.ending = error
         elif all(isinstance(each, _FAILURES) for each in leaves(error)):
-            self.error = error
-            self.ending = failed(error, self.invocation.task.retrying, self.invocation.secrets)
+            self.error, self.ending = error, failed(error, self.invocation.task.retrying, secrets)
         else:
             raise error
-
-
-class InlineControl:
-    """The `RunControl` of a call in a test. It reads the state of its leases from the cluster."""
-
-    def __init__(self, cluster: MemoryCluster, runs: Sequence[Run], limit: float | None) -> None:
-        self._cluster = cluster
-        self._runs = runs
-        self._deadline = None if limit is None else time.monotonic() + limit
-        self._final_errors: set[str | None] = set()
-        self.is_unwanted = False
-
-    @property
-    def deadline(self) -> float | None:
-        return self._deadline
-
-    @property
-    def is_lost(self) -> bool:
-        return None not in self._lease_errors()
-
-    @property
-    def is_cancelled(self) -> bool:
-        return self._lease_errors() == {TaskCancelled.code}
-
-    def _lease_errors(self) -> set[str | None]:
-        errors = (self._cluster.lease_error(run.task_id, run.token) for run in self._runs)
-        return self._final_errors or set(errors)
-
-    def close(self) -> None:
-        """Keep the present state, because a lease that the worker settles is not lost."""
-        self._final_errors = self._lease_errors()
-
-    def extend(self, seconds: float) -> None:
-        self._deadline = time.monotonic() + seconds
-
-    def wait_for(self, ids: Sequence[UUID]) -> None:
-        """Do nothing: a test runs one task at a time, so there is no slot to release."""
-
-    def tell(self, progress: bytes) -> None:
-        for run in self._runs:
-            run.tell(progress)
-
-    def follow_up(self, tasks: Sequence[tuple[str, NewTask]]) -> None:
-        self._runs[0].follow_up(tasks)
+        if (seconds := self.control.exceeded_seconds) is not None:
+            ending = after_time_limit(self.ending, seconds, secrets)
+            if ending is not self.ending:
+                # The interrupt is no Exception, so `run_pending` must not raise it in the test.
+                self.error = TimeLimitExceeded(RemoteError.parse(str(ending)).message)
+                self.error.__cause__, self.ending = error, ending

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack
 from datetime import datetime
 from functools import partial
 from time import time_ns
@@ -11,10 +12,13 @@ from typing import Any, ClassVar, Final, Self, TypeAlias
 from msgspec import structs
 
 from raftq.app.errors import NotRunning
+from raftq.app.execution.failure_hooks import call_failed_hooks
+from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.jobs.connections import ClusterAccess
 from raftq.app.serialization import envelope
 from raftq.app.tasks.batch import batch_queues
 from raftq.app.tasks.context import current
+from raftq.app.tasks.limits import declared_limits, sync_limits
 from raftq.app.tasks.task import Task
 from raftq.app.testing.attempt import InlineAttempt
 from raftq.app.testing.call import InlineCall
@@ -56,9 +60,8 @@ class Testing:
     thread and loop, and never the network. Tasks only run in `run_one` and `run_pending`, and time
     only passes in `advance`.
 
-    Time limits are not enforced, tasks' `rate` and `concurrency` are not registered, and the
-    `working` and `failed` hooks are not called. Membership requests are rejected. A lease request
-    that waits times out on either the virtual or the real clock.
+    Membership requests are rejected. A lease request that waits times out on either the virtual or
+    the real clock. The manual's page on testing lists the other differences from a cluster.
 
     Example:
         >>> app = App()
@@ -76,11 +79,16 @@ class Testing:
     Args:
         app: The App under test.
         start: The initial wall time, with a time zone. Defaults to the current time.
+        realistic: Whether to do the rest of a worker's job too: register limits, schedules and
+            bindings, apply the App's default backoff, call the `working` and `failed` hooks, and
+            interrupt attempts that are cancelled or reach their time limit. Defaults to False.
     """
 
     __test__: ClassVar = False  # Stop pytest from collecting this class.
 
-    def __init__(self, app: AppUnderTest, start: datetime | None = None) -> None:
+    def __init__(
+        self, app: AppUnderTest, start: datetime | None = None, *, realistic: bool = False
+    ) -> None:
         if start is not None and start.tzinfo is None:
             raise InvalidRequest(f"start is {start}; it needs a time zone, such as tzinfo=UTC")
         start_ms = time_ns() // 1_000_000 if start is None else int(start.timestamp() * 1_000)
@@ -92,7 +100,10 @@ class Testing:
         self._live: ClusterAccess | None = None
         """The App's real connections, while the test replaces them."""
         self._runner: asyncio.Runner | None = None
-        self._new_call: Final = partial(InlineCall, app, self._cluster)
+        self._new_call: Final = partial(InlineCall, app, self._cluster, realistic)
+        self._is_realistic: Final = realistic
+        self._lifespan: Final = AsyncExitStack()
+        """Holds the contexts of the `working` hooks."""
         self._failures: list[tuple[str | None, BaseException]] = []
         self._crashes_after_steps = False
 
@@ -100,23 +111,55 @@ class Testing:
 
     def __enter__(self) -> Self:
         self._activate()
+        if self._is_realistic:
+            try:
+                if is_loop_running():
+                    raise InvalidRequest(
+                        "a loop runs here: enter a realistic test with `async with`"
+                    )
+                self._runner = asyncio.Runner()
+                self._runner.run(self._start_worker())
+            except BaseException:
+                self.__exit__()
+                raise
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self._deactivate()
-        if self._runner is not None:
-            self._runner.close()
-        self._access.close()
+        try:
+            if self._is_realistic and self._runner is not None:
+                self._runner.run(self._lifespan.aclose())
+        finally:
+            self._deactivate()
+            if self._runner is not None:
+                self._runner.close()
+            self._access.close()
 
     async def __aenter__(self) -> Self:
         self._activate()
+        if self._is_realistic:
+            try:
+                await self._start_worker()
+            except BaseException:
+                await self.__aexit__()
+                raise
         return self
 
     async def __aexit__(self, *_error: object) -> None:
-        self._deactivate()
-        if self._runner is not None:
-            await asyncio.to_thread(self._runner.close)
-        await self._access.aclose()
+        try:
+            await self._lifespan.aclose()
+        finally:
+            self._deactivate()
+            if self._runner is not None:
+                await asyncio.to_thread(self._runner.close)
+            await self._access.aclose()
+
+    async def _start_worker(self) -> None:
+        """Do what a worker does before its first lease. This runs on the loop of async tasks."""
+        hooks = open_in_worker(self._app.hooks, asyncio.get_running_loop())
+        await self._lifespan.enter_async_context(hooks)
+        await sync_limits(await self._access.client(), declared_limits(self._app.tasks.values()))
+        self._app.sync_schedules()
+        self._app.sync_bindings()
 
     def _activate(self) -> None:
         if self._live is not None or not self._app.access.is_live:
@@ -311,6 +354,8 @@ class Testing:
 
     async def _attempt(self, client: AsyncClient, lease: LeasedTask) -> InlineAttempt:
         attempt = InlineAttempt(self._app, self._cluster, lease)
+        if self._is_realistic:
+            attempt.run.pause_ms = self._app.pause_ms
         await attempt.fetch(client)
         return attempt
 
@@ -321,7 +366,10 @@ class Testing:
         except BaseException:  # A mistake in the test or an interrupt, not a task failure.
             self._access.run(lambda client: _requeue(client, attempts))
             raise
-        return [self._access.run(attempt.record) for attempt in attempts]
+        records = [self._access.run(attempt.record) for attempt in attempts]
+        if self._is_realistic:
+            self._report_failures(attempts, records)
+        return records
 
     async def _arun(self, attempts: Sequence[InlineAttempt]) -> list[RunRecord]:
         client = await self._access.client()
@@ -331,7 +379,18 @@ class Testing:
         except BaseException:
             await _requeue(client, attempts)
             raise
-        return [await attempt.record(client) for attempt in attempts]
+        records = [await attempt.record(client) for attempt in attempts]
+        if self._is_realistic:
+            await asyncio.to_thread(self._report_failures, attempts, records)
+        return records
+
+    def _report_failures(
+        self, attempts: Sequence[InlineAttempt], records: Sequence[RunRecord]
+    ) -> None:
+        for attempt, record in zip(attempts, records, strict=True):
+            if attempt.failure is not None and record.state is not None:
+                is_last = record.state is TaskState.DEAD
+                call_failed_hooks(self._app.hooks, attempt.run, attempt.failure, is_last)
 
     def _calls(self, attempts: Sequence[InlineAttempt]) -> Iterator[InlineCall]:
         """Decode the attempts, inject the faults that the test asked for, and plan the calls."""

@@ -28,7 +28,7 @@ from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import LogRouting, restore_root_logger
-from raftq.app.execution.outcomes import RequeueTask, RunStopped
+from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
 from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
 from raftq.app.hooks.lifespan import open_in_child
@@ -40,7 +40,6 @@ from raftq.protocol.options import NewTask
 from raftq.worker.executors import child_log, child_messages
 from raftq.worker.executors.fork_signals import reset_handlers_on_fork
 from raftq.worker.executors.memory import memory_bytes
-from raftq.worker.executors.timed_run import Interrupted
 
 _EXIT_ORPHANED: Final = 1
 _EXIT_STARTUP_FAILED: Final = 2

@@ -13,14 +13,14 @@ from typing import Final
 from raftq.app.errors import RunFailed, UnreadablePayload
 from raftq.app.execution.app_attempts import limit_seconds
 from raftq.app.execution.logs import Level, Style
-from raftq.app.execution.outcomes import RequeueTask, RunCrashed, RunStopped
+from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunCrashed, RunStopped
 from raftq.app.execution.run import Run
 from raftq.app.tasks.task import Invocation
 from raftq.common import started_programs
 from raftq.common.interpreter import module_command
 from raftq.worker.executors import child_log, child_messages
 from raftq.worker.executors.thread_bridge import LoopBridge
-from raftq.worker.executors.timed_run import Interrupted, TimedRun
+from raftq.worker.executors.timed_run import TimedRun
 
 _START_SECONDS: Final = 60.0
 """How long a child may take to import the App."""

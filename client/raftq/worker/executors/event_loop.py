@@ -19,16 +19,16 @@ from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import restore_root_logger
-from raftq.app.execution.outcomes import RequeueTask, RunStopped
+from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
 from raftq.app.execution.perform import aperform, register_task_loop, unregister_task_loop
 from raftq.app.execution.run import Run
+from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.tasks.context import current
 from raftq.app.tasks.task import Invocation
 from raftq.client.interrupts import thread_traceback
 from raftq.common import started_programs
 from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
-from raftq.worker.executors.thread_interrupts import Limited, interrupt_run
-from raftq.worker.executors.timed_run import GRACE_SECONDS, Interrupted, TimedRun
+from raftq.worker.executors.timed_run import GRACE_SECONDS, TimedRun
 
 _log = logging.getLogger(__name__)
 _CHECK_SECONDS: Final = 1.0

@@ -19,15 +19,15 @@ from raftq.app.execution.app_attempts import limit_seconds, make_context
 from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.failures import failed
 from raftq.app.execution.log_routing import restore_root_logger
-from raftq.app.execution.outcomes import RequeueTask, StillRunning
+from raftq.app.execution.outcomes import Interrupted, RequeueTask, StillRunning
 from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
+from raftq.app.execution.thread_interrupts import interrupt_run
 from raftq.app.tasks.task import Invocation
 from raftq.client.interrupts import clear_in_thread, thread_traceback
 from raftq.common import started_programs
 from raftq.worker.executors.thread_bridge import LoopBridge
-from raftq.worker.executors.thread_interrupts import interrupt_run
-from raftq.worker.executors.timed_run import GRACE_SECONDS, Interrupted, TimedRun
+from raftq.worker.executors.timed_run import GRACE_SECONDS, TimedRun
 
 _log = logging.getLogger(__name__)
 _REQUEUE_DELAY_SECONDS: Final = 2.0

@@ -13,12 +13,10 @@ from functools import partial
 from typing import Final
 from uuid import UUID
 
-from raftq.app.errors import LimitReached, RunFailed
-from raftq.app.errors.remote_error import RemoteError, type_name
-from raftq.app.execution.failures import time_limit_text
-from raftq.app.execution.outcomes import RunCrashed, StillRunning
+from raftq.app.errors import LimitReached
+from raftq.app.execution.failures import after_time_limit, time_limit_text
+from raftq.app.execution.outcomes import Interrupted, RunCrashed, StillRunning
 from raftq.app.execution.run import Run
-from raftq.app.serialization.secrets import SecretMask
 from raftq.protocol.options import NewTask
 from raftq.worker.executors.thread_bridge import LoopBridge
 
@@ -32,17 +30,6 @@ _UNWANTED_SECONDS: Final = 60.0
 """How long unstoppable code without a time limit may continue once its result is unwanted."""
 _LEND_SECONDS: Final = 0.1
 """How long an attempt waits before it lends its slot. Most waits for finished tasks are shorter."""
-
-
-class Interrupted(BaseException):
-    """Raised in a task's code to stop it. It is not an Exception, because tasks must not catch
-    it."""
-
-
-_STOPPED_BY: Final = frozenset(
-    type_name(kind) for kind in (Interrupted, LimitReached, asyncio.CancelledError)
-)
-"""The errors of an attempt that merely obeyed an interrupt."""
 
 
 def lend_nothing(_is_waiting: bool) -> None:
@@ -223,10 +210,8 @@ class TimedRun:
         self._interrupt, self._force_stop = _is_done, _nothing
         if self._lending is not None:
             self._lending.end()
-        if self._exceeded_seconds is not None and error is not None and not _is_specific(error):
-            self._error = RunFailed(
-                time_limit_text(self._exceeded_seconds, _traceback_of(error, self._run.secrets))
-            )
+        if self._exceeded_seconds is not None and error is not None:
+            self._error = after_time_limit(error, self._exceeded_seconds, self._run.secrets)
         if self._timer is not None:
             self._timer.cancel()
         if not self._finished.done():
@@ -298,17 +283,3 @@ def _nothing() -> None:
 
 def _is_done() -> bool:
     return True
-
-
-def _is_specific(error: BaseException) -> bool:
-    """Return whether an attempt that exceeded its limit failed with a more specific error."""
-    if isinstance(error, StillRunning):
-        return True
-    return isinstance(error, RunFailed) and RemoteError.parse(error.text).type not in _STOPPED_BY
-
-
-def _traceback_of(error: BaseException, secrets: SecretMask) -> str:
-    """Return the traceback of the error that stopped an attempt."""
-    if isinstance(error, RunFailed):
-        return RemoteError.parse(error.text).traceback
-    return RemoteError.of(error).masked(secrets.text).traceback

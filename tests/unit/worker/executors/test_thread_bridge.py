@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 from tests.support.asyncs import asynchronous, turns, until
 
+from raftq.app.execution.outcomes import Interrupted
 from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
-from raftq.worker.executors.timed_run import Interrupted
 
 
 @asynchronous

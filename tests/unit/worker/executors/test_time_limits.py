@@ -13,12 +13,11 @@ from tests.unit.worker.executors.bench import GRACE, call, executing, lines, res
 
 from raftq.app.errors import RunFailed
 from raftq.app.errors.remote_error import RemoteError
-from raftq.app.execution.outcomes import RequeueTask, StillRunning
+from raftq.app.execution import thread_interrupts
+from raftq.app.execution.outcomes import Interrupted, RequeueTask, StillRunning
+from raftq.app.execution.thread_interrupts import interrupt_run
 from raftq.client.interrupts import clear_in_thread
-from raftq.worker.executors import thread_interrupts
 from raftq.worker.executors.event_loop import LoopExecutor
-from raftq.worker.executors.thread_interrupts import interrupt_run
-from raftq.worker.executors.timed_run import Interrupted
 
 
 @asynchronous
