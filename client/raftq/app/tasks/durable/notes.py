@@ -20,6 +20,8 @@ class Note(Struct, omit_defaults=True, gc=False):
     step or from another thread."""
     is_branch: bool = field(default=False, name="b")
     """Whether it was called by another asyncio task than the one that runs the task's function."""
+    after: int = field(default=0, name="p")
+    """The highest position that the task had received when it made the call."""
     late_ms: int = field(default=0, name="t")
     """If a timer or I/O outside of steps preceded the call, how long the run had lasted by then."""
 

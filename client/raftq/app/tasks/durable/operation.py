@@ -9,6 +9,7 @@ from raftq.app.tasks.durable.notes import Note
 from raftq.app.tasks.durable.replay import Record
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.options import NewTask
+from raftq.protocol.steps import RecordedStep
 
 
 @dataclass(slots=True, eq=False)
@@ -27,6 +28,8 @@ class Operation:
     """How many failures the task had received when it made the call."""
     position: int = 0
     """The position of its outcome, or 0 while it has none."""
+    new_step: RecordedStep | None = None
+    """The value that it has recorded in this run."""
     wait: WaitItem | None = None
     """What it suspends the task for."""
     task: "asyncio.Task[Any] | None" = None

@@ -59,6 +59,8 @@ class Replay:
         ordered = sorted(replayed + values, key=lambda each: each.position)
         self.unreached: Final = dict.fromkeys(filter(self.is_binding, ordered))
         """The binding records whose operations this run has not called yet, in order."""
+        self.received_until: Final = max([each.note.after for each in ordered], default=0)
+        """The task is known to have received the outcomes up to this position."""
         self.last_position: Final = max([x.position for x in failures + values], default=0)
 
     def is_binding(self, record: Record) -> bool:
@@ -84,6 +86,11 @@ class Replay:
         calls = self._pending.get(name)
         while calls and calls.popleft().note.is_try:
             pass
+
+    def keep_for_next_call(self, step: RecordedStep) -> None:
+        """Add a value whose call was interrupted before it could return."""
+        record = Record(step, notes.decode(step.note), is_optional=True)
+        self._pending.setdefault(step.name, deque()).append(record)
 
     def unread_steps(self) -> Iterator[RecordedStep]:
         """Yield the values and ended waits that this run has not received and may still need."""

@@ -205,7 +205,9 @@ async def _perform(
     except Exception as error:
         outcome = error
     operation.is_running = False
-    if not isinstance(outcome, RecordedStep):
+    if isinstance(outcome, RecordedStep):
+        operation.new_step = outcome
+    else:
         journal.check_may_continue()  # The worker's interruption may have caused the failure.
     await wait_for_order(driver, operation, operation.position or journal.next_position())
     if not isinstance(outcome, RecordedStep):
@@ -264,6 +266,8 @@ def _hold_interruption(journal: StepJournal, operation: Operation, error: BaseEx
     )
     if record is None or record.is_cancellation:
         journal.replay.finish_call(operation.name)
+    if operation.new_step is not None:
+        journal.replay.keep_for_next_call(operation.new_step)
     if is_cancelled and record is not None and record.is_cancellation:
         journal.failures.note_replayed(operation, error)
         return

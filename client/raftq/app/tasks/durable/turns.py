@@ -29,7 +29,7 @@ OVERDUE_SECONDS = 5.0
 _LENIENT_SECONDS: Final = 0.25
 """The same for the calls of a task that is not strict, which may skip records."""
 _PROMPT_SECONDS: Final = 0.002
-"""A call that follows a return within this time has not waited for a timer or for I/O."""
+"""A call this soon after another call or a return has not waited for a timer or for I/O."""
 POLL_SECONDS: Final = 0.005
 
 
@@ -95,7 +95,8 @@ class Turns:
         """The asyncio tasks whose cancellation came early; see `_is_early`."""
         self._is_at_rest = False
         self._is_stalled = False
-        self._returned_at = time.monotonic()
+        self._received_until = 0
+        self._returned_at = self._active_at = time.monotonic()
         self._late_ms = run.elapsed_ms if run.elapsed_ms > _PROMPT_SECONDS * 1_000 else 0
         """The `Note.late_ms` of the calls that are made before the next rest."""
         self._callback: asyncio.Handle | None = None
@@ -109,9 +110,10 @@ class Turns:
             self._root_operations += 1
         else:
             operation.note.is_branch = True
-        if self._is_at_rest or (not self._tickets and now - self._returned_at > _PROMPT_SECONDS):
+        if self._is_at_rest or now - self._active_at > _PROMPT_SECONDS:
             self._late_ms = max(self._run.elapsed_ms, 1)
-        operation.note.late_ms = self._late_ms
+        operation.note.late_ms, operation.note.after = self._late_ms, self._received_until
+        self._active_at = now
         self._tickets[operation] = _Ticket(operation, next(self._numbers), now)
         self._is_at_rest = self._is_stalled = False
 
@@ -149,15 +151,19 @@ class Turns:
                 self._deferred.add(operation.task)
 
     def _is_early(self, operation: Operation, error: BaseException) -> bool:
-        """Return whether a stall has made a timer cancel an operation that once finished in time.
+        """Return whether a slow replay has let a timer cancel an operation that was once in time.
 
         The operation then returns its record all the same. The cancellation is deferred to the next
         operation of that asyncio task that has no outcome, unless the task has withdrawn it by
         then, as `asyncio.timeout` does at its exit.
         """
-        has_outcome = operation.record is not None and not operation.record.is_cancellation
-        is_from_worker = isinstance(error, TimeLimitExceeded) or self._run.is_interrupted
-        return self._is_stalled and has_outcome and not is_from_worker
+        record, replay = operation.record, self._run.replay
+        if record is None or record.is_cancellation:
+            return False
+        if isinstance(error, TimeLimitExceeded) or self._run.is_interrupted:
+            return False
+        was_received = replay.is_binding(record) and record.position <= replay.received_until
+        return was_received or self._is_stalled
 
     def leave(self, operation: Operation) -> None:
         ticket = self._tickets.pop(operation)
@@ -165,7 +171,8 @@ class Turns:
         self._suspending.pop(ticket, None)
         self._root_operations -= operation.task is self._root
         self._is_at_rest = self._is_stalled = False
-        self._returned_at, self._late_ms = time.monotonic(), 0
+        self._returned_at = self._active_at = time.monotonic()
+        self._late_ms = 0
         if self._tickets and not self._loop.is_closed():
             self._schedule()
         else:
@@ -232,6 +239,7 @@ class Turns:
         self._rest.note_wake_up()
         if ticket.turn is Turn.RETURN:
             self._is_at_rest = False
+            self._received_until = max(self._received_until, ticket.position)
         if self._is_due_for_cancellation(ticket.operation):
             self._deferred.remove(ticket.operation.task)
             ticket.granted.cancel()
