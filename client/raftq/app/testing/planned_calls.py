@@ -23,7 +23,8 @@ def calls_of(attempts: Sequence[InlineAttempt], new_call: NewCall) -> Iterator[I
         if attempt.has_ended:
             continue
         if isinstance(attempt.task, BatchTask):
-            batches.setdefault((attempt.task, attempt.invocation.timeout_ms), []).append(attempt)
+            key = attempt.invocation.task, attempt.invocation.timeout_ms
+            batches.setdefault(key, []).append(attempt)
             continue
         call = new_call([attempt.run], attempt.invocation)
         if attempt.dies_after_step:
