@@ -15,10 +15,13 @@ import threading
 import traceback
 import types
 import urllib.error
+import zlib
 from collections import Counter, OrderedDict, defaultdict, namedtuple
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
+from itertools import pairwise
 from pathlib import Path
 from uuid import uuid4
 from zoneinfo import ZoneInfo
@@ -35,6 +38,7 @@ from raftq import DoNotRetry, KeyTaken, RetryLater, StepTimeout, TaskFailed, Tim
 from raftq.app.errors import LimitReached
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.tasks.durable.exception_records import RECORD_BYTES_MAX, rebuild, record_of
+from raftq.app.tasks.durable.exceptions import loaded_classes
 from raftq.protocol.fields import TaskState
 
 
@@ -91,6 +95,10 @@ class Access(enum.IntFlag):
 class Charge:
     amount: object
     note: object = None
+
+
+class Limit(msgspec.Struct, frozen=True):
+    most: object
 
 
 class Marker:
@@ -182,6 +190,7 @@ VALUES = st.recursive(
         st.dictionaries(st.integers(), inner, max_size=3).map(OrderedDict),
         st.lists(st.integers()).map(Counter),
         st.builds(Charge, SCALARS),
+        st.builds(Limit, SCALARS),
         st.builds(Point, SCALARS, SCALARS),
     ),
     max_leaves=6,
@@ -253,9 +262,12 @@ def test_the_time_limit_is_still_not_an_exception(only_class):
 
 
 def test_a_response_keeps_its_properties_and_methods_but_a_request_loses_its_credentials():
-    request = httpx2.Request("GET", "https://example.org/a", headers={"Authorization": "key"})
-    response = httpx2.Response(429, json={"a": 1}, headers={"Retry-After": "3"}, request=request)
-    again = replayed(raised(response.raise_for_status))
+    request = httpx2.Request("GET", "https://example.org/a", headers={"Authorization": "s3cr3t"})
+    headers = {"Retry-After": "3", "Set-Cookie": "session"}
+    response = httpx2.Response(429, json={"a": 1}, headers=headers, request=request)
+    error = raised(response.raise_for_status)
+    assert b"s3cr3t" not in zlib.decompress(record_of(error))
+    again = replayed(error)
     assert type(again) is httpx2.HTTPStatusError
     assert isinstance(again.response, httpx2.Response) and again.response.is_client_error
     assert (again.response.status_code, again.response.json()) == (429, {"a": 1})
@@ -431,9 +443,42 @@ def test_a_renamed_class_needs_an_alias(monkeypatch):
     assert isinstance(rebuild(record, stop), Declined)
 
 
-def test_a_class_of_a_script_is_found_in_a_process_that_imports_the_script(monkeypatch):
-    record = elsewhere(monkeypatch, "__main__", "class Slotted(Exception): ...", "Slotted()")
-    assert isinstance(rebuild(record, stop), Slotted)
+def test_a_moved_class_is_not_replaced_by_its_bases_while_its_old_module_is_not_imported(
+    monkeypatch,
+):
+    record = elsewhere(
+        monkeypatch, "tests.tidy.old", "class Declined(Exception): ...", "Declined()"
+    )
+    monkeypatch.setattr(loaded_classes, "_is_importable", lambda _: True)
+    with pytest.raises(Lacking):
+        rebuild(record, stop)
+
+
+def test_a_class_of_a_script_is_found_whether_the_script_is_run_or_imported(monkeypatch):
+    def load(name):
+        script = types.ModuleType(name)
+        exec("__file__ = '/srv/till.py'\nclass Error(Exception): ...", vars(script))
+        monkeypatch.setitem(sys.modules, name, script)
+        return script.Error
+
+    record = record_of(load("__main__")())
+    kind = load("__main__")
+    assert type(rebuild(record, stop)) is kind
+    monkeypatch.undo()
+    kind = load("till")
+    assert type(rebuild(record, stop)) is kind
+
+
+def test_an_exit_stack_can_follow_a_context_that_was_not_stored():
+    errors = [KeyError() for _ in range(100)]
+    for error, context in pairwise(errors):
+        error.__context__ = context
+
+    def clean_up():
+        raise replayed(errors[0])
+
+    with pytest.raises(KeyError), ExitStack() as stack:
+        stack.callback(clean_up)
 
 
 @pytest.mark.parametrize("record", [b"", b"garbage", record_of(KeyError())[:-9]])

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import signal
 import subprocess
 import sys
 import threading
@@ -44,7 +45,7 @@ class Blocked:
     def __call__(self):
         try:
             self.events.append("started")
-            self.gate.acquire(timeout=DEADLINE)
+            self.gate.acquire(True, DEADLINE)
             self.events.append("continued")
         finally:
             self.events.append("ended")
@@ -116,18 +117,25 @@ async def test_a_function_that_cannot_be_interrupted_at_its_timeout_is_interrupt
 
 @pytest.mark.skipif(sys.platform != "linux", reason="subprocesses are found through /proc")
 @asynchronous
-async def test_the_subprocess_of_a_stopped_step_is_ended():
+async def test_a_stopped_step_ends_its_own_subprocesses_only():
     programs = []
 
-    def step():
+    def start():
         programs.append(subprocess.Popen(["sleep", "60"]))
+
+    def step():
+        start()
         while True:
             time.sleep(0.001)
 
-    running = asyncio.create_task(through_acall(step, DEADLINE))
-    await until(lambda: programs)
-    running.cancel()
-    await until(lambda: programs[0].poll() is not None)
+    await through_acall(start, DEADLINE)
+    with programs[0] as earlier:
+        running = asyncio.create_task(through_acall(step, DEADLINE))
+        await until(lambda: len(programs) == 2)
+        running.cancel()
+        await until(lambda: programs[1].poll() is not None)
+        earlier.kill()
+    assert (earlier.returncode, programs[1].returncode) == (-signal.SIGKILL, -signal.SIGTERM)
 
 
 @pytest.mark.parametrize(
@@ -271,3 +279,24 @@ def test_a_task_runs_more_plain_steps_at_once_than_its_loop_has_threads():
     with app.testing() as testing:
         meet.enqueue()
         assert testing.run_one().result == barrier.parties
+
+
+def test_a_timeout_is_enforced_and_replayed_in_testing_mode():
+    app, gate = App(), threading.Event()
+
+    @app.durable
+    def plain() -> str:
+        try:
+            current().options(timeout=SHORT).step("slow", gate.wait, DEADLINE)
+        except StepTimeout as error:
+            current().sleep("pause", "1h")
+            return str(error)
+        return "finished"
+
+    with app.testing() as testing:
+        job = plain.enqueue()
+        testing.run_one()
+        gate.set()
+        testing.advance("1h")
+        testing.run_one()
+        assert job.result() == "step 'slow' did not finish within its timeout of 0.05 s"

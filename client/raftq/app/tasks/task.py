@@ -5,10 +5,8 @@
 """
 
 import inspect
-import sys
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 from uuid import UUID
 
@@ -45,6 +43,7 @@ from raftq.client.arguments import ids
 from raftq.client.arguments.error_messages import checked_name
 from raftq.client.arguments.ids import AnyId, task_uuid
 from raftq.client.arguments.task_options import read_option
+from raftq.common.scripts import importable_name
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, NoLeader
 from raftq.protocol.options import NewTask, TaskOptions
@@ -55,8 +54,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 B = TypeVar("B", bound=bool | Awaitable[bool])
 
-_MAIN_MODULES: Final = ("__main__", "__mp_main__")
-"""The names of the module that Python was started with."""
 _EQUIVALENTS: Final = {
     **dict.fromkeys(("delay", "send", "defer"), "{}.enqueue(…)"),
     **dict.fromkeys(("kiq", "defer_async"), "await {}.aenqueue(…)"),
@@ -328,7 +325,7 @@ class Task(Enqueueable[P, R]):
         try:
             self.name = options.get("name", function.__name__)
             checked_name("name", self.name)
-            self.home: Final = _importable_module(function)
+            self.home: Final = importable_name(function.__module__)
             """The module from which other processes import the function."""
             self.module: Final = None if "name" in options else self.home
             """The module that payloads carry, or None if the task has an explicit name."""
@@ -553,16 +550,3 @@ def _execution(name: str, declared: str, is_async: bool) -> ExecutionKind:
         )
     kind = "async def, which runs on the loop" if is_async else "def, which would block the loop"
     raise InvalidTask(f"task {name!r} cannot have execution={declared!r}: its function is {kind}")
-
-
-def _importable_module(function: Callable[..., object]) -> str | None:
-    """Return the name under which other processes can import the function's module, if any."""
-    module: str | None = function.__module__
-    if module not in _MAIN_MODULES:
-        return module
-    started = sys.modules.get(module)
-    spec = getattr(started, "__spec__", None)
-    if spec is not None:
-        return str(spec.name).removesuffix(".__main__")
-    path = getattr(started, "__file__", None)
-    return None if path is None else Path(path).stem

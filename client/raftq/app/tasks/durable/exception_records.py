@@ -35,7 +35,7 @@ def record_of(error: BaseException, *, only_class: bool = False) -> bytes:
     """Return a record of at most RECORD_BYTES_MAX bytes. This never raises an `Exception`.
 
     Args:
-        only_class: Keep only the classes, including those of a group's members, and numbers.
+        only_class: Keep only numbers and classes, including those of causes and group members.
     """
     for detail in (_ONLY_CLASS,) if only_class else _DETAILS:
         with suppress(Exception), probing():

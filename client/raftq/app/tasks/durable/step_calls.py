@@ -39,14 +39,15 @@ def call(
     """
     if timeout_seconds is None:
         return function(*args, **kwargs)
-    threaded, finished = ThreadedCall(function, args, kwargs), threading.Lock()
+    threaded = ThreadedCall(function, args, kwargs, is_stoppable=True)
+    finished = threading.Lock()
     finished.acquire()
     try:
         threaded.start(finished.release)
         if not acquire_within(finished, timeout_seconds):
             raise _timed_out(name, timeout_seconds)
     except BaseException:
-        threaded.stop()
+        threaded.abandon()
         raise
     return threaded.result()
 
@@ -64,17 +65,10 @@ async def acall(
             timeout.start()
             value: object = function(*args, **kwargs)
         else:
-            threaded = ThreadedCall(function, args, kwargs)
+            threaded = ThreadedCall(function, args, kwargs, timeout_seconds is not None)
             async with _attempt_slots():
                 timeout.start()
-                try:
-                    await _finished(threaded)
-                except BaseException:
-                    if timeout_seconds is None:
-                        threaded.abandon()
-                    else:
-                        threaded.stop()
-                    raise
+                await _finished(threaded)
             value = threaded.result()
         return await cast(Awaitable[object], value) if inspect.isawaitable(value) else value
 
@@ -93,7 +87,11 @@ async def _finished(threaded: ThreadedCall) -> None:
             loop.call_soon_threadsafe(finished.set)
 
     threaded.start(notify)
-    await finished.wait()
+    try:
+        await finished.wait()
+    except BaseException:
+        threaded.abandon()
+        raise
 
 
 class _Timeout:

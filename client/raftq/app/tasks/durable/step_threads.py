@@ -28,6 +28,8 @@ _IDLE_SECONDS: Final = 30.0
 """How long a thread waits for another call before it exits."""
 _RETRY_SECONDS: Final = 0.02
 """How soon to retry when a function is at a place where it cannot be interrupted."""
+_RETRY_SECONDS_MAX: Final = 1.0
+"""The delay grows, because a built-in function that hangs can never be interrupted."""
 _KILL_SECONDS: Final = 5.0
 """How long the subprocesses of a stopped call may take to exit before they are killed."""
 
@@ -67,11 +69,20 @@ class StepInterrupted(BaseException):
 
 
 class ThreadedCall:
-    """One call of a function in a thread of the pool, with its creator's context variables."""
+    """One call of a function in a thread of the pool, with its creator's context variables.
+
+    Args:
+        is_stoppable: Whether the function is interrupted when the call is abandoned.
+    """
 
     def __init__(
-        self, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+        self,
+        function: Callable[..., object],
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        is_stoppable: bool,
     ) -> None:
+        self._is_stoppable = is_stoppable
         self._function, self._args, self._kwargs = function, args, kwargs
         self._context = copy_context()
         self._value: object = None
@@ -81,6 +92,9 @@ class ThreadedCall:
         self._thread: threading.Thread | None = None
         """The thread, while it is calling the function."""
         self._started_at = 0.0
+        self._earlier_pids: list[int] = []
+        """The subprocesses that the thread's previous calls started too recently for their start
+        time to distinguish them."""
         self._is_abandoned = False
         self._was_interrupted = False
 
@@ -103,12 +117,11 @@ class ThreadedCall:
             self._error = None  # Its traceback refers to this object.
 
     def abandon(self) -> None:
-        """Prevent the function from starting, but let it finish if it has started."""
+        """Keep the function from starting. If it is stoppable, also interrupt it and end its
+        subprocesses, without waiting for either."""
         self._is_abandoned = True
-
-    def stop(self) -> None:
-        """Interrupt the function and end its subprocesses, without waiting for either."""
-        self.abandon()
+        if not self._is_stoppable:
+            return
         programs = self._interrupt()
         if programs is None or programs:
             with suppress(RuntimeError):  # No thread can be started.
@@ -123,6 +136,11 @@ class ThreadedCall:
                             return
                         self._thread = threading.current_thread()
                         self._started_at = time.monotonic()
+                        if self._is_stoppable:
+                            earlier = started_programs.started_by_thread(
+                                threading.get_native_id(), 0
+                            )
+                            self._earlier_pids = [program.pid for program in earlier]
                     try:
                         self._value = _call_function(self._function, self._args, self._kwargs)
                     finally:
@@ -149,13 +167,17 @@ class ThreadedCall:
             self._was_interrupted = True
             seconds = time.monotonic() - self._started_at
             programs = started_programs.started_by_thread(thread.native_id, seconds)
+        earlier = started_programs.with_descendants(self._earlier_pids)
+        programs = [program for program in programs if program not in earlier]
         # Subprocesses are signalled second, or the function would treat their exit as a result.
         started_programs.send(programs, signal.SIGTERM)
         return programs
 
     def _finish_stopping(self, programs: list[started_programs.Program] | None) -> None:
+        delay = _RETRY_SECONDS
         while programs is None:
-            time.sleep(_RETRY_SECONDS)
+            time.sleep(delay)
+            delay = min(delay * 1.1, _RETRY_SECONDS_MAX)
             programs = self._interrupt()
         if programs:
             time.sleep(_KILL_SECONDS)

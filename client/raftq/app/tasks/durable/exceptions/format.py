@@ -5,11 +5,13 @@ Records outlive workers. Keep the tags and the order of the fields, and add fiel
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from functools import partial
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from types import GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -93,7 +95,8 @@ Value: TypeAlias = (
 )
 
 
-class Conversion(NamedTuple):
+@dataclass(frozen=True)
+class Conversion:
     split: Callable[[Any], list[Any]]
     join: Callable[[list[Any]], object]
 
@@ -115,6 +118,14 @@ def _as_items(kind: type) -> Conversion:
         lambda value: [part for item in value.items() for part in item],
         lambda parts: kind(zip(parts[::2], parts[1::2], strict=True)),
     )
+
+
+def _elements(base: Any, value: object) -> object:
+    return list(base.__iter__(value))
+
+
+def _items(base: Any, value: object) -> object:
+    return dict(base.items(value))
 
 
 _CLOCK: Final = "hour minute second microsecond tzinfo fold"
@@ -144,11 +155,8 @@ CONTENTS: Final[dict[type, Callable[[Any], object]]] = {
     float: float.__float__,
     str: str.__str__,
     bytes: bytes.__bytes__,
-    **{kind: lambda value, kind=kind: list(kind.__iter__(value)) for kind in (tuple, list, set)},
-    **{
-        kind: lambda value, kind=kind: dict(kind.items(value))
-        for kind in (dict, OrderedDict, defaultdict)
-    },
+    **{kind: partial(_elements, kind) for kind in (tuple, list, set, frozenset)},
+    **{kind: partial(_items, kind) for kind in (dict, OrderedDict, defaultdict)},
 }
 """The native bases that an `Instance` can have, and how to copy their content."""
 _NOT_STATE: Final = frozenset({"__class__", "__dict__", "__weakref__", "__traceback__"})
@@ -174,13 +182,20 @@ def is_copyable(kind: type) -> bool:
     return kind is not object and native_base(kind) in CONTENTS and not hasattr(kind, "__del__")
 
 
+def is_plain_struct(kind: type) -> bool:
+    """Return whether a class is a msgspec Struct whose constructor runs no code of its own."""
+    return issubclass(kind, Struct) and not hasattr(kind, "__post_init__")
+
+
 def is_pydantic_error(kind: type) -> bool:
-    base = native_base(kind)
+    base: type = native_base(kind)
     return base.__name__ == "ValidationError" and base.__module__.startswith("pydantic_core")
 
 
 def native_fields(kind: type) -> dict[str, Any]:
     """Return the descriptors of a class's slots, and of fields such as `OSError.errno`."""
+    if issubclass(kind, Struct):
+        return {name: getattr(kind, name) for name in kind.__struct_fields__}
     members = {name: member for base in kind.__mro__[::-1] for name, member in vars(base).items()}
     return {
         name: member

@@ -5,15 +5,13 @@ import sys
 from collections.abc import Iterator
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
-from typing import Any, Final, cast
+from typing import cast
 
 from msgspec import Struct
 
 from raftq.app.errors import LimitReached
 from raftq.app.tasks.durable.exceptions.unstored import StandIn
-
-_SCRIPTS: Final = ("__main__", "__mp_main__")
-"""A script's classes have another module name in a process that imports the script."""
+from raftq.common.scripts import MAIN_MODULES, importable_name
 
 
 class ClassName(Struct, frozen=True, array_like=True):
@@ -23,13 +21,17 @@ class ClassName(Struct, frozen=True, array_like=True):
     """Whether the name led to the class. It does not if the class was created by a function."""
     is_exception: bool
 
+    @property
+    def root(self) -> type:
+        return BaseException if self.is_exception else object
+
     def __str__(self) -> str:
         return f"{self.module}.{self.qualname}"
 
 
 def name_of(kind: type) -> ClassName:
     module, qualname = _names(kind)
-    is_global = _global_class(module, qualname) is kind
+    is_global = kind in _global_classes(module, qualname)
     return ClassName(module, qualname, is_global, issubclass(kind, BaseException))
 
 
@@ -38,15 +40,15 @@ def find_classes(name: ClassName) -> list[type]:
 
     A module's attribute has precedence, so an alias finds a class that was renamed or moved.
     """
-    root = BaseException if name.is_exception else object
-    aliased = _global_class(name.module, name.qualname)
-    aliases = [aliased] if aliased is not None and issubclass(aliased, root) else []
+    root = name.root
+    aliases = [
+        kind for kind in _global_classes(name.module, name.qualname) if issubclass(kind, root)
+    ]
     if aliases and name.is_global:
         return aliases
-    found = [kind for kind in _subclasses(root) if _has_name(kind, name)]
+    found = [kind for kind in _namesakes(name) if _names(kind) == (name.module, name.qualname)]
     if len(found) <= 1:
         return found or aliases
-    found = list(dict.fromkeys(found))
     if "<locals>" in name.qualname or name.is_global:
         return [_in_callers(found) or found[0]]
     # A factory has created them. For example, each session of boto3 has its own exceptions.
@@ -65,41 +67,51 @@ def _in_callers(kinds: list[type]) -> type | None:
     return None
 
 
-def was_removed(name: ClassName) -> bool:
-    """Return whether a class that is not loaded is also gone from where it was defined.
+def may_have_moved(name: ClassName) -> bool:
+    """Return whether handlers may know a class that was not found under another name.
 
     If its module merely has not been imported yet, no `except` clause can refer to the class.
     """
-    return name.is_global and (name.module in sys.modules or not _is_importable(name.module))
+    if not name.is_global:
+        return False
+    if name.module in sys.modules:  # Another thread may be in the middle of importing it.
+        spec = getattr(sys.modules[name.module], "__spec__", None)
+        return not getattr(spec, "_initializing", False)
+    package = name.module.partition(".")[0]
+    return not _is_importable(name.module) or any(
+        _names(kind)[0].partition(".")[0] == package for kind in _namesakes(name)
+    )
 
 
 def _names(kind: type) -> tuple[str, str]:
     if kind is LimitReached:  # It presents itself under the name of its base class.
         return "raftq.app.errors", "LimitReached"
-    return str(kind.__module__), kind.__qualname__
+    return importable_name(str(kind.__module__)) or "__main__", kind.__qualname__
 
 
-def _has_name(kind: type, name: ClassName) -> bool:
-    if kind.__qualname__ != name.qualname:
-        return False
-    module, qualname = _names(kind)
-    return qualname == name.qualname and (
-        module == name.module or module in _SCRIPTS or name.module in _SCRIPTS
-    )
+def _global_classes(module: str, qualname: str) -> list[type]:
+    """A script that also imports itself has two copies of each class."""
+    kinds: dict[type, None] = {}
+    for loaded in (module, *(main for main in MAIN_MODULES if importable_name(main) == module)):
+        found: object = sys.modules.get(loaded)
+        for part in qualname.split("."):
+            # `getattr` would call a module's `__getattr__`, which often imports.
+            found = getattr(found, "__dict__", {}).get(part)
+        if issubclass(type(found), type):
+            kinds[cast(type, found)] = None
+    return list(kinds)
 
 
-def _global_class(module: str, qualname: str) -> type | None:
-    found: Any = sys.modules.get(module)
-    for part in qualname.split("."):
-        # `getattr` would call a module's `__getattr__`, which often imports.
-        found = getattr(found, "__dict__", {}).get(part)
-    return found if issubclass(type(found), type) else None  # pyright: ignore[reportUnknownArgumentType]
+def _namesakes(name: ClassName) -> list[type]:
+    kinds = (kind for kind in _subclasses(name.root) if kind.__qualname__ == name.qualname)
+    return list(dict.fromkeys(kinds))
 
 
 def _subclasses(root: type) -> Iterator[type]:
     """Yield the subclasses of each class from the newest to the oldest."""
     yield root
-    for kind in reversed(type.__subclasses__(root)):
+    subclasses: list[type] = type.__subclasses__(root)
+    for kind in reversed(subclasses):
         if StandIn not in kind.__bases__:
             yield from _subclasses(kind)
 

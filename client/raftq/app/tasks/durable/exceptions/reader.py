@@ -1,17 +1,16 @@
 """Rebuilds an exception and the values that it refers to from their stored form."""
 
 import sys
-from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum, Flag
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from raftq.app.tasks.durable.exceptions import format as stored
 from raftq.app.tasks.durable.exceptions.format import Value
 from raftq.app.tasks.durable.exceptions.loaded_classes import (
     find_classes,
-    was_removed,
+    may_have_moved,
 )
 from raftq.app.tasks.durable.exceptions.unstored import (
     NotStorable,
@@ -59,9 +58,10 @@ def read_error(error: stored.Error, origin: Origin) -> BaseException:
         return _fill(rebuilt, state | _read_state(cyclic, origin, rebuilt))
 
     overrides |= _hidden_methods(bases[0], line_errors, origin)
+    rebuilt: BaseException
     # A finalizer would release resources that only the original had.
     if is_exact and len(bases) == 1 and not overrides and not hasattr(bases[0], "__del__"):
-        rebuilt: BaseException = allocate(bases[0])
+        rebuilt = allocate(bases[0])
         with suppress(Exception):
             if not fill(rebuilt) and texts == {"__str__": str(rebuilt), "__repr__": repr(rebuilt)}:
                 return rebuilt
@@ -79,7 +79,7 @@ def _loaded_bases(
     those that are not."""
     if found := find_classes(classes[0].name):
         return found, True, {}
-    if was_removed(classes[0].name):
+    if may_have_moved(classes[0].name):
         raise NotStorable
     bases: list[type] = []
     members: dict[str, Value] = {}
@@ -97,7 +97,7 @@ def _loaded_bases(
 
 def _hidden_methods(kind: type, line_errors: Any, origin: Origin) -> dict[str, Any]:
     """Return placeholders for the methods of an extension, which read state that is not stored."""
-    base = stored.native_base(kind)
+    base: type = stored.native_base(kind)
     if base.__module__ == "builtins":
         return {}
     if stored.is_pydantic_error(kind):
@@ -166,12 +166,13 @@ def _read(value: Value, origin: Origin, owner: object = None) -> Any:
         return Unstored(origin)
 
 
-def _constant(kind: type, name: str | int) -> object:
+def _constant(kind: Any, name: str | int) -> object:
     if issubclass(kind, Flag):
         return kind(name)
     if issubclass(kind, Enum):
         return kind[str(name)]
-    value = (vars(sys.modules[kind.__module__]) | vars(kind))[str(name)]
+    members: dict[str, object] = {**vars(sys.modules[kind.__module__]), **vars(kind)}
+    value = members[str(name)]
     if type(value) is not kind:
         raise NotStorable
     return value
@@ -180,6 +181,8 @@ def _constant(kind: type, name: str | int) -> object:
 def _instance(instance: stored.Instance, origin: Origin) -> object:
     state, content = _read_state(instance.state, origin), _read(instance.content, origin)
     kinds = find_classes(instance.kind)[:1]
+    if kinds and stored.is_plain_struct(kinds[0]):
+        return kinds[0](**state)
     if not kinds or not stored.is_copyable(kinds[0]) or type(content) is Unstored:
         return Unstored(origin, {name: value for name, value in state.items() if name[:1] != "_"})
     overrides = {name: value for name, value in state.items() if is_missing(value)}
@@ -187,18 +190,22 @@ def _instance(instance: stored.Instance, origin: Origin) -> object:
     if overrides:
         body = {"__original__": kind, "__overrides__": overrides}
         kind = stand_in_class(kind.__module__, kind.__qualname__, [kind], body)
-    base = stored.native_base(kind)
-    rebuilt = base.__new__(kind) if content is None else base.__new__(kind, content)
-    if base is OrderedDict:  # Its `__init__` would call the subclass's `__setitem__`.
-        for key, item in content.items():
-            base.__setitem__(rebuilt, key, item)
-    elif issubclass(base, dict | set):
-        base.update(rebuilt, content)
-    elif base is list:
-        base.extend(rebuilt, content)
+    rebuilt = _allocate(kind, content)
     if _fill(rebuilt, state).keys() - overrides.keys():
         raise NotStorable
     return rebuilt
+
+
+def _allocate(kind: type, content: Any) -> object:
+    """Create an instance with the content of its built-in base, using only that base's code."""
+    base = stored.native_base(kind)
+    instance = base.__new__(kind) if content is None else base.__new__(kind, content)
+    if isinstance(content, dict):
+        for key, item in cast("dict[object, object]", content).items():
+            base.__setitem__(instance, key, item)
+    elif base.__name__ in ("list", "set"):
+        base.__init__(instance, content)
+    return instance
 
 
 def _fill(target: object, state: Mapping[str, Any]) -> dict[str, Any]:

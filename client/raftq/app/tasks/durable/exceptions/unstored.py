@@ -4,6 +4,7 @@ A replay must not continue with a different value, so any use of such a part is 
 """
 
 import inspect
+import sys
 from abc import ABCMeta
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
@@ -15,6 +16,7 @@ OnUnstored: TypeAlias = Callable[[str], NoReturn]
 _is_probing: Final = ContextVar("raftq_is_probing", default=False)
 _DISPLAY_MODULES: Final = frozenset({"logging", "traceback", "raftq.app.errors.remote_error"})
 """What these modules read is only shown to people, so it cannot change the path of a task."""
+_LINKS: Final = ("__cause__", "__context__")
 _OPERATIONS: Final = (
     "bool len iter reversed next contains getitem setitem delitem call hash eq ne lt le gt ge int "
     "float index bytes fspath enter exit add radd sub rsub mul rmul truediv mod and or neg"
@@ -125,7 +127,7 @@ class StandIn:
 
     def __getattribute__(self, name: str) -> Any:
         kind = type(self)
-        if name in kind.__overrides__:
+        if name in kind.__overrides__ and not (name in _LINKS and _is_read_by_machinery()):
             return checked(kind.__overrides__[name])
         if name == "__class__":
             return original_class(kind)
@@ -137,6 +139,12 @@ class StandIn:
 
     def __del__(self) -> None:
         """Only the original had resources to release."""
+
+
+def _is_read_by_machinery() -> bool:
+    """raftq and `ExitStack` follow the links of an exception only to find one that is raised."""
+    reader = sys._getframe(2).f_globals.get("__name__")  # pyright: ignore[reportPrivateUsage] - documented in `sys`
+    return str(reader).partition(".")[0] in ("raftq", "contextlib")
 
 
 def stand_in_class(

@@ -2,10 +2,11 @@
 
 import re
 import sys
+from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, Flag
-from types import FunctionType, ModuleType
+from types import FunctionType, MemberDescriptorType, ModuleType, UnionType
 from typing import Any, Final, NamedTuple, cast
 
 from raftq.app.tasks.durable.exceptions import format as stored
@@ -21,15 +22,18 @@ from raftq.app.tasks.durable.exceptions.unstored import (
 _VALUES_MAX: Final = 30_000
 """Bounds the work of one attempt at writing a record."""
 _NESTING_MAX: Final = 24
-_PRIVATE_NAME: Final = re.compile(
-    r"passw|secret|token|auth(?!or(?!iz))|cookie|credential|api_?key|private_?key|^_.*hash", re.I
+_CREDENTIAL: Final = re.compile(
+    r"[\w-]{0,40}(auth|authorization|cookies?|credentials?|passw(or)?d|secret(_value)?|token"
+    r"|(api|access|private|secret)[_-]?key)",
+    re.IGNORECASE,
 )
-"""These attributes are left out of the objects that an exception refers to. Clients and requests
-have credentials, and a cached hash is wrong in another process."""
-_PRIVATE_HEADER: Final = re.compile(
-    r"(proxy-)?authorization|cookie|[\w-]*(api-?key|-token|secret)|password", re.I
-)
-"""A collection in such an object is left out if it has one of these as an item or a key."""
+"""Values with such a name are left out of the objects that an exception refers to, which include
+requests and clients."""
+_QUOTED_CREDENTIAL: Final = re.compile(rf"'{_CREDENTIAL.pattern}': ", re.IGNORECASE)
+_CACHED_HASH: Final = re.compile(r"_(\w*cached_)?hash")
+"""A hash is different in another process."""
+_GROUP_MESSAGE_LENGTH_MAX: Final = 256
+"""`except*` copies a group's message in native code, so a short one is always kept."""
 
 
 class Detail(NamedTuple):
@@ -58,21 +62,24 @@ class ErrorWriter:
             self._ancestors.pop()
 
     def _error(self, error: BaseException, depth: int) -> stored.Error:
-        kind, state = type(error), _state_of(error)
+        kind, state = _type_of(error), _state_of(error)
         members: tuple[BaseException, ...] = ()
-        if issubclass(kind, BaseExceptionGroup):
+        if _is_a(kind, BaseExceptionGroup):
             members = vars(BaseExceptionGroup)["exceptions"].__get__(error)
             state.pop("exceptions", None)
-        if issubclass(kind, AttributeError) and state.get("obj") is not None:
+        if _is_a(kind, AttributeError) and state.get("obj") is not None:
             state["obj"] = object()  # It is whatever the step was working with.
         if state.get("__context__") is state.get("__cause__"):
             state.pop("__context__", None)  # The reader restores it.
         written = stored.Error(
             self._classes_of(kind),
             {name: self._value(value, depth) for name, value in state.items()},
-            {f"__{show.__name__}__": self._result(show, error) for show in (str, repr)},
+            {"__str__": self._result(str, error), "__repr__": self._result(_safe_repr, error)},
             [self.error(member, depth) for member in members],
         )
+        message = state.get("message")
+        if members and type(message) is str and len(message) <= _GROUP_MESSAGE_LENGTH_MAX:
+            written.state["message"] = _text(message)
         if stored.is_pydantic_error(kind):
             written.line_errors = self._result(lambda failure: failure.errors(), error)
         return written
@@ -106,16 +113,18 @@ class ErrorWriter:
         self._values += 1
         if self._values > _VALUES_MAX:
             raise NotStorable
-        kind = cast(type, type(value))
+        kind = _type_of(value)
         if value is None or kind in (bool, float) or (kind is int and -(2**63) <= value < 2**63):
             return cast(Value, value)
         owners = [owner for owner in self._ancestors if type(owner) not in stored.BUILTINS]
-        if owners and owners[-1] is value and issubclass(kind, BaseException):
+        if owners and owners[-1] is value and _is_a(kind, BaseException):
             return stored.Itself()
         if id(value) in map(id, self._ancestors) or len(self._ancestors) > _NESTING_MAX:
             return Opaque()
         self._ancestors.append(value)
         try:
+            if _is_a(kind, BaseException):
+                return self._error(value, depth)
             return self._compound(value, kind, depth) if self._detail.length else Opaque()
         except Exception:
             if self._values > _VALUES_MAX:
@@ -130,29 +139,24 @@ class ErrorWriter:
         if kind is bytes:
             return stored.Binary(value)
         if kind is str:
-            with suppress(UnicodeEncodeError):
-                value.encode()
-                return cast(str, value)
+            return _text(value)
         if kind in stored.BUILTINS:
             if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
                 return Opaque()
-            parts = stored.BUILTINS[kind].split(value)
-            if depth and any(map(_is_private_header, parts)):
-                return Opaque()
+            parts = stored.BUILTINS[kind].split(_without_credentials(value) if depth else value)
             return stored.Builtin(kind.__name__, [self._value(part, depth) for part in parts])
-        if issubclass(kind, BaseException):
-            return self._error(value, depth)
-        if issubclass(kind, type | ModuleType | FunctionType | Unstored):
+        if _is_a(kind, type | ModuleType | FunctionType | Unstored):
             return Opaque()
         return _constant(value, kind) or self._object(value, original_class(kind), depth)
 
     def _object(self, value: Any, kind: type, depth: int) -> Value:
         is_copyable = stored.is_copyable(kind)
         content = stored.CONTENTS[stored.native_base(kind)](value) if is_copyable else None
+        is_copyable |= stored.is_plain_struct(kind)
         if content is None and depth >= self._detail.depth - (not is_copyable):
             return Opaque()
         state = {
-            name: Opaque() if _PRIVATE_NAME.search(name) else self._value(field, depth + 1)
+            name: Opaque() if _is_left_out(name, field) else self._value(field, depth + 1)
             for name, field in _state_of(value, has_fields=is_copyable).items()
             if is_copyable or not name.startswith("_")
         }
@@ -161,28 +165,37 @@ class ErrorWriter:
         return stored.Instance(name_of(kind), state, self._value(content, depth))
 
 
+def _type_of(value: object) -> type:
+    return type(value)
+
+
+def _is_a(kind: type, base: type | UnionType) -> bool:
+    """`isinstance` would read `__class__`, which evaluates a lazy proxy."""
+    return issubclass(kind, base)
+
+
 def _state_of(value: Any, has_fields: bool = True) -> dict[str, Any]:
     """Return an object's attributes without running its code.
 
     Args:
         has_fields: Whether to read computed native fields. Those of an unknown class may block.
     """
-    kind = cast(type, type(value))
+    kind = _type_of(value)
     state: dict[str, Any] = {}
     with suppress(AttributeError):
         state.update(object.__getattribute__(value, "__dict__"))
     for name, field in stored.native_fields(kind).items():
-        if has_fields or type(field).__name__ == "member_descriptor":
+        if has_fields or type(field) is MemberDescriptorType:
             with suppress(AttributeError):  # A slot may be empty.
                 state[name] = field.__get__(value)
-    if issubclass(kind, StandIn):  # A replayed exception is the context of a new one.
-        state.update(kind.__overrides__)
+    if _is_a(kind, StandIn):  # A replayed exception is the context of a new one.
+        state.update(vars(kind)["__overrides__"])
     return state
 
 
 def _constant(value: Any, kind: type) -> stored.Constant | None:
-    if issubclass(kind, Enum):
-        return stored.Constant(name_of(kind), value.value if issubclass(kind, Flag) else value.name)
+    if _is_a(kind, Enum):
+        return stored.Constant(name_of(kind), value.value if _is_a(kind, Flag) else value.name)
     for owner in (kind, sys.modules.get(kind.__module__)):
         for name, member in list(getattr(owner, "__dict__", {}).items()):
             if member is value and name.isupper():
@@ -190,6 +203,40 @@ def _constant(value: Any, kind: type) -> stored.Constant | None:
     return None
 
 
-def _is_private_header(part: Any) -> bool:
-    text = part.decode("latin-1") if type(part) is bytes and len(part) < 64 else part
-    return type(text) is str and len(text) < 64 and _PRIVATE_HEADER.fullmatch(text) is not None
+def _text(text: str) -> Value:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return stored.Builtin("str", [stored.Binary(text.encode(errors="surrogatepass"))])
+    return text
+
+
+def _safe_repr(error: BaseException) -> str:
+    """The `repr` of aiohttp's errors includes the headers of the request."""
+    text = repr(error)
+    if _QUOTED_CREDENTIAL.search(text) and not _QUOTED_CREDENTIAL.search(str(error)):
+        raise NotStorable
+    return text
+
+
+def _is_left_out(name: str, value: object) -> bool:
+    if value is None or type(value) is bool:
+        return False
+    return _names_credential(name) or _CACHED_HASH.fullmatch(name) is not None
+
+
+def _without_credentials(collection: Any) -> object:
+    """Replace a credential in a dict, or what follows its name in a sequence such as a header."""
+    kind = _type_of(collection)
+    if kind in (dict, OrderedDict):
+        return kind(
+            (key, object() if _names_credential(key) else item) for key, item in collection.items()
+        )
+    if kind in (list, tuple) and collection and _names_credential(collection[0]):
+        return kind(item if _names_credential(item) else object() for item in collection)
+    return collection
+
+
+def _names_credential(name: object) -> bool:
+    text = name.decode("latin-1") if type(name) is bytes else name
+    return type(text) is str and _CREDENTIAL.fullmatch(text) is not None
