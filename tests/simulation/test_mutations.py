@@ -126,6 +126,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "steps-routing": ("durable-steps", 3, 1),
     "failures-routing": ("durable-steps", 3, 1),
     "failures-lost": ("durable-steps", 3, 1),
+    "join-fixed": ("durable-steps", 3, 1),
     "early-signal": ("durable-steps", 3, 1),
     "wait-once": ("durable-steps", 3, 1),
     "debounce-max": ("debounce", 3, 1),

@@ -485,7 +485,7 @@ _wait_items = st.builds(
     _suspend_items,
     _positions,
     _notes,
-    st.just(False),
+    st.booleans(),
     _rarely,
 )
 OF_FAILURES: Final[Kinds] = {

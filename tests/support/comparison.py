@@ -14,7 +14,7 @@ from raftq.core.state.effects import Applied
 from raftq.core.tasks import id_table, packed_rows
 from raftq.protocol.commands import Command
 from raftq.protocol.fields import TaskState
-from raftq.protocol.replies import CommandReply, QueueStatus, Rejected
+from raftq.protocol.replies import CommandReply, QueueStatus, Rejected, Settled
 from raftq.protocol.wire.entries import EntryIdempotencyKey
 
 TIGHT: Final = {
@@ -48,6 +48,7 @@ TIGHT: Final = {
     "SIGNALS_UNREAD_MAX": 2,
     "STEP_CHILDREN_MAX": 3,
     "CHILD_RESULT_BYTES_MAX": 5,
+    "PINNED_RESULT_BYTES_MAX": 1_100,
 }
 """Limits that a short run reaches."""
 
@@ -56,6 +57,8 @@ def comparable(reply: CommandReply) -> CommandReply:
     """Return a reply without its human-readable message."""
     if isinstance(reply, Rejected):
         return Rejected(reply.code, "", reply.retry_after_ms)
+    if isinstance(reply, Settled):
+        return replace(reply, items=[replace(each, error_message="") for each in reply.items])
     return reply
 
 

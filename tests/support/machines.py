@@ -6,6 +6,7 @@ from msgspec.structs import astuple, replace
 
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
+from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import LeaseRecord, TaskRecord
 from raftq.protocol import limits
 from raftq.protocol.commands import (
@@ -51,7 +52,7 @@ def effects_of(applied: Applied) -> object:
     def comparable(value):
         if isinstance(value, TaskRecord):
             return value.sequence
-        if isinstance(value, LeaseRecord):
+        if isinstance(value, LeaseRecord | Durable):
             return astuple(value)
         return [*map(comparable, value)] if isinstance(value, tuple | list) else value
 

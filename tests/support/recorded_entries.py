@@ -82,7 +82,7 @@ def _as_recorded(reply):
         tag, step, is_new = msgspec.msgpack.decode(codec.encode(reply))
         return [tag, step[:5], is_new]
     if not hasattr(reply, "leases"):
-        return reply
+        return codec.compact(reply)
     tag, leases, is_repeat = msgspec.msgpack.decode(codec.encode(reply))
     return [tag, [each[:6] for each in leases], is_repeat]
 

@@ -178,7 +178,10 @@ SIGNALS_PER_WAIT_MAX: Final = 16
 STEP_CHILDREN_MAX: Final = 10_000
 """Tasks that the steps of one task start or wait for. One step can start 1,000."""
 CHILD_RESULT_BYTES_MAX: Final = 1 * MIB
-"""Results of those tasks that are kept with it. Further ones last only for their result TTL."""
+"""Results of those tasks that are copied into it. Further ones are pinned."""
+PINNED_RESULT_BYTES_MAX: Final = 256 * MIB
+"""Further results that stay readable until the task has finished, while all durable tasks use less
+than half of `DURABLE_BYTES_MAX`. The rest last only for their result TTL."""
 DURABLE_BYTES_MAX: Final = 1_024 * MIB
 """Steps and signals of all tasks, which every node holds in memory. Enqueues are rejected from
 15/16 of it, so that running tasks can finish."""

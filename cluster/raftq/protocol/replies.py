@@ -1,6 +1,6 @@
 """The replies to calls. Their class docstrings also appear in the OpenAPI document."""
 
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from msgspec import Struct
 
@@ -64,6 +64,14 @@ class SettledTask(Struct, array_like=True, frozen=True, gc=False):
 
     state: TaskState | None
     error_code: str = ""
+    error_message: str = ""
+    """What was wrong, if the code alone does not explain it."""
+    unread_signals: tuple[str, ...] = ()
+    """The names of the signals that an ack discarded, because the task never waited for them."""
+
+
+ACKED: Final = SettledTask(TaskState.DONE)
+"""The result of nearly every ack. All of them share this object, whose encoding is cached."""
 
 
 class Enqueued(Struct, array_like=True, frozen=True, tag=1):

@@ -102,6 +102,8 @@ class UnreadSignal(Struct, array_like=True, frozen=True, gc=False):
     name: str
     value: bytes
     at_ms: int
+    index: int = 0
+    """The log index at which it arrived, or 0 if an older node received it."""
 
 
 class Wait(Struct, array_like=True, frozen=True, gc=False):
@@ -132,6 +134,10 @@ class ChildOutcome(Struct, array_like=True, frozen=True, gc=False):
     error: str = ""
     is_result_omitted: bool = False
     """Whether the result did not fit, and must be read from the task itself."""
+    is_result_pinned: bool = False
+    """Whether an omitted result stays readable until the task that watches it has finished."""
+    cause_id: TaskId | None = None
+    """The watched task whose failure had cancelled this one when a wait read the outcome."""
 
     uuid = UuidOf("id")
 

@@ -125,3 +125,14 @@ def gated(word: str) -> str:
 @app.task
 def only_sleep() -> None:
     current().sleep("nap", 1)
+
+
+@app.task
+def join_own_key() -> None:
+    run = current()
+    run.join("collect", run.spawn("start", double.options(order_key="account").s(1)))
+
+
+@app.task
+def signal_in_last_step() -> None:
+    current().step("last", app.job(current().task_id).signal, "withdrawn")

@@ -31,12 +31,13 @@ class Site:
     def start_worker(self, *options):
         self.worker.start("durable_tasks:app", *options)
 
-    def enqueue(self, name, *args):
-        return self.app.job(self.client.enqueue("default", call_payload(name, args, {})).uuid)
+    def enqueue(self, name, *args, **options):
+        payload = call_payload(name, args, {})
+        return self.app.job(self.client.enqueue("default", payload, **options).uuid)
 
-    def error_of(self, name, *args):
+    def error_of(self, name, *args, **options):
         with pytest.raises(TaskFailed) as failed:
-            self.enqueue(name, *args).result(SECONDS)
+            self.enqueue(name, *args, **options).result(SECONDS)
         return failed.value
 
 
@@ -93,6 +94,17 @@ def test_errors_of_steps_are_clear_and_masked(shared):
     assert shared.error_of("leak", "correct horse").remote_message == "'***'"
     assert "correct horse" not in shared.worker.log
     assert "cannot wait at step" in shared.error_of("overflow").remote_message
+
+
+def test_a_join_that_needs_the_own_order_key_fails_and_names_the_key(shared):
+    error = shared.error_of("join_own_key", order_key="account")
+    assert error.remote_type.endswith("InvalidStep") and "'account'" in error.remote_message
+
+
+def test_a_signal_during_the_last_step_is_logged_as_unread(shared):
+    shared.enqueue("signal_in_last_step").result(SECONDS)
+    wait_until(lambda: shared.worker.events("signals_unread"), SECONDS)
+    assert shared.worker.events("signals_unread")[0]["signals"] == "withdrawn"
 
 
 def test_checkpoint_outlasts_an_outage_but_not_a_cancel(tmp_path):

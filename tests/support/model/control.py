@@ -229,6 +229,8 @@ def redrive(world: World, task: SlowTask, from_step: str | None = None) -> bool:
         raised = "WaitTimeout" if task.steps[-1].kind == "timeout" else "TaskFailed"
         if task.history[-1].error.split(":")[0].endswith(raised):
             task.steps.pop()
+    names = [each.name for each in task.steps]
+    task.read_by = {each: name for each, name in task.read_by.items() if name in names}
     world.over.append(task)
     task.failures = task.crashes = task.finished_at_ms = 0
     pass_gates(world, task, 2)

@@ -1,7 +1,7 @@
 """Selects the next tasks, applies the limits, and grants leases."""
 
 from tests.support.model.debounce import outdate_dead
-from tests.support.model.limit_keys import is_free, is_gone, park
+from tests.support.model.limit_keys import has_slot, is_free, is_gone, park
 from tests.support.model.lines import change, charge, first_of_line
 from tests.support.model.moves import end, notify_children, take_out
 from tests.support.model.world import (
@@ -49,8 +49,17 @@ def room(world: World, queue: str) -> int | None:
     found = world.queue(queue)
     starts = None if found is None else found.starts.whole(world.wall_now_ms)
     if starts is not None:
-        rooms.append(max(0, starts))
+        rooms.append(max(0, starts) + len(_resuming(world, queue)))
     return min(rooms, default=None)
+
+
+def _resuming(world: World, queue: str) -> list[SlowTask]:
+    return world.where(lambda each: (each.state, each.queue) == (READY, queue) and each.is_resuming)
+
+
+def _has_no_token(world: World, queue: str) -> bool:
+    found = world.queue(queue)
+    return found is not None and found.starts.whole(world.wall_now_ms) == 0
 
 
 def leasable(world: World, queue: str) -> int:
@@ -98,6 +107,8 @@ def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask
         task = first_ready(world, queue)
         if task is None or room(world, queue) == 0:
             return True
+        if _has_no_token(world, queue):
+            task = min(_resuming(world, queue), key=lambda each: each.priority)
         is_worker = isinstance(command, WorkerLease)
         is_prefetch = is_worker and len(granted) >= command.count - command.prefetch
         if is_prefetch and _queue_forbids_prefetch(world, queue):
@@ -129,7 +140,7 @@ def _passes_over(world: World, task: SlowTask, command: Lease) -> bool:
     elif 0 < task.expires_at_ms <= world.wall_now_ms:  # It has resumed too late.
         take_out(world, task)
         end(world, task, EXPIRED)
-    elif not is_free(world, task.limit_key):
+    elif not (has_slot if task.is_resuming else is_free)(world, task.limit_key):
         park(world, task)
     else:
         return False
@@ -152,7 +163,9 @@ def _task_forbids_prefetch(world: World, task: SlowTask) -> bool:
 
 
 def _grant(world: World, task: SlowTask, command: Lease) -> None:
-    charge(world, task)
+    tokens, task.is_resuming = 0 if task.is_resuming else 1, False
+    if not _has_no_token(world, task.queue):
+        charge(world, task)
     change(world, task, LEASED)
     outdate_dead(world, task)
     world.tokens += 1
@@ -164,10 +177,10 @@ def _grant(world: World, task: SlowTask, command: Lease) -> None:
         task.expires_at_ms = 0
         limit = world.limit(task.limit_key)
         if limit is not None:
-            limit.starts.take(1, world.wall_now_ms)
+            limit.starts.take(tokens, world.wall_now_ms)
         if task.limit_key is not None:
             is_gone(world, task.limit_key, task.queue)
-    world.queue_made(task.queue).starts.take(1, world.wall_now_ms)
+    world.queue_made(task.queue).starts.take(tokens, world.wall_now_ms)
 
 
 def holder(world: World, token: int) -> SlowTask | None:

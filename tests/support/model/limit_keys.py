@@ -9,6 +9,13 @@ def held_slots(world: World, key: str) -> int:
     return len(world.where(lambda each: each.limit_key == key and each.lease is not None))
 
 
+def has_slot(world: World, key: str | None) -> bool:
+    """Return whether the concurrency of a limit key admits a task, regardless of its rate."""
+    limit = world.limit(key)
+    concurrency = limit and limit.limit.concurrency
+    return concurrency is None or held_slots(world, key) < concurrency
+
+
 def is_free(world: World, key: str | None) -> bool:
     """Return whether a task of a limit key may start now."""
     return key is None or free(world, key) != 0

@@ -106,6 +106,10 @@ def _pass_on(world: World, task: SlowTask) -> None:
     if task.is_final:
         task.steps, task.wait, task.signals, task.watched, task.restarts = [], None, [], {}, 0
         task.failed_steps, task.has_new_waits, task.divergence = [], False, ""
+        pinned, task.pinned, task.read_by, task.is_resuming = task.pinned, {}, {}, False
+        for child in map(world.find, pinned):
+            if child not in world.outcomes and child.new.id not in task.options.depends_on:
+                keep_outcome(world, child)
     world.over.append(task)
     if task.lease is None:
         leave(world, task)

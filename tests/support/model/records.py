@@ -3,7 +3,7 @@
 from msgspec import structs
 from tests.support.model import control, debounce, topics
 from tests.support.model.moves import depends
-from tests.support.model.world import DEAD, SlowTask, World
+from tests.support.model.world import DEAD, DONE, SlowTask, World
 
 from raftq.protocol.history import Erase, ReportAttempts, RetryTask
 from raftq.protocol.replies import Done, Rejected
@@ -13,7 +13,7 @@ from raftq.protocol.values import ReleaseResults, SetResult
 def evict(world: World, task: SlowTask) -> None:
     """Evict a task, or only stop counting it while a child may still read its outcome."""
     world.outcomes.remove(task)
-    if any(depends(each, task.new.id) for each in world.tasks):
+    if any(depends(each, task.new.id) or task.new.id in each.pinned for each in world.tasks):
         return
     world.tasks.remove(task)
     queue = world.queue(task.queue)
@@ -26,8 +26,15 @@ def evict(world: World, task: SlowTask) -> None:
 
 def erase(world, command):
     if (task := world.find(command.id)) is not None:
-        if task not in world.outcomes or any(depends(each, command.id) for each in world.tasks):
+        pins = world.where(lambda each: command.id in each.pinned)
+        is_read = any(command.id in x.read_by and x.watched[command.id].state is DONE for x in pins)
+        is_needed = is_read or any(depends(each, command.id) for each in world.tasks)
+        if is_needed or not (pins or task in world.outcomes):
             return Rejected("conflict", "")
+        for each in pins:
+            del each.pinned[command.id]
+        if task not in world.outcomes:
+            world.outcomes.append(task)
         evict(world, task)
     return Done(True, world.index)
 

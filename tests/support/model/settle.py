@@ -79,11 +79,12 @@ def ack(world: World, item: AckItem) -> SettledTask:
         plan = planned(world, item.follow_ups, task, limits.QUEUES_RESERVED)
     except RejectedError as rejection:
         return SettledTask(None, rejection.code)
+    unread = tuple(each.name for each in task.signals)
     finish(world, task, item.result)
     carry_out(world, plan)
     if item.follow_ups:
         notify_children(world)
-    return SettledTask(DONE)
+    return SettledTask(DONE, unread_signals=unread)
 
 
 def fail(world: World, item: FailItem) -> SettledTask:

@@ -1,10 +1,10 @@
 """Steps, waits and signals."""
 
 from msgspec.structs import astuple, replace
-from tests.support.model import settle
+from tests.support.model import children, settle
 from tests.support.model.enqueues import RejectedError, answer, carry_out, planned
 from tests.support.model.moves import notify_children, pass_gates, release, take_out
-from tests.support.model.world import CANCELLED, FINISHED_STATES, SlowTask, World
+from tests.support.model.world import CANCELLED, LEASED, SlowTask, World
 
 from raftq.protocol import limits
 from raftq.protocol.commands import (
@@ -19,7 +19,6 @@ from raftq.protocol.commands import (
 )
 from raftq.protocol.replies import Done, Rejected, Settled, SettledTask
 from raftq.protocol.steps import (
-    ChildOutcome,
     FailedStep,
     Recorded,
     RecordedStep,
@@ -98,15 +97,13 @@ def checkpoint(world: World, command: RecordStep) -> Recorded | Rejected:
     if earlier := _step(task, command.name):
         reply = record_failures(world, RecordFailures(command.token, command.failures))
         return reply if isinstance(reply, Rejected) else Recorded(earlier, False)
-    children = sum(len(part.tasks) for part in command.follow_ups)
-    if code := _exceeded(
-        task, len(command.name) + len(command.value), len(task.watched) + children
-    ):
+    spawned = sum(len(part.tasks) for part in command.follow_ups)
+    if code := _exceeded(task, len(command.name) + len(command.value), len(task.watched) + spawned):
         return Rejected(code, "")
     failures = _with_failures(world, task, command.failures)
     if code := _notes_exceeded(task, failures, command.note):
         return Rejected(code, "")
-    if children > limits.FOLLOW_UPS_MAX:
+    if spawned > limits.FOLLOW_UPS_MAX:
         return Rejected("invalid_request", "")
     try:
         plan = planned(world, command.follow_ups, None, limits.QUEUES_RESERVED)
@@ -119,7 +116,7 @@ def checkpoint(world: World, command: RecordStep) -> Recorded | Rejected:
     task.failures = task.crashes = 0
     carry_out(world, plan)
     notify_children(world)
-    _watch(world, task, [answer(world, each).id for each in plan])
+    children.watch(world, task, [answer(world, each).id for each in plan])
     return Recorded(step, True)
 
 
@@ -132,7 +129,10 @@ def suspend(world: World, item: WaitItem) -> SettledTask:
     is_new = item.is_backoff or _step(task, item.name) is None
     if code := "invalid_request" if task.home_queue else is_new and _wait_error(task, item):
         return SettledTask(None, code)
+    if is_new and children.is_deadlock(world, task, item):
+        return SettledTask(None, "conflict")
     release(world, task, "requeue")
+    task.is_resuming = True
     if is_new:
         now_ms, has_timeout = world.wall_now_ms, _has_timeout(item)
         task.not_before_at_ms = now_ms + limits.DELAY_MS_MAX
@@ -145,7 +145,7 @@ def suspend(world: World, item: WaitItem) -> SettledTask:
         task.has_new_waits |= item.is_first or item.is_backoff
         if not item.is_backoff:
             task.failures = task.crashes = 0
-        _watch(world, task, item.tasks)
+        children.watch(world, task, item.tasks)
         if step := _arrived(world, task):
             _end_wait(world, task, step)
     pass_gates(world, task, 3, is_back=True)
@@ -161,7 +161,7 @@ def _wait_error(task: SlowTask, item: WaitItem) -> str | None:
         is_delay = _has_timeout(item) and not (item.signals or item.tasks or item.is_first)
         return None if is_delay else "invalid_request"
     can_end = (_has_timeout(item) or item.signals or item.tasks) and task.new.id not in item.tasks
-    is_valid = can_end and not (item.signals and item.tasks)
+    is_valid = can_end and (item.is_first or not (item.signals and item.tasks))
     exceeded = _exceeded(task, len(item.name), len({*task.watched, *item.tasks}))
     exceeded = exceeded or _notes_exceeded(task, task.failed_steps, item.note)
     return exceeded or (None if is_valid else "invalid_request")
@@ -170,12 +170,24 @@ def _wait_error(task: SlowTask, item: WaitItem) -> str | None:
 def _arrived(world: World, task: SlowTask) -> RecordedStep | None:
     """Return the step that ends a task's wait before its timeout, and consume its signal."""
     wait, now_ms = task.wait, world.wall_now_ms
-    for each in task.signals:
-        if each.name in wait.signals:
-            task.signals.remove(each)
-            return RecordedStep(wait.name, StepKind.SIGNAL, now_ms, each.value, each.name)
-    have_finished = wait.tasks and all(task.watched[each] for each in wait.tasks)
-    return RecordedStep(wait.name, StepKind.TASKS, now_ms) if have_finished else None
+    events = [((x.at_ms, x.index), x) for x in task.signals if x.name in wait.signals][:1]
+    if wait.is_first:
+        events += [(task.arrivals[each], each) for each in wait.tasks if task.watched[each]]
+    _, first = min(events, key=lambda event: event[0], default=(None, None))
+    if isinstance(first, UnreadSignal):
+        task.signals.remove(first)
+        return RecordedStep(wait.name, StepKind.SIGNAL, now_ms, first.value, first.name)
+    if first:
+        children.read(world, task, [first])
+        return RecordedStep(wait.name, StepKind.TASKS, now_ms, first)
+    if not wait.tasks or not all(task.watched[each] for each in wait.tasks):
+        return None
+    for each in wait.tasks:
+        children.refresh(world, task, each)
+    if not all(task.watched[each] for each in wait.tasks):
+        return None
+    children.read(world, task, wait.tasks)
+    return RecordedStep(wait.name, StepKind.TASKS, now_ms)
 
 
 def _end_wait(world: World, task: SlowTask, step: RecordedStep) -> None:
@@ -198,53 +210,26 @@ def signal(world: World, command: Signal) -> Done | Rejected:
     is_awaited = task.wait is not None and command.name in task.wait.signals
     if task.is_final or (len(task.signals) >= limits.SIGNALS_UNREAD_MAX and not is_awaited):
         return Rejected("conflict", "")
-    task.signals.append(UnreadSignal(command.name, command.value, world.wall_now_ms))
+    task.signals.append(UnreadSignal(command.name, command.value, world.wall_now_ms, world.index))
     if is_awaited:
         _wake(world, task)
     return Done(True, world.index)
 
 
-# ---------------------------------------------------------------- outcomes of other tasks
-
-
-def _watch(world: World, task: SlowTask, ids: list[bytes]) -> None:
-    """Start to watch tasks. A copied outcome is read again while its task is stored."""
-    for each in ids:
-        if each not in task.watched or (task.watched[each] and world.find(each)):
-            _copy_outcome(world, task, each)
-
-
-def _copy_outcome(world: World, task: SlowTask, child_id: bytes) -> None:
-    task.watched[child_id] = None
-    child = world.find(child_id)
-    if child is None:
-        evicted = world.find_over(child_id)
-        state = evicted and evicted.state
-        task.watched[child_id] = ChildOutcome(child_id, state, is_result_omitted=bool(evicted))
-    elif child.state in FINISHED_STATES:
-        error = child.history[-1].error if child.history and child.result is None else ""
-        outcome = ChildOutcome(child_id, child.state, child.result, error)
-        outcomes = [outcome, *filter(None, task.watched.values())]
-        if (
-            sum(len(x.result or b"") + len(x.error) for x in outcomes)
-            > limits.CHILD_RESULT_BYTES_MAX
-        ):
-            outcome = ChildOutcome(child_id, child.state, None, "", child.result is not None)
-        task.watched[child_id] = outcome
-
-
 def notify_watchers(world: World) -> None:
-    """Pass on the outcomes of the tasks that an entry has finished. This runs at its end."""
-    for child_id in world.finished:
+    """Pass on the outcomes that an entry has changed. This runs at its end."""
+    for state, _, child_id in list(world.events):
         for task in world.tasks:
-            if task.watched.get(child_id, "not watched") is None:
-                _copy_outcome(world, task, child_id)
-                _wake(world, task)
+            if state is not LEASED and children.may_change(task, child_id):
+                was_unfinished = task.watched[child_id] is None
+                children.update(world, task, child_id)
+                if task.watched[child_id] or not was_unfinished:
+                    _wake(world, task)
 
 
 def listed(task: SlowTask) -> StepList:
     until_ms = task.not_before_at_ms if task.wait and task.wait.has_timeout else None
-    finished = [*filter(None, task.watched.values())]
+    finished = children.listed(task)
     return StepList(
         task.new.id,
         task.steps,

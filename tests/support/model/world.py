@@ -78,6 +78,13 @@ class SlowTask:
     signals: list[UnreadSignal] = field(default_factory=list)
     watched: dict[bytes, ChildOutcome | None] = field(default_factory=dict)
     """The tasks that it started or waited for, with the outcomes of the finished ones."""
+    arrivals: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+    """The time and the log index of each of those outcomes."""
+    read_by: dict[bytes, str] = field(default_factory=dict)
+    """The recorded wait that first read each outcome."""
+    pinned: dict[bytes, int] = field(default_factory=dict)
+    """The sizes of the tasks that it keeps from being evicted."""
+    is_resuming: bool = False
     restarts: int = 0
     wait_fields: tuple[int, bytes] = (0, b"")
     """The position and the note of the step that ends its wait."""
@@ -110,7 +117,7 @@ class SlowTask:
     @property
     def is_mid_run(self) -> bool:
         """Return whether running it from the top would lose a step or a wait."""
-        return bool(self.steps or self.wait or self.needs_replay_lease)
+        return bool(self.steps or self.wait or self.is_resuming or self.needs_replay_lease)
 
     @property
     def needs_replay_lease(self) -> bool:

@@ -1,4 +1,4 @@
-"""Chooses how to end the lease of an attempt that did not simply succeed."""
+"""Chooses how to end the lease of an attempt, and acts on the cluster's reply."""
 
 import logging
 from typing import Final
@@ -13,6 +13,7 @@ from raftq.client.consuming.leases import Settlement
 from raftq.protocol import limits
 from raftq.protocol.commands import AckItem, FailItem, RequeueItem, SuspendItem
 from raftq.protocol.errors import LeaseLost, OutcomeUnknown, TaskCancelled, UnknownMethod
+from raftq.protocol.replies import SettledTask
 
 _log = logging.getLogger(__name__)
 _LEASE_CODES: Final = frozenset({LeaseLost.code, TaskCancelled.code})
@@ -30,24 +31,26 @@ def outcome_of(run: Run, error: BaseException) -> Settlement:
     return RequeueItem(run.token, milliseconds(error.delay_seconds))
 
 
-def failure_for_rejection(item: Settlement, code: str) -> FailItem | None:
+def failure_for_rejection(item: Settlement, reply: SettledTask) -> FailItem | None:
     """Return the failure to record for a rejected outcome, or None if the lease has ended.
 
     When the cluster rejects follow-ups or a wait, it changes nothing and the lease is still held.
     """
-    if code in _LEASE_CODES:
+    code = reply.error_code
+    if not code or code in _LEASE_CODES:
         return None
     if isinstance(item, AckItem) and item.follow_ups:
         return FailItem(item.token, f"{code}: the cluster rejected a follow-up of this attempt")
     if isinstance(item, SuspendItem) and code != OutcomeUnknown.code:
         # A retry would only be rejected again.
-        return FailItem(item.token, RemoteError.of(rejected_wait(item, code)).text, is_final=True)
+        return FailItem(item.token, RemoteError.of(rejected_wait(item, reply)).text, is_final=True)
     return None
 
 
-def rejected_wait(item: SuspendItem, code: str) -> InvalidStep:
-    """Return the error of a task whose wait the cluster has rejected with `code`."""
-    reason = (
+def rejected_wait(item: SuspendItem, reply: SettledTask) -> InvalidStep:
+    """Return the error of a task whose wait the cluster has rejected."""
+    code = reply.error_code
+    reason = reply.error_message or (
         f"the cluster rejected it ({code}). A task is limited to {limits.STEPS_MAX} steps with "
         f"{limits.STEP_BYTES_MAX} bytes in all, and a wait to {limits.STEP_CHILDREN_MAX} tasks"
     )
@@ -55,3 +58,14 @@ def rejected_wait(item: SuspendItem, code: str) -> InvalidStep:
         f"the task cannot wait at step {item.name!r}: "
         + (OLD_NODES if code == UnknownMethod.code else reason)
     )
+
+
+def log_unread_signals(run: Run, reply: SettledTask) -> None:
+    """Warn about the signals that were discarded when a task succeeded."""
+    if reply.unread_signals:
+        fields = {
+            "signals": ", ".join(dict.fromkeys(reply.unread_signals)),
+            "count": len(reply.unread_signals),
+            "advice": "the task finished without waiting for these signals, so they are lost",
+        }
+        _log.warning("signals_unread", extra={**run.log_fields, **fields})

@@ -15,7 +15,12 @@ from raftq.app.execution.app_attempts import (
 from raftq.app.execution.failures import failed
 from raftq.app.execution.outcomes import LeaseEnded, RequeueTask, RunStopped
 from raftq.app.execution.run import Run, success, with_retry_delay
-from raftq.app.execution.settlements import failure_for_rejection, outcome_of, rejected_wait
+from raftq.app.execution.settlements import (
+    failure_for_rejection,
+    log_unread_signals,
+    outcome_of,
+    rejected_wait,
+)
 from raftq.app.serialization import envelope
 from raftq.app.tasks.task import Invocation, Task
 from raftq.app.testing.memory_access import AppUnderTest, MemoryCluster
@@ -26,7 +31,7 @@ from raftq.client.methods.base import single
 from raftq.protocol.commands import AckItem, FailItem, RequeueItem, SuspendItem
 from raftq.protocol.errors import RaftqError
 from raftq.protocol.fields import TaskState
-from raftq.protocol.replies import LeasedTask
+from raftq.protocol.replies import LeasedTask, SettledTask
 
 
 class InlineAttempt:
@@ -126,16 +131,18 @@ class InlineAttempt:
         """End the lease and return the task's state, or None if the lease had already ended."""
         if isinstance(item, FailItem):
             item = self.failure = with_retry_delay(self.run, item)
+        reply = None
         try:
-            return await _send(client, item)
+            reply = await _send(client, item)
+            log_unread_signals(self.run, reply)
+            return single([reply])
         except RaftqError as error:
-            if (failure := failure_for_rejection(item, error.code)) is None:
+            reply = reply or SettledTask(None, error.code)
+            if (failure := failure_for_rejection(item, reply)) is None:
                 if self._cluster.lease_error(self.run.task_id, self.run.token):
                     return None
                 raise
-            self._error = (
-                rejected_wait(item, error.code) if isinstance(item, SuspendItem) else error
-            )
+            self._error = rejected_wait(item, reply) if isinstance(item, SuspendItem) else error
             self._ending = RunFailed(failure.error)
         return await self._settle(client, failure)
 
@@ -153,13 +160,13 @@ class InlineAttempt:
         )
 
 
-async def _send(client: AsyncClient, item: Settlement) -> TaskState:
+async def _send(client: AsyncClient, item: Settlement) -> SettledTask:
     match item:
         case AckItem():
-            return single(await client.ack_many([item]))
+            return (await client.ack_many([item]))[0]
         case FailItem():
-            return single(await client.fail_many([item]))
+            return (await client.fail_many([item]))[0]
         case SuspendItem():
-            return single(await client.suspend_many([item]))
+            return (await client.suspend_many([item]))[0]
         case RequeueItem():
-            return single(await client.requeue_many([item]))
+            return (await client.requeue_many([item]))[0]

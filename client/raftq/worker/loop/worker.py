@@ -33,7 +33,7 @@ from raftq.app.execution.run import (
     success,
     with_retry_delay,
 )
-from raftq.app.execution.settlements import failure_for_rejection, outcome_of
+from raftq.app.execution.settlements import failure_for_rejection, log_unread_signals, outcome_of
 from raftq.client.arguments.times import Duration, milliseconds, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.group_leases import TURN_SECONDS, LeaseTerms
@@ -519,7 +519,7 @@ class Worker:
 
     def _on_settled(self, item: Settlement, outcome: SettledTask) -> None:
         code = outcome.error_code
-        if code and (failed := failure_for_rejection(item, code)) is not None:
+        if code and (failed := failure_for_rejection(item, outcome)) is not None:
             if (held := self._leases.get(item.token)) is not None:
                 self._settle(held, failed)
             else:  # It may have been cancelled since, and this releases what it holds.
@@ -535,6 +535,8 @@ class Worker:
             _log.warning("outcome_refused", extra={**fields, "code": code})
         elif held is not None and self._on_failed is not None and isinstance(item, FailItem):
             self._on_failed(held.run, item, outcome.state is TaskState.DEAD)
+        elif outcome.unread_signals and held is not None:
+            log_unread_signals(held.run, outcome)
 
     def _on_removed(self, token: int) -> None:
         self._isolation.remove(token)

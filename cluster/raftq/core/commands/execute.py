@@ -169,7 +169,7 @@ def _execute_once(
         answers.used_keys.add(key.id, table.lease_now_ms)
     if not isinstance(reply, Granted | Founded | Recorded):
         answer = reply.enqueued() if isinstance(reply, Created) else reply
-        answers.remember(key.id, codec.encode(answer), table.lease_now_ms)
+        answers.remember(key.id, codec.encode(codec.compact(answer)), table.lease_now_ms)
     return reply
 
 

@@ -15,6 +15,7 @@ from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.effects import Granted, GrantedTask
 from raftq.core.state.state_hash import fold_lease, fold_leases
 from raftq.core.state.table import Table
+from raftq.core.tasks.id_table import SEQUENCE_MAX
 from raftq.core.tasks.task import (
     EXPIRED,
     LEASED,
@@ -23,7 +24,9 @@ from raftq.core.tasks.task import (
     LeaseRecord,
     TaskRecord,
     has_progressed,
+    is_resuming,
     line_number_of,
+    resuming_number,
 )
 from raftq.protocol import limits
 from raftq.protocol.commands import Lease, ReplayLease, WorkerLease
@@ -85,7 +88,12 @@ def _lease_from(
                 granted += [_granted(task, command.lease_ms) for task in leased]
                 payload_bytes += sum([task.payload_bytes for task in leased])
                 continue
-        task = table.task_in_line(queue.first())
+        if not (is_rated and _is_out_of_tokens(table, queue)):
+            task = table.task_in_line(queue.first())
+        elif queue.resuming:
+            task = table.tasks.objects[queue.resuming.first() & SEQUENCE_MAX]
+        else:
+            break
         if has_pending_notifications and task_end.may_wait_again(table, task):
             # The retry of an ancestor may not have reached it. The next entries will show that.
             table.became_ready[queue.name] = None
@@ -203,8 +211,14 @@ def leasable_count(table: Table, queue: ReadyQueue, coming: int = 0) -> int:
     if settings.concurrency is not None:
         count = min(count, settings.concurrency - queue.leased)
     if settings.rate is not None and queue.bucket is not None:
-        count = min(count, queue.bucket.tokens(settings.rate, table.wall_now_ms))
+        tokens = queue.bucket.tokens(settings.rate, table.wall_now_ms)
+        count = min(count, tokens + len(queue.resuming))
     return max(count, 0)
+
+
+def _is_out_of_tokens(table: Table, queue: ReadyQueue) -> bool:
+    rate, bucket = queue.settings.rate, queue.bucket
+    return rate is not None and bucket is not None and not bucket.tokens(rate, table.wall_now_ms)
 
 
 def set_queue_timer(table: Table, queue: ReadyQueue) -> None:
@@ -250,11 +264,11 @@ def _park(table: Table, queue: ReadyQueue, task: TaskRecord) -> bool:
     if extras is None or extras.home_queue is not None:
         return False
     key = extras.options.limit_key
-    if key is None or table.limit_keys.admits(key, table.wall_now_ms):
+    needs_token = not is_resuming(task)
+    if key is None or table.limit_keys.admits(key, table.wall_now_ms, needs_token=needs_token):
         return False
     line_number = line_number_of(task)
-    # `pop` would charge the task to its fair key.
-    queue.remove(line_number, task.priority, extras.options.fair_key or "")
+    table.leave_line(task)
     table.put_blocked(task, Blocked.LIMIT_KEY)
     table.limit_keys.park(key, queue.name, task.priority, line_number, table.wall_now_ms)
     return True
@@ -263,7 +277,11 @@ def _park(table: Table, queue: ReadyQueue, task: TaskRecord) -> bool:
 def grant(table: Table, queue: ReadyQueue, task: TaskRecord, worker: str, lease_ms: int) -> None:
     """Lease the next task of a queue. `task` must be the record that was just read for it."""
     table.work += 5
-    queue.pop()
+    needs_token = task.durable is None or not task.durable.is_resuming
+    if needs_token:
+        queue.pop()
+    else:
+        _take_resuming(table, queue, task)
     table.tasks.own(task)
     if task.token:
         table.by_token.pop(task.token, None)
@@ -284,21 +302,32 @@ def grant(table: Table, queue: ReadyQueue, task: TaskRecord, worker: str, lease_
     table.lease_timers.add(deadline_ms, token)
     queue.leased += 1
     if task.extras is not None:
-        _stop_waiting(table, task)
+        _stop_waiting(table, task, needs_token=needs_token)
         if task.extras.debounce is not None:
             debounce.outdate_dead_calls(table, task)
-    if queue.settings.rate is not None and queue.bucket is not None:
+    if queue.settings.rate is not None and queue.bucket is not None and needs_token:
         queue.bucket.take(queue.settings.rate, table.wall_now_ms)
 
 
-def _stop_waiting(table: Table, task: TaskRecord) -> None:
+def _take_resuming(table: Table, queue: ReadyQueue, task: TaskRecord) -> None:
+    """Remove a task that continues after a wait. Without tokens, it need not be the first."""
+    assert task.durable is not None
+    if _is_out_of_tokens(table, queue):
+        table.leave_line(task)
+    else:
+        queue.pop()
+        queue.resuming.remove(resuming_number(task))
+    task.durable.is_resuming = False
+
+
+def _stop_waiting(table: Table, task: TaskRecord, *, needs_token: bool) -> None:
     """Cancel the expiry of a task that was just leased, and charge its limit key."""
     extras = task.extras
     assert extras is not None
     if extras.home_queue is None:
         extras.expires_at_ms = 0
-        if extras.options.limit_key is not None:
-            table.limit_keys.take(extras.options.limit_key, table.wall_now_ms)
+        if (key := extras.options.limit_key) is not None:
+            table.limit_keys.take(key, table.wall_now_ms, needs_token=needs_token)
             table.unpark_next(task)
     table.set_wait_timer(task)
 

@@ -4,7 +4,7 @@ from uuid import UUID
 
 from google_crc32c import value as crc32c
 
-from raftq.core.commands import debounce, steps, task_end
+from raftq.core.commands import child_outcomes, debounce, steps, task_end
 from raftq.core.commands.control import take_key_again
 from raftq.core.state.table import Table
 from raftq.core.tasks.names import function_of
@@ -28,10 +28,20 @@ def erase(table: Table, command: Erase) -> Done | Rejected:
         if task.state not in TERMINAL_STATES:
             text = f"the task is {task.state}; cancel it before you erase it"
             return Rejected(Conflict.code, text)
-        if not task.is_kept or task.children:
+        is_pinned = task.id in table.durable.pins
+        is_linked = task.children or (task.extras is not None and task.extras.parents)
+        if is_linked or not (task.is_kept or is_pinned):
             text = "a worker or another task of its workflow still needs the task; try again later"
             return Rejected(Conflict.code, text)
-        table.outcomes.remove(task)
+        if is_pinned and (reader := child_outcomes.reader_of(table, task.id)):
+            text = (
+                f"the unfinished task {UUID(bytes=reader.id)} has joined this task and needs its "
+                "result for replays; cancel that task, or try again when it has finished"
+            )
+            return Rejected(Conflict.code, text)
+        child_outcomes.unpin(table, task.id)
+        if task.is_kept:
+            table.outcomes.remove(task)
         table.work += len(table.outcomes) // 50
         task_end.evict(table, [task])
     table.history_events.append(command)

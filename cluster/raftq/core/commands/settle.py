@@ -17,13 +17,12 @@ from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, ExtendItem, FailItem, RequeueItem
 from raftq.protocol.errors import LeaseLost, OutcomeUnknown, TaskCancelled
 from raftq.protocol.fields import FINISHED_STATES, TaskState
-from raftq.protocol.replies import Enqueued, Settled, SettledTask
-from raftq.protocol.versions import ENTRY_VERSION_WITH_IDEMPOTENCY
+from raftq.protocol.replies import ACKED, Enqueued, Settled, SettledTask
+from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_WITH_IDEMPOTENCY
 
 _LEASE_LOST: Final = SettledTask(None, LeaseLost.code)
 _UNKNOWN: Final = SettledTask(None, OutcomeUnknown.code)
 _LEASED: Final = SettledTask(LEASED)
-_DONE: Final = SettledTask(DONE)
 _ENCODED_STATES: Final = {str(state): str(state).encode() for state in TaskState}
 _CANCELLED: Final = SettledTask(CANCELLED, TaskCancelled.code)
 
@@ -61,7 +60,7 @@ def ack_all(table: Table, items: Sequence[AckItem]) -> list[SettledTask]:
     """Ack leases, batching consecutive tasks without options."""
     settled: list[SettledTask] = []
     while len(settled) < len(items):
-        settled += [_DONE] * _finish_run(table, items, len(settled))
+        settled += [ACKED] * _finish_run(table, items, len(settled))
         if len(settled) < len(items):
             settled.append(_ack(table, items[len(settled)]))
         table.may_pause()
@@ -86,7 +85,7 @@ def ack_together(table: Table, commands: Sequence[Ack]) -> list[Settled]:
         done -= len(command.items)
         if done < 0:
             break
-        replies.append(Settled([_DONE] * len(command.items), table.index))
+        replies.append(Settled([ACKED] * len(command.items), table.index))
     return replies
 
 
@@ -101,12 +100,15 @@ def _ack(table: Table, item: AckItem) -> SettledTask:
         lease = release(table, task, SettledBy.ACK)
         task.result = item.result
         table.mix(result_number(item.result))
+        signals = () if task.durable is None else task.durable.signals
         task_end.end(table, task, DONE, lease)
         if item.follow_ups:
             enqueued = enqueue_parts(table, item.follow_ups, passes_quotas=True)
             assert isinstance(enqueued, Enqueued), "validated follow-ups were rejected"
-        return _DONE
-    return _DONE if task.state is DONE else _lost(table, task, is_settled=True)
+        if signals and table.entry_version >= ENTRY_VERSION_8:
+            return SettledTask(DONE, unread_signals=tuple([each.name for each in signals]))
+        return ACKED
+    return ACKED if task.state is DONE else _lost(table, task, is_settled=True)
 
 
 def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:

@@ -6,7 +6,7 @@ from typing import TypeAlias
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import waits
+from raftq.core.commands import child_outcomes
 from raftq.core.commands.durable_rules import (
     ALL_FULL,
     NO_STEPS,
@@ -61,7 +61,7 @@ def checkpoint(table: Table, command: Checkpoint) -> Recorded | Rejected:
         if children:
             enqueued = enqueue_parts(table, command.follow_ups, passes_quotas=True)
             assert isinstance(enqueued, Enqueued), "validated children were rejected"
-            waits.watch(table, task, durable, [each.id for each in enqueued.tasks])
+            child_outcomes.watch(table, task, durable, [each.id for each in enqueued.tasks])
     return Recorded(step, True)
 
 

@@ -77,6 +77,8 @@ def _drop_contents(table: Table, task: TaskRecord, acked: LeaseRecord | None) ->
     if (durable := task.durable) is not None:
         table.work += len(durable.children or ())
         table.durable.remove(task.sequence, durable)
+        for task_id in durable.pinned or ():
+            _keep_if_unneeded(table, table.tasks.objects[table.tasks.find(task_id)])
         table.history_events.append(StepsDropped(task, durable))
         task.durable = None
 
@@ -359,7 +361,7 @@ def evict_old(table: Table) -> None:
 
 
 def evict(table: Table, tasks: Sequence[TaskRecord]) -> None:
-    """Evict outcomes. A task with children stays, and is retained again when the last finishes.
+    """Evict outcomes. A task with children or pins stays, and is retained again when they are gone.
 
     Each evicted task leaves a tombstone. Retention depends on the size of results and on wall time,
     which can jump, so it cannot guarantee that a retried request is recognized.
@@ -367,7 +369,8 @@ def evict(table: Table, tasks: Sequence[TaskRecord]) -> None:
     table.work += 4 * len(tasks)
     for task in tasks:
         task.is_kept = False
-    evicted = [task for task in tasks if not task.children]
+    pins = table.durable.pins
+    evicted = [task for task in tasks if not task.children and task.id not in pins]
     if table.entry_version >= ENTRY_VERSION_WITH_IDEMPOTENCY:
         table.tasks.evict_to_tombstones(
             evicted, lambda name: table.queues[name].number, table.lease_now_ms

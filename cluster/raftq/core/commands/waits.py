@@ -1,12 +1,11 @@
-"""The waits of durable tasks: suspending, signals, and watching other tasks."""
+"""The waits of durable tasks: suspending, and the signals and outcomes that end a wait."""
 
-from collections.abc import Sequence
 from typing import Final
 
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import readiness, settle
+from raftq.core.commands import child_outcomes, readiness, settle
 from raftq.core.commands.durable_rules import (
     ALL_FULL,
     NO_STEPS,
@@ -15,11 +14,12 @@ from raftq.core.commands.durable_rules import (
     limit_rejection,
     note_rejection,
 )
+from raftq.core.queries.deadlocks import deadlock_of
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable, shared
 from raftq.core.tasks.task import LEASED, SettledBy, TaskRecord, is_final
 from raftq.protocol import limits
-from raftq.protocol.commands import Signal, SuspendItem, WaitItem
+from raftq.protocol.commands import WAITING, Signal, SuspendItem, WaitItem
 from raftq.protocol.errors import (
     Conflict,
     InvalidRequest,
@@ -27,9 +27,11 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import FINISHED_STATES
 from raftq.protocol.replies import Done, Rejected, SettledTask
-from raftq.protocol.steps import ChildOutcome, StepKind, UnreadSignal, Wait
+from raftq.protocol.steps import StepKind, UnreadSignal, Wait
+from raftq.protocol.versions import ENTRY_VERSION_8
 
-_ERROR_CHARACTERS: Final = 1_000
+_OUTCOME_CHANGES: Final = (*FINISHED_STATES, *WAITING)
+"""The states in which a task finishes, or comes back after it has failed."""
 
 
 def suspend(table: Table, item: SuspendItem) -> SettledTask:
@@ -45,9 +47,14 @@ def suspend(table: Table, item: SuspendItem) -> SettledTask:
     is_new = item.is_backoff or known.step(item.name) is None
     if is_new and (code := _error_code(task, known, item)):
         return SettledTask(None, code)
+    has_new_rules = table.entry_version >= ENTRY_VERSION_8
+    if is_new and has_new_rules and (deadlock := deadlock_of(table, task, item)):
+        return SettledTask(None, Conflict.code, deadlock)
     settle.release(table, task, SettledBy.REQUEUE)
     if is_new:
         _start_wait(table, task, item)
+    assert task.durable is not None
+    task.durable.is_resuming = has_new_rules
     readiness.place(table, task, at_front=True)
     return settle.answer(table, task, item.token, SettledBy.REQUEUE)
 
@@ -66,7 +73,8 @@ def _error_code(task: TaskRecord, known: Durable, item: WaitItem) -> str:
     if rejection := rejection or note_rejection(known, len(item.note)):
         return rejection.code
     is_endless = not (_has_timeout(item) or item.signals or item.tasks)
-    if is_endless or (item.signals and item.tasks) or task.id in item.tasks:
+    is_mixed = item.signals and item.tasks and not item.is_first
+    if is_endless or is_mixed or task.id in item.tasks:
         return InvalidRequest.code
     return ""
 
@@ -87,7 +95,7 @@ def _start_wait(table: Table, task: TaskRecord, item: WaitItem) -> None:
         if not item.is_backoff:
             task.failures = task.crashes = 0
             durable.wait_position, durable.wait_note = item.position, item.note
-            watch(table, task, durable, item.tasks)
+            child_outcomes.watch(table, task, durable, item.tasks, is_first=item.is_first)
             _end_wait_if_satisfied(table, task, durable)
 
 
@@ -108,7 +116,8 @@ def signal(table: Table, command: Signal) -> Done | Rejected:
         if table.durable.size_bytes + len(command.value) > limits.DURABLE_BYTES_MAX:
             return ALL_FULL
     with changing(table, task) as durable:
-        durable.signals += (UnreadSignal(command.name, command.value, table.wall_now_ms),)
+        index = table.index if table.entry_version >= ENTRY_VERSION_8 else 0
+        durable.signals += (UnreadSignal(command.name, command.value, table.wall_now_ms, index),)
         table.mix(task.sequence, crc32c(command.name.encode()), crc32c(command.value))
         if is_awaited:
             table.take_out(task)
@@ -119,59 +128,43 @@ def signal(table: Table, command: Signal) -> Done | Rejected:
 
 
 def notify_watchers(table: Table) -> None:
-    """Pass the outcomes of the tasks that the current entry finished to those that watch them."""
+    """Pass the outcomes that the current entry changed to the tasks that watch them."""
     watchers = table.durable.watchers
-    finished = (event.ids for event in table.events if event.state in FINISHED_STATES)
-    for task_id in [each for ids in finished for each in ids if each in watchers]:
-        if (outcome := _outcome(table, task_id)) is None:
-            continue  # It was dead, and has been retried.
-        for sequence in sorted(watchers.pop(task_id, ())):
+    states = _OUTCOME_CHANGES if table.entry_version >= ENTRY_VERSION_8 else FINISHED_STATES
+    changed = (event.ids for event in table.events if event.state in states)
+    for task_id in [each for ids in changed for each in ids if each in watchers]:
+        child = table.tasks.get_by_id(task_id)
+        is_unfinished = child is not None and child.state not in FINISHED_STATES
+        for sequence in sorted(watchers.get(task_id, ())):
             task = table.tasks.objects[sequence]
-            with changing(table, task) as durable:
-                durable.set_child(task_id, outcome)
-                table.mix(sequence, crc32c(task_id))
-                is_woken = durable.wait is not None and _have_finished(table, durable, durable.wait)
-                if is_woken:
-                    table.take_out(task)
-                    _end_wait_if_satisfied(table, task, durable)
-            if is_woken:
-                readiness.place(table, task)
+            assert task.durable is not None and task.durable.children is not None
+            table.work += 1
+            if not (is_unfinished and task.durable.children[task_id] is None):
+                _notify(table, task, task_id)
             table.may_pause()
 
 
-def watch(table: Table, task: TaskRecord, durable: Durable, ids: Sequence[bytes]) -> None:
-    """Copy the outcomes of tasks, now or when they finish. A failed one may have been retried."""
-    table.work += 3 * len(ids)
-    for task_id in ids:
-        known = (durable.children or {}).get(task_id)
-        if known is not None and not table.tasks.find(task_id):
-            continue
-        if task_id in (durable.children or ()) and known is None:
-            continue
-        outcome = _outcome(table, task_id)
-        durable.set_child(task_id, outcome)
-        if outcome is None:
-            table.durable.watchers.setdefault(task_id, set()).add(task.sequence)
+def _notify(table: Table, task: TaskRecord, child_id: bytes) -> None:
+    with changing(table, task) as durable:
+        child_outcomes.update(table, task, durable, child_id)
+        table.mix(task.sequence, crc32c(child_id))
+        is_woken = _is_satisfied(table, task, durable)
+        if is_woken:
+            table.take_out(task)
+            _end_wait_if_satisfied(table, task, durable)
+    if is_woken:
+        readiness.place(table, task)
 
 
-def _outcome(table: Table, task_id: bytes) -> ChildOutcome | None:
-    task = table.tasks.get_by_id(task_id)
-    if task is None:
-        return ChildOutcome(task_id, None)
-    if task.state not in FINISHED_STATES:
-        return None
-    error = (
-        task.history[-1].error[:_ERROR_CHARACTERS] if task.history and task.result is None else ""
-    )
-    is_tombstone = not task.sequence
-    return ChildOutcome(task_id, task.state, task.result, error, is_tombstone)
-
-
-def _have_finished(table: Table, durable: Durable, wait: Wait) -> bool:
-    children = durable.children or {}
+def _is_satisfied(table: Table, task: TaskRecord, durable: Durable) -> bool:
+    """Return whether the outcomes of tasks end the current wait."""
+    wait = durable.wait
+    if wait is None or not wait.tasks:
+        return False
+    if not wait.is_first:
+        return child_outcomes.have_finished(table, task, durable, wait.tasks)
     table.work += len(wait.tasks) // 20
-    # Tasks tend to finish in order, so an unfinished one is found sooner from the end.
-    return bool(wait.tasks) and all(children[each] is not None for each in reversed(wait.tasks))
+    return any((durable.children or {})[each] is not None for each in wait.tasks)
 
 
 def _end_wait_if_satisfied(table: Table, task: TaskRecord, durable: Durable) -> None:
@@ -179,14 +172,36 @@ def _end_wait_if_satisfied(table: Table, task: TaskRecord, durable: Durable) -> 
     wait, now_ms = durable.wait, table.wall_now_ms
     assert wait is not None
     at = next((at for at, each in enumerate(durable.signals) if each.name in wait.signals), None)
-    if at is not None:
-        found = durable.signals[at]
+    found = None if at is None else durable.signals[at]
+    if wait.is_first and (winner := _winning_task(durable, wait, found)) is not None:
+        child_outcomes.mark_read(table, task, durable, [winner], wait.name)
+        step = durable.step_of_wait(StepKind.TASKS, now_ms, winner)
+    elif at is not None and found is not None:
         durable.signals = durable.signals[:at] + durable.signals[at + 1 :]
         step = durable.step_of_wait(StepKind.SIGNAL, now_ms, found.value, found.name)
-    elif _have_finished(table, durable, wait):
+    elif _is_satisfied(table, task, durable):
+        child_outcomes.mark_read(table, task, durable, wait.tasks, wait.name)
         step = durable.step_of_wait(StepKind.TASKS, now_ms)
     else:
         return
     table.add_step(task, step)
     durable.clear_wait()
     task.not_before_at_ms = now_ms
+
+
+def _winning_task(durable: Durable, wait: Wait, signal: UnreadSignal | None) -> bytes | None:
+    """Return the task that finished first, unless the signal came before it.
+
+    Outcomes are copied at the end of an entry, so a signal of the same entry wins. Among the tasks
+    of one entry, the order of the wait's list decides.
+    """
+
+    def moment(task_id: bytes) -> tuple[int, int]:
+        arrival = durable.arrival(task_id)
+        return (0, 0) if arrival is None else (arrival.at_ms, arrival.index)
+
+    finished = [each for each in wait.tasks if (durable.children or {})[each] is not None]
+    first = min(finished, key=moment, default=None)
+    if first is None or (signal is not None and (signal.at_ms, signal.index) <= moment(first)):
+        return None
+    return first

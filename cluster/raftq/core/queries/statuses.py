@@ -1,13 +1,16 @@
 """Statuses of tasks and queues, and pages of them."""
 
+from msgspec import structs
+
 from raftq.core.queries.search import NewestSearch, Search
 from raftq.core.queries.why import cause_of
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.table import Table
+from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord, ready_since_ms
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import HeldTask, QueueStatus, TaskPage, TaskStatus
-from raftq.protocol.steps import StepList
+from raftq.protocol.steps import ChildOutcome, StepList
 
 _REPLACEMENTS_FOLLOWED_MAX = 1_000
 
@@ -73,11 +76,16 @@ def step_list(task: TaskRecord) -> StepList:
         wait,
         task.not_before_at_ms if wait is not None and wait.has_timeout else None,
         list(durable.signals),
-        [each for each in (durable.children or {}).values() if each is not None],
+        [_listed(durable, each) for each in (durable.children or {}).values() if each is not None],
         durable.restarts,
         [failure for _, failure in sorted((durable.failures or {}).items())],
         durable.divergence,
     )
+
+
+def _listed(durable: Durable, outcome: ChildOutcome) -> ChildOutcome:
+    is_pinned = outcome.is_result_omitted and outcome.id in (durable.pinned or ())
+    return structs.replace(outcome, is_result_pinned=True) if is_pinned else outcome
 
 
 def queue_status(table: Table, queue: ReadyQueue) -> QueueStatus:

@@ -17,6 +17,7 @@ from raftq.core.tasks.task import (
     TaskExtras,
     TaskRecord,
     is_resumable,
+    is_resuming,
     line_number_of,
 )
 from raftq.protocol import limits
@@ -178,6 +179,8 @@ def _limit(table: Table, key: str) -> Reason:
 def _ready(table: Table, task: TaskRecord) -> list[Reason]:
     queue = table.queues[task.queue]
     found = _queue_reasons(table, queue)
+    if is_resuming(task):
+        found = [each for each in found if each.rule != "queue_rate"]
     ahead, own_number = 0, line_number_of(task)
     for line_number in queue:
         if line_number == own_number or ahead >= _AHEAD_MAX:

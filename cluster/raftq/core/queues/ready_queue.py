@@ -24,6 +24,7 @@ from msgspec import Meta, Struct
 
 from raftq.core.queues.fair_line import FairLine
 from raftq.core.queues.line import ReadyLine
+from raftq.core.queues.number_heap import NumberHeap
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.tasks.id_table import SEQUENCE_MAX
 from raftq.protocol import limits
@@ -70,6 +71,7 @@ class ReadyQueue:
         "payload_bytes",
         "ready",
         "resumable",
+        "resuming",
         "settings",
     )
 
@@ -85,6 +87,9 @@ class ReadyQueue:
         """The number of active leases, including those of cancelled tasks. Commands update it."""
         self.resumable = 0
         """The number of its cancelled tasks that resume if a dead ancestor is retried."""
+        self.resuming = NumberHeap()
+        """The ready tasks that continue after a wait, by priority and age. They are in the lines
+        too, but need no token, so they pass the others while the bucket is empty."""
         self.payload_bytes = 0
         """The payload size of its unfinished and dead tasks. Commands update it."""
         self.bucket: Bucket | None = None

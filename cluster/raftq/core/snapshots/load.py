@@ -68,6 +68,7 @@ from raftq.core.tasks.task import (
     TaskRecord,
     has_relatives_to_notify,
     is_final,
+    resuming_number,
 )
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
@@ -130,6 +131,7 @@ def _check_complete(table: Table) -> None:
         table.work += 1
         table.may_pause()
         is_held = task.is_kept or task.children or task.lease is not None
+        is_held = is_held or task.id in table.durable.pins
         if is_final(task) and not (is_held or task.sequence in to_notify):
             raise ValueError(f"task {task.sequence} would never be evicted")
     if wrong:
@@ -274,8 +276,11 @@ def _load_task_parts(table: Table, chunk: _TaskPartsChunk) -> None:
         case DurableChunk():
             for sequence, durable in chunk.rows:
                 durable.wait = durable.wait and shared(durable.wait)
-                _task_of(table, sequence).durable = durable
+                task = _task_of(table, sequence)
+                task.durable = durable
                 table.durable.add(sequence, durable)
+                if durable.is_resuming and task.state is READY:
+                    table.queues[task.queue].resuming.push(resuming_number(task))
         case ReadyTimesChunk():
             for sequence, at_ms in chunk.rows:
                 _task_of(table, sequence).ready_at_ms = at_ms

@@ -19,14 +19,17 @@ from raftq.core.tasks.task import (
     blocks_resuming,
     is_final,
     is_resumable,
+    is_resuming,
     is_suspended,
     is_untouched,
     line_number_of,
+    resuming_number,
 )
 from raftq.core.tasks.task_store import TaskStore
 from raftq.core.tasks.tombstones import ID_BYTES, TOMBSTONE_BYTES
 from raftq.protocol.commands import WAITING
 from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, TaskState
+from raftq.protocol.steps import StepKind
 from raftq.protocol.versions import ENTRY_VERSION_8
 
 
@@ -142,6 +145,7 @@ def _check_timers(table: Table, tasks: list[TaskRecord]) -> None:
         assert not is_held or task.state in (LEASED, CANCELLED), "a lease without its state"
         assert not task.is_kept or is_final(task), "an outcome of an unfinished task"
         is_needed = is_held or task.children or task.sequence in to_notify
+        is_needed = is_needed or task.id in table.durable.pins
         assert not is_final(task) or task.is_kept or is_needed, "a task would never be evicted"
     leases = sum(task.lease is not None for task in tasks)
     assert table.lease_timers.live == leases, "a lease has no timer"
@@ -275,15 +279,31 @@ def _check_durable(table: Table, tasks: list[TaskRecord]) -> None:
         assert durable.step_bytes == sum(map(bytes_of, durable.steps)), "steps are miscounted"
         assert len({x.name for x in durable.steps}) == len(durable.steps), "a step is there twice"
         _check_failures(durable)
+        _check_children(table, durable)
+        assert not durable.is_resuming or task.lease is None, "a leased task is still resuming"
         if (wait := durable.wait) is not None:
             assert task.state is SCHEDULED, "a task waits and is not suspended"
             assert all(x.name not in wait.signals for x in durable.signals), "a signal was missed"
             children = durable.children or {}
-            assert not wait.tasks or any(children[x] is None for x in wait.tasks), (
-                "a missed wake-up"
-            )
+            unfinished = [children[x] is None for x in wait.tasks]
+            is_waiting = all(unfinished) if wait.is_first else any(unfinished)
+            assert is_waiting or not wait.tasks, "a missed wake-up"
     assert table.durable.size_bytes == expected.size_bytes, "durable tasks are miscounted"
     assert table.durable.watchers == expected.watchers, "watchers are out of date"
+    assert table.durable.pins == expected.pins, "pins are out of date"
+    resuming = [(x.queue, resuming_number(x)) for x in tasks if x.state is READY and is_resuming(x)]
+    indexed = [(name, x) for name, queue in table.queues.items() for x in queue.resuming]
+    assert sorted(indexed) == sorted(resuming), "the index of resuming tasks is out of date"
+
+
+def _check_children(table: Table, durable: Durable) -> None:
+    children, pinned = durable.children or {}, durable.pinned or {}
+    readers = {"", *(each.name for each in durable.steps if each.kind is StepKind.TASKS)}
+    for task_id, arrival in (durable.arrivals or {}).items():
+        assert children[task_id] is not None, "an unfinished task has arrived"
+        assert arrival.read_by in readers, "an outcome is fixed by a wait that is not recorded"
+    assert durable.pinned_bytes == sum(pinned.values()), "pinned results are miscounted"
+    assert all(table.tasks.find(each) for each in pinned), "a pinned task was evicted"
 
 
 def _check_failures(durable: Durable) -> None:

@@ -53,11 +53,13 @@ class _KeyState:
         self.wake_ms = 0
         """The time for which the timer is armed, or 0."""
 
-    def admits(self, now_ms: int) -> bool:
+    def admits(self, now_ms: int, *, needs_token: bool = True) -> bool:
         limit = self.limit
         if limit.concurrency is not None and self.leased >= limit.concurrency:
             return False
-        return self.bucket is None or limit.rate is None or self.bucket.admits(limit.rate, now_ms)
+        if not needs_token or self.bucket is None or limit.rate is None:
+            return True
+        return self.bucket.admits(limit.rate, now_ms)
 
     def free(self, now_ms: int, at_most: int) -> int:
         limit = self.limit
@@ -86,15 +88,15 @@ class LimitKeys:
         """A heap of (time, key). It may hold obsolete entries, but not at the front."""
         self._limit_count = 0
 
-    def admits(self, key: str, now_ms: int) -> bool:
+    def admits(self, key: str, now_ms: int, *, needs_token: bool = True) -> bool:
         state = self._keys.get(key)
-        return state is None or state.admits(now_ms)
+        return state is None or state.admits(now_ms, needs_token=needs_token)
 
-    def take(self, key: str, now_ms: int) -> None:
+    def take(self, key: str, now_ms: int, *, needs_token: bool = True) -> None:
         """Count a new lease, which the key must admit. Call `unpark_next` afterwards."""
         state = self._state(key)
         state.leased += 1
-        if state.bucket is not None and state.limit.rate is not None:
+        if needs_token and state.bucket is not None and state.limit.rate is not None:
             state.bucket.take(state.limit.rate, now_ms)
             self._arm(key, state, now_ms)
 

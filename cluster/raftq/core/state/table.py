@@ -49,8 +49,10 @@ from raftq.core.tasks.task import (
     Label,
     TaskExtras,
     TaskRecord,
+    is_resuming,
     line_number_of,
     ready_since_ms,
+    resuming_number,
 )
 from raftq.core.tasks.task_store import TaskStore
 from raftq.protocol import limits
@@ -338,7 +340,17 @@ class Table:
             push(line_number_of(task), task.priority, fair_key=fair_key)
         else:
             push(line_number_of(task), task.priority)
+        if task.durable is not None and task.durable.is_resuming:
+            queue.resuming.push(resuming_number(task))
         self.became_ready[queue.name] = None
+
+    def leave_line(self, task: TaskRecord) -> None:
+        """Remove a ready task from any position in its line, without charging its fair key."""
+        queue = self.queues[task.queue]
+        fair_key = "" if task.extras is None else task.extras.options.fair_key or ""
+        queue.remove(line_number_of(task), task.priority, fair_key)
+        if is_resuming(task):
+            queue.resuming.remove(resuming_number(task))
 
     def take_out(self, task: TaskRecord) -> None:
         """Remove a waiting task from its place. The caller must then change its state.
@@ -350,8 +362,7 @@ class Table:
         if task.state is SCHEDULED:
             self.start_timers.remove(task.not_before_at_ms, task.sequence)
         elif task.state is READY:
-            fair_key = "" if extras is None else extras.options.fair_key or ""
-            self.queues[task.queue].remove(line_number_of(task), task.priority, fair_key)
+            self.leave_line(task)
             self.unpark_next(task)
         elif task.state is BLOCKED and extras is not None:
             if extras.blocked_by is Blocked.LIMIT_KEY:

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftq.protocol import limits
+from raftq.protocol.fields import TaskState
 from raftq.protocol.steps import (
     ChildOutcome,
     FailedStep,
@@ -22,6 +23,16 @@ from raftq.protocol.steps import (
 
 ITEM_BYTES: Final = 150
 """The memory of a step, a failure, a signal or a child, in addition to its name and value."""
+
+
+class Arrival(Struct, array_like=True, gc=False):
+    """When the outcome of a watched task appeared. Outcomes from before version 8 have none."""
+
+    at_ms: int
+    index: int
+    """The log index, which orders the events of one millisecond."""
+    read_by: str = ""
+    """The first recorded wait that has read the outcome. While there is one, it cannot change."""
 
 
 class Durable(Struct, array_like=True, gc=False, eq=False):
@@ -51,6 +62,12 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     escaped_wait: str | None = None
     """The wait whose error ended the latest attempt."""
     divergence: str = ""
+    arrivals: dict[bytes, Arrival] | None = None
+    pinned: dict[bytes, int] | None = None
+    """The size of each watched task that is not evicted, because its result was not copied."""
+    pinned_bytes: int = 0
+    is_resuming: bool = False
+    """Whether the next lease continues after a wait, so that it spends no rate token."""
 
     def step(self, name: str) -> RecordedStep | None:
         for each in self.steps:
@@ -62,9 +79,10 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
     def size_bytes(self) -> int:
         items = 1 + len(self.steps) + len(self.signals) + len(self.children or ())
         signal_bytes = sum([len(each.name) + len(each.value) for each in self.signals])
-        items += len(self.failures or ())
+        items += len(self.failures or ()) + len(self.arrivals or ())
         note_bytes = self.note_bytes + len(self.wait_note) + len(self.divergence)
-        return ITEM_BYTES * items + self.step_bytes + self.result_bytes + signal_bytes + note_bytes
+        result_bytes = self.result_bytes + self.pinned_bytes
+        return ITEM_BYTES * items + self.step_bytes + result_bytes + signal_bytes + note_bytes
 
     @property
     def needs_replay_lease(self) -> bool:
@@ -81,6 +99,10 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
         self.steps = tuple(steps)
         self.step_bytes = sum(map(bytes_of, self.steps))
         self.note_bytes += sum([len(each.note) for each in self.steps])
+        names = {each.name for each in self.steps}
+        for arrival in (self.arrivals or {}).values():
+            if arrival.read_by not in names:
+                arrival.read_by = ""
 
     def set_failure(self, position: int, failure: FailedStep | None) -> None:
         """Store a failure, or remove the one at a position."""
@@ -121,6 +143,31 @@ class Durable(Struct, array_like=True, gc=False, eq=False):
         self.children[task_id] = outcome
         self.result_bytes += _outcome_bytes(outcome)
 
+    def arrival(self, task_id: bytes) -> Arrival | None:
+        return None if self.arrivals is None else self.arrivals.get(task_id)
+
+    def set_arrival(self, task_id: bytes, arrival: Arrival | None) -> None:
+        if arrival is not None:
+            self.arrivals = self.arrivals or {}
+            self.arrivals[task_id] = arrival
+        elif self.arrivals is not None:
+            self.arrivals.pop(task_id, None)
+
+    def is_watching(self, task_id: bytes) -> bool:
+        """Return whether a child is unfinished, or has failed in a way that a retry may undo."""
+        outcome = (self.children or {})[task_id]
+        if outcome is None:
+            return True
+        may_be_retried = outcome.state in (TaskState.DEAD, TaskState.CANCELLED)
+        return may_be_retried and self.arrival(task_id) is not None
+
+    def set_pinned(self, task_id: bytes, size_bytes: int) -> None:
+        """Count a pinned task, or with a size of 0 stop counting it."""
+        self.pinned = self.pinned or {}
+        self.pinned_bytes += size_bytes - self.pinned.pop(task_id, 0)
+        if size_bytes:
+            self.pinned[task_id] = size_bytes
+
 
 def shared(wait: Wait) -> Wait:
     """Return an equal wait that other tasks may use too, which saves 200 bytes for each one."""
@@ -152,18 +199,33 @@ class DurableTasks:
     def __init__(self) -> None:
         self.size_bytes = 0
         self.watchers: dict[bytes, set[int]] = {}
-        """By the id of an unfinished task, the sequence numbers of the tasks that watch it."""
+        """By the id of a watched task, the sequence numbers of the tasks that watch it."""
+        self.pins: dict[bytes, set[int]] = {}
+        """By the id of a pinned task, the sequence numbers of the tasks that pin it."""
 
     def add(self, sequence: int, durable: Durable) -> None:
         self.size_bytes += durable.size_bytes
-        for task_id, outcome in (durable.children or {}).items():
-            if outcome is None:
-                self.watchers.setdefault(task_id, set()).add(sequence)
+        for task_id in durable.children or ():
+            self.update_watcher(sequence, durable, task_id)
+        for task_id in durable.pinned or ():
+            self.pins.setdefault(task_id, set()).add(sequence)
 
     def remove(self, sequence: int, durable: Durable) -> None:
         self.size_bytes -= durable.size_bytes
-        for task_id, outcome in (durable.children or {}).items():
-            if outcome is None:
-                self.watchers[task_id].remove(sequence)
-                if not self.watchers[task_id]:
-                    del self.watchers[task_id]
+        for task_id in durable.children or ():
+            _discard(self.watchers, task_id, sequence)
+        for task_id in durable.pinned or ():
+            _discard(self.pins, task_id, sequence)
+
+    def update_watcher(self, sequence: int, durable: Durable, task_id: bytes) -> None:
+        if durable.is_watching(task_id):
+            self.watchers.setdefault(task_id, set()).add(sequence)
+        else:
+            _discard(self.watchers, task_id, sequence)
+
+
+def _discard(index: dict[bytes, set[int]], task_id: bytes, sequence: int) -> None:
+    if (sequences := index.get(task_id)) is not None:
+        sequences.discard(sequence)
+        if not sequences:
+            del index[task_id]

@@ -49,7 +49,7 @@ class KeptOutcomes:
             task.is_kept = True
             task.retained_since_ms = since_ms
             if task.result is not None or task.progress is not None or task.history is not None:
-                self.result_bytes += _bytes_of(task)
+                self.result_bytes += outcome_bytes(task)
         if keep_ms == limits.RESULT_RETENTION_MS:
             self._kept.extend(tasks)
         else:
@@ -61,12 +61,12 @@ class KeptOutcomes:
         heappush(self._timed, (at_ms, task.sequence, task))
 
     def restore_timed(self, at_ms: int, task: TaskRecord) -> None:
-        self.result_bytes += _bytes_of(task)
+        self.result_bytes += outcome_bytes(task)
         self.add_timed(at_ms, task)
 
     def remove(self, task: TaskRecord) -> None:
         """Stop retaining one task. This scans all outcomes."""
-        self.result_bytes -= _bytes_of(task)
+        self.result_bytes -= outcome_bytes(task)
         if task in self._kept:
             self._kept.remove(task)
         else:
@@ -107,12 +107,12 @@ class KeptOutcomes:
                 ):
                     break
                 _ = kept.popleft() if kept else heappop(timed)
-            self.result_bytes -= _bytes_of(task)
+            self.result_bytes -= outcome_bytes(task)
             popped.append(task)
         return popped
 
 
-def _bytes_of(task: TaskRecord) -> int:
+def outcome_bytes(task: TaskRecord) -> int:
     """Return the retained size of a task. Ten long errors can be as large as a result."""
     size = 0 if task.result is None else len(task.result)
     if task.progress is not None:

@@ -6,6 +6,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftq.core.tasks.durable import Durable
+from raftq.core.tasks.id_table import SEQUENCE_BITS
 from raftq.protocol import limits
 from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, OnParentFailure, TaskState
 from raftq.protocol.options import TaskOptions
@@ -236,7 +237,19 @@ def is_suspended(task: TaskRecord) -> bool:
 def has_progressed(task: TaskRecord) -> bool:
     """Return whether a task has recorded a step or a replayed failure, or is suspended."""
     durable = task.durable
-    return durable is not None and bool(durable.steps or durable.wait or durable.needs_replay_lease)
+    if durable is None:
+        return False
+    return bool(durable.steps or durable.wait or durable.is_resuming or durable.needs_replay_lease)
+
+
+def is_resuming(task: TaskRecord) -> bool:
+    """Return whether the next lease of a task continues after a wait. Rates do not apply to it."""
+    return task.durable is not None and task.durable.is_resuming
+
+
+def resuming_number(task: TaskRecord) -> int:
+    """Return the number that represents a task in `ReadyQueue.resuming`."""
+    return task.priority << SEQUENCE_BITS | task.sequence
 
 
 def ready_since_ms(task: TaskRecord) -> int:

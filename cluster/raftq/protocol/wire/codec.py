@@ -22,7 +22,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.operations import METHOD_OF, METHODS
-from raftq.protocol.replies import Reply, StoredReply
+from raftq.protocol.replies import ACKED, Reply, Settled, SettledTask, StoredReply
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _call_decoder: Final[msgspec.msgpack.Decoder[Call]] = msgspec.msgpack.Decoder(Call)
@@ -35,6 +35,8 @@ MALFORMED: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 encode: Final = _encoder.encode
 _METHOD_BYTES: Final = {name: encode(name) for name in METHODS}
+_SETTLED_TAG: Final = Settled.__struct_config__.tag
+_ACKED: Final = msgspec.Raw(encode((ACKED.state, ACKED.error_code)))
 
 
 def encode_stable(message: object) -> bytes:
@@ -44,6 +46,18 @@ def encode_stable(message: object) -> bytes:
     fields that the struct declares, not by the number that it writes.
     """
     return encode(msgspec.to_builtins(message, builtin_types=[bytes]))
+
+
+def compact(reply: object) -> object:
+    """Return a reply for encoding, in which a plain settlement is only `[state, error_code]`."""
+    if type(reply) is not Settled:
+        return reply
+    items = [_ACKED if each is ACKED else _compact_item(each) for each in reply.items]
+    return (_SETTLED_TAG, items, reply.index)
+
+
+def _compact_item(item: SettledTask) -> object:
+    return item if item.error_message or item.unread_signals else (item.state, item.error_code)
 
 
 def decode_call(raw: bytes | memoryview) -> Call:

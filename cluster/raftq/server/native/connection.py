@@ -304,7 +304,7 @@ class NativeConnection:
     # ------------------------------------------------------------ writing
 
     def answer(self, call_id: int, name: str, reply: Reply | Subscribed, started_at: float) -> None:
-        response = codec.encode([_RESPONSE, call_id, None, reply])
+        response = codec.encode([_RESPONSE, call_id, None, codec.compact(reply)])
         if self.running or self._outbox or isinstance(reply, Subscribed):
             self.send(response)
         else:  # No other response could share the write.

@@ -42,8 +42,10 @@ def awaited_ids(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> li
 def fill_outcomes(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> None:
     """Give each job the outcome that was copied into this task, which outlives its result TTL.
 
-    A job without one reads its outcome from the cluster.
+    A job without one reads its outcome from the cluster, which normally has pinned it. If not, a
+    strict task ends now instead of in a later replay. Any other task may finish in time.
     """
+    unkept: ChildOutcome | None = None
     for job in jobs:
         outcome = journal.children.get(job.id.bytes)
         if outcome is None:
@@ -54,12 +56,37 @@ def fill_outcomes(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> 
         journal.joined.add(job.id.bytes)
         if outcome.state is not None and not outcome.is_result_omitted:
             job.end(_status_of(outcome, outcome.state, _cause_of(journal, job, outcome)))
+        elif not outcome.is_result_pinned:
+            unkept = unkept or outcome
+    if unkept is not None:
+        if journal.is_strict:
+            journal.fatal = InvalidStep(f"step {name!r} failed: {_not_kept(unkept)}")
+            raise journal.fatal
+        journal.warn("joined_result_not_kept", step=name, reason=_not_kept(unkept))
+
+
+def _not_kept(outcome: ChildOutcome) -> str:
+    """Explain why a replay may be unable to read the result of a joined task."""
+    if outcome.state is None:
+        reason = "it is in another group, finished long before the wait, or never existed"
+    else:
+        reason = (
+            "it was erased or left memory before the wait, or the joined results exceed "
+            f"{limits.PINNED_RESULT_BYTES_MAX // limits.MIB} MiB or the cluster's capacity"
+        )
+    return (
+        f"the result of task {outcome.uuid} cannot be kept for replays, because {reason}; store "
+        "large results elsewhere and return a reference, start the task with `spawn`, or call the "
+        "job's result() inside a step"
+    )
 
 
 def _cause_of(journal: StepJournal, job: Job[Any], outcome: ChildOutcome) -> Cause | None:
     """Return the task whose failure cancelled the rest of a child workflow."""
     if outcome.state is TaskState.CANCELLED:
-        for each in (journal.children.get(member.bytes) for member in job.flow_ids):
+        # The other members may still change, and older nodes do not name the cause.
+        members = [outcome.cause_id] if outcome.cause_id else [x.bytes for x in job.flow_ids]
+        for each in map(journal.children.get, members):
             if each and each.state and each.state in (TaskState.DEAD, TaskState.EXPIRED):
                 return Cause(id=each.id, queue="", state=each.state, error=each.error)
     return None

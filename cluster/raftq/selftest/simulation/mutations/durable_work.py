@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftq.app.execution.bisection import Bisection
-from raftq.core.commands import control, debounce, lease, steps, task_end, waits
+from raftq.core.commands import child_outcomes, control, debounce, lease, steps, task_end, waits
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.snapshots import chunks, dump
 from raftq.core.state.table import Table
@@ -163,6 +163,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "failures-lost": Mutation(
         "a confirmed failure is not stored",
         lambda: _returning(Durable, "set_failure", None),
+        _STEPS,
+    ),
+    "join-fixed": Mutation(
+        "an outcome changes after a join has read it",
+        lambda: _returning(child_outcomes, "mark_read", None),
         _STEPS,
     ),
     "early-signal": Mutation("a signal before its wait is lost", _early_signals_dropped, _STEPS),

@@ -14,7 +14,7 @@ from raftq.protocol.errors import Conflict, LeaseLost
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import LeasedTask
-from raftq.protocol.steps import FailedStep, RecordedStep, StepKind, StepList
+from raftq.protocol.steps import ChildOutcome, FailedStep, RecordedStep, StepKind, StepList
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.scenarios.workloads import (
     inject_node_faults,
@@ -50,6 +50,8 @@ class _Order:
     newest_token: int = 0
     has_failed: bool = False
     """Whether the cluster has confirmed the failure of a step."""
+    joined: ChildOutcome | None = None
+    """The outcome that the first replay of the join has seen."""
     has_waited: bool = False
     """Whether any worker has asked to wait for the signal."""
     is_signalled: bool = False
@@ -101,6 +103,10 @@ class _Orders:
             await client.suspend_many([SuspendItem(token, "approval", _TIMEOUT_MS, 0, [_SIGNAL])])
         elif "join" not in steps:
             await client.suspend_many([SuspendItem(token, "join", tasks=[steps["charge"].value])])
+        elif "race" not in steps and lease.keeps_failures:
+            child = steps["charge"].value
+            race = WaitItem(token, "race", signals=["never"], tasks=[child], is_first=True)
+            await client.suspend_many([race])
         else:
             await client.ack(token)
 
@@ -148,7 +154,11 @@ class _Orders:
             self._expect(slept_ms >= _SLEEP_MS, "woke-early", f"{listed} slept {slept_ms} ms")
         if "join" in steps:
             states = [each.state for each in listed.children]
-            self._expect(states == [TaskState.DONE], "woke-early", f"{listed} joined {states}")
+            has_finished = states in ([TaskState.DONE], [TaskState.DEAD])
+            self._expect(has_finished, "woke-early", f"{listed} joined {states}")
+            for outcome in listed.children:
+                first = order.joined = order.joined or outcome
+                self._expect(outcome == first, "join-changed", f"{listed} had {first}")
         return steps
 
     def _check_signal(self, order: _Order, listed: StepList) -> None:
@@ -168,8 +178,12 @@ class _Orders:
             children.add(lease.task_id)
             self._expect(len(children) == 1, "children-twice", f"{lease} is a second child")
             await context.pause(0.1)
-            with suppress(LeaseLost):
-                await client.ack(lease.token, b"shipped")
+            with suppress(LeaseLost, Conflict):
+                if lease.keeps_failures and context.random.random() < 0.2:
+                    await client.fail(lease.token, "lost parcel", is_final=True)
+                    await client.retry(lease.task_id)
+                else:
+                    await client.ack(lease.token, b"shipped")
 
     async def work_without_steps(self, context: ClientContext) -> None:
         with_steps = {task_id for task_id, order in self._orders.items() if order.steps}

@@ -1,0 +1,89 @@
+"""Detects a wait for tasks that cannot finish until the waiting task has finished.
+
+A task needs the holder of its order key, its unfinished parents, and the tasks that it joins
+without a timeout. A wait is a deadlock if that relation leads back to the waiting task.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+from uuid import UUID
+
+from raftq.core.state.table import Table
+from raftq.core.tasks.task import TaskRecord
+from raftq.protocol.commands import WAITING, WaitItem
+
+_LINKS_MAX: Final = 50_000
+"""The links that one search follows. Beyond them, the wait is accepted."""
+
+
+def deadlock_of(table: Table, task: TaskRecord, item: WaitItem) -> str:
+    """Return why nothing but its timeout could end a new wait, or an empty string."""
+    if item.signals:
+        return ""
+    search, reason = _Search(table, task), ""
+    for task_id in item.tasks:
+        arrival = None if task.durable is None else task.durable.arrival(task_id)
+        is_fixed = arrival is not None and bool(arrival.read_by)
+        found = "" if is_fixed else search.reason(task_id)
+        if bool(found) is not item.is_first:  # A join needs all of its tasks, and a race only one.
+            return found
+        reason = reason or found
+    return reason
+
+
+class _Search:
+    def __init__(self, table: Table, waiting: TaskRecord) -> None:
+        self._table: Final = table
+        self._waiting: Final = waiting
+        self._links_left = _LINKS_MAX
+        self._seen: set[int] = set()
+
+    def reason(self, task_id: bytes) -> str:
+        """Return why a task cannot finish before the waiting task, or an empty string."""
+        pending = [(sequence, "") for sequence in self._sequences([task_id])]
+        while pending and self._links_left > 0:
+            sequence, key_problem = pending.pop()
+            if sequence == self._waiting.sequence:
+                self._seen.clear()  # They may lead to the waiting task too.
+                return key_problem or (
+                    f"task {UUID(bytes=task_id)} cannot finish before this task, because it waits "
+                    "for it; remove one of the two waits"
+                )
+            if sequence not in self._seen:
+                self._seen.add(sequence)
+                needed = list(self._needs(sequence))
+                self._links_left -= len(needed)
+                self._table.work += 1 + len(needed)
+                pending += [(each, key_problem or problem) for each, problem in needed]
+        return ""
+
+    def _needs(self, sequence: int) -> Iterator[tuple[int, str]]:
+        """Yield the tasks that must finish first, each with an explanation if it holds a key."""
+        task = self._table.tasks.objects.get(sequence)  # A packed row has no options and no wait.
+        if task is None or task.state not in WAITING:
+            return
+        durable, extras = task.durable, task.extras
+        if durable is not None and (wait := durable.wait) is not None:
+            has_alternative = wait.is_first and len(wait.tasks) + len(wait.signals) > 1
+            if not (wait.has_timeout or has_alternative):
+                unfinished = [x for x in wait.tasks if (durable.children or {})[x] is None]
+                yield from ((each, "") for each in self._sequences(unfinished))
+        if extras is None:
+            return
+        yield from ((each, "") for each in sorted(extras.waits_for))
+        key = extras.options.order_key
+        if key is not None and (holder := self._table.order_keys.holder(key)) not in (0, sequence):
+            yield holder, self._key_problem(task, key, holder)
+
+    def _sequences(self, ids: Sequence[bytes]) -> list[int]:
+        return [sequence for each in ids if (sequence := self._table.tasks.find(each))]
+
+    def _key_problem(self, task: TaskRecord, key: str, holder: int) -> str:
+        who = "this task keeps while it waits"
+        if holder != self._waiting.sequence:
+            holder_id = UUID(bytes=self._table.tasks.get(holder).id)
+            who = f"task {holder_id} keeps while it waits for this task"
+        return (
+            f"task {UUID(bytes=task.id)} can never start, because it needs the order key {key!r}, "
+            f"which {who}; give it another order key, or do not wait for it"
+        )
