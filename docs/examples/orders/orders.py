@@ -39,7 +39,7 @@ def seen(order: int, receipt: Receipt) -> None:
     write("receipts", order, receipt.service, receipt.number)
 
 
-@app.task(queue="orders")
+@app.durable(queue="orders")
 def fulfil(order: int) -> str:
     run = current()
     seen(order, run.step("charge", call, "charge", order))
