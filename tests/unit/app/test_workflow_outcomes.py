@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from raftq.app.errors import TaskFailed
+from raftq.protocol import limits
 from raftq.protocol.fields import TaskState
 from raftq.worker import App, FailedTask, Jobs
 
@@ -110,6 +111,16 @@ def test_on_success_receives_the_result_and_on_failure_the_error() -> None:
     assert (failure.task_id, failure.state) == (jobs[1].id, TaskState.CANCELLED)
     assert (failure.began_with, failure.remote_type) == (first.id, "ZeroDivisionError")
     assert "no paper" in str(failure) and "in fail" in failure.remote_traceback
+
+
+def test_a_failure_that_takes_several_entries_to_spread_runs_its_callback(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "CHILDREN_PER_ENTRY_MAX", 1)
+    shop = Shop()
+    chain = shop.app.chain(shop.fail.s(), *[shop.add.s() for _ in range(5)])
+    with shop.app.testing() as testing:
+        chain.on_failure(shop.alert.s("failed")).enqueue()
+        testing.run_pending(fail_fast=False)
+    assert [where for where, _ in shop.notes] == ["failed"]
 
 
 def test_a_workflow_is_listed_and_cancelled_by_its_job_or_id() -> None:

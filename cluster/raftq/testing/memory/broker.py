@@ -194,7 +194,14 @@ class MemoryBroker:
     def _command(self, command: ClientCommand) -> Reply:
         command = admit(command, self._machine, lambda: self.clock.wall_ms)
         self._unused.use(target_queues(command))
-        return self._unwrap(self._apply([command])[0])
+        (reply,) = self._apply([command])
+        self._finish_due_work()
+        return self._unwrap(reply)
+
+    def _finish_due_work(self) -> None:
+        """Apply the entries with which a leader continues work that exceeded one entry's limit."""
+        while (at_ms := self._machine.next_wall_due_at_ms()) and at_ms <= self.clock.wall_ms:
+            self._apply([])
 
     def _unwrap(self, reply: CommandReply) -> Reply:
         if isinstance(reply, Rejected):
@@ -314,6 +321,7 @@ class MemoryBroker:
                 self._expire_unused_queues(0)
                 self.clock.move(step_ms)
                 self._apply([], step_ms)
+                self._finish_due_work()
                 self._expire_unused_queues(step_ms)
                 while due := self._due_ticks():
                     self._apply(due)
