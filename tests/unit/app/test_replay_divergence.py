@@ -6,9 +6,9 @@ from contextlib import suppress
 from contextvars import copy_context
 
 import pytest
-from tests.support.replays import Calls, retry, run_out
+from tests.support.replays import Calls, Down, retry, run_out
 
-from raftq import App, InvalidStep, InvalidTask, WaitTimeout, current
+from raftq import App, InvalidStep, InvalidTask, RetryLater, WaitTimeout, current
 from raftq.app.tasks.durable import digests
 
 
@@ -97,6 +97,24 @@ def test_strict_task_cannot_return_without_its_recorded_steps(app, testing):
         testing.run_pending()
 
 
+def test_steps_after_a_forgotten_failure_are_checked_again(app, testing):
+    calls, counts = Calls(ship=1), [2, 1]
+
+    @app.durable
+    def task():
+        run = current()
+        try:
+            run.step("ship", lambda _: calls.do("ship"), counts.pop() if len(calls) else 0)
+        except Down:
+            calls.step(run, "alert")
+            raise RetryLater from None
+        run.sleep("replay", 0)
+
+    job = task.enqueue()
+    assert run_out(testing, job) == "dead"
+    assert "other arguments" in job.status().errors[-1]
+
+
 def test_steps_inside_a_recorded_step_are_not_missed(app, testing):
     calls = Calls(inner=1)
 
@@ -132,7 +150,7 @@ def test_strict_task_rejects_blocking_steps_whose_order_can_change(app, testing)
 
 @pytest.mark.parametrize("version", [0, True, "2"])
 def test_version_is_a_positive_number(app, version):
-    with pytest.raises(InvalidTask, match="version"):
+    with pytest.raises(InvalidTask, RetryLater, match="version"):
         app.durable(version=version)
 
 

@@ -31,7 +31,7 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     assert journal is not None
     driver = journal.callers_driver()
     try:
-        if error is None and not journal.is_over and not journal.is_unwanted:
+        if error is None and not journal.is_over and journal.replay.unreached:
             await _check_nothing_is_skipped(journal, driver)
         await _close(journal, driver, error)
         if not (journal.is_unwanted or (journal.stop and journal.stop.is_abandoned)):
@@ -49,7 +49,8 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
 
 
 async def _check_nothing_is_skipped(journal: StepJournal, driver: Driver) -> None:
-    if journal.replay.unreached and journal.is_strict and driver.turns is not None:
+    journal.check_may_continue()
+    if journal.is_strict and driver.turns is not None:
         # Coroutines that the function has left behind may still be on their way to their records.
         end = Operation("", Note(), journal.token, None, None, [], 0)
         driver.turns.enter(end)

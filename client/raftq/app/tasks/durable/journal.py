@@ -254,7 +254,7 @@ class StepJournal:
             self.fatal = self.fatal or InvalidStep(
                 f"the replay diverged: {how}. Code outside of steps must do the same in every run, "
                 "so move what varies into a step. If you have changed the code on purpose, raise "
-                "`version` in @app.durable"
+                "`version` in @app.durable; if you have edited the arguments, use --from-step"
             )
             raise self.fatal
         self.warn("replay_diverged", divergence=how)

@@ -61,7 +61,8 @@ class Replay:
         """The binding records whose operations this run has not called yet, in order."""
         self.received_until: Final = max([each.note.after for each in ordered], default=0)
         """The task is known to have received the outcomes up to this position."""
-        self.last_position: Final = max([x.position for x in failures + values], default=0)
+        positions = [max(each.position, each.note.forgotten_at) for each in failures + values]
+        self.last_position: Final = max(positions, default=0)
 
     def is_binding(self, record: Record) -> bool:
         """Return whether every correct replay repeats the call that made a record."""
