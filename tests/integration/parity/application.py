@@ -131,7 +131,7 @@ async def finish(result):
     return await result if inspect.isawaitable(result) else result
 
 
-def in_every_execution(declare=app.task, **options):
+def in_every_execution(declare=app.task, prefix="", **options):
     """Declare a task for each execution from `async def program(run, …)`, and return them by name.
 
     In a thread or a child process, the program's operations block and never yield to a loop.
@@ -150,7 +150,7 @@ def in_every_execution(declare=app.task, **options):
 
         return {
             execution: declare(
-                name=f"{program.__name__}.{execution}", execution=execution, **options
+                name=f"{prefix}{program.__name__}.{execution}", execution=execution, **options
             )(on_loop if execution == "async" else blocking)
             for execution in EXECUTIONS
         }
