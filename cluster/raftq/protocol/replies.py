@@ -52,9 +52,12 @@ class LeasedTask(Struct, array_like=True, frozen=True, gc=False):
     dies_on_crash: bool = False
     """Whether one more crash makes the task dead."""
     has_steps: bool = False
-    """Whether the task has recorded steps or failures, which the worker must read first."""
+    """Whether the task has recorded steps, which the worker must read before it runs one."""
     keeps_failures: bool = False
     """Whether the cluster records the positions, notes and failures of steps."""
+    has_failures: bool = False
+    """Whether the task has recorded failures, which a worker that records any must read too. It is
+    separate because an older worker takes `has_steps` without any step for a finished task."""
 
     uuid = UuidOf("task_id")
 

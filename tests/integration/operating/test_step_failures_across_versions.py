@@ -66,7 +66,7 @@ def test_a_released_client_reads_steps_with_positions(tmp_path, release, cluster
     assert json.loads(output) == [["refund"], "ship"]
 
 
-def test_a_released_worker_leaves_a_task_with_a_replayed_failure_to_a_new_one(
+def test_a_released_worker_runs_a_task_with_failures_only_if_none_is_replayed(
     tmp_path, release, cluster
 ):
     (tmp_path / "tasks.py").write_text(APP)
@@ -76,20 +76,19 @@ def test_a_released_worker_leaves_a_task_with_a_replayed_failure_to_a_new_one(
         environment = ENVIRONMENT | environment | {"RAFTQ_ADDRESSES": cluster.addresses}
         return subprocess.Popen(command, cwd=tmp_path, env=environment)
 
-    def enqueue():
-        return client.enqueue("default", call_payload("version", [], {})).uuid
-
     with Client(cluster.addresses) as client:
-        failed = enqueue()
-        token = take(client, "default").token
-        client.record_failures(token, [CAUGHT])
-        client.requeue(token)
+        client.enqueue_many("default", [call_payload("version", [], {})] * 2)
+        retried, caught = take(client, "default"), take(client, "default")
+        client.record_failures(retried.token, [FailedStep("ship", 1, "OSError", False)])
+        client.checkpoint(caught.token, "refund", b"\xc0", position=2, failures=[CAUGHT])
+        client.requeue(retried.token)
+        client.requeue(caught.token)
         workers = [start_worker("-S", **release.environment)]
         try:
-            assert client.result(enqueue(), wait=SECONDS).result.endswith(b"old")
-            assert client.task(failed).token == token
+            assert client.result(retried.uuid, wait=SECONDS).result.endswith(b"old")
+            assert client.task(caught.uuid).token == caught.token
             workers.append(start_worker())
-            assert client.result(failed, wait=SECONDS).result.endswith(b"new")
+            assert client.result(caught.uuid, wait=SECONDS).result.endswith(b"new")
         finally:
             for worker in workers:
                 worker.terminate()

@@ -192,11 +192,11 @@ def test_a_worker_gets_only_the_tasks_that_it_can_replay(task, history, granted)
     assert counts == granted and task.take().task_id == task_id(1)
 
 
-def test_a_task_with_only_failures_has_steps_to_read(task):
-    assert task.held.keeps_failures and not task.held.has_steps
+def test_a_task_with_only_failures_reports_them_separately_from_steps(task):
+    assert task.held.keeps_failures and not task.held.has_failures
     task.failed(escaped("ship", 1))
     task.end_attempt()
-    assert task.take().has_steps
+    assert task.take().has_failures and not task.held.has_steps
 
 
 def test_a_restart_drops_the_records_from_the_lowest_position_of_a_name(task):

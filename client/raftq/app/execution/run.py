@@ -82,7 +82,7 @@ class Run:
         crashes: How many earlier attempts crashed, or 0 if the cluster does not report it.
         log: The last 16 KiB from `write_log`. The history receives them if the attempt fails.
         keeps_log: Whether the history also receives them otherwise. The handler may set it.
-        has_steps: Whether earlier runs have recorded durable steps.
+        has_steps: Whether earlier runs have recorded durable steps or their failures.
         has_new_steps: Whether this run has recorded one, which restarts the count of attempts.
         journal: The durable steps of an App's task, once it uses any.
         group: For the worker's use: the attempts that were leased as one batch with this one.
@@ -170,7 +170,7 @@ class Run:
             lease.attempt,
             lease.payload,
             crashes=lease.crashes,
-            has_steps=lease.has_steps,
+            has_steps=lease.has_steps or lease.has_failures,
             keeps_failures=lease.keeps_failures,
         )
 

@@ -187,8 +187,8 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
         if task is None:
             continue
         if (durable := task.durable) is not None:
-            has_steps = bool(durable.steps or durable.restarts or durable.failures)
-            force_setattr(each, "has_steps", has_steps)
+            force_setattr(each, "has_steps", bool(durable.steps or durable.restarts))
+            force_setattr(each, "has_failures", bool(durable.failures))
         queue = table.queues[task.queue]
         if queue_allows_prefetch(queue) and task_allows_prefetch(table, task):
             force_setattr(each, "must_begin", False)

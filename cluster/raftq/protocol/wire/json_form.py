@@ -50,6 +50,7 @@ _OMITTED: Final = {
     "ChildOutcome.is_result_pinned",
     "ChildOutcome.cause_id",
     "LeasedTask.keeps_failures",
+    "LeasedTask.has_failures",
     "RecordedStep.note",
     "FailedStep.note",
     "TaskStatus.steps",
