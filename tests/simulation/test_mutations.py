@@ -121,7 +121,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "resume-cancelled": ("resuming", 3, 1),
     "step-once": ("durable-steps", 3, 1),
     "step-children": ("durable-steps", 3, 1),
-    "step-fencing": ("durable-steps", 3, 1),
+    "step-fencing": ("durable-steps", 3, 2),
     "steps-dump": ("durable-steps", 3, 1),
     "steps-routing": ("durable-steps", 3, 1),
     "failures-routing": ("durable-steps", 3, 1),
