@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 from tests.support.clusters import ENVIRONMENT, wait_until
@@ -17,7 +18,7 @@ from raftq.protocol.steps import FailedStep
 from raftq.protocol.wire.envelope import call_payload
 
 SECONDS = 60
-CAUGHT = FailedStep("ship", 1, "OSError: no route", True, b"the exception")
+CAUGHT = FailedStep("ship", 1, "OSError: no route", True)
 READER = """
 import json, sys
 from raftq.client import Client
@@ -36,6 +37,23 @@ app = App()
 def version() -> str:
     return "new" if hasattr(steps, "FailedStep") else "old"
 """
+CATCHING_APP = """
+from raftq import App, current
+
+app = App()
+
+def ship(path):
+    with open(path, "a") as file:
+        file.write("x")
+    raise OSError("no route")
+
+@app.task(execution="process")
+def order(path: str) -> None:
+    try:
+        current().step("ship", ship, path)
+    except OSError:
+        current().sleep("cool-off", "1ms")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +65,19 @@ def release(tmp_path_factory):
 def cluster(tmp_path_factory):
     with LocalCluster(tmp_path_factory.mktemp("nodes"), 1) as cluster:
         yield cluster
+
+
+@contextmanager
+def worker(directory, cluster, source, *flags, **environment):
+    if not (directory / "tasks.py").exists():
+        (directory / "tasks.py").write_text(source)
+    command = [sys.executable, *flags, "-m", "raftq", "worker", "tasks:app"]
+    environment = ENVIRONMENT | environment | {"RAFTQ_ADDRESSES": cluster.addresses}
+    with subprocess.Popen(command, cwd=directory, env=environment) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
 
 
 def take(client, queue, wait=SECONDS):
@@ -69,13 +100,6 @@ def test_a_released_client_reads_steps_with_positions(tmp_path, release, cluster
 def test_a_released_worker_runs_a_task_with_failures_only_if_none_is_replayed(
     tmp_path, release, cluster
 ):
-    (tmp_path / "tasks.py").write_text(APP)
-
-    def start_worker(*flags, **environment):
-        command = [sys.executable, *flags, "-m", "raftq", "worker", "tasks:app"]
-        environment = ENVIRONMENT | environment | {"RAFTQ_ADDRESSES": cluster.addresses}
-        return subprocess.Popen(command, cwd=tmp_path, env=environment)
-
     with Client(cluster.addresses) as client:
         client.enqueue_many("default", [call_payload("version", [], {})] * 2)
         retried, caught = take(client, "default"), take(client, "default")
@@ -83,16 +107,30 @@ def test_a_released_worker_runs_a_task_with_failures_only_if_none_is_replayed(
         client.checkpoint(caught.token, "refund", b"\xc0", position=2, failures=[CAUGHT])
         client.requeue(retried.token)
         client.requeue(caught.token)
-        workers = [start_worker("-S", **release.environment)]
-        try:
+        with worker(tmp_path, cluster, APP, "-S", **release.environment):
             assert client.result(retried.uuid, wait=SECONDS).result.endswith(b"old")
             assert client.task(caught.uuid).token == caught.token
-            workers.append(start_worker())
-            assert client.result(caught.uuid, wait=SECONDS).result.endswith(b"new")
-        finally:
-            for worker in workers:
-                worker.terminate()
-                worker.wait(SECONDS)
+            with worker(tmp_path, cluster, APP):
+                assert client.result(caught.uuid, wait=SECONDS).result.endswith(b"new")
+
+
+def test_a_running_worker_records_failures_once_its_node_is_upgraded(tmp_path, release):
+    cluster = LocalCluster(tmp_path / "nodes", 1)
+    cluster.nodes[:] = [UpgradableNode(cluster, 1, release)]
+
+    def calls_of_the_failing_step(name):
+        task = client.enqueue("default", call_payload("order", [name], {}))
+        assert client.result(task.uuid, wait=SECONDS).state == "done"
+        return (tmp_path / name).stat().st_size
+
+    with (
+        cluster,
+        Client(cluster.addresses, timeout=SECONDS) as client,
+        worker(tmp_path, cluster, CATCHING_APP),
+    ):
+        assert calls_of_the_failing_step("before") == 2
+        cluster.nodes[0].upgrade()
+        assert calls_of_the_failing_step("after") == 1
 
 
 def test_a_new_client_leases_before_during_and_after_an_upgrade(tmp_path, release):
