@@ -150,7 +150,7 @@ def test_strict_task_rejects_blocking_steps_whose_order_can_change(app, testing)
 
 @pytest.mark.parametrize("version", [0, True, "2"])
 def test_version_is_a_positive_number(app, version):
-    with pytest.raises(InvalidTask, RetryLater, match="version"):
+    with pytest.raises(InvalidTask, match="version"):
         app.durable(version=version)
 
 

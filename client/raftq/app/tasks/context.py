@@ -598,7 +598,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
     @property
     def _running_step(self) -> Operation | None:
-        journal = self.run and self.run.journal
+        journal = None if self.run is None else self.run.journal
         return journal.current_step if journal else None
 
     def _reject_in_batch(self, feature: str, kind: type[Exception] = InvalidRequest) -> None:

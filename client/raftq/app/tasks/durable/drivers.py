@@ -51,9 +51,8 @@ class Driver(Protocol):
 
 
 class BlockingDriver:
-    turns: Final = None
-
     def __init__(self, access: ClusterAccess, control: RunControl) -> None:
+        self.turns: Final = None
         self._access: Final = access
         self._control: Final = control
 

@@ -62,6 +62,7 @@ async def operate(
             outcome = await _perform(journal, driver, operation, perform)
         else:
             outcome = await _replay(journal, driver, operation, operation.record)
+        return outcome
     except GeneratorExit:
         raise
     except BaseException as error:
@@ -69,7 +70,6 @@ async def operate(
         raise
     finally:
         _close(journal, driver, operation, outcome)
-    return outcome
 
 
 def _open(
