@@ -1,12 +1,21 @@
 """The tasks of `test_sagas.py`."""
 
 import asyncio
+import threading
 
 from tests.integration.parity.application import app, effect, effects, in_every_execution
 from tests.integration.parity.durable_tasks import CarrierDown, fail_first
-from tests.integration.parity.tasks import add, cancel_own_task, log
+from tests.integration.parity.tasks import add, cancel_own_task, flaky, log
 
-from raftq import DoNotRetry, RetryLater, StepTimeout, TimeLimitExceeded, WaitTimeout, current
+from raftq import (
+    DoNotRetry,
+    RetryLater,
+    Secret,
+    StepTimeout,
+    TimeLimitExceeded,
+    WaitTimeout,
+    current,
+)
 
 
 def with_both_decorators(program):
@@ -105,8 +114,8 @@ async def wait_twice_at_once() -> list[int]:
     return [signal.value for signal in signals]
 
 
-@in_every_execution(app.durable, timeout="1h")
-async def catch_time_limit(run):
+@in_every_execution(app.durable, timeout="1h", max_attempts=2)
+async def catch_time_limit(run, reaction):
     def start():
         effect("slow")
         run.extend("10ms")
@@ -114,7 +123,73 @@ async def catch_time_limit(run):
     try:
         await run.step("slow", run.hang, start)
     except TimeLimitExceeded:
-        return await run.step("fallback", effect, "fallback")
+        if reaction == "wait":
+            await run.sleep("nap", "10ms")
+        await run.step("fallback", effect, "fallback")
+        if reaction == "raise":
+            raise
+        return "recovered"
+
+
+@app.durable
+async def give_up_on_step() -> str:
+    run = current()
+
+    async def hang() -> None:
+        effect("slow")
+        await asyncio.Event().wait()
+
+    try:
+        async with asyncio.timeout(0.05):
+            await run.astep("slow", hang)
+    except TimeoutError:
+        await run.asleep("nap", "10ms")
+    return "gave up"
+
+
+@in_every_execution(app.durable)
+async def inspect_failure(run, attribute):
+    def decline():
+        effect("call")
+        error = CarrierDown("closed", 503)
+        error.status, error.connection = 503, threading.Lock()
+        raise error
+
+    try:
+        await run.step("call", decline)
+    except CarrierDown as error:
+        await run.sleep("nap", "10ms")
+        return [error.args, getattr(error, attribute)]
+
+
+@app.durable
+def catch_leak(password: Secret[str]) -> str:
+    try:
+        current().step("use", {}.__getitem__, password)
+    except KeyError as error:
+        current().wait_signal("go")
+        return str(error.args == (password,))
+
+
+@in_every_execution(app.durable)
+async def spawn_in_any_order(run):
+    numbers = [3, 2, 1] if effects() else [1, 2, 3]
+    effect("run")
+    jobs = await run.spawn("start", app.group(add.s(n, n) for n in numbers))
+    return sorted(zip(numbers, await run.join("collect", jobs), strict=True))
+
+
+@in_every_execution(app.durable)
+async def join_repaired_child(run):
+    child = await run.spawn("start", flaky.s())
+    run.progress(str(child.id))
+    await run.wait_signal("repaired")
+    return await run.join("collect", child)
+
+
+@in_every_execution(app.durable)
+async def join_own_order_key(run, key):
+    await run.join("collect", await run.spawn("start", log.options(order_key=key).s("child")))
 
 
 @in_every_execution(app.durable)

@@ -10,6 +10,7 @@ from tests.integration.parity.application import (
     app,
     crash_on_a_real_worker,
     effect,
+    effects,
     finish,
     in_every_execution,
     open_places,
@@ -75,6 +76,14 @@ def save(version: int) -> int:
 @app.task
 def alert(failed: FailedTask) -> None:
     effect([failed.state, failed.remote_type, failed.remote_message])
+
+
+@app.task(max_attempts=1)
+def flaky() -> str:
+    effect("flaky")
+    if effects().count("flaky") == 1:
+        raise ConnectionError("the first call fails")
+    return "repaired"
 
 
 @app.task(max_attempts=2, backoff=backoff("30ms", "fixed", jitter_percent=0))

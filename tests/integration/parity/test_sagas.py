@@ -1,5 +1,7 @@
 """Failed steps, divergence and races behave alike in testing mode and on a cluster."""
 
+from uuid import uuid4
+
 import pytest
 from tests.integration.parity import saga_tasks as tasks
 from tests.integration.parity.application import app, effect, effects
@@ -135,9 +137,55 @@ def test_concurrent_waits_receive_one_signal_each(site):
     assert site.result(job) == [1, 2]
 
 
-def test_a_caught_time_limit_is_a_failure_of_its_step(realistic_site, execution):
-    assert realistic_site.result(tasks.catch_time_limit[execution].enqueue()) == "fallback"
-    assert effects() == ["slow", "fallback"]
+def test_a_replayed_failure_keeps_its_plain_attributes(site, execution):
+    assert site.result(tasks.inspect_failure[execution].enqueue("status")) == [("closed", 503), 503]
+    failure = site.failure(tasks.inspect_failure[execution].enqueue("connection"))
+    assert failure.remote_type == "raftq.worker.errors.InvalidStep"
+    assert effects() == ["call", "call"]
+
+
+def test_a_failure_is_masked_for_operators_but_not_for_the_replay(site):
+    job = tasks.catch_leak.enqueue("correct horse")
+    assert site.suspended(job, "signal:go").failures[0].error == "KeyError: '***'"
+    job.signal("go")
+    assert site.result(job) == "True"
+
+
+def test_children_keep_their_results_in_any_order(site, execution):
+    assert site.result(tasks.spawn_in_any_order[execution].enqueue()) == [(1, 2), (2, 4), (3, 6)]
+
+
+def test_join_sees_a_child_that_was_repaired(site, execution):
+    job = tasks.join_repaired_child[execution].enqueue()
+    site.suspended(job, "signal:repaired")
+    child = app.job(job.progress())
+    site.finished(child)
+    site.client.retry(child.id)
+    job.signal("repaired")
+    assert site.result(job) == "repaired"
+
+
+def test_joining_a_child_behind_the_own_order_key_is_rejected(site, execution):
+    key = str(uuid4())
+    failure = site.failure(tasks.join_own_order_key[execution].options(order_key=key).enqueue(key))
+    assert failure.remote_type == "raftq.worker.errors.InvalidStep"
+    assert "order key" in failure.remote_message
+
+
+def test_a_step_that_the_task_cancels_does_not_run_again(site):
+    assert site.result(tasks.give_up_on_step.enqueue()) == "gave up"
+    assert effects().count("slow") <= 1  # A busy machine may cancel it before it starts.
+
+
+@pytest.mark.parametrize(
+    ("reaction", "state", "failures"),
+    [("return", "done", 0), ("raise", "dead", 1), ("wait", "done", 0)],
+)
+def test_a_caught_time_limit_is_a_failure_of_its_step(
+    realistic_site, execution, reaction, state, failures
+):
+    status = realistic_site.finished(tasks.catch_time_limit[execution].enqueue(reaction))
+    assert (status.state, status.failures, effects()) == (state, failures, ["slow", "fallback"])
 
 
 def test_a_cancelled_task_starts_no_step_while_it_unwinds(realistic_site, execution):

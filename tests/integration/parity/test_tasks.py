@@ -305,6 +305,17 @@ def test_a_failure_cancels_the_rest_of_a_workflow_and_starts_on_failure(site):
     assert effects() == [["cancelled", failure.remote_type, "no funds"]]
 
 
+def test_a_retry_resumes_a_workflow_and_withdraws_its_failure_callback(site):
+    site.client.pause("serial")
+    callback = tasks.alert.options(queue="serial").s()
+    job = (tasks.flaky.s() | tasks.log.s()).on_failure(callback).enqueue()
+    site.client.retry(site.failure(job).began_with)
+    assert site.result(job) == "repaired"
+    site.client.resume("serial")
+    site.finished(tasks.log_serially.options(priority=9).enqueue("last"))
+    assert effects() == ["flaky", "flaky", "repaired", "last"]
+
+
 def test_a_task_that_rejects_its_parents_result_fails(site):
     job = (tasks.log.s("one") | tasks.add.s(2)).on_failure(tasks.alert.s()).enqueue()
     failure = site.failure(job)
