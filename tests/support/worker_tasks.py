@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from raftq.app.tasks.durable import step_calls
 from raftq.client.thread_bridge import wait_for_lock
 from raftq.worker import App, TimeLimitExceeded, current
 
@@ -330,6 +331,22 @@ async def call_from_loop(mark: str, deaf: str = "") -> None:
 def call_from_thread(mark: str, deaf: str = "") -> None:
     """Wait for a shell, as most code does."""
     subprocess.run(_SHELL.format(mark=mark, deaf=deaf), shell=True, check=False)
+
+
+@app.task(execution="process")
+def call_from_timed_step(mark: str) -> None:
+    """Wait for a shell in the thread of a step, and note whether the step continues."""
+
+    def step() -> None:
+        os.system(_SHELL.format(mark=mark, deaf=""))
+        Path(f"{mark}.continued").touch()
+
+    def react_late(*_: object) -> None:
+        time.sleep(0.2)
+        raise SystemExit
+
+    signal.signal(signal.SIGTERM, react_late)  # This lets the step's thread run first.
+    step_calls.call("shell", step, (), {}, 60)
 
 
 @app.task(execution="process")

@@ -33,6 +33,7 @@ from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
 from raftq.app.hooks.lifespan import open_in_child
 from raftq.app.serialization.secrets import SecretMask
+from raftq.app.tasks.durable.step_threads import stop_timed_steps
 from raftq.app.tasks.retry_rules import ALWAYS, RetryRules
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.errors import InvalidRequest
@@ -142,6 +143,7 @@ class Child:
             assert main is not None
             # The signal must go to the main thread itself, which may be blocked in a system call.
             signal.pthread_kill(main, signal.SIGTERM)
+            stop_timed_steps()
             # Subprocesses are signalled second, or the task would treat their exit as a result.
             if os.getpgrp() == os.getpid():
                 os.killpg(os.getpid(), signal.SIGTERM)

@@ -67,6 +67,18 @@ async def test_subprocesses_are_stopped_on_cancellation(
 
 
 @asynchronous
+async def test_a_step_does_not_continue_when_its_subprocess_is_stopped(tmp_path: Path) -> None:
+    marker = tmp_path / "mark"
+    async with executing("process", 1) as executor:
+        run = asyncio.create_task(result(executor, tasks.call_from_timed_step, str(marker)))
+        await until(lambda: len(lines(marker)) == 2)
+        run.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await run
+    assert running(marker) == [] and not marker.with_suffix(".continued").exists()
+
+
+@asynchronous
 async def test_subprocesses_are_stopped_if_cancelled_while_they_start(tmp_path: Path) -> None:
     marker = tmp_path / "mark"
     started_programs.track_subprocesses(asyncio.get_running_loop(), lambda _: None)

@@ -38,6 +38,15 @@ _Work: TypeAlias = Callable[[], Callable[[], None] | None]
 _idle: Final[deque[SimpleQueue[_Work]]] = deque()
 """The inboxes of the idle threads. The newest is used first, so that surplus threads expire."""
 os.register_at_fork(after_in_child=_idle.clear)
+_stoppable: Final[set["ThreadedCall"]] = set()
+"""The stoppable calls whose functions are running."""
+os.register_at_fork(after_in_child=_stoppable.clear)
+
+
+def stop_timed_steps() -> None:
+    """Interrupt all steps with a timeout, in a process whose only attempt is being stopped."""
+    for threaded in _stoppable.copy():
+        threaded.abandon()
 
 
 def _submit(work: _Work) -> None:
@@ -131,28 +140,31 @@ class ThreadedCall:
         try:
             with step_thread_scope.get()():
                 try:
-                    with self._lock:
-                        if self._is_abandoned:
-                            return
-                        self._thread = threading.current_thread()
-                        self._started_at = time.monotonic()
-                        if self._is_stoppable:
-                            earlier = started_programs.started_by_thread(
-                                threading.get_native_id(), 0
-                            )
-                            self._earlier_pids = [program.pid for program in earlier]
+                    self._enable_interrupts()
                     try:
                         self._value = _call_function(self._function, self._args, self._kwargs)
                     finally:
                         self._disable_interrupts()
                 except StepInterrupted:  # It may have arrived just after the function had ended.
                     self._disable_interrupts()
+                    raise
         except BaseException as error:
             self._error = error
+
+    def _enable_interrupts(self) -> None:
+        if self._is_stoppable:
+            earlier = started_programs.started_by_thread(threading.get_native_id(), 0)
+            self._earlier_pids = [program.pid for program in earlier]
+            _stoppable.add(self)
+        with self._lock:
+            if self._is_abandoned:
+                raise StepInterrupted
+            self._thread, self._started_at = threading.current_thread(), time.monotonic()
 
     def _disable_interrupts(self) -> None:
         with self._lock:
             self._thread = None
+            _stoppable.discard(self)
             if self._was_interrupted:
                 clear_in_thread(threading.get_ident())
 
@@ -161,6 +173,8 @@ class ThreadedCall:
         with self._lock:
             thread = self._thread
             if thread is None or thread.ident is None or thread.native_id is None:
+                return []
+            if self._was_interrupted:
                 return []
             if not interrupt_thread(thread.ident, StepInterrupted, (_call_function.__code__,)):
                 return None

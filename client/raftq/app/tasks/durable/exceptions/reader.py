@@ -8,10 +8,7 @@ from typing import Any, Final, cast
 
 from raftq.app.tasks.durable.exceptions import format as stored
 from raftq.app.tasks.durable.exceptions.format import Value
-from raftq.app.tasks.durable.exceptions.loaded_classes import (
-    find_classes,
-    may_have_moved,
-)
+from raftq.app.tasks.durable.exceptions.loaded_classes import find_classes, may_have_moved
 from raftq.app.tasks.durable.exceptions.unstored import (
     NotStorable,
     Origin,
@@ -43,22 +40,20 @@ def read_error(error: stored.Error, origin: Origin) -> BaseException:
     ]
     line_errors = _read(error.line_errors, origin.at(".errors"))
 
-    def allocate(kind: Any) -> Any:
+    def allocate(kind: Any) -> BaseException:
         if members:
             message = state.get("message")
-            return BaseExceptionGroup.__new__(
-                kind, message if type(message) is str else "", members
-            )
+            message = message if type(message) is str else ""
+            return cast(BaseException, stored.native_base(kind).__new__(kind, message, members))
         if stored.is_pydantic_error(kind):
-            return _validation_error(kind, state["title"], line_errors)
-        return stored.native_base(kind).__new__(kind)
+            return cast(BaseException, _validation_error(kind, state["title"], line_errors))
+        return cast(BaseException, stored.native_base(kind).__new__(kind))
 
     def fill(rebuilt: BaseException) -> dict[str, Any]:
         cyclic = {key: value for key, value in error.state.items() if _has_itself(value)}
         return _fill(rebuilt, state | _read_state(cyclic, origin, rebuilt))
 
     overrides |= _hidden_methods(bases[0], line_errors, origin)
-    rebuilt: BaseException
     # A finalizer would release resources that only the original had.
     if is_exact and len(bases) == 1 and not overrides and not hasattr(bases[0], "__del__"):
         rebuilt = allocate(bases[0])

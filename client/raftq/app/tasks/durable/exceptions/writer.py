@@ -3,7 +3,7 @@
 import re
 import sys
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum, Flag
 from types import FunctionType, MemberDescriptorType, ModuleType, UnionType
@@ -228,12 +228,13 @@ def _is_left_out(name: str, value: object) -> bool:
 def _without_credentials(collection: Any) -> object:
     """Replace a credential in a dict, or what follows its name in a sequence such as a header."""
     kind = _type_of(collection)
+    create: Callable[[Iterable[object]], object] = cast(Any, kind)
     if kind in (dict, OrderedDict):
-        return kind(
+        return create(
             (key, object() if _names_credential(key) else item) for key, item in collection.items()
         )
     if kind in (list, tuple) and collection and _names_credential(collection[0]):
-        return kind(item if _names_credential(item) else object() for item in collection)
+        return create(item if _names_credential(item) else object() for item in collection)
     return collection
 
 
