@@ -19,6 +19,7 @@ from tests.support.durable_tasks import (
     debounced,
     in_backoff,
     suspended,
+    waiting_for_first,
     with_failed_steps,
 )
 from tests.support.secured import SecuredCluster
@@ -102,7 +103,8 @@ def test_failed_steps_are_listed_in_order_and_can_be_run_again(page, client):
     check_fit_and_accessibility(page, f"task?id={lease.uuid}")
     names = page.locator("td[data-label=Step]")
     expect(names).to_have_text(["charge", *["ship"] * 3, "…", *["ship"] * 3, "refund", "mail"])
-    expect(row(page, "try 150 of 150: CarrierDown: <b>")).to_contain_text("failed (replayed)")
+    expect(row(page, "try 149 of 150: CarrierDown: <b>")).to_contain_text("failed (retried)")
+    expect(row(page, "CarrierDown: no route")).to_contain_text("failed (replayed)")
     expect(row(page, "mail")).to_contain_text("failed (runs again)")
     expect_text(page, "the step 'pack' was skipped", "144 more failures")
     press(page, "Show 100", "Show 44")
@@ -118,6 +120,11 @@ def test_a_backoff_and_a_wait_for_the_first_event_are_described(page, client):
     expect_text(page, "the next try of the step ship")
     press(page, "Run now")
     expect(page.locator("h1")).to_contain_text("ready")
+    id, _, winner = waiting_for_first(client, "shop.first")
+    open_view(page, f"task?id={id}")
+    expect_text(page, "the signal stop or any of 2 tasks")
+    client.cancel(winner)
+    expect(row(page, "task finished first").get_by_role("link")).to_have_text(winner)
 
 
 def test_bulk_actions_count_the_descendants_beforehand(page, client):

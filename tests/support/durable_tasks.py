@@ -38,8 +38,9 @@ def with_failed_steps(client, queue, tries=2):
     (lease,) = client.lease(queue, worker="w1", takes_steps=True)
     failures = [
         FailedStep("ship", 1 + n, f"try {n} of {tries}: CarrierDown: <b>\x1b[2J", True, NOTE)
-        for n in range(1, tries + 1)
+        for n in range(1, tries)
     ]
+    failures.append(FailedStep("ship", tries + 1, "CarrierDown: no route", True, NOTE))
     client.checkpoint(lease.token, "charge", b"\x01", position=1, note=NOTE)
     client.checkpoint(lease.token, "refund", b"\x02", position=tries + 2, failures=failures)
     client.record_failures(lease.token, [FailedStep("mail", tries + 3, "OSError: refused", False)])

@@ -1,5 +1,6 @@
 """Format a durable task's steps and their failures, its unread signals and what it waits for."""
 
+import re
 from collections.abc import Iterator
 from itertools import groupby
 from typing import Final
@@ -22,6 +23,8 @@ from raftq.protocol.wire import envelope
 _FAILURES_AT_EACH_END: Final = 3
 """Of a long run of failures, only this many are shown at its start and at its end."""
 _CANCELLED: Final = "cancelled by the task"
+_RETRIED: Final = re.compile(r"try \d+ of \d+: ")
+"""How a worker words a cancelled step, and a failed try that is followed by another."""
 
 
 def signal_names(wait: Wait) -> str:
@@ -60,7 +63,7 @@ def print_steps(found: StepList, state: TaskState | None) -> None:
         last = "value or error" if found.failures else "value"
         columns, rows = ("step", "outcome", "recorded", last), list(_rows(found, may_replay))
         output.print_table(columns, rows, drop=("recorded",), shorten=("step",), cut_last=True)
-    if may_replay and any(each.is_replayed for each in found.failures):
+    if may_replay and any(map(_reaches_task_again, found.failures)):
         print("\nA replayed failure is repeated without running its step.")
         if state is TaskState.DEAD:
             print("To run a step again, with all later ones:")
@@ -72,6 +75,10 @@ def print_steps(found: StepList, state: TaskState | None) -> None:
             for each in found.signals
         ]
         output.print_table(("unread signal", "received", "value"), unread, cut_last=True)
+
+
+def _reaches_task_again(failure: FailedStep) -> bool:
+    return failure.is_replayed and not _RETRIED.match(failure.error)
 
 
 def _in_order(found: StepList) -> list[RecordedStep | FailedStep]:
@@ -94,7 +101,7 @@ def _rows(found: StepList, may_replay: bool) -> Iterator[tuple[object, ...]]:
             return name, _outcome(record), at, _step_value(record)
         outcome = "cancelled" if record.error == _CANCELLED else "failed"
         if may_replay and record.is_replayed:
-            outcome += " (replayed)"
+            outcome += " (replayed)" if _reaches_task_again(record) else " (retried)"
         elif may_replay and newest[record.name] is record:
             outcome += " (runs again)"
         return name, Toned(outcome, "bad"), at, safe(record.error)

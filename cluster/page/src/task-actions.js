@@ -5,7 +5,7 @@ import { BulkAction, Descendants } from "./bulk.js";
 import { Action, Field, html } from "./components.js";
 import { link, zone } from "./format.js";
 import { escapeBidi } from "./html.js";
-import { inOrder, isFailure } from "./task-steps.js";
+import { inOrder, isFailure, reachesTaskAgain } from "./task-steps.js";
 
 const KEEP = '"***"'; // The node keeps the stored argument.
 
@@ -45,7 +45,7 @@ async function resumeFields({ task, steps, base }) {
     html`<option value=${record.name}>
       ${`Run again from ${record.name}${isFailure(record) ? " (failed)" : ""}`}
     </option>`;
-  const hasReplayed = records.some((each) => each.is_replayed);
+  const hasReplayed = records.some(reachesTaskAgain);
   return html`<${Descendants} count=${descendants} isRetry /> ${
       records.length > 0 &&
       html`<label

@@ -9,7 +9,9 @@ const CHARACTERS_SHOWN = 200;
 const TASKS_SHOWN = 5;
 const FAILURES_AT_EACH_END = 3;
 const FAILURES_PER_CLICK = 100;
+// How a worker words a cancelled step, and a failed try that is followed by another.
 const CANCELLED = "cancelled by the task";
+const RETRIED = /^try \d+ of \d+: /;
 
 const nameColumn = (label) => [label, (row) => html`<b>${row.name ?? "…"}</b>`];
 const timeColumn = (label) => [
@@ -67,6 +69,7 @@ export function inOrder({ steps, failures = [] }) {
 }
 
 export const isFailure = (record) => "error" in record;
+export const reachesTaskAgain = (record) => record.is_replayed && !RETRIED.test(record.error);
 
 // Replace the middle of each long run of failures with one row. `opened` has the number of
 // additional rows that the user has requested for a run, by its first position.
@@ -93,7 +96,8 @@ function stepOutcome({ kind, signal, value }) {
 
 function failureOutcome(failure, mayReplay, isNewest) {
   let text = failure.error === CANCELLED ? "cancelled" : "failed";
-  if (mayReplay && failure.is_replayed) text += " (replayed)";
+  if (mayReplay && failure.is_replayed)
+    text += reachesTaskAgain(failure) ? " (replayed)" : " (retried)";
   else if (mayReplay && isNewest) text += " (runs again)";
   return html`<span class="failed">${text}</span>`;
 }
@@ -123,7 +127,7 @@ function StepTable({ steps, mayReplay }) {
     [records.some(isFailure) ? "Value or error" : "Value", value, "text"],
     timeColumn("Recorded"),
   ];
-  const isExplained = mayReplay && records.some((each) => each.is_replayed);
+  const isExplained = mayReplay && records.some(reachesTaskAgain);
   return html`<h2>Steps</h2>
     <${Table} label="Steps" isStacked columns=${columns} rows=${collapsed(records, opened)} />
     ${isExplained && html`<p class="hint dim">A replayed failure is repeated without running its step.</p>`}`;

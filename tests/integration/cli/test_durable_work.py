@@ -14,6 +14,7 @@ from tests.support.durable_tasks import (
     dead_with_steps,
     in_backoff,
     suspended,
+    waiting_for_first,
     with_failed_steps,
     with_steps,
 )
@@ -143,12 +144,12 @@ def test_the_status_lists_failed_steps_in_order_and_a_retry_can_name_one(client,
     text = raftq("status", str(lease.uuid)).out
     assert step_rows(text) == [
         ("charge", "done"),
-        ("ship", "failed (replayed)"),
+        ("ship", "failed (retried)"),
         ("ship", "failed (replayed)"),
         ("refund", "done"),
         ("mail", "failed (runs again)"),
     ]
-    assert "try 2 of 2: CarrierDown" in text and "\x1b" not in text
+    assert "try 1 of 2: CarrierDown" in text and "\x1b" not in text
     (command,) = re.findall(r"raftq (task retry .*)", text)
     raftq(*command.replace("STEP", "ship").split())
     assert step_rows(raftq("status", str(lease.uuid)).out) == [("charge", "done")]
@@ -216,7 +217,8 @@ def test_the_history_shortens_the_errors_of_very_many_failed_steps(client, queue
     failures = [FailedStep("poll", n, "x" * 1_000, True) for n in range(1, 2_001)]
     client.record_failures(lease.token, failures)
     client.ack(lease.token)
-    assert [len(each.error) for each in client.record(lease.uuid).steps.failures] == [500] * 2_000
+    record = client.record(lease.uuid).steps
+    assert [len(each.error) for each in record.failures] == [500] * 2_000
 
 
 def test_a_divergence_is_explained_even_if_it_contains_an_id(client, raftq, queue):
@@ -231,9 +233,20 @@ def test_a_divergence_is_explained_even_if_it_contains_an_id(client, raftq, queu
 def test_a_backoff_names_its_step_and_a_retry_ends_it(client, raftq, queue):
     id = in_backoff(client, queue)
     (reason,) = client.why(id).reasons
-    assert reason.rule == "backoff" and "try 2 of 2: CarrierDown" in reason.text
+    assert reason.rule == "backoff" and "CarrierDown: no route" in reason.text
     assert "next try of the step ship" in raftq("status", id).out
     assert client.retry(id) == "ready"
+
+
+def test_a_wait_for_the_first_event_shows_the_candidates_and_the_winner(client, http, raftq, queue):
+    id, *others = waiting_for_first(client, queue)
+    (reason,) = client.why(id).reasons
+    assert reason.rule == "first"
+    assert reason.facts == {"step": "race", "signals": ["stop"], "tasks": others}
+    assert "the signal stop or any of 2 tasks" in raftq("status", id).out
+    client.cancel(others[1])
+    assert others[1] in raftq("status", id).out
+    assert http(f"GET /v1/tasks/{id}/steps").json["steps"][-1]["value"] == others[1]
 
 
 def test_a_signal_with_exact_digits_is_shown_as_its_value(client, raftq, queue):
