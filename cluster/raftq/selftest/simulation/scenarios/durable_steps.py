@@ -94,7 +94,7 @@ class _Orders:
         await context.pause(0.02)
         if stalls or "charge" not in steps or context.random.random() < 0.3:
             await self._charge(context, lease, order)
-        if lease.keeps_failures and not order.has_failed and context.random.random() < 0.2:
+        if lease.keeps_failures and not order.has_failed and context.random.random() < 0.5:
             await self._fail_step(context, lease, order)
         elif "sleep" not in steps:
             await client.suspend_many([SuspendItem(token, "sleep", _SLEEP_MS)])
