@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from types import ModuleType
 
 MOVED_MODULES = {
+    "raftq.app.tasks.context": "raftq.app.running.context",
     "raftq.app.tasks.durable_waits": "raftq.app.tasks.durable.waits",
     "raftq.cli.bench": "raftq.selftest.bench",
     "raftq.cli.config_place": "raftq.cli.config_location",

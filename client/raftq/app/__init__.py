@@ -41,9 +41,10 @@ if TYPE_CHECKING:
     from raftq.app.errors.failed_task import FailedTask
     from raftq.app.hooks import Failure, Hook, Outgoing
     from raftq.app.jobs.job import Job, Jobs
+    from raftq.app.running.context import Context, current
     from raftq.app.serialization.secrets import Secret
     from raftq.app.tasks.batch import BatchTask
-    from raftq.app.tasks.context import BatchItem, Context, current
+    from raftq.app.tasks.batch_item import BatchItem
     from raftq.app.tasks.drafts import Draft
     from raftq.app.tasks.durable.waits import ReceivedSignal
     from raftq.app.tasks.flows import Chain, Flow, Group, Signature, Step
@@ -92,7 +93,8 @@ _EXPORTS = {
     "raftq.app.jobs.job": "Job Jobs",
     "raftq.app.serialization.secrets": "Secret",
     "raftq.app.tasks.batch": "BatchTask",
-    "raftq.app.tasks.context": "BatchItem Context current",
+    "raftq.app.running.context": "Context current",
+    "raftq.app.tasks.batch_item": "BatchItem",
     "raftq.app.tasks.drafts": "Draft",
     "raftq.app.tasks.durable.waits": "ReceivedSignal",
     "raftq.app.tasks.flows": "Chain Flow Group Signature Step",

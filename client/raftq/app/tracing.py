@@ -12,8 +12,9 @@ from typing import Final
 
 from raftq.app.errors.remote_error import RemoteError, headline
 from raftq.app.hooks import Hook, Outgoing
+from raftq.app.running.context import Context
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
-from raftq.app.tasks.context import BatchItem, Context
+from raftq.app.tasks.batch_item import BatchItem
 
 try:
     from opentelemetry import context as contexts

@@ -15,8 +15,8 @@ from raftq.app.errors import DoNotRetry, RetryLater, TimeLimitExceeded
 from raftq.app.execution.run import Handler, Run
 from raftq.app.hooks import Hook
 from raftq.app.jobs.job import Job, Jobs
+from raftq.app.running.context import Context, current
 from raftq.app.serialization.secrets import Secret
-from raftq.app.tasks.context import Context, current
 from raftq.app.tasks.drafts import Draft
 from raftq.app.tasks.flows import Chain, Flow, Group, Step
 from raftq.app.tasks.task import Task

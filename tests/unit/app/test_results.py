@@ -14,7 +14,7 @@ from tests.support.run_control import Control
 from raftq.app.errors import ResultTimeout, TaskFailed, UnreadableResult
 from raftq.app.jobs import waiting
 from raftq.app.jobs.job import Job
-from raftq.app.tasks.context import Context, running_as
+from raftq.app.running.context import Context, running_as
 from raftq.app.tasks.task import Task
 from raftq.protocol.errors import Forbidden, InvalidRequest, NoLeader, UnknownTask
 from raftq.protocol.fields import TaskState

@@ -9,8 +9,8 @@ from uuid import UUID
 import msgspec
 from msgspec import structs
 
+from raftq.app.running.context import current
 from raftq.app.serialization import envelope
-from raftq.app.tasks.context import current
 from raftq.app.tasks.drafts import Draft
 from raftq.protocol.fields import OnParentFailure
 from raftq.protocol.options import NewTask, TaskOptions

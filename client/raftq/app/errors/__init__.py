@@ -181,6 +181,7 @@ class StepTimeout(RaftqError, TimeoutError):
     interrupted, but a request that it had already sent may still take effect.
     """
 
+    __module__ = _ERRORS_MODULE
     code = "step_timeout"
 
 

@@ -19,10 +19,10 @@ from raftq.app.execution.outcomes import LeaseEnded, RequeueTask
 from raftq.app.execution.parent_results import with_results
 from raftq.app.execution.run import Run, default_retry_delay
 from raftq.app.jobs.run_control import RunControl
+from raftq.app.running.context import Context
 from raftq.app.serialization import envelope
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.tasks.backoff import pause_ms
-from raftq.app.tasks.context import Context
 from raftq.app.tasks.flows import WHEN_FAILED
 from raftq.app.tasks.patterns import for_listener
 from raftq.app.tasks.task import Invocation, Task

@@ -8,7 +8,7 @@ from typing import Final, cast
 
 from raftq.app.errors import LimitReached, RunFailed, TimeLimitExceeded
 from raftq.app.errors.remote_error import RemoteError, type_name
-from raftq.app.execution.outcomes import Interrupted, StillRunning
+from raftq.app.execution.outcomes import Interrupted, RunStopped, StillRunning
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.tasks.retry_rules import ALWAYS, RetryRules, terms
 
@@ -53,8 +53,11 @@ def _is_internal(calls: TracebackType) -> bool:
 def after_time_limit(error: BaseException, seconds: float, secrets: SecretMask) -> BaseException:
     """Return how an attempt ends that was interrupted at its time limit and then raised `error`.
 
-    That is a time-limit failure, unless the attempt failed with a more specific error.
+    That is a time-limit failure, unless the attempt failed with a more specific error, or has
+    caught the interrupt and gone on to a durable wait.
     """
+    if isinstance(error, RunStopped) and error.suspension is not None:
+        return error
     if not isinstance(error, RunFailed):
         where = RemoteError.of(error).masked(secrets.text).traceback
         return RunFailed(time_limit_text(seconds, where))

@@ -13,8 +13,8 @@ from functools import cache, wraps
 from typing import Final
 
 from raftq.app.jobs.run_control import current_run
+from raftq.app.running.context import Context
 from raftq.app.serialization.secrets import SecretMask
-from raftq.app.tasks.context import Context
 
 _STANDARD_FIELDS: Final = frozenset(
     {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from raftq.app.jobs.run_control import current_run
+from raftq.app.running.context import Context
 from raftq.app.serialization.secrets import SecretMask
-from raftq.app.tasks.context import Context
 
 
 def mask_log_records() -> None:

@@ -29,7 +29,7 @@ from raftq.app.execution.logs import (
     fields_as_text,
 )
 from raftq.app.jobs.run_control import current_run
-from raftq.app.tasks.context import Context
+from raftq.app.running.context import Context
 from raftq.protocol.wire.envelope import HIDDEN
 
 _ROOT: Final = logging.getLogger()

@@ -24,7 +24,7 @@ from raftq.app.serialization.arrays import array_rows, is_array_type
 from raftq.app.serialization.secrets import Secret, SecretMask, is_secret
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.tasks.arguments import Arguments
-from raftq.app.tasks.context import BatchItem
+from raftq.app.tasks.batch_item import BatchItem
 from raftq.app.tasks.decorated_arguments import arguments_of
 from raftq.app.tasks.options import DeclarationOptions
 from raftq.app.tasks.retry_rules import terms

@@ -19,7 +19,7 @@ from raftq.app.serialization import envelope
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.tasks.arguments import Arguments
-from raftq.app.tasks.context import BatchItem
+from raftq.app.tasks.batch_item import BatchItem
 from raftq.app.tasks.debounce import Debouncing, default_key
 from raftq.app.tasks.decorated_arguments import arguments_of
 from raftq.app.tasks.drafts import Draft, DraftBatch, Producer, around_sending

@@ -23,7 +23,7 @@ from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
 from raftq.app.execution.perform import aperform, register_task_loop, unregister_task_loop
 from raftq.app.execution.run import Run
 from raftq.app.execution.thread_interrupts import Limited, interrupt_run
-from raftq.app.tasks.context import current
+from raftq.app.running.context import current
 from raftq.app.tasks.task import Invocation
 from raftq.client.interrupts import thread_traceback
 from raftq.common import started_programs

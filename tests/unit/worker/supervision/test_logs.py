@@ -11,7 +11,7 @@ import pytest
 from tests.support.run_control import Control
 
 from raftq.app.execution.logs import Style, configure_logs, keep_logs
-from raftq.app.tasks.context import Context, running_as
+from raftq.app.running.context import Context, running_as
 
 CONTEXT = Context(UUID(int=1), "send", "mail", 2, 77, Control())
 

@@ -14,7 +14,7 @@ from raftq.app.jobs.connections import ClusterAccess
 from raftq.app.jobs.job import Job
 from raftq.app.jobs.run_control import RunControl
 from raftq.app.tasks.durable import step_calls
-from raftq.app.tasks.durable.operation import Operation
+from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.app.tasks.durable.turns import Turn, Turns
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.outages import OUTAGE
@@ -29,7 +29,7 @@ _log: Final = logging.getLogger(__name__)
 _RETRY_SECONDS: Final = 0.2
 
 
-class Driver(Protocol):
+class StepDriver(Protocol):
     @property
     def turns(self) -> Turns | None:
         """None if operations continue at once, in the order in which they are called."""
@@ -45,7 +45,7 @@ class Driver(Protocol):
         """Send an idempotent request until it is answered, or raise LeaseLost once the lease is."""
         ...
 
-    async def wait(self, operation: Operation, turn: Turn) -> None: ...
+    async def wait(self, operation: DurableOperation, turn: Turn) -> None: ...
 
     async def result(self, job: Job[T]) -> T: ...
 
@@ -72,7 +72,7 @@ class BlockingDriver:
                 _check_may_retry(self._access, self._control, error)
             threading.Event().wait(_RETRY_SECONDS)  # The worker can interrupt this, unlike a sleep.
 
-    async def wait(self, operation: Operation, turn: Turn) -> None:
+    async def wait(self, operation: DurableOperation, turn: Turn) -> None:
         """Return at once."""
 
     async def result(self, job: Job[T]) -> T:
@@ -101,7 +101,7 @@ class AsyncDriver:
                 _check_may_retry(self._access, self._control, error)
             await asyncio.sleep(_RETRY_SECONDS)
 
-    async def wait(self, operation: Operation, turn: Turn) -> None:
+    async def wait(self, operation: DurableOperation, turn: Turn) -> None:
         await self.turns.wait(operation, turn)
 
     async def result(self, job: Job[T]) -> T:

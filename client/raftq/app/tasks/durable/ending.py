@@ -6,10 +6,10 @@ from typing import Final
 from raftq.app.errors import InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
 from raftq.app.tasks.durable import escapes, rules
-from raftq.app.tasks.durable.drivers import Driver
+from raftq.app.tasks.durable.drivers import StepDriver
 from raftq.app.tasks.durable.journal import DurableRun, StepJournal
 from raftq.app.tasks.durable.notes import Note
-from raftq.app.tasks.durable.operation import Operation
+from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.app.tasks.durable.turns import POLL_SECONDS, Turn
 from raftq.protocol.errors import RaftqError
 
@@ -48,11 +48,11 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     return False
 
 
-async def _check_nothing_is_skipped(journal: StepJournal, driver: Driver) -> None:
+async def _check_nothing_is_skipped(journal: StepJournal, driver: StepDriver) -> None:
     journal.check_may_continue()
     if journal.is_strict and driver.turns is not None:
         # Coroutines that the function has left behind may still be on their way to their records.
-        end = Operation("", Note(), journal.token, None, None, [], 0)
+        end = DurableOperation("", Note(), journal.token, None, None, [], 0)
         driver.turns.enter(end)
         try:
             await driver.wait(end, Turn.BEGIN)
@@ -64,7 +64,7 @@ async def _check_nothing_is_skipped(journal: StepJournal, driver: Driver) -> Non
         return  # It is in `journal.fatal`.
 
 
-async def _close(journal: StepJournal, driver: Driver, error: BaseException | None) -> None:
+async def _close(journal: StepJournal, driver: StepDriver, error: BaseException | None) -> None:
     """Reject new calls, and let running steps be recorded, such as the siblings of a failed one."""
     journal.close()
     journal.has_failed = error is not None
@@ -80,7 +80,7 @@ async def _close(journal: StepJournal, driver: Driver, error: BaseException | No
 
 
 async def _record_escapes(
-    run: DurableRun, journal: StepJournal, driver: Driver, error: BaseException | None
+    run: DurableRun, journal: StepJournal, driver: StepDriver, error: BaseException | None
 ) -> None:
     """Record which failed steps run again, and note whether the task is dead."""
     wait = None

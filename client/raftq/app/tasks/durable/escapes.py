@@ -9,7 +9,7 @@ from typing import Final
 
 from raftq.app.errors import DoNotRetry, InvalidStep, RetryLater, TaskFailed, WaitTimeout
 from raftq.app.errors.groups import leaves, paths
-from raftq.app.tasks.durable.failures import Failure
+from raftq.app.tasks.durable.failures import StepFailure
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
 
 _RAISE: Final = dis.opmap["RAISE_VARARGS"]
@@ -18,11 +18,11 @@ _WAIT_ERRORS: Final = {StepKind.TIMEOUT: WaitTimeout, StepKind.TASKS: TaskFailed
 
 @dataclass(slots=True)
 class Verdict:
-    forgotten: list[Failure] = field(default_factory=lambda: [])
+    forgotten: list[StepFailure] = field(default_factory=lambda: [])
     """The failures whose steps run again in the next attempt."""
-    handled: list[Failure] = field(default_factory=lambda: [])
+    handled: list[StepFailure] = field(default_factory=lambda: [])
     """Those of them after which the task ran other steps without asking for a retry."""
-    settled: list[Failure] = field(default_factory=lambda: [])
+    settled: list[StepFailure] = field(default_factory=lambda: [])
     """The escaped failures that stay recorded, so that a retry would only raise them again."""
     is_final: bool = False
 
@@ -36,7 +36,7 @@ class Verdict:
                 yield failure.stored, failure.is_recorded
 
 
-def decide(received: Sequence[Failure], error: BaseException, is_strict: bool) -> Verdict:
+def decide(received: Sequence[StepFailure], error: BaseException, is_strict: bool) -> Verdict:
     """Apply the rules for each failure that has escaped as `error`, or as a part of it."""
     verdict = Verdict()
     search = _Search(received)
@@ -62,7 +62,9 @@ def decide(received: Sequence[Failure], error: BaseException, is_strict: bool) -
     return verdict
 
 
-def _with_consequences(forgotten: Sequence[Failure], received: Sequence[Failure]) -> list[Failure]:
+def _with_consequences(
+    forgotten: Sequence[StepFailure], received: Sequence[StepFailure]
+) -> list[StepFailure]:
     """Add the later calls of the same steps, and the cancellations that may have followed."""
     first = {x.stored.name: x.number for x in sorted(forgotten, key=lambda x: -x.number)}
     earliest = min(first.values(), default=None)
@@ -77,9 +79,9 @@ def _with_consequences(forgotten: Sequence[Failure], received: Sequence[Failure]
 class _Search:
     """Follows an exception back to the failures of steps that it stands for."""
 
-    def __init__(self, received: Sequence[Failure]) -> None:
+    def __init__(self, received: Sequence[StepFailure]) -> None:
         self._received: Final = received
-        self._by_error: dict[int, list[Failure]] = {}
+        self._by_error: dict[int, list[StepFailure]] = {}
         for failure in received:
             for error in {id(x): x for path in paths(failure.error) for x in path}.values():
                 # One exception object is the failure of a step and of the steps around it.
@@ -87,8 +89,8 @@ class _Search:
                 is_outer = bool(earlier) and earlier[-1].operation.outer is failure.operation
                 self._by_error[id(error)] = [*earlier, failure] if is_outer else [failure]
 
-    def causes_of(self, error: BaseException) -> list[Failure]:
-        found: list[Failure] = []
+    def causes_of(self, error: BaseException) -> list[StepFailure]:
+        found: list[StepFailure] = []
         pending, visited = [error], set[int]()
         while pending:
             error = pending.pop()
@@ -104,7 +106,7 @@ class _Search:
                 pending += leaves(cause)
         return found
 
-    def _cancelled_together(self, known: Sequence[Failure]) -> list[Failure]:
+    def _cancelled_together(self, known: Sequence[StepFailure]) -> list[StepFailure]:
         """Return the operations that one timeout cancelled, which are adjacent in the journal.
 
         `gather` and task groups raise a CancelledError of their own, which is not `known`.
@@ -112,7 +114,7 @@ class _Search:
         last = next(iter(known), None) or next(
             (each for each in reversed(self._received) if _has_ended_its_task(each)), None
         )
-        together: list[Failure] = []
+        together: list[StepFailure] = []
         for each in reversed(self._received[: self._received.index(last) + 1] if last else ()):
             is_adjacent = not together or together[-1].stored.position == each.stored.position + 1
             if not (each.is_cancellation and is_adjacent):
@@ -121,7 +123,7 @@ class _Search:
         return together
 
 
-def _has_ended_its_task(failure: Failure) -> bool:
+def _has_ended_its_task(failure: StepFailure) -> bool:
     task = failure.operation.task
     return failure.is_cancellation and task is not None and task.cancelled()
 

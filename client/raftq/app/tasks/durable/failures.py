@@ -17,7 +17,7 @@ from raftq.app.errors.remote_error import headline, type_name
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.durable import exception_records, notes
 from raftq.app.tasks.durable.notes import Note
-from raftq.app.tasks.durable.operation import Operation
+from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.protocol import limits
 from raftq.protocol.steps import FailedStep
 
@@ -27,8 +27,8 @@ _DETAILED_BYTES_MAX: Final = 1 * limits.MIB
 
 
 @dataclass(slots=True, eq=False)
-class Failure:
-    operation: Operation
+class StepFailure:
+    operation: DurableOperation
     error: BaseException
     stored: FailedStep
     note: Note
@@ -49,12 +49,12 @@ class Failures:
         self._lock: Final = threading.RLock()
         self._count = len(recorded)
         self._bytes = sum(map(_bytes_of, recorded))
-        self._held: list[Failure] = []
-        self.received: Final[list[Failure]] = []
+        self._held: list[StepFailure] = []
+        self.received: Final[list[StepFailure]] = []
         """The held and the recorded failures, in the order in which the task received them."""
         self.received_count = 0
 
-    def hold(self, operation: Operation, error: BaseException, note: Note) -> None:
+    def hold(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
         """Note a new failure, or raise InvalidStep if the task has too many."""
         with self._lock:
             if self._is_full:  # A loop that polls one step loses only its count of calls.
@@ -62,7 +62,7 @@ class Failures:
             stored = self.describe(operation, operation.position, error, note)
             self._held.append(self._receive(operation, error, stored, note, is_recorded=False))
 
-    def note_replayed(self, operation: Operation, error: BaseException) -> None:
+    def note_replayed(self, operation: DurableOperation, error: BaseException) -> None:
         record = operation.record
         assert record is not None
         assert isinstance(record.stored, FailedStep)
@@ -71,21 +71,21 @@ class Failures:
 
     def _receive(
         self,
-        operation: Operation,
+        operation: DurableOperation,
         error: BaseException,
         stored: FailedStep,
         note: Note,
         *,
         is_recorded: bool,
-    ) -> Failure:
-        failure = Failure(operation, error, stored, note, is_recorded, self.received_count)
+    ) -> StepFailure:
+        failure = StepFailure(operation, error, stored, note, is_recorded, self.received_count)
         self.received.append(failure)
         self.received_count += 1
         return failure
 
     def describe(
         self,
-        operation: Operation,
+        operation: DurableOperation,
         position: int,
         error: BaseException,
         note: Note,
@@ -115,26 +115,26 @@ class Failures:
     def _is_full(self) -> bool:
         return self._count >= limits.STEP_FAILURES_MAX
 
-    def held(self) -> list[Failure]:
+    def held(self) -> list[StepFailure]:
         return list(self._held)
 
-    def held_before(self, operation: Operation) -> list[Failure]:
+    def held_before(self, operation: DurableOperation) -> list[StepFailure]:
         """Return the held failures that the task may have acted on by calling an operation."""
         return [each for each in self.held() if each.number < operation.seen_failures]
 
-    def note_recorded(self, failures: Sequence[Failure]) -> None:
+    def note_recorded(self, failures: Sequence[StepFailure]) -> None:
         with self._lock:
             for each in failures:
                 each.is_recorded = True
             self._held = [each for each in self._held if not each.is_recorded]
 
-    def drop_inner(self, outer: Operation) -> None:
+    def drop_inner(self, outer: DurableOperation) -> None:
         """Drop the held failures inside a step that has ended. Its own outcome replaces them."""
         if self._held:
             with self._lock:
                 self._drop([each for each in self._held if each.operation.outer is outer])
 
-    def _drop(self, failures: Sequence[Failure]) -> None:
+    def _drop(self, failures: Sequence[StepFailure]) -> None:
         for each in failures:
             self._held.remove(each)
             self.received.remove(each)

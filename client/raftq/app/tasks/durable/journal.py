@@ -22,11 +22,11 @@ from raftq.app.jobs.run_control import RunControl
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.drafts import Producer, in_parts
 from raftq.app.tasks.durable import notes
-from raftq.app.tasks.durable.drivers import AsyncDriver, BlockingDriver, Driver, Request
-from raftq.app.tasks.durable.failures import Failure, Failures, shortened
+from raftq.app.tasks.durable.drivers import AsyncDriver, BlockingDriver, Request, StepDriver
+from raftq.app.tasks.durable.failures import Failures, StepFailure, shortened
 from raftq.app.tasks.durable.notes import Note
-from raftq.app.tasks.durable.operation import Operation, running_step
-from raftq.app.tasks.durable.replay import Record, Replay
+from raftq.app.tasks.durable.operation import DurableOperation, running_step
+from raftq.app.tasks.durable.replay import Replay, StepRecord
 from raftq.app.tasks.durable.turns import Turns
 from raftq.client.methods.base import is_unknown_call
 from raftq.protocol import limits
@@ -93,7 +93,7 @@ class StepJournal:
 
         self.claims: Final[dict[str, object]] = {}
         """The names of the operations that are open, or have returned a value."""
-        self.open_operations: Final[dict[Operation, None]] = {}
+        self.open_operations: Final[dict[DurableOperation, None]] = {}
         self.last_step: RecordedStep | None = None
         """The step that the task received last, unless another operation has begun since."""
         self.spawned: Final[set[UUID]] = set()
@@ -145,7 +145,7 @@ class StepJournal:
         self._async_drivers.clear()  # Their turns are for an empty journal.
         self._started_at = time.monotonic()
 
-    def callers_driver(self) -> Driver:
+    def callers_driver(self) -> StepDriver:
         return self.async_driver() if isinstance(self._caller, asyncio.Task) else self.blocking
 
     def async_driver(self) -> AsyncDriver:
@@ -193,7 +193,7 @@ class StepJournal:
         return int((time.monotonic() - self._started_at) * 1_000)
 
     @property
-    def current_step(self) -> Operation | None:
+    def current_step(self) -> DurableOperation | None:
         """The step of this run inside whose function the calling code is."""
         step = running_step.get()
         return step if step is not None and step.token == self.token else None
@@ -204,7 +204,7 @@ class StepJournal:
     def next_position(self) -> int:
         return next(self._positions)
 
-    def idempotency_key(self, step: Operation) -> str:
+    def idempotency_key(self, step: DurableOperation) -> str:
         return str(uuid5(self.task_id, f"{self._restarts}:{step.name}"))
 
     def checked_name(self, name: object, what: str = "step") -> str:
@@ -259,7 +259,7 @@ class StepJournal:
             raise self.fatal
         self.warn("replay_diverged", divergence=how)
 
-    def discard(self, record: Record, why: str) -> NoReturn:
+    def discard(self, record: StepRecord, why: str) -> NoReturn:
         """Give up a failure that cannot be replayed: end a strict task, or run the step again."""
         assert isinstance(record.stored, FailedStep)
         self.check_may_continue()
@@ -273,7 +273,9 @@ class StepJournal:
 
     # ------------------------------------------------------------ recording
 
-    async def record_value(self, driver: Driver, step: Operation, value: bytes) -> RecordedStep:
+    async def record_value(
+        self, driver: StepDriver, step: DurableOperation, value: bytes
+    ) -> RecordedStep:
         """Record a step with its follow-ups and its earlier failures. The first value is kept."""
         _check_size(step, value)
         children = in_parts(step.follow_ups) if step.follow_ups else ()
@@ -313,7 +315,7 @@ class StepJournal:
         self._unsent.append(stored)
 
     async def record_failures(
-        self, driver: Driver, held: Sequence[Failure], escaped_wait: str | None = None
+        self, driver: StepDriver, held: Sequence[StepFailure], escaped_wait: str | None = None
     ) -> bool:
         """Record held failures with everything unsent, and return whether there was anything."""
         divergence = self._divergence if self._divergence != self._reported_divergence else None
@@ -340,7 +342,7 @@ class StepJournal:
         self._reported_divergence = divergence or self._reported_divergence
         return True
 
-    async def _send(self, driver: Driver, what: str, request: Request[T]) -> T:
+    async def _send(self, driver: StepDriver, what: str, request: Request[T]) -> T:
         try:
             return await driver.send(request)
         except LeaseLost as error:
@@ -352,7 +354,7 @@ class StepJournal:
             raise InvalidStep(f"{what} was not recorded: {reason}") from None
 
 
-def _check_size(step: Operation, value: bytes) -> None:
+def _check_size(step: DurableOperation, value: bytes) -> None:
     if len(value) > limits.STEP_BYTES_MAX:
         raise InvalidStep(
             f"the value of step {step.name!r} takes {len(value)} bytes, and a task's steps "

@@ -6,23 +6,23 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftq.app.tasks.durable.notes import Note
-from raftq.app.tasks.durable.replay import Record
+from raftq.app.tasks.durable.replay import StepRecord
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.options import NewTask
 from raftq.protocol.steps import RecordedStep
 
 
 @dataclass(slots=True, eq=False)
-class Operation:
+class DurableOperation:
     name: str
     note: Note
     token: int
     """The fencing token of the run that called it."""
-    outer: "Operation | None"
+    outer: "DurableOperation | None"
     """The step whose function called it."""
-    record: Record | None
+    record: StepRecord | None
     """Its recorded outcome, or None if it is new."""
-    tries: list[Record]
+    tries: list[StepRecord]
     """The failed tries that its own options have used up in earlier runs."""
     seen_failures: int
     """How many failures the task had received when it made the call."""
@@ -40,5 +40,5 @@ class Operation:
     """The tasks to enqueue when it is recorded."""
 
 
-running_step: Final[ContextVar[Operation | None]] = ContextVar("raftq_step", default=None)
+running_step: Final[ContextVar[DurableOperation | None]] = ContextVar("raftq_step", default=None)
 """The step whose function is running."""

@@ -11,7 +11,7 @@ from raftq.protocol.steps import FailedStep, RecordedStep, StepList
 
 
 @dataclass(slots=True, eq=False)
-class Record:
+class StepRecord:
     """The outcome of one call of an operation."""
 
     stored: RecordedStep | FailedStep
@@ -38,10 +38,10 @@ class Replay:
 
     def __init__(self, found: StepList, version: int) -> None:
         self._version: Final = version
-        self._pending: dict[str, deque[Record]] = {}
+        self._pending: dict[str, deque[StepRecord]] = {}
         """By name, the records that this run has not received yet."""
-        failures = [Record(each, notes.decode(each.note)) for each in found.failures]
-        values = [Record(each, notes.decode(each.note)) for each in found.steps]
+        failures = [StepRecord(each, notes.decode(each.note)) for each in found.failures]
+        values = [StepRecord(each, notes.decode(each.note)) for each in found.steps]
         forgotten = [
             (each.position, each.note.forgotten_at) for each in failures if each.note.forgotten_at
         ]
@@ -64,7 +64,7 @@ class Replay:
         positions = [max(each.position, each.note.forgotten_at) for each in failures + values]
         self.last_position: Final = max(positions, default=0)
 
-    def is_binding(self, record: Record) -> bool:
+    def is_binding(self, record: StepRecord) -> bool:
         """Return whether every correct replay repeats the call that made a record."""
         is_exempt = record.is_optional or record.note.is_loose or not record.position
         return not is_exempt and record.note.version == self._version
@@ -72,9 +72,9 @@ class Replay:
     def has_record(self, name: str) -> bool:
         return bool(self._pending.get(name))
 
-    def look_up(self, name: str) -> tuple[Record | None, list[Record]]:
+    def look_up(self, name: str) -> tuple[StepRecord | None, list[StepRecord]]:
         """Return the outcome of the next call of a name, if any, and that call's failed tries."""
-        tries: list[Record] = []
+        tries: list[StepRecord] = []
         for record in self._pending.get(name, ()):
             self.unreached.pop(record, None)
             if not record.note.is_try:
@@ -90,7 +90,7 @@ class Replay:
 
     def keep_for_next_call(self, step: RecordedStep) -> None:
         """Add a value whose call was interrupted before it could return."""
-        record = Record(step, notes.decode(step.note), is_optional=True)
+        record = StepRecord(step, notes.decode(step.note), is_optional=True)
         self._pending.setdefault(step.name, deque()).append(record)
 
     def unread_steps(self) -> Iterator[RecordedStep]:

@@ -15,11 +15,11 @@ from msgspec import structs
 from raftq.app.errors import InvalidStep, Suspended, TimeLimitExceeded
 from raftq.app.errors.groups import leaves
 from raftq.app.tasks.durable import exception_records, notes
-from raftq.app.tasks.durable.drivers import Driver
+from raftq.app.tasks.durable.drivers import StepDriver
 from raftq.app.tasks.durable.journal import StepJournal, Stop
 from raftq.app.tasks.durable.notes import Note
-from raftq.app.tasks.durable.operation import Operation
-from raftq.app.tasks.durable.replay import Record
+from raftq.app.tasks.durable.operation import DurableOperation
+from raftq.app.tasks.durable.replay import StepRecord
 from raftq.app.tasks.durable.turns import Turn
 from raftq.protocol import limits
 from raftq.protocol.commands import SuspendItem, WaitItem
@@ -28,14 +28,14 @@ from raftq.protocol.wire.envelope import HIDDEN
 
 T = TypeVar("T")
 Outcome: TypeAlias = RecordedStep | BaseException
-Perform: TypeAlias = Callable[[Operation], Awaitable[Outcome]]
+Perform: TypeAlias = Callable[[DurableOperation], Awaitable[Outcome]]
 _ENDED: Final = "the task's function has already ended"
 _SKIPPED_SHOWN_MAX: Final = 3
 
 
 async def operate(
     journal: StepJournal,
-    driver: Driver,
+    driver: StepDriver,
     name: str,
     kinds: Collection[StepKind],
     note: Note,
@@ -73,8 +73,8 @@ async def operate(
 
 
 def _open(
-    journal: StepJournal, driver: Driver, name: str, kinds: Collection[StepKind], note: Note
-) -> Operation:
+    journal: StepJournal, driver: StepDriver, name: str, kinds: Collection[StepKind], note: Note
+) -> DurableOperation:
     """Reserve a name, and find the record of this call."""
     _check_is_open(journal)
     outer = journal.current_step
@@ -87,7 +87,7 @@ def _open(
         )
     record, tries = journal.replay.look_up(name)
     seen_failures = journal.failures.received_count
-    operation = Operation(name, note, journal.token, outer, record, tries, seen_failures)
+    operation = DurableOperation(name, note, journal.token, outer, record, tries, seen_failures)
     _check_may_call(journal, operation, kinds)
     claim(journal, name, operation)
     journal.open_operations[operation] = None
@@ -102,7 +102,7 @@ def _check_is_open(journal: StepJournal) -> None:
         raise Suspended(_ENDED)
 
 
-def claim(journal: StepJournal, name: str, operation: Operation | None = None) -> None:
+def claim(journal: StepJournal, name: str, operation: DurableOperation | None = None) -> None:
     """Reserve a name for an operation, or for a call that needs none."""
     _check_is_open(journal)
     owner = operation or object()
@@ -115,7 +115,7 @@ def claim(journal: StepJournal, name: str, operation: Operation | None = None) -
 
 
 def _check_may_call(
-    journal: StepJournal, operation: Operation, kinds: Collection[StepKind]
+    journal: StepJournal, operation: DurableOperation, kinds: Collection[StepKind]
 ) -> None:
     stored = operation.record and operation.record.stored
     if isinstance(stored, RecordedStep) and stored.kind not in kinds:
@@ -131,7 +131,7 @@ def _check_may_call(
 
 
 def _close(
-    journal: StepJournal, driver: Driver, operation: Operation, outcome: Outcome | None
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation, outcome: Outcome | None
 ) -> None:
     """End a call. Unless it has returned a value, the task may call the same name again."""
     journal.open_operations.pop(operation, None)
@@ -148,7 +148,7 @@ def _close(
 
 
 async def _replay(
-    journal: StepJournal, driver: Driver, operation: Operation, record: Record
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation, record: StepRecord
 ) -> Outcome:
     await wait_for_order(driver, operation, record.position)
     journal.check_may_continue()
@@ -166,26 +166,27 @@ async def _replay(
     return error
 
 
-async def wait_for_order(driver: Driver, operation: Operation, position: int) -> None:
+async def wait_for_order(driver: StepDriver, operation: DurableOperation, position: int) -> None:
     """Wait until all earlier outcomes have returned. Records of older workers have no order."""
     if position:
         operation.position = position
         await driver.wait(operation, Turn.RETURN)
 
 
-def check_arguments(journal: StepJournal, operation: Operation, record: Record) -> None:
+def check_arguments(journal: StepJournal, operation: DurableOperation, record: StepRecord) -> None:
     digests = operation.note.arguments, record.note.arguments
     if digests[0] != digests[1] and None not in digests and journal.replay.is_binding(record):
         journal.diverge(f"step {operation.name!r} was recorded with other arguments")
 
 
-def _on_unstored(journal: StepJournal, record: Record, attribute: str) -> NoReturn:
+def _on_unstored(journal: StepJournal, record: StepRecord, attribute: str) -> NoReturn:
     if journal.is_closed:
         raise AttributeError(f"the attribute {attribute!r} was not recorded with the exception")
     journal.discard(
         record,
-        f"the task reads `{attribute}` of the exception of step {record.name!r}, which could not "
-        "be recorded; catch the exception inside the step and return what the task needs",
+        f"the exception of step {record.name!r} cannot be replayed, because `{attribute}` is "
+        "missing. If that is a class, import it or keep an alias under its old name; otherwise "
+        "catch the exception inside the step and return what the task needs",
     )
 
 
@@ -193,7 +194,7 @@ def _on_unstored(journal: StepJournal, record: Record, attribute: str) -> NoRetu
 
 
 async def _perform(
-    journal: StepJournal, driver: Driver, operation: Operation, perform: Perform
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation, perform: Perform
 ) -> Outcome:
     _check_may_begin(journal)
     if not operation.note.is_loose:
@@ -234,7 +235,9 @@ def check_skipped(journal: StepJournal, event: str) -> None:
         journal.diverge(f"the task {event} without calling the recorded {shown}")
 
 
-async def record_seen_failures(journal: StepJournal, driver: Driver, operation: Operation) -> None:
+async def record_seen_failures(
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation
+) -> None:
     """Record what a new operation may act on. Its own failures are recorded with its value."""
     held = journal.failures.held_before(operation)
     if all(each.stored.name == operation.name for each in held):
@@ -244,13 +247,15 @@ async def record_seen_failures(journal: StepJournal, driver: Driver, operation: 
 
 
 def hold_failure(
-    journal: StepJournal, operation: Operation, error: BaseException, note: Note
+    journal: StepJournal, operation: DurableOperation, error: BaseException, note: Note
 ) -> None:
     journal.failures.drop_inner(operation)
     journal.failures.hold(operation, error, note)
 
 
-def _hold_interruption(journal: StepJournal, operation: Operation, error: BaseException) -> None:
+def _hold_interruption(
+    journal: StepJournal, operation: DurableOperation, error: BaseException
+) -> None:
     """Hold a cancellation or a time limit like a failure, because the task may catch it."""
     if journal.is_unwanted:
         reason = "the worker has stopped the attempt"
@@ -278,7 +283,7 @@ def _hold_interruption(journal: StepJournal, operation: Operation, error: BaseEx
 
 
 async def suspend(
-    journal: StepJournal, driver: Driver, operation: Operation, item: WaitItem
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation, item: WaitItem
 ) -> NoReturn:
     """Stop the run until a wait has ended, once no step is running."""
     operation.wait, operation.is_running = item, False

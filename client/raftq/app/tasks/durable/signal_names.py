@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq.app.tasks.durable.journal import StepJournal
-from raftq.app.tasks.durable.operation import Operation
+from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.protocol.steps import StepKind
 
 _NAMES_CHARACTERS_MAX: Final = 100
@@ -26,7 +26,7 @@ def next_name(journal: StepJournal, signals: Sequence[str]) -> str:
         listed = f"{listed[:_NAMES_CHARACTERS_MAX]}~{digest}"
     number = journal.wait_numbers.get(listed, 1)
     while (name := f"signal:{listed}" + f"#{number}" * (number > 1)) in journal.claims:
-        if isinstance(journal.claims.get(name), Operation):
+        if isinstance(journal.claims.get(name), DurableOperation):
             journal.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
         number += 1
     journal.wait_numbers[listed] = number

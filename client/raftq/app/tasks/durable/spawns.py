@@ -10,10 +10,10 @@ from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
 from raftq.app.tasks.drafts import DraftBatch
 from raftq.app.tasks.durable import digests, notes, rules
-from raftq.app.tasks.durable.drivers import Driver
+from raftq.app.tasks.durable.drivers import StepDriver
 from raftq.app.tasks.durable.journal import StepJournal
 from raftq.app.tasks.durable.notes import Note
-from raftq.app.tasks.durable.operation import Operation
+from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.app.tasks.flows import not_a_workflow
 from raftq.protocol.fields import OnConflict
 from raftq.protocol.steps import RecordedStep, StepKind
@@ -27,14 +27,14 @@ def check_work(name: str, work: object) -> None:
         raise InvalidStep(f"step {name!r} cannot start this work: {not_a_workflow(work).message}")
 
 
-async def spawn(journal: StepJournal, driver: Driver, name: str, plan: DraftBatch[J]) -> J:
+async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: DraftBatch[J]) -> J:
     name, planned = journal.checked_name(name), plan.outcome()
     jobs = cast("list[Job[Any]]", planned if isinstance(planned, list) else [planned])
     _check_plan(name, plan, jobs)
     drafts = {draft.id: draft for draft in plan.drafts}
     children = [digests.of_job([drafts[each] for each in job.flow_ids or [job.id]]) for job in jobs]
 
-    async def perform(step: Operation) -> RecordedStep:
+    async def perform(step: DurableOperation) -> RecordedStep:
         """Record, for each job, its id and those of its workflow."""
         step.is_running = True
         step.follow_ups += [(draft.queue, draft.new_task) for draft in plan.drafts]

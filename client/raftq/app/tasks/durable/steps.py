@@ -10,10 +10,10 @@ from msgspec import structs
 from raftq.app.errors import InvalidStep
 from raftq.app.serialization.step_values import ValueType, step_type
 from raftq.app.tasks.durable import digests, rules
-from raftq.app.tasks.durable.drivers import Call, Driver, run_blocking
+from raftq.app.tasks.durable.drivers import Call, StepDriver, run_blocking
 from raftq.app.tasks.durable.journal import StepJournal
 from raftq.app.tasks.durable.notes import Note
-from raftq.app.tasks.durable.operation import Operation, running_step
+from raftq.app.tasks.durable.operation import DurableOperation, running_step
 from raftq.app.tasks.durable.options import StepPolicy
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.steps import StepKind
@@ -27,7 +27,7 @@ class StepCall:
     """One call of `step` or `astep`. Creating it validates the arguments."""
 
     journal: StepJournal
-    driver: Driver
+    driver: StepDriver
     name: str
     call: Call
     policy: StepPolicy
@@ -35,7 +35,7 @@ class StepCall:
 
     @classmethod
     def of(
-        cls, journal: StepJournal, driver: Driver, name: str, call: Call, policy: StepPolicy
+        cls, journal: StepJournal, driver: StepDriver, name: str, call: Call, policy: StepPolicy
     ) -> "StepCall":
         name = journal.checked_name(name)
         kind = step_type(journal.app.serializer, name, _checked_function(name, call[0]))
@@ -53,7 +53,7 @@ class StepCall:
         """Return the step's value, or raise its exception."""
         return self.value_type.decode(rules.returned(outcome).value, "step", self.name)
 
-    async def _perform(self, step: Operation) -> rules.Outcome:
+    async def _perform(self, step: DurableOperation) -> rules.Outcome:
         journal, is_after_limit = self.journal, self.journal.is_past_limit
         if step.note.is_loose and (self.policy.attempts_max or 1) > 1:
             raise InvalidStep(
@@ -80,7 +80,7 @@ class StepCall:
         journal.has_stepped_after_limit |= is_after_limit
         return recorded
 
-    async def _retry(self, step: Operation, error: Exception) -> None:
+    async def _retry(self, step: DurableOperation, error: Exception) -> None:
         """Suspend the task for the step's backoff, or return if the task receives the exception."""
         journal, policy, tries = self.journal, self.policy, len(step.tries) + 1
         if policy.attempts_max is None:

@@ -20,8 +20,8 @@ from typing import Any, Final, Protocol
 
 from raftq.app.errors import TimeLimitExceeded
 from raftq.app.jobs.run_control import RunControl
-from raftq.app.tasks.durable.operation import Operation
-from raftq.app.tasks.durable.replay import Record, Replay
+from raftq.app.tasks.durable.operation import DurableOperation
+from raftq.app.tasks.durable.replay import Replay, StepRecord
 from raftq.app.tasks.durable.rest import RestDetector
 
 OVERDUE_SECONDS = 5.0
@@ -61,7 +61,7 @@ class OrderedRun(Protocol):
 class _Ticket:
     """The state of an operation between its call and its return."""
 
-    operation: Operation
+    operation: DurableOperation
     number: int
     called_at: float
     turn: Turn | None = None
@@ -83,7 +83,7 @@ class Turns:
         """The asyncio task that runs the task's function."""
         self._rest: Final = RestDetector(loop, run.control)
         self._numbers: Final = count()
-        self._tickets: dict[Operation, _Ticket] = {}
+        self._tickets: dict[DurableOperation, _Ticket] = {}
         self._outcomes: list[tuple[int, int, _Ticket]] = []
         """A heap by position. An entry is stale if its ticket no longer has that position."""
         self._beginning: list[_Ticket] = []
@@ -103,7 +103,7 @@ class Turns:
 
     # ------------------------------------------------------------ for the operations
 
-    def enter(self, operation: Operation) -> None:
+    def enter(self, operation: DurableOperation) -> None:
         now = time.monotonic()
         operation.task = asyncio.current_task(self._loop)
         if operation.task is self._root:
@@ -117,14 +117,14 @@ class Turns:
         self._tickets[operation] = _Ticket(operation, next(self._numbers), now)
         self._is_at_rest = self._is_stalled = False
 
-    def line_up(self, operation: Operation) -> None:
+    def line_up(self, operation: DurableOperation) -> None:
         """Let no later outcome return before that of an operation, which has got its position."""
         ticket = self._tickets[operation]
         if ticket.position != operation.position:
             ticket.position = operation.position
             heapq.heappush(self._outcomes, (ticket.position, ticket.number, ticket))
 
-    async def wait(self, operation: Operation, turn: Turn) -> None:
+    async def wait(self, operation: DurableOperation, turn: Turn) -> None:
         """Wait for an operation's turn, or until the run is over.
 
         The turn to return a recorded cancellation means that the cancellation is overdue.
@@ -150,7 +150,7 @@ class Turns:
                     raise
                 self._deferred.add(operation.task)
 
-    def _is_early(self, operation: Operation, error: BaseException) -> bool:
+    def _is_early(self, operation: DurableOperation, error: BaseException) -> bool:
         """Return whether a slow replay has let a timer cancel an operation that was once in time.
 
         The operation then returns its record all the same. The cancellation is deferred to the next
@@ -165,7 +165,7 @@ class Turns:
         was_received = replay.is_binding(record) and record.position <= replay.received_until
         return was_received or self._is_stalled
 
-    def leave(self, operation: Operation) -> None:
+    def leave(self, operation: DurableOperation) -> None:
         ticket = self._tickets.pop(operation)
         ticket.turn, ticket.position = None, 0
         self._suspending.pop(ticket, None)
@@ -246,7 +246,7 @@ class Turns:
         else:
             ticket.granted.set_result(None)
 
-    def _is_due_for_cancellation(self, operation: Operation) -> bool:
+    def _is_due_for_cancellation(self, operation: DurableOperation) -> bool:
         task, record = operation.task, operation.record
         is_deferred = task is not None and task in self._deferred and task.cancelling() > 0
         return is_deferred and (record is None or record.is_cancellation)
@@ -283,7 +283,7 @@ class Turns:
         due_at = max(head.called_at + record.note.cancelled_ms / 1_000, self._returned_at)
         return max(due_at + OVERDUE_SECONDS - now, 0.0)
 
-    def _call_timeout(self, record: Record) -> float:
+    def _call_timeout(self, record: StepRecord) -> float:
         """Return how long the task may take to call the operation of a record."""
         if not record.note.is_branch and self._root_operations:
             return 0.0  # The coroutine that made the call is waiting for another operation.

@@ -14,10 +14,10 @@ from raftq.app.errors import InvalidStep, WaitTimeout
 from raftq.app.jobs.job import Job
 from raftq.app.serialization.step_values import signal_type
 from raftq.app.tasks.durable import children, rules, signal_names
-from raftq.app.tasks.durable.drivers import Driver
+from raftq.app.tasks.durable.drivers import StepDriver
 from raftq.app.tasks.durable.journal import StepJournal
 from raftq.app.tasks.durable.notes import Note
-from raftq.app.tasks.durable.operation import Operation
+from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.client.arguments.times import Duration, in_words, milliseconds, timestamp_ms
 from raftq.protocol import limits
 from raftq.protocol.commands import WaitItem
@@ -38,7 +38,7 @@ class ReceivedSignal(Generic[V]):
 
 
 async def sleep(
-    journal: StepJournal, driver: Driver, name: str, duration: Duration | datetime | None
+    journal: StepJournal, driver: StepDriver, name: str, duration: Duration | datetime | None
 ) -> None:
     if duration is None:
         raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
@@ -48,7 +48,7 @@ async def sleep(
 
 async def for_signal(
     journal: StepJournal,
-    driver: Driver,
+    driver: StepDriver,
     names: Sequence[str],
     step: str | None,
     timeout: Duration | datetime | None,
@@ -64,7 +64,7 @@ async def for_signal(
 
 async def join(
     journal: StepJournal,
-    driver: Driver,
+    driver: StepDriver,
     name: str,
     jobs: Sequence[Job[Any]],
     timeout: Duration | datetime | None,
@@ -84,7 +84,7 @@ async def join(
 
 async def first(
     journal: StepJournal,
-    driver: Driver,
+    driver: StepDriver,
     name: str,
     names: Sequence[str],
     jobs: Sequence[Job[Any]],
@@ -112,14 +112,14 @@ async def first(
 
 async def _wait(
     journal: StepJournal,
-    driver: Driver,
+    driver: StepDriver,
     item: WaitItem,
     kinds: Sequence[StepKind],
     adopt: Callable[[], str | None] | None = None,
 ) -> RecordedStep:
     """Return what ended a wait or raise WaitTimeout. If it has not ended, suspend the task."""
 
-    async def suspend(operation: Operation) -> NoReturn:
+    async def suspend(operation: DurableOperation) -> NoReturn:
         await rules.suspend(journal, driver, operation, item)
 
     _check_may_wait(journal)

@@ -19,11 +19,12 @@ from raftq.app.jobs.job import Job, agather, gather
 from raftq.app.jobs.run_control import RunControl, Running, current_run
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.stored_results import pack_progress
+from raftq.app.tasks.batch_item import BatchItem
 from raftq.app.tasks.drafts import DraftBatch, Producer
 from raftq.app.tasks.durable import children, spawns, waits
-from raftq.app.tasks.durable.drivers import Driver, run_blocking
+from raftq.app.tasks.durable.drivers import StepDriver, run_blocking
 from raftq.app.tasks.durable.journal import DurableRun, StepJournal
-from raftq.app.tasks.durable.operation import Operation
+from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.app.tasks.durable.options import NO_OPTIONS, StepPolicy
 from raftq.app.tasks.durable.steps import StepOptions
 from raftq.app.tasks.durable.waits import ReceivedSignal
@@ -49,21 +50,6 @@ class FollowUp(Protocol[J_co]):
     """A draft, signature, chain or group."""
 
     def plan(self) -> DraftBatch[J_co]: ...
-
-
-class BatchItem(Struct, frozen=True):
-    """The attempt of one item in a call of a batch function. See `Context.batch`."""
-
-    task_id: UUID
-    attempt: int
-    token: int
-    """The item's fencing token."""
-    headers: Mapping[str, str]
-
-    @property
-    def scheduled_at(self) -> datetime | None:
-        """The time of the item's tick. See `Context.scheduled_at`."""
-        return tick_time(self.task_id, self.headers)
 
 
 class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 us as a dataclass.
@@ -576,11 +562,11 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         return signals, self._joinable(name, [x for x in events if not isinstance(x, str)])
 
     @property
-    def _blocking(self) -> tuple[StepJournal, Driver]:
+    def _blocking(self) -> tuple[StepJournal, StepDriver]:
         return self.journal, self.journal.blocking
 
     @property
-    def _async(self) -> tuple[StepJournal, Driver]:
+    def _async(self) -> tuple[StepJournal, StepDriver]:
         return self.journal, self.journal.async_driver()
 
     @property
@@ -597,7 +583,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         return run.journal
 
     @property
-    def _running_step(self) -> Operation | None:
+    def _running_step(self) -> DurableOperation | None:
         journal = None if self.run is None else self.run.journal
         return journal.current_step if journal else None
 

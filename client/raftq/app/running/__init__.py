@@ -1,0 +1,1 @@
+"""The interface that a task uses while it runs."""
