@@ -112,6 +112,8 @@ def admit(
             machine, command, len(command.tasks), disk_is_full, memory_is_short, has_reserve
         )
         return command
+    if type(command) is RecordStep and version >= ENTRY_VERSION_8 and not command.follow_ups:
+        return command
     if version < ENTRY_VERSION_WITH_TOPICS:
         # NotReady makes workers retry, for example if a new cluster's last node starts late.
         if what := _topics_feature(command):

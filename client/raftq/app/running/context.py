@@ -26,7 +26,7 @@ from raftq.app.tasks.durable.drivers import StepDriver, run_blocking
 from raftq.app.tasks.durable.journal import DurableRun, StepJournal
 from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.app.tasks.durable.options import NO_OPTIONS, StepPolicy
-from raftq.app.tasks.durable.steps import StepOptions
+from raftq.app.tasks.durable.steps import StepCall, StepOptions
 from raftq.app.tasks.durable.waits import ReceivedSignal
 from raftq.app.tasks.retry_rules import Exceptions
 from raftq.app.tasks.spreading import NOT_SPREAD, Spreading, placed
@@ -232,7 +232,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
                 or the replay of an `@app.durable` task has diverged.
             UnreadableResult: The recorded value does not match the return annotation.
         """
-        return StepOptions(self.journal, NO_OPTIONS).step(name, function, *args, **kwargs)
+        call = StepCall.of(*self._blocking, name, (function, args, kwargs), NO_OPTIONS)
+        return cast(R, call.value(run_blocking(call.run())))
 
     @overload
     async def astep(
@@ -246,7 +247,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Async version of `step`. A plain `def` runs in a thread. Steps may run concurrently."""
-        return await StepOptions(self.journal, NO_OPTIONS).astep(name, function, *args, **kwargs)
+        call = StepCall.of(*self._async, name, (function, args, kwargs), NO_OPTIONS)
+        return call.value(await call.run())
 
     def options(
         self,
@@ -563,11 +565,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
     @property
     def _blocking(self) -> tuple[StepJournal, StepDriver]:
-        return self.journal, self.journal.blocking
+        journal = self.journal
+        return journal, journal.blocking
 
     @property
     def _async(self) -> tuple[StepJournal, StepDriver]:
-        return self.journal, self.journal.async_driver()
+        journal = self.journal
+        return journal, journal.async_driver()
 
     @property
     def journal(self) -> StepJournal:

@@ -5,7 +5,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any, Final, cast, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -161,6 +161,10 @@ def _value_type(serializer: Any, annotation: Any) -> ValueType:
 
 def _return_annotation(function: Any) -> Any:
     """Evaluate only the return annotation, because the arguments of a step are never stored."""
+    if type(function) is FunctionType and not function.__dict__:  # The common case, in short.
+        with suppress(NameError):
+            if type(annotation := function.__annotations__.get("return")) is type:
+                return annotation
     while isinstance(function, partial) or hasattr(function, "__wrapped__"):
         is_partial = isinstance(function, partial)
         wrapper = cast(Any, function)

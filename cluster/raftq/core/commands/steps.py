@@ -46,11 +46,19 @@ def checkpoint(table: Table, command: Checkpoint) -> Recorded | Rejected:
         return _record_failures(table, task, changes) or Recorded(earlier, False)
     now_ms = table.wall_now_ms
     step = RecordedStep(command.name, StepKind.VALUE, now_ms, command.value, "", position, note)
-    children = sum([len(part.tasks) for part in command.follow_ups])
-    if rejection := limit_rejection(known, bytes_of(step), children):
+    step_bytes = bytes_of(step)
+    children = sum([len(part.tasks) for part in command.follow_ups]) if command.follow_ups else 0
+    if rejection := limit_rejection(known, step_bytes, children):
         return rejection
-    if rejection := _size_rejection(table, known, changes, bytes_of(step), len(note)):
+    if rejection := _size_rejection(table, known, changes, step_bytes, len(note)):
         return rejection
+    if task.durable is not None and not (changes or children):
+        # Most steps take this path. `changing` would double its cost.
+        table.work += 20
+        table.add_step(task, step)
+        table.durable.size_bytes += ITEM_BYTES + step_bytes + len(note)
+        task.failures = task.crashes = 0
+        return Recorded(step, True)
     if children and (rejection := rejection_of(table, command.follow_ups)):
         return rejection
     with changing(table, task) as durable:

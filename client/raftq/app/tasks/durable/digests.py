@@ -16,6 +16,7 @@ from raftq.app.serialization import envelope
 from raftq.app.tasks.drafts import Draft
 
 _DIGEST_BYTES: Final = 8
+_encode: Final = msgspec.msgpack.Encoder().encode
 _SCALARS: Final = frozenset(
     {str, bytes, int, float, bool, type(None), UUID, Decimal, date, datetime, time, timedelta}
 )
@@ -29,16 +30,21 @@ def of_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> bytes 
     """
     if not (args or kwargs) or sys.exception() is not None:
         return None
-    named = [(key, _scalar(kwargs[key])) for key in sorted(kwargs)]
-    return _digest(repr([*map(_scalar, args), *named]).encode())
+    scalars = list(map(_scalar, args))
+    if kwargs:
+        scalars += [{key: _scalar(kwargs[key])} for key in sorted(kwargs)]
+    try:
+        return _digest(_encode(scalars))
+    except UnicodeError:  # A string has a lone surrogate.
+        return _digest(ascii(scalars).encode())
 
 
-def _scalar(value: Any) -> object:
-    kind = cast("type[object]", type(value))
-    if kind is int:
-        return hex(value)  # `repr` rejects very large integers.
+def _scalar(value: object) -> object:
+    kind = type(value)
     if kind is str or kind is bytes:
         return [value]
+    if kind is int:
+        return hex(cast(int, value))  # MessagePack and `str` reject very large integers.
     if kind in _SCALARS:
         return str(value)
     return value.name if isinstance(value, Enum) else None
@@ -64,7 +70,7 @@ def of_job(drafts: Sequence[Draft[Any]]) -> bytes:
         exact.append([call.name, draft.queue, keys, arguments])
         values = [(place, _unordered(each)) for place, each in arguments]
         unordered.append([call.name, draft.queue, keys, values])
-    return _digest(msgspec.msgpack.encode(exact)) + _digest(msgspec.msgpack.encode(unordered))
+    return _digest(_encode(exact)) + _digest(_encode(unordered))
 
 
 def _unordered(stored: msgspec.Raw) -> bytes:
@@ -80,7 +86,7 @@ def _sorted_encoding(value: object) -> bytes:
         value = sorted([_sorted_encoding(key) + _sorted_encoding(each) for key, each in items])
     elif isinstance(value, list | tuple):
         value = sorted(map(_sorted_encoding, cast("Sequence[object]", value)))
-    return msgspec.msgpack.encode(value)
+    return _encode(value)
 
 
 def pair_jobs(planned: Sequence[bytes], recorded: Sequence[bytes]) -> tuple[list[int], bool]:

@@ -102,7 +102,8 @@ class AsyncDriver:
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def wait(self, operation: DurableOperation, turn: Turn) -> None:
-        await self.turns.wait(operation, turn)
+        if not self.turns.take(operation, turn):
+            await self.turns.wait(operation, turn)
 
     async def result(self, job: Job[T]) -> T:
         return await job.aresult()

@@ -175,6 +175,10 @@ class StepJournal:
         return self.control.is_lost or self.control.is_unwanted
 
     @property
+    def has_unsent(self) -> bool:
+        return bool(self._unsent) or self._divergence is not None
+
+    @property
     def is_past_limit(self) -> bool:
         deadline = self.control.deadline
         return deadline is not None and deadline <= time.monotonic()
@@ -279,11 +283,12 @@ class StepJournal:
         """Record a step with its follow-ups and its earlier failures. The first value is kept."""
         _check_size(step, value)
         children = in_parts(step.follow_ups) if step.follow_ups else ()
-        self.failures.drop_inner(step)
+        if self.failures.received:
+            self.failures.drop_inner(step)
         step.position = self.next_position()
         if driver.turns is not None:
             driver.turns.line_up(step)
-        held = self.failures.held_before(step) if self.keeps_failures else []
+        held = self.failures.held_before(step) if step.seen_failures and self.keeps_failures else []
         reply = await self._send(
             driver,
             f"step {step.name!r}",
@@ -294,7 +299,7 @@ class StepJournal:
                 children=children,
                 position=step.position if self.keeps_failures else 0,
                 note=notes.encode(step.note) if self.keeps_failures else b"",
-                failures=[each.stored for each in held],
+                failures=[each.stored for each in held] if held else (),
             ),
         )
         if held:

@@ -197,9 +197,10 @@ async def _perform(
     journal: StepJournal, driver: StepDriver, operation: DurableOperation, perform: Perform
 ) -> Outcome:
     _check_may_begin(journal)
-    if not operation.note.is_loose:
+    if journal.replay.unreached and not operation.note.is_loose:
         check_skipped(journal, f"reached the new step {operation.name!r}")
-    await record_seen_failures(journal, driver, operation)
+    if operation.seen_failures or journal.has_unsent:
+        await record_seen_failures(journal, driver, operation)
     journal.last_step = None
     try:
         outcome = await perform(operation)

@@ -60,8 +60,11 @@ async def acall(
     timeout_seconds: float | None,
 ) -> object:
     """The equivalent of `call` that awaits an async function, and runs a plain one in a thread."""
+    is_async = inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True
+    if is_async and timeout_seconds is None:
+        return await cast(Awaitable[object], function(*args, **kwargs))
     with _Timeout(name, timeout_seconds) as timeout:
-        if inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True:
+        if is_async:
             timeout.start()
             value: object = function(*args, **kwargs)
         else:

@@ -1,7 +1,7 @@
 """Steps that call a function and record its value."""
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeVar, cast, overload
 
@@ -43,9 +43,9 @@ class StepCall:
             journal.require_new_nodes("a step with max_attempts")
         return cls(journal, driver, name, call, policy, kind)
 
-    async def run(self) -> rules.Outcome:
+    def run(self) -> Coroutine[Any, Any, rules.Outcome]:
         note = Note(arguments=digests.of_arguments(self.call[1], self.call[2]))
-        return await rules.operate(
+        return rules.operate(
             self.journal, self.driver, self.name, (StepKind.VALUE,), note, self._perform
         )
 

@@ -124,6 +124,26 @@ class Turns:
             ticket.position = operation.position
             heapq.heappush(self._outcomes, (ticket.position, ticket.number, ticket))
 
+    def take(self, operation: DurableOperation, turn: Turn) -> bool:
+        """Take a turn at once and return True, if nothing else can come first.
+
+        This is the path of a sequential task, which therefore never yields to the event loop here.
+        """
+        if len(self._tickets) > 1 or self._deferred or turn is Turn.SUSPEND:
+            return False
+        expected, record = self._expected, operation.record
+        if record is not None:
+            if record.is_cancellation or (expected and expected[-1] is not record):
+                return False
+            del expected[-1:]
+        if (expected and record is None) or not (self._is_at_rest or self._rest.check()):
+            return False
+        self._is_at_rest = turn is Turn.BEGIN
+        if turn is Turn.RETURN:
+            self._rest.note_wake_up()
+            self._received_until = max(self._received_until, operation.position)
+        return True
+
     async def wait(self, operation: DurableOperation, turn: Turn) -> None:
         """Wait for an operation's turn, or until the run is over.
 
@@ -139,10 +159,7 @@ class Turns:
             self._suspending[ticket] = None
         while True:
             ticket.granted = self._loop.create_future()
-            if len(self._tickets) == 1:
-                self._advance()  # A sequential task does not yield to the event loop here.
-            else:
-                self._schedule()
+            self._schedule()
             try:
                 return await ticket.granted
             except asyncio.CancelledError as error:
