@@ -105,6 +105,8 @@ class _Orders:
             await client.suspend_many([SuspendItem(token, "join", tasks=[steps["charge"].value])])
         elif "race" not in steps and lease.keeps_failures:
             child = steps["charge"].value
+            with suppress(Conflict):  # It is not dead.
+                await client.retry(child)
             race = WaitItem(token, "race", signals=["never"], tasks=[child], is_first=True)
             await client.suspend_many([race])
         else:
@@ -179,9 +181,10 @@ class _Orders:
             self._expect(len(children) == 1, "children-twice", f"{lease} is a second child")
             await context.pause(0.1)
             with suppress(LeaseLost, Conflict):
-                if lease.keeps_failures and context.random.random() < 0.2:
+                if lease.keeps_failures and context.random.random() < 0.5:
                     await client.fail(lease.token, "lost parcel", is_final=True)
-                    await client.retry(lease.task_id)
+                    if context.random.random() < 0.3:  # The parent repairs the rest after its join.
+                        await client.retry(lease.task_id)
                 else:
                     await client.ack(lease.token, b"shipped")
 
