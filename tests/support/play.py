@@ -8,7 +8,7 @@ from tests.support.machines import START_AT_MS
 
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
-from raftq.protocol.commands import Ack, AckItem, Command, Lease, WorkerLease
+from raftq.protocol.commands import Ack, AckItem, Command, Lease, ReplayLease, WorkerLease
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import (
@@ -19,7 +19,7 @@ from raftq.protocol.replies import (
     SettledTask,
     TaskStatus,
 )
-from raftq.protocol.versions import ENTRY_VERSION
+from raftq.protocol.versions import ENTRY_VERSION, ENTRY_VERSION_8
 from raftq.protocol.wire.entries import encode_entry
 
 ALL = TaskFilter()
@@ -113,7 +113,8 @@ class Play:
         for _ in range(300):
             self.calls += 1
             queues, request = self.machine.queues()[:32] or ["a"], f"call-{self.calls}"
-            leases = self.one(WorkerLease(queues, 100, LEASE_MS, "w", request, 0, True)).leases
+            kind = ReplayLease if self.version >= ENTRY_VERSION_8 else WorkerLease
+            leases = self.one(kind(queues, 100, LEASE_MS, "w", request, 0, True)).leases
             for lease in leases:
                 self.ack(lease)
             if leases:
