@@ -232,7 +232,7 @@ class StepJournal:
         """Raise unless the task may act on what it has seen."""
         if self.stop is not None:
             raise Suspended(self.stop.reason) from None
-        if self.is_unwanted:
+        if self.control.is_unwanted or self.control.is_lost:
             self.abandon("the worker is stopping the attempt, or has lost its lease")
         if self.fatal is not None:
             raise self.fatal

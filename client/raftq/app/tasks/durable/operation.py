@@ -2,8 +2,9 @@
 
 import asyncio
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from typing import Any, Final
+
+from msgspec import Struct
 
 from raftq.app.tasks.durable.notes import Note
 from raftq.app.tasks.durable.replay import StepRecord
@@ -12,8 +13,7 @@ from raftq.protocol.options import NewTask
 from raftq.protocol.steps import RecordedStep
 
 
-@dataclass(slots=True, eq=False)
-class DurableOperation:
+class DurableOperation(Struct, eq=False):
     name: str
     note: Note
     token: int
@@ -36,7 +36,7 @@ class DurableOperation:
     """The asyncio task that awaits it, or None for a blocking call."""
     is_running: bool = False
     """Whether it is a step or a spawn that has begun."""
-    follow_ups: list[tuple[str, NewTask]] = field(default_factory=lambda: [])
+    follow_ups: list[tuple[str, NewTask]] = []
     """The tasks to enqueue when it is recorded."""
 
 

@@ -104,7 +104,8 @@ def _check_is_open(journal: StepJournal) -> None:
 
 def claim(journal: StepJournal, name: str, operation: DurableOperation | None = None) -> None:
     """Reserve a name for an operation, or for a call that needs none."""
-    _check_is_open(journal)
+    if operation is None:
+        _check_is_open(journal)
     owner = operation or object()
     if journal.claims.setdefault(name, owner) is not owner:
         masked = " after secrets are masked" if journal.secrets and HIDDEN in name else ""

@@ -2,10 +2,9 @@
 
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeVar, cast, overload
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from raftq.app.errors import InvalidStep
 from raftq.app.serialization.step_values import ValueType, step_type
@@ -22,8 +21,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-@dataclass(slots=True)
-class StepCall:
+class StepCall(Struct):
     """One call of `step` or `astep`. Creating it validates the arguments."""
 
     journal: StepJournal

@@ -13,10 +13,11 @@ import asyncio
 import heapq
 import time
 from contextvars import Context
-from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import count
 from typing import Any, Final, Protocol
+
+from msgspec import Struct
 
 from raftq.app.errors import TimeLimitExceeded
 from raftq.app.jobs.run_control import RunControl
@@ -57,8 +58,7 @@ class OrderedRun(Protocol):
     def running_step_name(self) -> str | None: ...
 
 
-@dataclass(slots=True, eq=False)
-class _Ticket:
+class _Ticket(Struct, eq=False):
     """The state of an operation between its call and its return."""
 
     operation: DurableOperation
