@@ -1,0 +1,93 @@
+"""Checks generated durable tasks against the reference interpreter."""
+
+import argparse
+import itertools
+import multiprocessing
+import os
+import shutil
+import sys
+import tempfile
+import time
+import traceback
+from functools import partial
+from pathlib import Path
+
+from tests.support.oracle import in_memory, real_nodes, strategies
+from tests.support.oracle.interpreter import Violation
+from tests.support.released import THIRD_COMMIT, unpack
+
+_CHUNK_SIZE = 20
+
+
+def _parse_arguments():
+    parser = argparse.ArgumentParser(prog="python -m tests.support.oracle", description=__doc__)
+    parser.add_argument("where", choices=["testing-mode", "real-nodes", "upgrade"])
+    parser.add_argument("--programs", type=int, default=300, help="How many distinct programs.")
+    parser.add_argument("--seed", type=int, default=0, help="Random seed.")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count(), help="Processes in testing mode."
+    )
+    parser.add_argument(
+        "--every-point",
+        action="store_true",
+        help="In testing mode, run each program once for each fault at each point.",
+    )
+    return parser.parse_args()
+
+
+def _try_program(run, drawn):
+    """Return the runs and faults of a program, or the seed of its batch if it fails."""
+    program, batch_seed = drawn
+    try:
+        return run(program), None
+    except Violation:
+        traceback.print_exc(limit=0)
+        return None, batch_seed
+
+
+def _in_testing_mode(arguments):
+    run = in_memory.run_at_every_point if arguments.every_point else in_memory.run_at_some_points
+    drawn = strategies.distinct_programs("current", arguments.seed)
+    drawn = itertools.islice(drawn, arguments.programs)
+    programs, runs, faults, failing_seed = 0, 0, 0, None
+    with multiprocessing.get_context("fork").Pool(arguments.jobs) as pool:
+        for counts, failing_seed in pool.imap(partial(_try_program, run), drawn, _CHUNK_SIZE):
+            if failing_seed is not None:
+                break
+            programs, runs, faults = programs + 1, runs + counts.runs, faults + counts.faults
+            if programs % 1_000 == 0:
+                print(f"{programs:,} programs have passed.", file=sys.stderr)
+    print(f"{programs:,} programs passed, in {runs:,} faulted runs with {faults:,} faults.")
+    if failing_seed is not None:
+        print("The next program failed. Hypothesis is now shrinking it.", file=sys.stderr)
+        strategies.search(run, "current", failing_seed, strategies.BATCH_SIZE)
+    return failing_seed is None
+
+
+def _on_real_nodes(arguments):
+    directory = Path(tempfile.mkdtemp(prefix="raftq-oracle-"))
+    release = unpack(directory / "release", THIRD_COMMIT) if arguments.where == "upgrade" else None
+    dialect = "compatible" if release else "current"
+    programs = strategies.sample(dialect, arguments.seed, arguments.programs)
+    report = real_nodes.run(programs, directory, arguments.seed, release)
+    for violation in report.violations:
+        traceback.print_exception(violation, limit=0)
+    passed = report.programs - len(report.violations)
+    print(f"{passed:,} of {report.programs:,} programs passed, during {report.disruptions}.")
+    if report.violations:
+        print(f"The logs are in {directory}.")
+    else:
+        shutil.rmtree(directory)
+    return not report.violations
+
+
+def main():
+    arguments, started_at = _parse_arguments(), time.monotonic()
+    run = _in_testing_mode if arguments.where == "testing-mode" else _on_real_nodes
+    has_passed = run(arguments)
+    print(f"That took {time.monotonic() - started_at:.0f} s.")
+    sys.exit(0 if has_passed else 1)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,168 @@
+"""Compares the history of a finished task with the reference interpreter."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+from tests.support.oracle import programs as p
+from tests.support.oracle.history import Called, ChildRan, Finished, Joined, Saw
+from tests.support.oracle.interpreter import Interpreter, Raised, Violation
+
+
+@dataclass(frozen=True)
+class Ending:
+    """How the cluster reports the task: its state, and its result or its last error."""
+
+    state: str
+    result: int | None = None
+    error: str = ""
+
+    @classmethod
+    def of(cls, job):
+        status = job.status()
+        if status.state == "done":
+            return cls("done", job.result())
+        return cls(str(status.state), error=status.errors[-1].partition("\n")[0])
+
+
+@dataclass
+class _Attempt:
+    """A run that finished, together with the suspended and interrupted runs before it."""
+
+    outcomes: dict[str, Saw] = field(default_factory=dict)
+    joins: dict[str, Joined] = field(default_factory=dict)
+    calls: list[Called] = field(default_factory=list)
+    finished: Finished | None = None
+
+    @property
+    def called(self):
+        return {call.label for call in self.calls}
+
+
+def check(program, history, ending, faults):
+    """Raise Violation unless the history is one that the program permits.
+
+    Args:
+        faults: An upper bound on the injected faults, each of which can repeat unrecorded work.
+    """
+    try:
+        _check_settled_values(history.events)
+        _check_keys(history.events)
+        _check_attempts(program, history, ending, faults)
+    except Violation as violation:
+        violation.add_note(f"{program!r}\n{ending}\n{history}")
+        raise
+
+
+def _check_settled_values(events):
+    values = {}
+    for event in events:
+        if isinstance(event, Called) and event.label in values:
+            raise Violation("settled step ran again", event)
+        if isinstance(event, Saw) and event.kind != "cancelled":
+            if values.get(event.label, event.value) != event.value:
+                raise Violation("replay saw another value", event)
+            if event.kind == "value":
+                values[event.label] = event.value
+
+
+def _check_keys(events):
+    """Each step has one idempotency key of its own, and each child is started once."""
+    pairs = {(p.step_name(x.label), x.key) for x in events if isinstance(x, Called)}
+    pairs |= {(x.label, x.task_id) for x in events if isinstance(x, ChildRan)}
+    if not len(pairs) == len(dict(pairs)) == len({key for _, key in pairs}):
+        raise Violation("effect not deduplicated", sorted(pairs))
+
+
+def _attempts(events):
+    attempts = [_Attempt()]
+    for event in events:
+        last = attempts[-1]
+        if isinstance(event, ChildRan):
+            continue
+        if last.finished and event.run != last.finished.run:
+            # A branch that nothing waits for may not get as far in this attempt as in the last.
+            attempts.append(last := _Attempt(dict(last.outcomes), dict(last.joins)))
+        match event:
+            case Called():
+                last.calls.append(event)
+            case Saw():
+                last.outcomes[event.label] = event
+            case Joined():
+                last.joins[event.label] = event
+            case Finished():
+                last.finished = event
+    return attempts
+
+
+def _check_attempts(program, history, ending, faults):
+    interpreter = Interpreter(program)
+    task_failures, conclusions, escapes, called = 0, 0, Counter(), set()
+    for attempt in _attempts(history.events):
+        if attempt.finished is None:
+            raise Violation(
+                "wrong ending", f"the function did not finish, and the task is {ending}"
+            )
+        outcome = interpreter.attempt(attempt, task_failures)
+        called |= attempt.called
+        _check_effects(interpreter.effects, attempt.calls, called, faults)
+        is_error = isinstance(outcome, Raised)
+        expected = outcome.text if is_error else outcome
+        if attempt.finished.value != expected:
+            raise Violation("wrong result", f"expected {expected}, but got {attempt.finished}")
+        task_failures += is_error
+        is_retried = is_error and not interpreter.is_final(outcome)
+        if is_retried:
+            interpreter.retry(outcome)
+            escapes.update(outcome.origins)
+        elif (conclusions := conclusions + 1) > 1 + faults:
+            raise Violation("wrong ending", f"the task ran again after its outcome {expected}")
+
+    if ending.state != ("dead" if is_error else "done") or "InvalidStep" in ending.error:
+        raise Violation("wrong ending", f"the outcome is {expected}, but the task is {ending}")
+    if not is_error and ending.result != outcome:
+        raise Violation("wrong result", f"expected {outcome}, but the task is {ending}")
+    if is_retried:
+        _check_retries_are_exhausted(interpreter, history, outcome, escapes)
+    _check_signals(interpreter)
+    _check_children(interpreter, history.events)
+
+
+def _check_effects(expected, calls, called, faults):
+    superseded = set()
+    for call in calls:
+        effect = expected.get(call.label)
+        if effect is None or effect.argument != call.argument:
+            raise Violation("unexpected effect", call)
+        if call.label in superseded:
+            raise Violation("effects out of order", call)
+        superseded |= effect.after
+    counts = Counter(call.label for call in calls)
+    for label, effect in expected.items():
+        if effect.is_required and label not in called:
+            raise Violation("missing effect", label)
+        if effect.tries and not effect.tries <= counts[label] <= effect.tries + faults:
+            raise Violation("wrong number of tries", f"{counts[label]} of {label}")
+
+
+def _check_retries_are_exhausted(interpreter, history, raised, escapes):
+    if history.task_failures < p.MAX_ATTEMPTS:
+        raise Violation("wrong ending", f"the task was not retried after {raised.text}")
+    for label in raised.origins & interpreter.steps.keys():
+        step = interpreter.steps[label]
+        has_recovered = step.outage == 1 or label in history.acted_on
+        if has_recovered and escapes[label] >= p.MAX_ATTEMPTS and history.calls.get(label) == 1:
+            raise Violation("wrong ending", f"no retry ran {label} again")
+
+
+def _check_signals(interpreter):
+    """No signal is passed over. The interpreter has checked that none is received twice."""
+    received = set(interpreter.signals.values())
+    lost = {number - len(p.SIGNALS) for number in received if number >= len(p.SIGNALS)} - received
+    if lost and not interpreter.has_abandoned_waits:
+        raise Violation("lost signal", sorted(lost))
+
+
+def _check_children(interpreter, events):
+    for child in (event for event in events if isinstance(event, ChildRan)):
+        if child.argument not in interpreter.children.get(child.label, ()):
+            raise Violation("unexpected effect", child)

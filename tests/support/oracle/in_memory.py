@@ -1,0 +1,250 @@
+"""Runs a program in testing mode, with faults around its effects and its requests."""
+
+import asyncio
+import logging
+from contextlib import contextmanager, suppress
+from functools import cache
+from typing import NamedTuple
+from unittest.mock import patch
+
+from tests.support.oracle import programs as p
+from tests.support.oracle.checks import Ending, check
+from tests.support.oracle.execution import Execution, complete
+from tests.support.oracle.faults import Fault, ManyFaults, NoFaults, OneFault, Point
+from tests.support.oracle.history import History
+from tests.support.oracle.interpreter import Violation
+from tests.support.oracle.tasks import Signals, Tasks
+from tests.support.oracle.virtual_loop import VirtualLoop
+
+import raftq
+from raftq.protocol.commands import Ack, Fail, Requeue, Suspend
+from raftq.protocol.errors import RaftqError
+from raftq.server.admission import is_command
+from raftq.testing.memory.clients import MemoryCalls
+from raftq.worker.executors.timed_run import Interrupted
+
+_SETTLEMENTS = (Ack, Fail, Requeue, Suspend)
+_RUNS_MAX = 2_000
+_VIRTUAL_SECONDS_MAX = 600
+_send = MemoryCalls.call
+
+
+class Counts(NamedTuple):
+    runs: int
+    """How often the program ran from start to end with at least one fault."""
+    faults: int
+
+
+def run(program, plan):
+    """Run a program under a plan of faults, and return its history or raise Violation."""
+    return _checked_trial(program, plan).history
+
+
+def run_at_every_point(program):
+    """Run a program without faults, once for each fault at each point, and with faults at all."""
+    run(program, healthy := NoFaults())
+    plans = [OneFault(x, index) for index, point in enumerate(healthy.points) for x in point.faults]
+    return _run_all(program, [*plans, ManyFaults(program.seed)])
+
+
+def run_at_some_points(program):
+    """Run a program without faults, and with faults at a third of its points."""
+    return _run_all(program, [NoFaults(), ManyFaults(program.seed, spacing=3)])
+
+
+def _run_all(program, plans):
+    faults = [len(_checked_trial(program, plan).faults) for plan in plans]
+    return Counts(sum(map(bool, faults)), sum(faults))
+
+
+def _checked_trial(program, plan):
+    trial = _Trial(program, plan)
+    try:
+        ending = trial.run()
+        check(program, trial.history, ending, len(trial.faults))
+    except Violation as violation:
+        violation.add_note(f"{plan!r} injected {trial.faults}")
+        raise
+    return trial
+
+
+@cache
+def _app():
+    app = raftq.App()
+    tasks = Tasks(app, lambda _: _Trial.current.start_run(), lambda _: _Trial.current.history)
+    return app, tasks
+
+
+@contextmanager
+def _without_logging():
+    logging.disable(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        logging.disable(logging.NOTSET)
+
+
+class _Trial:
+    """One task from its enqueue to its end. It is also the host of the task's executions."""
+
+    current = None
+    has_threads = False
+
+    def __init__(self, program, plan):
+        self._program = program
+        self._plan = plan
+        self._app, self._tasks = _app()
+        _Trial.current = self
+        self.history = History()
+        self.faults = []
+        self._context = None
+        """The context of the run in progress."""
+        self._fault = None
+        """The fault that has hit the run in progress, other than a lost reply."""
+        self._asyncio_task = None
+        self._late_request = None
+        self._delays = 0
+        self._last_label = ""
+        self._is_own_request = False
+
+    # ------------------------------------------------------------ the worker
+
+    def run(self):
+        transport = patch.object(MemoryCalls, "call", lambda *args: self._request(*args))
+        self._runner = asyncio.Runner(loop_factory=VirtualLoop)
+        with _without_logging(), transport, self._runner, self._app.testing() as self._testing:
+            self._client = self._testing.async_client()
+            self._app.access.run = self._block_on
+            if self._program.is_async:
+                return self._runner.get_loop().run_until_complete(self._run_to_the_end())
+            return complete(self._run_to_the_end())
+
+    def _block_on(self, call):
+        """Make a blocking call on this thread, which is much faster than on the client's own."""
+        if self._program.is_async or self._context is not None:
+            return complete(call(self._client))
+        return self._runner.get_loop().run_until_complete(call(self._client))
+
+    async def _run_to_the_end(self):
+        if "is_key_taken" in repr(self._program):
+            self._tasks.take_unique_key()
+        job = self._tasks.enqueue(self._program, "")
+        signals = Signals(self._program, job)
+        signals.send(self.history)
+        for _ in range(_RUNS_MAX):
+            record = await self._run_one()
+            if record is None:
+                if not signals.send(self.history):
+                    self._testing.advance(0.25)
+            elif record and record.id == job.id and self._has_finished(job, record):
+                return Ending.of(job)
+        raise Violation("task is stuck", f"{self._program!r}\n{job.status()}\n{self.history}")
+
+    def _has_finished(self, job, record):
+        return (record.state or job.status().state) in ("done", "dead")
+
+    async def _run_one(self):
+        """Return the record of a run, False if it was interrupted, or None if no task is ready."""
+        try:
+            return await self._arun_one() if self._program.is_async else self._testing.run_one()
+        except (Interrupted, asyncio.CancelledError, BaseExceptionGroup):
+            if self._fault is not Fault.SHUTDOWN:
+                raise
+            return False
+        finally:
+            self._context = self._fault = None
+
+    async def _arun_one(self):
+        try:
+            async with asyncio.timeout(_VIRTUAL_SECONDS_MAX):
+                return await self._testing.arun_one()
+        except TimeoutError:
+            raise Violation("run hangs", f"{self._program!r}\n{self.history}") from None
+        finally:
+            while leftovers := asyncio.all_tasks() - {asyncio.current_task()}:
+                for task in leftovers:
+                    task.cancel()
+                await asyncio.gather(*leftovers, return_exceptions=True)
+
+    # ------------------------------------------------------------ faults
+
+    def _reach(self, point):
+        """Inject the fault that the plan has for a point, and return it."""
+        fault = None if self._fault else self._plan(point)
+        if fault is not None:
+            self.faults.append((str(fault), *point))
+        if fault in (None, Fault.LOST_REPLY):
+            return fault
+        self._fault = fault
+        if fault is not Fault.SHUTDOWN:
+            self._end_lease()
+        else:
+            self._context.control.is_unwanted = True
+            if not self._program.is_async:
+                raise Interrupted
+            self._asyncio_task.cancel()
+        return fault
+
+    def _send_now(self, request):
+        self._is_own_request = True
+        try:
+            with suppress(RaftqError):
+                complete(request)
+        finally:
+            self._is_own_request = False
+
+    def _end_lease(self):
+        self._send_now(self._client.fail(self._context.token, "crashed", delay=0, is_crash=True))
+
+    async def _request(self, transport, call, timeout):
+        if self._context is None or self._is_own_request or not is_command(call):
+            return await _send(transport, call, timeout)
+        is_settlement = isinstance(call, _SETTLEMENTS)
+        if self._fault is Fault.SHUTDOWN and isinstance(call, Fail):
+            self._send_now(self._client.requeue(self._context.token))
+        kind = "settlement" if is_settlement else "commit"
+        name = f"{type(call).__name__} {getattr(call, 'name', self._last_label)}"
+        if not is_settlement:
+            await self.latency(name)
+        before = self._reach(Point("before", kind, name))
+        reply = complete(_send(transport, call, timeout))
+        if self._late_request is not None:
+            self._send_now(_send(transport, self._late_request, timeout))
+        self._late_request = call if before is Fault.LOST_REPLY else None
+        if self._reach(Point("after", kind, name)) is Fault.LOST_REPLY:
+            await self.latency(name)
+            reply = complete(_send(transport, call, timeout))
+        if not is_settlement:
+            await self.latency(name)
+        return reply
+
+    # ------------------------------------------------------------ the host
+
+    def start_run(self):
+        self._context = raftq.current()
+        self._asyncio_task = asyncio.current_task() if self._program.is_async else None
+        return Execution(self._program, self)
+
+    def log(self, event):
+        if self._fault is not Fault.CRASH:
+            self._last_label = getattr(event, "label", self._last_label)
+            self.history.add(event)
+
+    def effect(self, event):
+        self._reach(Point("before", "effect", event.label))
+        self.log(event)
+        self._reach(Point("after", "effect", event.label))
+
+    async def latency(self, name):
+        if self._program.is_async:
+            self._delays += 1
+            await asyncio.sleep(p.mix(p.mix(self._program.seed, name, self._delays)) % 4 / 1_000)
+
+    def block(self, _name):
+        """Take no time, because nothing else runs during a blocking call."""
+
+    def unordered(self, items):
+        return sorted(items, key=lambda item: p.mix(p.mix(item, self._context.token)))
+
+    def child(self, label, argument, fails, options):
+        return self._tasks.child(self._program, options, "", label, argument, fails)

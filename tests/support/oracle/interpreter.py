@@ -1,0 +1,390 @@
+"""The reference interpreter, which shares no code with raftq and is never interrupted.
+
+It computes the outcome of each operation, and the effects with their arguments and order. Where
+several outcomes are permitted, as in a race, it follows the one that the task saw, provided that it
+is one of them. It starts from the top again only when the program itself fails and is retried.
+"""
+
+from dataclasses import dataclass, field, replace
+
+from tests.support.oracle import programs as p
+
+
+class Violation(AssertionError):
+    """raftq has broken `rule`."""
+
+    def __init__(self, rule, details):
+        super().__init__(f"{rule}: {details}")
+        self.rule = rule
+
+
+@dataclass(frozen=True)
+class Error:
+    """An exception other than a group, and the labels of the failed steps that it stands for."""
+
+    kind: str
+    text: str
+    origins: frozenset[str] = frozenset()
+
+
+class Raised(Exception):
+    def __init__(self, *errors, is_group=False):
+        self.errors = errors
+        self.is_group = is_group
+        self.text = " & ".join(sorted(error.text for error in errors))
+        self.origins = frozenset().union(*(error.origins for error in errors))
+
+    def is_caught_by(self, name):
+        kinds = {"ServiceError": ("Declined", "Down"), "Declined": ("Declined",)}
+        return name == "Exception" or (not self.is_group and self.errors[0].kind in kinds[name])
+
+
+class _Cancelled(Exception):
+    pass
+
+
+class _Abandoned(Exception):
+    """The branch was still running when the task's function ended."""
+
+
+@dataclass(frozen=True)
+class Effect:
+    argument: int
+    after: frozenset[str]
+    """The effects that precede this one in its branch."""
+    is_required: bool
+    tries: int | None = None
+    """How often a step with a policy is called before its failure reaches the task."""
+
+
+@dataclass
+class _Branch:
+    effects: list[str] = field(default_factory=list)
+    failures: dict[str, Raised | None] = field(default_factory=dict)
+    """The failures before this point. None stands for a cancelled operation."""
+    is_concurrent: bool = False
+    is_cancellable: bool = False
+    is_optional: bool = False
+    """Whether nothing waits for this branch, so that it may stop anywhere."""
+
+
+class Interpreter:
+    def __init__(self, program):
+        self._program = program
+        self.settled = {}
+        """By label, the value or exception that the task must see from now on."""
+        self.signals = {}
+        """By label, the number of the signal that a wait has received."""
+        self.has_abandoned_waits = False
+        self.steps = {}
+        """By label, the steps that have been reached."""
+        self.children = {}
+        """By label, the argument of each child that may have been started."""
+
+    def attempt(self, observed, task_failures):
+        """Return the program's result or the `Raised` that escapes, and set `effects`."""
+        self._observed = observed
+        self._task_failures = task_failures
+        self._acted_on = set()
+        self.effects = {}
+        try:
+            return self._block(self._program.body, "s", 0, _Branch())
+        except Raised as raised:
+            return raised
+
+    def is_final(self, raised):
+        """Return whether an exception that escapes makes the task dead at once."""
+        for error in raised.errors:
+            if error.kind in ("DoNotRetry", "WaitTimeout"):
+                return True
+            for label in () if error.kind == "RetryLater" else error.origins:
+                has_policy = label in self.steps and self.steps[label].policy
+                if has_policy or (self._program.is_strict and label in self.settled):
+                    return True
+        return False
+
+    def retry(self, raised):
+        """Let the steps run again whose failures have escaped."""
+        names = {p.step_name(label) for label in raised.origins}
+        self.settled = {k: v for k, v in self.settled.items() if p.step_name(k) not in names}
+
+    def _block(self, block, path, state, branch):
+        for index, node in enumerate(block):
+            interpret = getattr(self, f"_{type(node).__name__.lower()}")
+            state = interpret(node, f"{path}.{index}", state, branch)
+        return state
+
+    # ------------------------------------------------------------ operations
+
+    def _seen(self, label, branch):
+        """Return what the task saw of an operation, unless it did not end."""
+        seen = self._observed.outcomes.get(label)
+        if seen is None and branch.is_optional:
+            raise _Abandoned
+        if seen is None:
+            raise Violation("wrong path", f"the task did not reach {label}")
+        if seen.kind == "cancelled":
+            if not (branch.is_cancellable or branch.is_optional):
+                raise Violation("wrong outcome", f"{label} was cancelled without a cause")
+            branch.failures[label] = None
+            raise _Cancelled
+        return seen
+
+    def _end(self, label, branch, outcome):
+        """End an operation with a value or a `Raised`, which the task must have seen too."""
+        seen = self._seen(label, branch)
+        expected = ("error", outcome.text) if isinstance(outcome, Raised) else ("value", outcome)
+        if (seen.kind, seen.value) != expected:
+            raise Violation("wrong outcome", f"{label} should give {expected}, not {seen}")
+        if isinstance(outcome, Raised):
+            branch.failures[label] = outcome
+            raise outcome
+        if label not in self.settled:
+            self._act(branch)
+        self.settled[label] = outcome
+        return outcome
+
+    def _act(self, branch, name=None):
+        """Settle the failures before a new operation, other than those of the step `name`."""
+        for label, raised in branch.failures.items():
+            if p.step_name(label) != name:
+                self._acted_on.add(label)
+                if raised is not None:
+                    self.settled.setdefault(label, raised)
+
+    def _expect_effect(self, label, state, branch, is_certain=True, tries=None):
+        seen, name = self._observed.outcomes.get(label), p.step_name(label)
+        is_required = is_certain and seen is not None and seen.kind != "cancelled"
+        after = frozenset(earlier for earlier in branch.effects if p.step_name(earlier) != name)
+        self.effects[label] = Effect(state, after, is_required, tries if is_required else None)
+        if label in self._observed.called:
+            self._act(branch, name)
+
+    def _step(self, node, label, state, branch):
+        if label in self.settled:
+            return p.mix(state, self._end(label, branch, self.settled[label]))
+        fails = self._task_failures < node.outage
+        is_retried = label in self.steps
+        if is_retried or (node.error == "TimeoutError" and node.outage and not fails):
+            seen = self._observed.outcomes.get(label)
+            fails = node.outage and seen is not None and seen.kind == "error"
+        self.steps[label] = node
+        tries = None
+        if fails and node.policy and not is_retried:
+            tries = 1 if node.policy.fails_on_error else node.policy.max_attempts
+        # A time limit can expire before the function has had its effect.
+        self._expect_effect(label, state, branch, not (fails and node.hangs), tries)
+        branch.effects.append(label)
+        outcome = _step_error(node, label) if fails else p.mix(label)
+        return p.mix(state, self._end(label, branch, outcome))
+
+    def _nested(self, node, label, state, branch):
+        if label in self.settled:
+            return p.mix(state, self._end(label, branch, self.settled[label]))
+        self._expect_effect(label, state, branch)
+        seen = self._observed.outcomes.get(label)
+        is_cut_short = seen is None or seen.kind == "cancelled"
+        outcome, inside = None, replace(branch, is_optional=branch.is_optional or is_cut_short)
+        try:
+            outcome = self._block(node.body, label, state, inside)
+        except Raised as raised:
+            outcome = Raised(replace(raised.errors[0], origins=raised.origins | {label}))
+        except (_Abandoned, _Cancelled):
+            pass
+        branch.effects.append(label)
+        return p.mix(state, self._end(label, branch, outcome))
+
+    def _retryloop(self, node, path, state, branch):
+        for number in range(node.tries):
+            step = p.Step(p.FOREVER if number < node.failures else 0)
+            try:
+                return self._step(step, f"{path}@{number}", state, branch)
+            except Raised:
+                if number == node.tries - 1:
+                    raise
+                if node.sleeps:
+                    self._sleep(None, f"{path}.pause{number}", state, branch)
+
+    def _end_wait(self, label, branch, outcome):
+        """End a wait. Even its exception is settled at once."""
+        self._seen(label, branch)
+        if label not in self.settled:
+            self._act(branch)
+        return self._end(label, branch, self.settled.setdefault(label, outcome))
+
+    def _sleep(self, _node, label, state, branch):
+        self._end_wait(label, branch, 0)
+        return state
+
+    def _receive(self, label, names, branch):
+        """Return the signal that a wait receives, or its timeout."""
+        if label not in self.signals:
+            numbers = (n for n in range(200) if p.SIGNALS[n % 2] in names)
+            unread = [number for number in numbers if number not in self.signals.values()]
+            if not unread:
+                return _raised("WaitTimeout")
+            self.signals[label] = unread[0]
+            if branch.is_concurrent or self.has_abandoned_waits:  # Another wait may be first.
+                seen = self._seen(label, branch).value
+                self.signals[label] = next((n for n in unread if _signal(n) == seen), unread[0])
+        return _signal(self.signals[label])
+
+    def _seen_signal_wait(self, label, branch):
+        try:
+            return self._seen(label, branch)
+        finally:
+            self.has_abandoned_waits |= branch.is_optional
+
+    def _wait(self, node, label, state, branch):
+        self._seen_signal_wait(label, branch)
+        signal = self._receive(label, node.signals, branch)
+        return p.mix(state, self._end_wait(label, branch, signal))
+
+    def _start(self, label, kinds, state, branch):
+        """Spawn children, and return their results by their labels."""
+        labels = [f"{label}.child{index}" for index in range(len(kinds))]
+        for child in labels:
+            self.children.setdefault(child, set()).add(state)
+        self._end(label, branch, len(kinds))
+        return {child: p.mix(child) for child in labels}
+
+    def _spawn(self, node, path, state, branch):
+        if node.is_key_taken:
+            self._seen(path, branch)
+            if path not in self.settled:
+                self._act(branch)
+            self._end(path, branch, _raised("KeyTaken", frozenset([path])))
+        outcome = p.mix(sorted(self._start(path, node.children, state, branch).items()))
+        state = self._block(node.between, path, state, branch)
+        if "never runs" in node.children:
+            outcome = _raised("WaitTimeout")
+        elif "fails" in node.children:
+            outcome = _raised("TaskFailed")
+        return p.mix(state, self._end_wait(f"{path}.join", branch, outcome))
+
+    def _first(self, node, path, state, branch):
+        results = self._start(path, node.children, state, branch) if node.children else {}
+        label = f"{path}.first"
+        winners = [
+            f"{child} {result if kind == 'succeeds' else 'failed'}"
+            for (child, result), kind in zip(results.items(), node.children, strict=True)
+            if kind != "never runs"
+        ]
+        outcome = self._seen_signal_wait(label, branch).value
+        if outcome not in winners:
+            outcome = self._receive(label, node.signals, branch)
+            if winners and isinstance(outcome, Raised):
+                outcome = winners[0]
+        return p.mix(state, self._end_wait(label, branch, outcome))
+
+    # ------------------------------------------------------------ control flow
+
+    def _if(self, node, path, state, branch):
+        if state % 2 == 0:
+            return self._block(node.then, f"{path}.then", state, branch)
+        return self._block(node.otherwise, f"{path}.else", state, branch)
+
+    def _loop(self, node, path, state, branch):
+        for number in range(node.count):
+            state = self._block(node.body, f"{path}.pass{number}", state, branch)
+        return state
+
+    def _try(self, node, path, state, branch):
+        try:
+            return self._block(node.body, path, state, branch)
+        except Raised as raised:
+            if not raised.is_caught_by(node.catches):
+                raise
+            path = p.handler_path(path, raised.text)
+            state = self._block(node.handler, path, p.mix(state, raised.text), branch)
+            if node.ending == "continue":
+                return state
+            if node.ending == "raise":
+                raise
+            kind = "Other" if node.ending.startswith("raise other") else node.ending
+            raise _raised(kind, raised.origins) from None
+
+    def _finally(self, node, path, state, branch):
+        try:
+            result = self._block(node.body, path, state, branch)
+        except (Raised, _Cancelled):
+            self._block(node.cleanup, f"{path}.finally", state, branch)
+            raise
+        self._block(node.cleanup, f"{path}.finally", state, branch)
+        return result
+
+    def _concurrent(self, node, path, state, branch):
+        joined = self._observed.joins.get(path)
+        if joined is None and not branch.is_optional:
+            raise Violation("wrong path", f"the task did not finish {path}")
+        order = list(joined.order) if joined else []
+        outcomes = self._branches(node, path, state, branch, order)
+        if joined is None or any(isinstance(outcomes[index], _Abandoned) for index in order):
+            raise _Abandoned
+        if joined.is_cancelled and (branch.is_cancellable or branch.is_optional):
+            raise _Cancelled
+        results = _results(node.kind, outcomes, order)
+        if any(isinstance(result, Exception) for result in results):
+            if branch.is_optional:
+                raise _Abandoned
+            raise Violation("wrong outcome", f"a branch of {path} was stopped without a cause")
+        return p.mix(state, results, order if node.uses_order else None)
+
+    def _branches(self, node, path, state, branch, order):
+        """Return the outcome of each branch, and continue `branch` after those that have ended."""
+        outcomes, ended = [], []
+        for index, block in enumerate(node.branches):
+            own = _Branch(
+                list(branch.effects),
+                dict(branch.failures),
+                is_concurrent=True,
+                is_cancellable=branch.is_cancellable or node.kind in ("TaskGroup", "race"),
+                is_optional=branch.is_optional or index not in order,
+            )
+            try:
+                outcomes.append(self._block(block, f"{path}.b{index}", state, own))
+            except (Raised, _Cancelled, _Abandoned) as ending:
+                outcomes.append(ending)
+            if index in order:
+                ended.append(own)
+        earlier = set(branch.failures)
+        for own in ended:
+            branch.effects += [label for label in own.effects if label not in branch.effects]
+            branch.failures.update(own.failures)
+        cancelled = {label for label, raised in branch.failures.items() if raised is None}
+        if (
+            cancelled - earlier
+        ) & self._acted_on:  # A cleanup ran after the failure that caused it.
+            self._act(branch)
+        return outcomes
+
+
+def _results(kind, outcomes, order):
+    """Return what a concurrent construct returns, or raise what it raises."""
+    failures = [outcomes[index] for index in order if isinstance(outcomes[index], Raised)]
+    if kind == "return_exceptions":
+        return [x.text if isinstance(x, Raised) else x for x in outcomes]
+    if kind == "race":
+        if isinstance(winner := outcomes[order[0]], Raised):
+            raise winner
+        return [winner]
+    if failures and kind == "gather":
+        raise failures[0]
+    if failures:
+        raise Raised(*(error for raised in failures for error in raised.errors), is_group=True)
+    return outcomes
+
+
+def _signal(number):
+    return f"{p.SIGNALS[number % 2]} {number}"
+
+
+def _raised(kind, origins=frozenset()):
+    return Raised(Error(kind, kind, origins))
+
+
+def _step_error(node, label):
+    text = f"{node.error}({label}, 503, the service rejected {label})"
+    if node.error == "OSError":
+        text = f"OSError({label}, ECONNRESET)"
+    return Raised(Error(node.error, node.error if node.hangs else text, frozenset([label])))

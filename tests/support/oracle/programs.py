@@ -1,0 +1,153 @@
+"""A task program as a tree of data, which raftq and the reference interpreter both execute.
+
+A program carries one number, its *state*, from node to node. Every outcome is mixed into the state,
+and every step receives it as its argument. An effect therefore reveals the whole path before it.
+"""
+
+import zlib
+from typing import Literal
+
+from msgspec import Struct
+
+MAX_ATTEMPTS = 3
+FOREVER = 1_000
+"""An outage that outlasts all attempts of the task."""
+SIGNALS = ("paid", "approved")
+"""These signals arrive in turn, and each one's value is its number. No other signal arrives."""
+
+
+class Node(Struct, frozen=True, tag=True, omit_defaults=True, repr_omit_defaults=True):
+    pass
+
+
+class Policy(Node):
+    """The retry options of a step. `hiccups` calls fail in addition to the step's outage."""
+
+    max_attempts: int = 2
+    hiccups: int = 0
+    fails_on_error: bool = False
+
+
+class Step(Node):
+    """A step that fails until the task has failed `outage` times, or has acted on the failure.
+
+    With the last two errors, the function hangs until its own time limit or `asyncio.timeout` ends
+    it.
+    """
+
+    outage: int = 0
+    error: Literal["Declined", "Down", "OSError", "StepTimeout", "TimeoutError"] = "Declined"
+    policy: Policy | None = None
+
+    @property
+    def hangs(self):
+        return self.error in ("StepTimeout", "TimeoutError")
+
+
+class Nested(Node):
+    """A step whose function runs further steps."""
+
+    body: "Block"
+
+
+class RetryLoop(Node):
+    """A handwritten loop that calls one step up to `tries` times. The first `failures` fail."""
+
+    tries: int = 2
+    failures: int = 1
+    sleeps: bool = False
+
+
+class Sleep(Node):
+    pass
+
+
+class Wait(Node):
+    """A wait for signals, which times out if none of them is in `SIGNALS`."""
+
+    signals: tuple[str, ...] = ("paid",)
+    is_named: bool = False
+
+
+Child = Literal["succeeds", "fails", "never runs"]
+
+
+class Spawn(Node):
+    """Spawns children, runs `between`, and joins them. A taken unique key rejects the spawn."""
+
+    children: tuple[Child, ...] = ("succeeds",)
+    is_unordered: bool = False
+    between: "Block" = ()
+    is_key_taken: bool = False
+
+
+class First(Node):
+    """Spawns children, and waits for the first signal or child with `run.first`."""
+
+    signals: tuple[str, ...] = ("paid",)
+    children: tuple[Child, ...] = ()
+
+
+class If(Node):
+    """Branches on whether the state is even."""
+
+    then: "Block"
+    otherwise: "Block" = ()
+
+
+class Loop(Node):
+    body: "Block"
+    count: int = 2
+
+
+class Try(Node):
+    """`try` and `except`. The handler reads the exception's attributes, and ends with `ending`."""
+
+    body: "Block"
+    handler: "Block" = ()
+    catches: Literal["Exception", "ServiceError", "Declined"] = "Exception"
+    ending: Literal[
+        "continue", "raise", "raise other", "raise other from", "RetryLater", "DoNotRetry"
+    ] = "continue"
+
+
+class Finally(Node):
+    body: "Block"
+    cleanup: "Block"
+
+
+class Concurrent(Node):
+    """Concurrent branches. With `uses_order`, the order in which they end enters the state."""
+
+    branches: tuple["Block", ...]
+    kind: Literal["gather", "return_exceptions", "TaskGroup", "race"] = "gather"
+    uses_order: bool = False
+
+
+Leaf = Step | RetryLoop | Sleep | Wait | First
+Block = tuple[Leaf | Nested | Spawn | If | Loop | Try | Finally | Concurrent, ...]
+
+
+class Program(Node):
+    """A task. `seed` determines the latency of each step and request."""
+
+    body: Block
+    is_async: bool = False
+    is_strict: bool = False
+    has_early_signals: bool = False
+    seed: int = 0
+
+
+def mix(*parts):
+    """Return a number that depends on all parts, and is the same in every process."""
+    return zlib.crc32(repr(parts).encode()) >> 8
+
+
+def handler_path(path, error_text):
+    """Name a handler's steps after the error, so that a retry's other error has its own steps."""
+    return f"{path}.except{mix(error_text) % 10_000}"
+
+
+def step_name(label):
+    """Return the name of a label's step. The tries of a `RetryLoop` share one name."""
+    return label.partition("@")[0]
