@@ -19,7 +19,7 @@ WRONG_REPLAYS = {
     "caught failure": Program((Try((Step(FOREVER),), (Step(), Sleep())),)),
     "set order": Program((Spawn(("succeeds",) * 3, is_unordered=True),)),
     "two waits for one signal": Program(
-        (Concurrent(((Step(), Wait()), (Wait(),))), Step()), is_async=True
+        (Concurrent(((Step(), Sleep(), Wait()), (Wait(), Step()))),), is_async=True
     ),
     "finally at shutdown": Program((Finally((Step(),), (Step(),)),), is_async=True),
 }

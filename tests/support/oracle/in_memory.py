@@ -116,7 +116,9 @@ class _Trial:
             self._client = self._testing.async_client()
             self._app.access.run = self._block_on
             if self._program.is_async:
-                return self._runner.get_loop().run_until_complete(self._run_to_the_end())
+                loop = self._runner.get_loop()
+                with patch("time.monotonic", loop.time):
+                    return loop.run_until_complete(self._run_to_the_end())
             return complete(self._run_to_the_end())
 
     def _block_on(self, call):
