@@ -16,7 +16,7 @@ class Fault(StrEnum):
     SHUTDOWN = "shutdown"
     """The worker marks the result as unwanted, interrupts the function and requeues the task."""
     LOST_LEASE = "lost lease"
-    """The cluster ends the lease, and the run continues until one of its requests is rejected."""
+    """The cluster ends the lease. Just before a commit, only its rejection reveals that."""
     LOST_REPLY = "lost reply"
     """A request is sent twice. Before a commit, the first copy arrives after the next commit."""
 

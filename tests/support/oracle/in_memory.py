@@ -17,14 +17,15 @@ from tests.support.oracle.tasks import Signals, Tasks
 from tests.support.oracle.virtual_loop import VirtualLoop
 
 import raftq
-from raftq.protocol.commands import Ack, Fail, Requeue, Suspend
+from raftq.protocol.commands import Fail
 from raftq.protocol.errors import RaftqError
 from raftq.server.admission import is_command
 from raftq.testing.memory.clients import MemoryCalls
 from raftq.worker.executors.timed_run import Interrupted
 
-_SETTLEMENTS = (Ack, Fail, Requeue, Suspend)
-_RUNS_MAX = 2_000
+_SETTLEMENTS = ("Ack", "Fail", "Requeue", "Suspend", "StartWaits")
+"""These are names, because a released version lacks one of the classes."""
+_RUNS_MAX = 1_000
 _VIRTUAL_SECONDS_MAX = 600
 _send = MemoryCalls.call
 
@@ -76,10 +77,12 @@ def _app():
 
 
 @contextmanager
-def _without_logging():
+def _without_diagnostics():
+    """Save the time that log lines and the tracebacks of failed attempts would take."""
     logging.disable(logging.CRITICAL)
     try:
-        yield
+        with patch("sys.tracebacklimit", 0, create=True):
+            yield
     finally:
         logging.disable(logging.NOTSET)
 
@@ -112,7 +115,7 @@ class _Trial:
     def run(self):
         transport = patch.object(MemoryCalls, "call", lambda *args: self._request(*args))
         self._runner = asyncio.Runner(loop_factory=VirtualLoop)
-        with _without_logging(), transport, self._runner, self._app.testing() as self._testing:
+        with _without_diagnostics(), transport, self._runner, self._app.testing() as self._testing:
             self._client = self._testing.async_client()
             self._app.access.run = self._block_on
             if self._program.is_async:
@@ -201,7 +204,7 @@ class _Trial:
     async def _request(self, transport, call, timeout):
         if self._context is None or self._is_own_request or not is_command(call):
             return await _send(transport, call, timeout)
-        is_settlement = isinstance(call, _SETTLEMENTS)
+        is_settlement = type(call).__name__ in _SETTLEMENTS
         if self._fault is Fault.SHUTDOWN and isinstance(call, Fail):
             self._send_now(self._client.requeue(self._context.token))
         kind = "settlement" if is_settlement else "commit"

@@ -332,7 +332,7 @@ class Interpreter:
 
     def _branches(self, node, path, state, branch, order):
         """Return the outcome of each branch, and continue `branch` after those that have ended."""
-        outcomes, ended = [], []
+        outcomes, ended = [], {}
         for index, block in enumerate(node.branches):
             own = _Branch(
                 list(branch.effects),
@@ -346,16 +346,16 @@ class Interpreter:
             except (Raised, _Cancelled, _Abandoned) as ending:
                 outcomes.append(ending)
             if index in order:
-                ended.append(own)
+                ended[index] = own
         earlier = set(branch.failures)
-        for own in ended:
+        for own in ended.values():
             branch.effects += [label for label in own.effects if label not in branch.effects]
             branch.failures.update(own.failures)
         cancelled = {label for label, raised in branch.failures.items() if raised is None}
-        if (
-            cancelled - earlier
-        ) & self._acted_on:  # A cleanup ran after the failure that caused it.
-            self._act(branch)
+        failed = [index for index in order if isinstance(outcomes[index], Raised)]
+        is_cause = failed and (node.kind == "TaskGroup" or failed[0] == order[0])
+        if is_cause and (cancelled - earlier) & self._acted_on:
+            self._act(ended[failed[0]])  # Its failure has made another branch clean up.
         return outcomes
 
 

@@ -1,0 +1,23 @@
+"""Generated durable tasks match the reference interpreter on real nodes and workers."""
+
+import pytest
+from tests.support.oracle import real_nodes, strategies
+from tests.support.released import THIRD_COMMIT, unpack
+
+
+def test_programs_survive_killed_leaders_and_killed_terminated_and_stopped_workers(tmp_path):
+    report = real_nodes.run(strategies.sample("current", 0, 24), tmp_path, seed=0)
+    for violation in report.violations:
+        raise violation
+    assert report.programs == 24
+    assert len(report.disruptions) == 4
+
+
+@pytest.mark.variant
+def test_programs_survive_an_upgrade_of_workers_and_nodes(tmp_path):
+    release = unpack(tmp_path / "release", THIRD_COMMIT)
+    report = real_nodes.run(strategies.sample("compatible", 0, 24), tmp_path, 0, release)
+    for violation in report.violations:
+        raise violation
+    assert report.programs == 24
+    assert report.disruptions == {"terminate_worker": 2, "upgrade_node": 3}
