@@ -86,6 +86,7 @@ def _attempts(events):
             case Called():
                 last.calls.append(event)
             case Saw():
+                last.outcomes.pop(event.label, None)  # The order is that of the newest run.
                 last.outcomes[event.label] = event
             case Joined():
                 last.joins[event.label] = event

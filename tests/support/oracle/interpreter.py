@@ -347,16 +347,21 @@ class Interpreter:
                 outcomes.append(ending)
             if index in order:
                 ended[index] = own
-        earlier = set(branch.failures)
         for own in ended.values():
             branch.effects += [label for label in own.effects if label not in branch.effects]
             branch.failures.update(own.failures)
-        cancelled = {label for label, raised in branch.failures.items() if raised is None}
         failed = [index for index in order if isinstance(outcomes[index], Raised)]
         is_cause = failed and (node.kind == "TaskGroup" or failed[0] == order[0])
-        if is_cause and (cancelled - earlier) & self._acted_on:
-            self._act(ended[failed[0]])  # Its failure has made another branch clean up.
+        if is_cause and self._has_cleaned_up_after(outcomes[failed[0]], branch):
+            self._act(ended[failed[0]])
         return outcomes
+
+    def _has_cleaned_up_after(self, raised, branch):
+        """Return whether a branch that a failure cancelled has begun a new operation."""
+        seen = list(self._observed.outcomes)
+        failed_at = max(map(seen.index, raised.origins), default=len(seen))
+        cancelled = [x for x in seen[failed_at:] if branch.failures.get(x, raised) is None]
+        return not self._acted_on.isdisjoint(cancelled)
 
 
 def _results(kind, outcomes, order):

@@ -100,7 +100,7 @@ class _Builder:
         kinds += ["first"] * self._is_current
         if place.depth < _DEPTH_MAX and self._nodes_left > 0:
             kinds += ["try"] * (3 if place.depth else 7) + ["finally", "finally", "if", "loop"]
-            kinds += ["concurrent"] * (2 if place.depth else 6) * self._is_async
+            kinds += ["concurrent"] * (3 if place.depth else 10) * self._is_async
         return getattr(self, f"_{self._pick(*kinds)}")(place._replace(depth=place.depth + 1))
 
     def _outage(self, place):
