@@ -58,6 +58,13 @@ test-variants: setup ## Run more seeds and cases of the slow tests.
 test-properties: setup ## Run the property tests on many new random examples.
 	$(BIN)/pytest --numprocesses 2 --timeout 0 --hypothesis-profile thorough tests/property
 
+test-replays: setup ## Check 20,000 generated durable tasks under faults in testing mode; ARGS=--help lists the options.
+	$(BIN)/python -m tests.support.oracle testing-mode --programs 20000 $(ARGS)
+
+test-replays-real: setup ## Check 300 generated durable tasks on real nodes under faults, and 60 across an upgrade.
+	$(BIN)/python -m tests.support.oracle real-nodes --programs 300 $(ARGS)
+	$(BIN)/python -m tests.support.oracle upgrade --programs 60 $(ARGS)
+
 # Each version has its own environment. tests/upstream/celery-X.Y.txt, if it exists, constrains the
 # other packages to the versions of that time.
 UPSTREAM := .venv-upstream$(CELERY:%=-%)

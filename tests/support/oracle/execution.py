@@ -79,6 +79,7 @@ class _Branch:
     names_waits: bool = False
     """A retry can skip a handler, which would renumber the unnamed waits after it."""
     is_concurrent: bool = False
+    is_nested: bool = False
 
     def acts_on(self, label):
         name = p.step_name(label)
@@ -137,10 +138,12 @@ class Execution:
     async def _observe(self, label, branch, operation, *, is_wait=False):
         """Await an operation, and log its outcome."""
         acts_on = tuple(branch.failures)
+        # A step that is running when the function ends is still recorded, with its inner steps.
+        log = self._host.log if branch.is_nested else self._log
         try:
             value = await operation
         except Exception as error:
-            self._log(Saw(self._token, label, "error", describe(error), acts_on if is_wait else ()))
+            log(Saw(self._token, label, "error", describe(error), acts_on if is_wait else ()))
             branch.failures.append(label)
             raise
         except asyncio.CancelledError:
@@ -150,7 +153,7 @@ class Execution:
         except BaseException:
             self._has_ended = True
             raise
-        self._log(Saw(self._token, label, "value", value, acts_on))
+        log(Saw(self._token, label, "value", value, acts_on))
         return value
 
     def _effect(self, label, argument, acts_on):
@@ -225,7 +228,7 @@ class Execution:
 
         async def async_function(argument) -> int:
             self._effect(label, argument, acts_on)
-            return await self._block(node.body, label, argument, branch)
+            return await self._block(node.body, label, argument, replace(branch, is_nested=True))
 
         def function(argument) -> int:
             return complete(async_function(argument))

@@ -184,7 +184,10 @@ class Interpreter:
         self._expect_effect(label, state, branch)
         seen = self._observed.outcomes.get(label)
         is_cut_short = seen is None or seen.kind == "cancelled"
-        outcome, inside = None, replace(branch, is_optional=branch.is_optional or is_cut_short)
+        is_optional = branch.is_optional or is_cut_short
+        # The code after the step cannot see the failures inside it, so it does not act on them.
+        inside = replace(branch, failures=dict(branch.failures), is_optional=is_optional)
+        outcome = None
         try:
             outcome = self._block(node.body, label, state, inside)
         except Raised as raised:
@@ -204,6 +207,11 @@ class Interpreter:
                     raise
                 if node.sleeps:
                     self._sleep(None, f"{path}.pause{number}", state, branch)
+            except (_Cancelled, _Abandoned):
+                # Tries share an idempotency key, so an interrupted run may have made more of them.
+                for later in range(number + 1, 0 if node.sleeps else node.tries):
+                    self._expect_effect(f"{path}@{later}", state, branch, is_certain=False)
+                raise
 
     def _end_wait(self, label, branch, outcome):
         """End a wait. Even its exception is settled at once."""

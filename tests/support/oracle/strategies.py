@@ -5,7 +5,7 @@ The first choice of each list is the simplest, because Hypothesis shrinks toward
 """
 
 import itertools
-from functools import cache
+from functools import lru_cache
 from typing import Literal, NamedTuple
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
@@ -28,7 +28,7 @@ class _Place(NamedTuple):
     is_concurrent: bool = False
 
 
-@cache
+@lru_cache(maxsize=None, typed=True)
 def _one_of(*choices):
     return st.sampled_from(choices)
 
@@ -173,17 +173,23 @@ class _Builder:
     def _loop(self, place):
         return p.Loop(self.block(place))
 
+    def _guarded_block(self, place):
+        """Return a block that often ends in a failure, so that its handler is reached."""
+        if self._is_compatible or self._pick(True, True, False):
+            return self.block(place._replace(is_guarded=True))
+        return (*self.block(place._replace(is_guarded=True), 0, 1), p.Step(p.FOREVER))
+
     def _try(self, place):
-        endings = ["continue"] * 6 + ["raise", "raise other", "raise other from"]
+        endings = ["continue"] * 5 + ["raise", "raise other", "raise other from"]
         return p.Try(
-            self.block(place._replace(is_guarded=True)),
+            self._guarded_block(place),
             self.block(place, 0, 2),
             self._pick("Exception", "Exception", "Exception", "ServiceError", "Declined"),
             self._pick(*endings, "RetryLater", "RetryLater", "DoNotRetry"),
         )
 
     def _finally(self, place):
-        return p.Finally(self.block(place._replace(is_guarded=True)), self.block(place))
+        return p.Finally(self._guarded_block(place), self.block(place))
 
     def _concurrent(self, place):
         kinds = ["gather", "return_exceptions", "TaskGroup"] + ["race"] * (not self._is_compatible)

@@ -1,0 +1,157 @@
+"""Ways to disable one replay rule, each of which the oracle must notice.
+
+A mutation replaces one function of the journal.
+"""
+
+from dataclasses import replace
+from unittest.mock import patch
+
+from raftq.app.tasks.durable import digests, escapes, rules, steps
+from raftq.app.tasks.durable.failures import Failures
+from raftq.app.tasks.durable.journal import StepJournal
+from raftq.app.tasks.durable.replay import Replay
+from raftq.app.tasks.durable.rest import RestDetector
+from raftq.app.tasks.durable.turns import Turn, Turns
+
+
+def _replacing(owner, name):
+    """Return a decorator for a replacement, which receives the original function first."""
+
+    def mutate(replacement):
+        def apply():
+            original = getattr(owner, name)
+            return patch.object(owner, name, lambda *a, **k: replacement(original, *a, **k))
+
+        MUTATIONS[replacement.__name__] = apply
+        return replacement
+
+    return mutate
+
+
+MUTATIONS = {}
+"""By name, a function that returns the context in which a rule is disabled."""
+
+# ---------------------------------------------------------------- failures
+
+
+@_replacing(rules, "record_seen_failures")
+async def failures_are_not_recorded_before_a_step(_original, *_args):
+    pass
+
+
+@_replacing(StepJournal, "record_failures")
+async def failures_are_not_recorded_before_a_wait(original, journal, driver, held, *args):
+    is_step = any(operation.wait is None for operation in journal.open_operations)
+    return await original(journal, driver, held if is_step else [], *args)
+
+
+@_replacing(Failures, "held_before")
+def failed_tries_are_not_recorded_with_the_value(original, failures, operation):
+    return [x for x in original(failures, operation) if x.stored.name != operation.name]
+
+
+@_replacing(rules.exception_records, "record_of")
+def only_the_class_of_an_exception_is_recorded(original, error, only_class=False):
+    return original(error, only_class=True)
+
+
+@_replacing(escapes, "decide")
+def strict_tasks_retry_a_handled_failure(original, received, error, _is_strict):
+    return original(received, error, False)
+
+
+@_replacing(escapes, "decide")
+def other_tasks_do_not_retry_a_handled_failure(original, received, error, _is_strict):
+    return original(received, error, True)
+
+
+@_replacing(StepJournal, "forget")
+def escaped_failures_are_not_forgotten(_original, *_args, **_kwargs):
+    pass
+
+
+@_replacing(StepJournal, "forget")
+def the_steps_of_a_skipped_handler_stay_binding(original, journal, stored, has_dependents):
+    original(journal, stored, has_dependents=False)
+
+
+@_replacing(escapes, "_replaced_by")
+def a_translated_failure_does_not_count_as_escaped(_original, _error):
+    return None
+
+
+@_replacing(escapes, "_replaced_by")
+def a_failure_in_a_handler_replaces_the_first_one(_original, error):
+    return error.__cause__ or error.__context__
+
+
+@_replacing(escapes, "_with_consequences")
+def cancellations_outlive_the_failure_that_caused_them(_original, forgotten, _received):
+    return list(forgotten)
+
+
+# ---------------------------------------------------------------- retries of a step
+
+
+@_replacing(StepJournal, "add_try")
+def tries_are_not_counted(_original, _journal, _stored):
+    pass
+
+
+@_replacing(steps.StepCall, "_retry")
+async def the_last_try_is_not_final(original, call, step, error):
+    await original(call, step, error)
+    step.note.is_final = False
+
+
+# ---------------------------------------------------------------- children and keys
+
+
+@_replacing(digests, "pair_jobs")
+def children_are_matched_by_position(_original, planned, _recorded):
+    return range(len(planned)), True
+
+
+@_replacing(StepJournal, "idempotency_key")
+def each_run_has_its_own_idempotency_keys(original, journal, step):
+    return original(journal, replace(step, name=f"{step.name} {journal.token}"))
+
+
+# ---------------------------------------------------------------- concurrency
+
+
+@_replacing(rules, "wait_for_order")
+async def outcomes_return_in_any_order(_original, _driver, operation, position):
+    operation.position = position
+
+
+@_replacing(Turns, "wait")
+async def new_operations_do_not_wait_for_the_replay(original, turns, operation, turn):
+    if turn is not Turn.BEGIN:
+        await original(turns, operation, turn)
+
+
+@_replacing(RestDetector, "check")
+def operations_do_not_wait_for_rest(_original, _detector):
+    return True
+
+
+@_replacing(rules, "_hold_interruption")
+def cancelled_operations_are_not_recorded(original, journal, operation, error):
+    if journal.is_unwanted:
+        original(journal, operation, error)
+
+
+@_replacing(Replay, "finish_call")
+def repeated_calls_get_the_same_record(_original, _replay, _name):
+    pass
+
+
+# ---------------------------------------------------------------- interruption
+
+
+def _ignoring_shutdown():
+    return patch.object(StepJournal, "is_unwanted", False)
+
+
+MUTATIONS["operations_continue_during_a_shutdown"] = _ignoring_shutdown
