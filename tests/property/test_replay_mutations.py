@@ -54,7 +54,8 @@ PROGRAMS = {
     "children_are_matched_by_position": Program((Spawn(("succeeds",) * 3, is_unordered=True),)),
     "each_run_has_its_own_idempotency_keys": Program(STEP),
     "outcomes_return_in_any_order": Program(
-        (Finally((Concurrent((STEP, FAILURE)),), STEP),), is_async=True, seed=208
+        (Concurrent(((Step(FOREVER, "TimeoutError"),), STEP), "return_exceptions"), Step()),
+        is_async=True,
     ),
     "new_operations_do_not_wait_for_the_replay": Program(
         (Concurrent((STEP, STEP)),), is_async=True, is_strict=True, seed=163

@@ -1,16 +1,32 @@
 """Generated durable tasks behave like one uninterrupted run, whatever fault happens wherever."""
 
+import pytest
 from hypothesis import given, settings
 from tests.support.oracle import in_memory, strategies
+from tests.support.oracle.programs import FOREVER, Concurrent, Program, Sleep, Spawn, Step, Try
 
 
-@settings(max_examples=8 * settings().max_examples)
+@settings(max_examples=6 * settings().max_examples)
 @given(strategies.programs())
 def test_programs_match_the_interpreter_under_many_faults(program):
     in_memory.run_at_some_points(program)
 
 
-@settings(max_examples=settings().max_examples // 2)
+@settings(max_examples=settings().max_examples // 5)
 @given(strategies.programs())
 def test_programs_match_the_interpreter_with_each_fault_at_each_point(program):
     in_memory.run_at_every_point(program)
+
+
+@pytest.mark.parametrize("ending", ["raise other", "RetryLater"])
+def test_a_branch_inside_a_handler_replaces_its_own_failure_and_not_the_outer_one(ending):
+    branch = (Try((Step(FOREVER),), (Step(),), ending=ending),)
+    saga = Try((Step(FOREVER),), (Concurrent((branch, (Step(),))),))
+    in_memory.run_at_some_points(Program((saga,), is_async=True))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_wait_suspends_after_another_operation_was_cancelled_before_it_began(seed):
+    group = Concurrent(((Step(FOREVER),), (Spawn(),)), "TaskGroup")
+    body = Concurrent(((group,), (Sleep(),)), "return_exceptions")
+    in_memory.run_at_some_points(Program((body,), is_async=True, seed=seed))

@@ -85,6 +85,7 @@ def _attempts(events):
         match event:
             case Called():
                 last.calls.append(event)
+                last.outcomes.pop(event.label, None)
             case Saw():
                 last.outcomes.pop(event.label, None)  # The order is that of the newest run.
                 last.outcomes[event.label] = event

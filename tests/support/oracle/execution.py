@@ -167,7 +167,7 @@ class Execution:
         def call_service(argument):
             """Return the value, or None if the service hangs."""
             self._effect(label, argument, acts_on)
-            has_hiccup = node.policy and self._history.calls.get(label, 0) <= node.policy.hiccups
+            has_hiccup = node.policy and 0 < self._history.calls.get(label, 0) <= node.policy.hiccups
             if not (self._history.is_broken(label, node.outage) or has_hiccup):
                 return p.mix(label)
             if node.hangs:
@@ -177,14 +177,14 @@ class Execution:
             raise _CLASSES[node.error](label, status=503)
 
         def function(argument) -> int:
+            if node.hangs and self._history.is_broken(label, node.outage):
+                # It has no effect, which could come at any time after its thread was abandoned.
+                for _ in range(60_000):
+                    time.sleep(0.001)
             try:
-                value = call_service(argument)
+                return call_service(argument)
             finally:
                 self._host.block(label)
-            deadline = time.monotonic() + 60
-            while value is None and time.monotonic() < deadline:
-                time.sleep(0.001)
-            return value
 
         async def async_function(argument) -> int:
             try:

@@ -130,6 +130,10 @@ class Interpreter:
             raise _Cancelled
         return seen
 
+    def _has_failed(self, label):
+        seen = self._observed.outcomes.get(label)
+        return seen is not None and seen.kind == "error"
+
     def _end(self, label, branch, outcome):
         """End an operation with a value or a `Raised`, which the task must have seen too."""
         seen = self._seen(label, branch)
@@ -166,14 +170,15 @@ class Interpreter:
         fails = self._task_failures < node.outage
         is_retried = label in self.steps
         if is_retried or (node.error == "TimeoutError" and node.outage and not fails):
-            seen = self._observed.outcomes.get(label)
-            fails = node.outage and seen is not None and seen.kind == "error"
+            fails = node.outage and self._has_failed(label)
         self.steps[label] = node
         tries = None
         if fails and node.policy and not is_retried:
             tries = 1 if node.policy.fails_on_error else node.policy.max_attempts
         # A time limit can expire before the function has had its effect.
         self._expect_effect(label, state, branch, not (fails and node.hangs), tries)
+        if fails and node.error == "StepTimeout" and self._has_failed(label):
+            self._act(branch)
         branch.effects.append(label)
         outcome = _step_error(node, label) if fails else p.mix(label)
         return p.mix(state, self._end(label, branch, outcome))

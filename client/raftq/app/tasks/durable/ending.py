@@ -100,6 +100,7 @@ async def _record_escapes(
 
 
 def verdict_of(journal: StepJournal, error: BaseException) -> escapes.Verdict:
+    journal.failures.contexts.restore()
     return escapes.decide(journal.failures.received, error, journal.is_strict)
 
 

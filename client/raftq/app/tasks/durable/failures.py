@@ -16,6 +16,7 @@ from raftq.app.errors import InvalidStep
 from raftq.app.errors.remote_error import headline, type_name
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.durable import exception_records, notes
+from raftq.app.tasks.durable.exception_contexts import ExceptionContexts
 from raftq.app.tasks.durable.notes import Note
 from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.protocol import limits
@@ -53,6 +54,7 @@ class Failures:
         self.received: Final[list[StepFailure]] = []
         """The held and the recorded failures, in the order in which the task received them."""
         self.received_count = 0
+        self.contexts: Final = ExceptionContexts()
 
     def hold(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
         """Note a new failure, or raise InvalidStep if the task has too many."""
@@ -81,6 +83,8 @@ class Failures:
         failure = StepFailure(operation, error, stored, note, is_recorded, self.received_count)
         self.received.append(failure)
         self.received_count += 1
+        if operation.task is not None and operation.note.is_branch:
+            self.contexts.watch(operation.task)
         return failure
 
     def describe(

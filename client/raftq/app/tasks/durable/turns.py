@@ -239,7 +239,8 @@ class Turns:
             for ticket in beginning:
                 if ticket.is_waiting_for(Turn.BEGIN):
                     self._grant(ticket)
-            if len(self._tickets) > 1:
+            # The operations may have been cancelled, and then none of them asks for another turn.
+            if len(self._tickets) > 1 or self._suspending:
                 self._schedule()
         elif self._suspending:
             self._suspend_if_idle()
