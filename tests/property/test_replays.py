@@ -12,7 +12,7 @@ def test_programs_match_the_interpreter_under_many_faults(program):
     in_memory.run_at_some_points(program)
 
 
-@settings(max_examples=settings().max_examples // 5)
+@settings(max_examples=settings().max_examples // 4)
 @given(strategies.programs())
 def test_programs_match_the_interpreter_with_each_fault_at_each_point(program):
     in_memory.run_at_every_point(program)

@@ -167,7 +167,9 @@ class Execution:
         def call_service(argument):
             """Return the value, or None if the service hangs."""
             self._effect(label, argument, acts_on)
-            has_hiccup = node.policy and 0 < self._history.calls.get(label, 0) <= node.policy.hiccups
+            has_hiccup = (
+                node.policy and 0 < self._history.calls.get(label, 0) <= node.policy.hiccups
+            )
             if not (self._history.is_broken(label, node.outage) or has_hiccup):
                 return p.mix(label)
             if node.hangs:

@@ -12,6 +12,7 @@ from raftq.app.tasks.durable.journal import StepJournal
 from raftq.app.tasks.durable.replay import Replay
 from raftq.app.tasks.durable.rest import RestDetector
 from raftq.app.tasks.durable.turns import Turn, Turns
+from raftq.app.testing.control import InlineControl
 
 
 def _replacing(owner, name):
@@ -151,7 +152,9 @@ def repeated_calls_get_the_same_record(_original, _replay, _name):
 
 
 def _ignoring_shutdown():
-    return patch.object(StepJournal, "is_unwanted", False)
+    """Hide the flag from the journal, which reads it in several places."""
+    never_set = property(lambda _control: False, lambda _control, _value: None)
+    return patch.object(InlineControl, "is_unwanted", never_set, create=True)
 
 
 MUTATIONS["operations_continue_during_a_shutdown"] = _ignoring_shutdown
