@@ -7,7 +7,16 @@ from contextlib import suppress
 import pytest
 from tests.support.replays import Calls, Down, retry, run_out
 
-from raftq import App, DoNotRetry, InvalidStep, ReceivedSignal, TaskFailed, WaitTimeout, current
+from raftq import (
+    App,
+    DoNotRetry,
+    InvalidStep,
+    ReceivedSignal,
+    RetryLater,
+    TaskFailed,
+    WaitTimeout,
+    current,
+)
 from raftq.app.tasks.durable import rest, turns
 
 
@@ -135,6 +144,56 @@ def test_step_that_was_cancelled_after_its_commit_does_not_run_again(testing, de
         await run.asleep("replay", 0)
 
     assert (run_out(testing, task.enqueue()), calls) == ("done", ["a", "b"])
+
+
+def test_retry_forgets_the_cancellations_that_a_failure_caused_but_not_a_timeout(app, testing):
+    calls = Calls(bad=1)
+
+    async def slow_to_stop():
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(0.01)
+
+    @app.task
+    async def task():
+        run = current()
+        try:
+            await in_group(run.astep("victim", slow_to_stop), calls.astep(run, "bad"))
+        finally:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None) as timeout:
+
+                    async def expire():
+                        timeout.reschedule(asyncio.get_running_loop().time() + 0.01)
+                        await forever()
+
+                    await run.astep("timed", expire)
+            await calls.astep(run, "fallback")
+
+    job = task.enqueue()
+    testing.run_one()
+    replayed = {each.name: each.is_replayed for each in job.steps().failures}
+    assert replayed == {"bad": False, "victim": False, "timed": True}
+
+
+def test_retry_later_in_an_awaited_task_keeps_the_failure_around_it(testing, declare):
+    calls = Calls(ship=1, refund=1)
+
+    async def undo():
+        try:
+            await calls.astep(current(), "refund")
+        except Down:
+            raise RetryLater from None
+
+    @declare
+    async def task():
+        try:
+            await calls.astep(current(), "ship")
+        except Down:
+            await asyncio.create_task(undo())
+
+    assert (run_out(testing, task.enqueue()), calls) == ("done", ["ship", "refund", "refund"])
 
 
 def test_step_that_timed_out_times_out_again_without_running(testing, declare):

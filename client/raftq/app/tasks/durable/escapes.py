@@ -65,15 +65,19 @@ def decide(received: Sequence[StepFailure], error: BaseException, is_strict: boo
 def _with_consequences(
     forgotten: Sequence[StepFailure], received: Sequence[StepFailure]
 ) -> list[StepFailure]:
-    """Add the later calls of the same steps, and the cancellations that may have followed."""
+    """Add the later calls of the same steps, and the cancellations that they may have caused."""
     first = {x.stored.name: x.number for x in sorted(forgotten, key=lambda x: -x.number)}
     earliest = min(first.values(), default=None)
     return [
         each
         for each in received
         if each.number >= first.get(each.stored.name, each.number + 1)
-        or (each.is_cancellation and earliest is not None and each.number > earliest)
+        or (_is_cancelled_by_outcome(each) and earliest is not None and each.number > earliest)
     ]
+
+
+def _is_cancelled_by_outcome(failure: StepFailure) -> bool:
+    return failure.is_cancellation and not failure.operation.has_ended_at_rest
 
 
 class _Search:

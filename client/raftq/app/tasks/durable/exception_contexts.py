@@ -18,7 +18,13 @@ class ExceptionContexts:
     def watch(self, task: "asyncio.Task[Any]") -> None:
         if task not in self._watched:
             self._watched.add(task)
+            # This callback must precede the one that wakes a coroutine which awaits the task.
+            earlier = list(getattr(task, "_callbacks", None) or ())
+            for callback, _ in earlier:
+                task.remove_done_callback(callback)
             task.add_done_callback(self._keep, context=Context())
+            for callback, context in earlier:
+                task.add_done_callback(callback, context=context)
 
     def _keep(self, task: "asyncio.Task[Any]") -> None:
         # `task.exception()` would suppress asyncio's warning that nothing has retrieved it.

@@ -34,6 +34,8 @@ class DurableOperation(Struct, eq=False):
     """What it suspends the task for."""
     task: "asyncio.Task[Any] | None" = None
     """The asyncio task that awaits it, or None for a blocking call."""
+    has_ended_at_rest: bool = False
+    """If it was cancelled, whether a timer or I/O did that, rather than another outcome."""
     is_running: bool = False
     """Whether it is a step or a spawn that has begun."""
     follow_ups: list[tuple[str, NewTask]] = []

@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from raftq.app.errors import TimeLimitExceeded
 from raftq.app.jobs.run_control import RunControl
+from raftq.app.tasks.durable.failures import Failures
 from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.app.tasks.durable.replay import Replay, StepRecord
 from raftq.app.tasks.durable.rest import RestDetector
@@ -46,6 +47,8 @@ class OrderedRun(Protocol):
     @property
     def replay(self) -> Replay: ...
     @property
+    def failures(self) -> Failures: ...
+    @property
     def control(self) -> RunControl: ...
     @property
     def is_strict(self) -> bool: ...
@@ -64,6 +67,9 @@ class _Ticket(Struct, eq=False):
     operation: DurableOperation
     number: int
     called_at: float
+    cancellations: int
+    """The count of its asyncio task's cancellations at the call."""
+    is_cancelled_by_outcome: bool = False
     turn: Turn | None = None
     granted: "asyncio.Future[None] | None" = None
     position: int = 0
@@ -105,7 +111,7 @@ class Turns:
 
     def enter(self, operation: DurableOperation) -> None:
         now = time.monotonic()
-        operation.task = asyncio.current_task(self._loop)
+        task = operation.task = asyncio.current_task(self._loop)
         if operation.task is self._root:
             self._root_operations += 1
         else:
@@ -114,7 +120,9 @@ class Turns:
             self._late_ms = max(self._run.elapsed_ms, 1)
         operation.note.late_ms, operation.note.after = self._late_ms, self._received_until
         self._active_at = now
-        self._tickets[operation] = _Ticket(operation, next(self._numbers), now)
+        self._tickets[operation] = _Ticket(
+            operation, next(self._numbers), now, task.cancelling() if task else 0
+        )
         self._is_at_rest = self._is_stalled = False
 
     def line_up(self, operation: DurableOperation) -> None:
@@ -185,6 +193,7 @@ class Turns:
     def leave(self, operation: DurableOperation) -> None:
         ticket = self._tickets.pop(operation)
         ticket.turn, ticket.position = None, 0
+        operation.has_ended_at_rest = self._is_at_rest and not ticket.is_cancelled_by_outcome
         self._suspending.pop(ticket, None)
         self._root_operations -= operation.task is self._root
         self._is_at_rest = self._is_stalled = False
@@ -224,9 +233,12 @@ class Turns:
         self._cancel_callback()
         if self._run.is_over:
             return self.release_all()
-        self._is_at_rest = self._is_at_rest or self._rest.check()
         if not self._is_at_rest:
-            return self._schedule()
+            if not self._rest.check():
+                return self._schedule()
+            self._is_at_rest = True
+            if self._run.failures.received:
+                self._note_cancellations()
         head = self._next_outcome()
         seconds = self._stall_seconds(head)
         self._is_stalled = seconds > 0
@@ -245,6 +257,12 @@ class Turns:
         elif self._suspending:
             self._suspend_if_idle()
         return None
+
+    def _note_cancellations(self) -> None:
+        """Flag the steps that the last outcome has cancelled, and that are still cleaning up."""
+        for ticket in self._tickets.values():
+            if (task := ticket.operation.task) and task.cancelling() > ticket.cancellations:
+                ticket.is_cancelled_by_outcome = True
 
     def _next_outcome(self) -> _Ticket | None:
         outcomes = self._outcomes
