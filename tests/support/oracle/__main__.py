@@ -49,19 +49,20 @@ def _in_testing_mode(arguments):
     run = in_memory.run_at_every_point if arguments.every_point else in_memory.run_at_some_points
     drawn = strategies.distinct_programs("current", arguments.seed)
     drawn = itertools.islice(drawn, arguments.programs)
-    programs, runs, faults, failing_seed = 0, 0, 0, None
+    programs, runs, faults, failing_seeds = 0, 0, 0, []
     with multiprocessing.get_context("fork").Pool(arguments.jobs) as pool:
         for counts, failing_seed in pool.imap(partial(_try_program, run), drawn, _CHUNK_SIZE):
             if failing_seed is not None:
-                break
+                failing_seeds.append(failing_seed)
+                continue
             programs, runs, faults = programs + 1, runs + counts.runs, faults + counts.faults
             if programs % 1_000 == 0:
                 print(f"{programs:,} programs have passed.", file=sys.stderr)
     print(f"{programs:,} programs passed, in {runs:,} faulted runs with {faults:,} faults.")
-    if failing_seed is not None:
-        print("The next program failed. Hypothesis is now shrinking it.", file=sys.stderr)
-        strategies.search(run, "current", failing_seed, strategies.BATCH_SIZE)
-    return failing_seed is None
+    if failing_seeds:
+        print(f"{len(failing_seeds):,} failed. Hypothesis is shrinking the first.", file=sys.stderr)
+        strategies.search(run, "current", failing_seeds[0], strategies.BATCH_SIZE)
+    return not failing_seeds
 
 
 def _on_real_nodes(arguments):

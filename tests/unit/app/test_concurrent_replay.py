@@ -159,7 +159,9 @@ def test_retry_forgets_the_cancellations_that_a_failure_caused_but_not_a_timeout
     async def task():
         run = current()
         try:
-            await in_group(run.astep("victim", slow_to_stop), calls.astep(run, "bad"))
+            await asyncio.create_task(
+                in_group(run.astep("victim", slow_to_stop), calls.astep(run, "bad"))
+            )
         finally:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as timeout:
