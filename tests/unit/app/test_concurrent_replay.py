@@ -179,6 +179,29 @@ def test_retry_forgets_the_cancellations_that_a_failure_caused_but_not_a_timeout
     assert replayed == {"bad": False, "victim": False, "timed": True}
 
 
+def test_timeout_that_escapes_from_a_handler_is_retried(app, testing):
+    limits = [None, 0.01]
+
+    async def clean_up():
+        async with asyncio.timeout(limits.pop()):
+            await current().astep("slow", forever if limits else int)
+
+    @app.task(max_attempts=2)
+    async def task():
+        try:
+            raise Down
+        except Down:
+            try:
+                await clean_up()
+            finally:
+                await current().astep("last", int)
+
+    job = task.enqueue()
+    testing.run_one()
+    assert [each.is_replayed for each in job.steps().failures] == [False]
+    assert run_out(testing, job) == "done"
+
+
 def test_retry_later_in_an_awaited_task_keeps_the_failure_around_it(testing, declare):
     calls = Calls(ship=1, refund=1)
 

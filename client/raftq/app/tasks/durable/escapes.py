@@ -5,6 +5,7 @@ import dis
 import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from types import FrameType
 from typing import Final
 
 from raftq.app.errors import DoNotRetry, InvalidStep, RetryLater, TaskFailed, WaitTimeout
@@ -106,9 +107,22 @@ class _Search:
                 found += known
             elif isinstance(error, asyncio.CancelledError):
                 found += self._cancelled_together(known)
-            elif (cause := _replaced_by(error)) is not None:
+            elif (cause := self._expired(error) or _replaced_by(error)) is not None:
                 pending += leaves(cause)
         return found
+
+    def _expired(self, error: BaseException) -> BaseException | None:
+        """Return the cancellation that `asyncio.timeout` has converted into `error`.
+
+        Before Python 3.11.3 it is only the error's context, which a handler around it overwrites.
+        """
+        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+        if len(frames) < 2 or frames[-1].f_globals.get("__name__") != "asyncio.timeouts":
+            return None
+        if isinstance(error.__cause__ or error.__context__, asyncio.CancelledError):
+            return None
+        cancellations = (each.error for each in reversed(self._received) if each.is_cancellation)
+        return next((each for each in cancellations if _has_passed(each, frames[-2])), None)
 
     def _cancelled_together(self, known: Sequence[StepFailure]) -> list[StepFailure]:
         """Return the operations that one timeout cancelled, which are adjacent in the journal.
@@ -155,7 +169,11 @@ def _is_raised_by_handler(error: BaseException, caught: BaseException) -> bool:
         origin = origin.tb_next
     if origin is None or origin.tb_frame.f_code.co_code[origin.tb_lasti] != _RAISE:
         return False
-    return any(frame is origin.tb_frame for frame, _ in traceback.walk_tb(caught.__traceback__))
+    return _has_passed(caught, origin.tb_frame)
+
+
+def _has_passed(error: BaseException, frame: FrameType) -> bool:
+    return any(each is frame for each, _ in traceback.walk_tb(error.__traceback__))
 
 
 def escaped_wait(last_step: RecordedStep | None, error: BaseException) -> str | None:
