@@ -202,6 +202,28 @@ def test_timeout_that_escapes_from_a_handler_is_retried(app, testing):
     assert run_out(testing, job) == "done"
 
 
+def test_retry_later_after_a_timeout_keeps_the_failure_around_it(testing, declare):
+    calls = Calls(ship=1, refund=1)
+
+    async def undo():
+        try:
+            await calls.astep(current(), "refund")
+        except Down:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.01):
+                    await current().astep("alert", forever)
+            raise RetryLater from None
+
+    @declare
+    async def task():
+        try:
+            await calls.astep(current(), "ship")
+        except Down:
+            await undo()
+
+    assert (run_out(testing, task.enqueue()), calls) == ("done", ["ship", "refund", "refund"])
+
+
 def test_retry_later_in_an_awaited_task_keeps_the_failure_around_it(testing, declare):
     calls = Calls(ship=1, refund=1)
 

@@ -5,7 +5,6 @@ import dis
 import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from types import FrameType
 from typing import Final
 
 from raftq.app.errors import DoNotRetry, InvalidStep, RetryLater, TaskFailed, WaitTimeout
@@ -107,22 +106,32 @@ class _Search:
                 found += known
             elif isinstance(error, asyncio.CancelledError):
                 found += self._cancelled_together(known)
-            elif (cause := self._expired(error) or _replaced_by(error)) is not None:
+            elif (cause := _replaced_by(error, self._context_of(error))) is not None:
                 pending += leaves(cause)
         return found
 
-    def _expired(self, error: BaseException) -> BaseException | None:
-        """Return the cancellation that `asyncio.timeout` has converted into `error`.
+    def _context_of(self, error: BaseException) -> BaseException | None:
+        """Return the exception in whose handler `error` was raised.
 
-        Before Python 3.11.3 it is only the error's context, which a handler around it overwrites.
+        A cancellation resumes nested coroutines with `throw`. If one of them then raises, Python
+        overwrites `__context__` with whatever an outer coroutine is handling. The real context is
+        then a failure that has passed through a deeper frame of the error's traceback.
         """
-        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-        if len(frames) < 2 or frames[-1].f_globals.get("__name__") != "asyncio.timeouts":
-            return None
-        if isinstance(error.__cause__ or error.__context__, asyncio.CancelledError):
-            return None
-        cancellations = (each.error for each in reversed(self._received) if each.is_cancellation)
-        return next((each for each in cancellations if _has_passed(each, frames[-2])), None)
+        context = error.__context__
+        if context is None or not (self._received and self._received[-1].is_cancellation):
+            return context
+        depths = {frame: at for at, (frame, _) in enumerate(traceback.walk_tb(error.__traceback__))}
+
+        def depth(other: BaseException) -> int:
+            frames = traceback.walk_tb(other.__traceback__)
+            return max([depths.get(frame, -1) for frame, _ in frames], default=-1)
+
+        is_timeout = isinstance(error, TimeoutError)
+        deepest = max(
+            self._received,
+            key=lambda x: (depth(x.error), x.is_cancellation == is_timeout, x.number),
+        )
+        return deepest.error if depth(deepest.error) > depth(context) else context
 
     def _cancelled_together(self, known: Sequence[StepFailure]) -> list[StepFailure]:
         """Return the operations that one timeout cancelled, which are adjacent in the journal.
@@ -138,6 +147,8 @@ class _Search:
             if not (each.is_cancellation and is_adjacent):
                 break
             together.append(each)
+            if each.operation.has_ended_at_rest:
+                break  # The timer cancelled this one first.
         return together
 
 
@@ -146,7 +157,7 @@ def _has_ended_its_task(failure: StepFailure) -> bool:
     return failure.is_cancellation and task is not None and task.cancelled()
 
 
-def _replaced_by(error: BaseException) -> BaseException | None:
+def _replaced_by(error: BaseException, context: BaseException | None) -> BaseException | None:
     """Return the exception in whose place `error` was raised on purpose.
 
     An exception that merely occurred in a handler replaces nothing: the task has caught the failure
@@ -154,7 +165,6 @@ def _replaced_by(error: BaseException) -> BaseException | None:
     """
     if isinstance(error, InvalidStep):
         return None
-    context = error.__context__
     if error.__cause__ is not None or context is None:
         return error.__cause__
     is_timeout = isinstance(error, TimeoutError) and isinstance(context, asyncio.CancelledError)
@@ -169,11 +179,7 @@ def _is_raised_by_handler(error: BaseException, caught: BaseException) -> bool:
         origin = origin.tb_next
     if origin is None or origin.tb_frame.f_code.co_code[origin.tb_lasti] != _RAISE:
         return False
-    return _has_passed(caught, origin.tb_frame)
-
-
-def _has_passed(error: BaseException, frame: FrameType) -> bool:
-    return any(each is frame for each, _ in traceback.walk_tb(error.__traceback__))
+    return any(frame is origin.tb_frame for frame, _ in traceback.walk_tb(caught.__traceback__))
 
 
 def escaped_wait(last_step: RecordedStep | None, error: BaseException) -> str | None:
