@@ -118,6 +118,8 @@ def _check_attempts(program, history, ending, faults):
             escapes.update(outcome.origins)
         elif (conclusions := conclusions + 1) > 1 + faults:
             raise Violation("wrong ending", f"the task ran again after its outcome {expected}")
+        elif is_error:
+            interpreter.prepare_manual_retry(outcome)
 
     if ending.state != ("dead" if is_error else "done") or "InvalidStep" in ending.error:
         raise Violation("wrong ending", f"the outcome is {expected}, but the task is {ending}")

@@ -108,6 +108,15 @@ class Interpreter:
         names = {p.step_name(label) for label in raised.origins}
         self.settled = {k: v for k, v in self.settled.items() if p.step_name(k) not in names}
 
+    def prepare_manual_retry(self, raised):
+        """Do the same for the failures that were not themselves final, in a task that is dead.
+
+        If a fault loses the task's end, its next run behaves like a manual retry.
+        """
+        for error in raised.errors:
+            if not (self._program.is_strict or self.is_final(Raised(error))):
+                self.retry(Raised(error))
+
     def _block(self, block, path, state, branch):
         for index, node in enumerate(block):
             interpret = getattr(self, f"_{type(node).__name__.lower()}")
@@ -366,7 +375,10 @@ class Interpreter:
         failed = [index for index in order if isinstance(outcomes[index], Raised)]
         is_cause = failed and (node.kind == "TaskGroup" or failed[0] == order[0])
         if is_cause and self._has_cleaned_up_after(outcomes[failed[0]], branch):
-            self._act(ended[failed[0]])
+            # The branch may also have collected failures that came after the last operation.
+            own, names = ended[failed[0]], set(map(p.step_name, outcomes[failed[0]].origins))
+            causes = {k: v for k, v in own.failures.items() if p.step_name(k) in names}
+            self._act(replace(own, failures=causes))
         return outcomes
 
     def _has_cleaned_up_after(self, raised, branch):
