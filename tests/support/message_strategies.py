@@ -30,6 +30,8 @@ def _values(info: inspect.Type) -> st.SearchStrategy[object]:
             return st.lists(_values(item), min_size=least, max_size=least + _LIST_LENGTH_MAX)
         case inspect.TupleType(item_types=items):
             return st.tuples(*[_values(each) for each in items])
+        case inspect.VarTupleType(item_type=item):
+            return st.lists(_values(item), max_size=_LIST_LENGTH_MAX).map(tuple)
         case inspect.DictType(key_type=key, value_type=value):
             return st.dictionaries(_values(key), _values(value), max_size=_LIST_LENGTH_MAX)
         case inspect.EnumType(cls=cls):

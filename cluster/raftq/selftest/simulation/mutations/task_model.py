@@ -27,7 +27,7 @@ def without_order_keys() -> list[Patch]:
 
 
 def _limit_key() -> list[Patch]:
-    def admits(self: LimitKeys, key: str, now_ms: int) -> bool:
+    def admits(self: LimitKeys, key: str, now_ms: int, *, needs_token: bool = True) -> bool:
         return True
 
     return [(LimitKeys, "admits", admits)]
