@@ -19,7 +19,7 @@ class ExceptionContexts:
         if task not in self._watched:
             self._watched.add(task)
             # This callback must precede the one that wakes a coroutine which awaits the task.
-            earlier = list(getattr(task, "_callbacks", None) or ())
+            earlier: list[tuple[Any, Context]] = [*(getattr(task, "_callbacks", None) or [])]
             for callback, _ in earlier:
                 task.remove_done_callback(callback)
             task.add_done_callback(self._keep, context=Context())
