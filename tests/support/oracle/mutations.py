@@ -77,13 +77,13 @@ def the_steps_of_a_skipped_handler_stay_binding(original, journal, stored, has_d
 
 
 @_replacing(escapes, "_replaced_by")
-def a_translated_failure_does_not_count_as_escaped(_original, _error):
+def a_translated_failure_does_not_count_as_escaped(_original, _error, _context):
     return None
 
 
 @_replacing(escapes, "_replaced_by")
-def a_failure_in_a_handler_replaces_the_first_one(_original, error):
-    return error.__cause__ or error.__context__
+def a_failure_in_a_handler_replaces_the_first_one(_original, error, context):
+    return error.__cause__ or context
 
 
 @_replacing(escapes, "_with_consequences")
