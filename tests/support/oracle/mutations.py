@@ -82,8 +82,8 @@ def a_translated_failure_does_not_count_as_escaped(_original, _error, _context):
 
 
 @_replacing(escapes, "_replaced_by")
-def a_failure_in_a_handler_replaces_the_first_one(_original, error, context):
-    return error.__cause__ or context
+def a_failure_in_a_handler_replaces_the_first_one(_original, error, _context):
+    return error.__cause__ or error.__context__
 
 
 @_replacing(escapes, "_with_consequences")
