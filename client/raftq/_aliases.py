@@ -1,14 +1,18 @@
-"""Keeps the import paths of released versions working after their modules have moved.
+"""Keeps the names of released versions working at run time, out of sight of type checkers.
 
 Importing an old path returns the same module object as importing the new one. A package's entry
-also covers its submodules.
+also covers its submodules. `released_names` does the same for the members of a class.
 """
 
 import sys
+from collections.abc import Callable
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from types import ModuleType
+from typing import TypeVar
+
+C = TypeVar("C", bound=type)
 
 MOVED_MODULES = {
     "raftq.app.tasks.context": "raftq.app.running.context",
@@ -79,3 +83,44 @@ class _AliasImporter:
 def install() -> None:
     """Register the aliases ahead of the path finder, which would load a submodule twice."""
     sys.meta_path.insert(0, _AliasImporter())
+
+
+class _MemberAlias:
+    """A released name of a member that is now internal or has another name."""
+
+    def __init__(self, target: str) -> None:
+        self.target = target
+
+    def __get__(self, instance: object, owner: type) -> object:
+        if instance is None:
+            return getattr(owner, self.target, self)
+        return getattr(instance, self.target)
+
+    def __set__(self, instance: object, value: object) -> None:
+        setattr(instance, self.target, value)
+
+    def __delete__(self, instance: object) -> None:
+        delattr(instance, self.target)
+
+
+def released_names(*internal: str, **renamed: str) -> Callable[[C], C]:
+    """Return a class decorator that keeps the released names of its members working.
+
+    A field that is also a released parameter of the constructor has to keep its name at run time.
+    Declare it with the underscore for type checkers only; both names then access the same slot.
+
+    Args:
+        internal: Names, separated by spaces, that now start with an underscore.
+        renamed: The current name for each of the other released names.
+    """
+    targets = {name: f"_{name}" for names in internal for name in names.split()} | renamed
+
+    def add_aliases(cls: C) -> C:
+        for name, target in targets.items():
+            if name in vars(cls):
+                setattr(cls, target, vars(cls)[name])
+            else:
+                setattr(cls, name, _MemberAlias(target))
+        return cls
+
+    return add_aliases

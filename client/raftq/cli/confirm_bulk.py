@@ -107,7 +107,7 @@ def change_many(
         output.notify(also[0].text(affected))
 
     async def change(client: AsyncClient) -> int:
-        with progress(total, done) as client.on_swept:
+        with progress(total, done) as client._on_swept:
             return await act(client, False)
 
     tasks = connected(options.address, options.timeout, change, advice=_ADVICE) if total else 0

@@ -66,7 +66,7 @@ async def read_table(client: AsyncClient, timeout: float) -> GroupTable:
     """Read the list of groups, from a single node if the home group has no quorum."""
     has_leader = (await client.cluster()).leader is not None
     consistency = Consistency.LINEARIZABLE if has_leader else Consistency.STALE
-    return await client.directory.refresh(timeout, consistency)
+    return await client._directory.refresh(timeout, consistency)
 
 
 async def survey_groups(client: AsyncClient, timeout: float) -> list[GroupReport]:
@@ -79,8 +79,8 @@ async def survey_groups(client: AsyncClient, timeout: float) -> list[GroupReport
 
 async def _ask_retired(client: AsyncClient, report: GroupReport, timeout: float) -> None:
     """Look for the tasks of a group that was retired by force. It is no error if it is gone."""
-    group = await client.directory.require(report.number, timeout)
-    table = await table_if_running(client.directory, group, timeout)
+    group = await client._directory.require(report.number, timeout)
+    table = await table_if_running(client._directory, group, timeout)
     if table is not None and not table.is_retired:
         with suppress(RaftqError):
             report.queues = await client.group(report.number).queues()
@@ -91,7 +91,7 @@ async def _ask(client: AsyncClient, report: GroupReport, timeout: float) -> None
         await _ask_retired(client, report, timeout)
         return
     number = report.number if report.entry else HOME
-    directory, group = client.directory, client.group(number)
+    directory, group = client._directory, client.group(number)
     try:
         report.status = await group.cluster()
         voters = [each for each in report.status.nodes if each.is_voter and each.native_address]

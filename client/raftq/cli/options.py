@@ -89,8 +89,8 @@ async def group_client(client: "AsyncClient", number: int | None, timeout: str) 
     from raftq.client.arguments.times import seconds
 
     # The number of an extra group implies that the installation has several.
-    client.directory.home.endpoints.expects_groups |= number > 0
-    own = (await client.directory.refresh(seconds(timeout), Consistency.STALE)).number
+    client._directory.home.endpoints.expects_groups |= number > 0
+    own = (await client._directory.refresh(seconds(timeout), Consistency.STALE)).number
     if own and own != number:
         output.abort(f"these are the addresses of group {own}", "use those of the home group")
     return client.group(number - own)

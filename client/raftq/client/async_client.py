@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random, SystemRandom
 from typing import NamedTuple, Self
 
+from raftq._aliases import released_names
 from raftq.client.arguments.filters import StateName, task_states
 from raftq.client.arguments.ids import AnyId
 from raftq.client.arguments.ids import task_id as task_id_of
@@ -59,6 +60,7 @@ class ClusterRoute(NamedTuple):
     transport: PerLoopTransport
 
 
+@released_names("connection_arguments directory on_swept over", route="_cluster_route")
 class AsyncClient(
     GroupMethods,
     LeaseMethods,
@@ -113,9 +115,9 @@ class AsyncClient(
         wall_ms: The clock for new ids, in milliseconds since 1970. Defaults to the system's.
     """
 
-    connection_arguments: dict[str, object] | None = None
+    _connection_arguments: dict[str, object] | None = None
     """The arguments with which another process can create a client of the same cluster."""
-    route: ClusterRoute | None = None
+    _cluster_route: ClusterRoute | None = None
 
     def __init__(
         self,
@@ -140,7 +142,7 @@ class AsyncClient(
         seeds = url.addresses()
         secrets = credentials(token or url.token, authority, url.address_map)
         ca_file = authority if authority in (None, "", SYSTEM_CA) else os.path.abspath(authority)
-        self.connection_arguments = {
+        self._connection_arguments = {
             "addresses": url.locations,
             "token": secrets.token,
             "tls_ca": ca_file,
@@ -156,7 +158,7 @@ class AsyncClient(
 
         endpoints = Endpoints(seeds, random, loop_time)
         transport = connect(endpoints)
-        self.route = ClusterRoute(endpoints, name, secrets, random, transport)
+        self._cluster_route = ClusterRoute(endpoints, name, secrets, random, transport)
         self._initialize(transport, timeout, random, wall_ms or now_ms)
         home = RaftGroup(HOME, endpoints, transport)
         self._use_directory(
@@ -167,7 +169,7 @@ class AsyncClient(
         )
 
     @classmethod
-    def over(
+    def _over(
         cls,
         calls: CallTransport,
         *,
@@ -194,7 +196,7 @@ class AsyncClient(
         if self._manager is not None:
             self._manager.close()
         await self._cancelled_leases.finish()
-        await self.directory.close()
+        await self._directory.close()
         await self._transport.close()
 
     def group(self, number: int) -> "AsyncClient":
@@ -202,12 +204,12 @@ class AsyncClient(
 
         It shares this client's connections, and need not be closed.
         """
-        bound = AsyncClient.over(
-            GroupTransport(self.directory, number),
+        bound = AsyncClient._over(
+            GroupTransport(self._directory, number),
             random=SystemRandom(),
             wall_ms=now_ms,
             timeout=self._timeout,
-            follower=self._manager and self._manager.for_group(self.directory, number),
+            follower=self._manager and self._manager.for_group(self._directory, number),
         )
         bound._ids = self._ids
         return bound
@@ -260,7 +262,7 @@ class AsyncClient(
         )
         after = None if after_index is None else Position.after(after_index, after_number)
         limit = self._timeout if timeout is None else seconds(timeout)
-        directory = None if self.route is None else self.directory
+        directory = None if self._cluster_route is None else self._directory
         starts = {int(number): Position(*at) for number, at in (positions or {}).items()}
         return Events(self._manager, wanted, after, limit, directory, starts)
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import update_wrapper
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, cast
 
+from raftq._aliases import released_names
 from raftq.client.arguments.filters import FilterKeywords
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
@@ -47,7 +48,7 @@ def _direct(
     """Wrap a method that does not wait."""
 
     def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return method(self._client, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
+        return method(self._client, *args, **kwargs)
 
     update_wrapper(call, method)
     return call
@@ -59,12 +60,13 @@ def _blocking_events(
     """Wrap a method that returns `Events`."""
 
     def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> BlockingEvents:
-        return BlockingEvents(method(self._client, *args, **kwargs), self._run_and_wait)  # pyright: ignore[reportPrivateUsage]
+        return BlockingEvents(method(self._client, *args, **kwargs), self._run_and_wait)
 
     update_wrapper(call, method)
     return call
 
 
+@released_names("over")
 class Client:
     """A blocking client of one cluster, with the arguments and methods of `AsyncClient`.
 
@@ -100,7 +102,7 @@ class Client:
         )
 
     @classmethod
-    def over(cls, client: AsyncClient) -> Self:
+    def _over(cls, client: AsyncClient) -> Self:
         """Create a blocking client that takes exclusive ownership of an `AsyncClient`."""
         blocking = cls.__new__(cls)
         blocking._initialize(client)
@@ -285,7 +287,7 @@ class Client:
 
     def group(self, number: int) -> "Client":
         """Return a client that sees only one Raft group. The home group's number is 0."""
-        return Client.over(self._client.group(number))
+        return Client._over(self._client.group(number))
 
     groups = _blocking(AsyncClient.groups)
     add_group = _blocking(AsyncClient.add_group)
@@ -309,7 +311,7 @@ _open_clients: Final[weakref.WeakSet[Client]] = weakref.WeakSet()
 
 def _after_fork() -> None:
     for client in list(_open_clients):
-        client._disable_after_fork()  # pyright: ignore[reportPrivateUsage]  # Its own module.
+        client._disable_after_fork()
 
 
 os.register_at_fork(after_in_child=_after_fork)

@@ -77,7 +77,7 @@ class DirectCalls:
         self._route = route
         self._bridge = bridge
         self._direct_client = copy.copy(client)
-        self._direct_client._use_transport(self, self._route_on_loop)  # pyright: ignore[reportPrivateUsage]
+        self._direct_client._use_transport(self, self._route_on_loop)
         self._callers: Final[dict[object, None]] = {}
         self._connection: DirectConnection | None = None
         self._calls = 0

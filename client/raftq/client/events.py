@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, Self, TypeAlias
 
+from raftq._aliases import released_names
 from raftq.client.event_stream import EventStream, WantedEvents
 from raftq.client.event_subscriptions import SubscriptionManager
 from raftq.client.groups.by_task import from_all, group_of
@@ -24,6 +25,7 @@ _DISCOVERY_PAUSE_SECONDS: Final = 1.0
 _Run: TypeAlias = Callable[[Callable[[object], Coroutine[Any, Any, bool | None]]], bool | None]
 
 
+@released_names("begin end end_soon fill has_events take")
 class Events:
     """An asynchronous iterator of task events, which runs until it is closed.
 
@@ -58,7 +60,7 @@ class Events:
 
     def __del__(self) -> None:
         """End the subscription when the iterator is dropped, for example after a `break`."""
-        self.end_soon()
+        self._end_soon()
 
     @property
     def position(self) -> Position | None:
@@ -76,7 +78,7 @@ class Events:
         return self._starts | {number: at for number, x in streams if (at := x.position)}
 
     async def __aenter__(self) -> Self:
-        await self.begin()
+        await self._begin()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -86,23 +88,23 @@ class Events:
         return self
 
     async def __anext__(self) -> TaskEvent:
-        if not self.has_events and not await self.fill():
+        if not self._has_events and not await self._fill():
             raise StopAsyncIteration
-        return self.take()
+        return self._take()
 
-    async def begin(self) -> None:
+    async def _begin(self) -> None:
         """Subscribe at a node, unless already subscribed. Raises the same errors as `fill`."""
         self._must_read_table |= self._follows_extra_task
-        await self._begin(HOME)
+        await self._begin_stream(HOME)
         self._must_read_table |= self._home.take_group_change()
         if self._must_read_table:
             self._add_streams(await self._extra_groups())
             self._must_read_table = False
         self._has_begun, self._default_start = True, _LOG_START
         if self._streams.keys() - {HOME}:
-            await from_all([self._begin(number) for number in self._streams])
+            await from_all([self._begin_stream(number) for number in self._streams])
 
-    async def _begin(self, number: int) -> None:
+    async def _begin_stream(self, number: int) -> None:
         timeout = self._timeout
         if self._directory is not None and self._directory.has_groups:
             is_optional = number == HOME and self._follows_extra_task
@@ -124,12 +126,12 @@ class Events:
         group = self._directory.known(number) if number and self._directory else None
         return group is not None and group.holds_tasks
 
-    def take(self) -> TaskEvent:
+    def _take(self) -> TaskEvent:
         """Return the next buffered event."""
         return (self._buffered() or self._home).take()
 
     @property
-    def has_events(self) -> bool:
+    def _has_events(self) -> bool:
         """Whether an event is buffered."""
         return self._buffered() is not None
 
@@ -139,17 +141,17 @@ class Events:
                 return stream
         return None
 
-    async def fill(self) -> bool:
+    async def _fill(self) -> bool:
         """Wait until an event is buffered. Return False if the iterator was closed instead.
 
         Raises:
             EventsLost: No reachable node still has the next events.
             UnavailableError: No node could be reached in time.
         """
-        while not self.has_events and not self._home.is_ended:
+        while not self._has_events and not self._home.is_ended:
             try:
                 if not self._has_begun:
-                    await self.begin()
+                    await self._begin()
             except RaftqError:
                 if not self._home.is_ended:
                     raise
@@ -159,7 +161,7 @@ class Events:
                 self._discovery = asyncio.create_task(self._discover())
             is_alone = self._streams.keys() <= {HOME} and not self._tasks()
             await (self._home.fill() if is_alone else self._fill_any())
-        return self.has_events
+        return self._has_events
 
     async def _fill_any(self) -> None:
         """Wait for any stream. The others keep waiting, so their failover is not interrupted."""
@@ -231,17 +233,17 @@ class Events:
 
     async def close(self) -> None:
         """End the subscription and any iteration that is waiting. This is idempotent."""
-        self.end()
+        self._end()
         await asyncio.sleep(0)  # Let the transport close its socket.
 
-    def end(self) -> None:
+    def _end(self) -> None:
         """End the subscription without waiting for the socket to be closed."""
         for stream in (self._home, *self._streams.values()):
             stream.end()
         for task in self._tasks():
             task.cancel()
 
-    def end_soon(self) -> None:
+    def _end_soon(self) -> None:
         """End the subscription from any thread, without waiting."""
         for stream in (self._home, *self._streams.values()):
             stream.end_soon()
@@ -274,7 +276,7 @@ class BlockingEvents:
         return self._events.positions
 
     def __enter__(self) -> Self:
-        self._run(lambda _: self._events.begin())
+        self._run(lambda _: self._events._begin())
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -284,10 +286,10 @@ class BlockingEvents:
         return self
 
     def __next__(self) -> TaskEvent:
-        if not self._events.has_events and not self._run(lambda _: self._events.fill()):
+        if not self._events._has_events and not self._run(lambda _: self._events._fill()):
             raise StopIteration
-        return self._events.take()
+        return self._events._take()
 
     def close(self) -> None:
         """End the subscription. This is idempotent."""
-        self._events.end_soon()
+        self._events._end_soon()

@@ -162,4 +162,4 @@ def thread_traceback(thread_id: int) -> str:
 
 
 def _frame_of(thread_id: int) -> FrameType | None:
-    return sys._current_frames().get(thread_id)  # pyright: ignore[reportPrivateUsage] - documented in `sys`
+    return sys._current_frames().get(thread_id)

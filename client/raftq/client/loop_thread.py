@@ -40,7 +40,7 @@ class LoopThread:
         self._client = client
         self.loop: Final = asyncio.new_event_loop()
         self.bridge: Final = ThreadBridge(self.loop)
-        route = client.route
+        route = client._cluster_route
         self.direct: Final = None if route is None else DirectCalls(client, route, self.bridge)
         self._stop_requested: asyncio.Future[None] = self.loop.create_future()
         self._has_ended = False
@@ -134,7 +134,7 @@ def is_in_finalizer() -> bool:
     """Return whether the caller is a finalizer that runs on a client's thread."""
     if threading.get_ident() not in _running:
         return False
-    frame: FrameType | None = sys._getframe()  # pyright: ignore[reportPrivateUsage] - documented in `sys`
+    frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_name != "__del__" and frame.f_code is not _FINALIZE:
         frame = frame.f_back
     return frame is not None

@@ -80,15 +80,15 @@ class DjangoApp(App):
         with self._declaring.setdefault(os.getpid(), threading.Lock()):
             if task.module_path not in self.tasks:
                 options = {"name": task.module_path, "queue": task.queue_name, **self._policies}
-                self.declare(
+                self._declare(
                     with_secret_parameters(self._run, task), cast(DeclarationOptions, options)
                 )
                 declared = self.tasks[task.module_path]
                 own = arguments_of(task.func, declared.name, declared.serializer)
-                declared.positional_names = partial(_positional_names, own, takes_context(task))
+                declared._positional_names = partial(_positional_names, own, takes_context(task))
         return self.tasks[task.module_path]
 
-    def resolve_task(self, packed: Envelope) -> Task[..., Any]:
+    def _resolve_task(self, packed: Envelope) -> Task[..., Any]:
         """Return the task that a payload names, importing its module if necessary."""
         return self.tasks.get(packed.name) or self.raftq_task_for(task_at(packed.name))
 
@@ -103,7 +103,7 @@ class DjangoApp(App):
         if queue in self._registered or not self.uses_any_queue:
             return
         try:
-            self.access.run(lambda client: register_queue(client, queue, task.module_path))
+            self._access.run(lambda client: register_queue(client, queue, task.module_path))
         except (RequestError, QueueFull) as error:
             advice = "a worker may need -q to serve this queue"
             fields = {"queue": queue, "error": str(error), "advice": advice}
@@ -155,19 +155,19 @@ class DjangoApp(App):
     def _storable(self, task: Task[..., Any], record: CallRecord) -> CallRecord:
         """Return the record to store as the result, or raise UnstorableResult."""
         # The CLI, the HTTP API and the dashboard show the result.
-        secret = task.arguments.secret_places(record.args, record.kwargs)
+        secret = task._arguments.secret_places(record.args, record.kwargs)
         record = structs.replace(
             record,
             args=[HIDDEN if at in secret else each for at, each in enumerate(record.args)],
             kwargs={key: HIDDEN if key in secret else each for key, each in record.kwargs.items()},
         )
         try:
-            task.encode_result(record)
+            task._encode_result(record)
         except UnstorableResult:
             record = structs.replace(record, args=[], kwargs={})
         else:
             return record
-        task.encode_result(record)
+        task._encode_result(record)
         return record
 
 
@@ -187,7 +187,7 @@ def _positional_names(
 
 def _is_stopped(run: Context) -> bool:
     """Return whether a durable step has ended the run, even if the task swallowed `Suspended`."""
-    journal = None if run.run is None else run.run.journal
+    journal = None if run._run is None else run._run._journal
     return journal is not None and journal.stop is not None
 
 
@@ -198,7 +198,7 @@ def _is_final(error: BaseException, run: Context, status: TaskStatus) -> bool:
     if isinstance(error, Interrupted) and (run.deadline or math.inf) > time.monotonic():
         return False  # The worker is stopping, and requeues the task.
     _, is_final = terms(error)
-    journal = None if run.run is None else run.run.journal
+    journal = None if run._run is None else run._run._journal
     is_final = is_final or (journal is not None and verdict_of(journal, error).is_final)
     # The status is from the start of the attempt, and each recorded step resets the count.
     failures = 0 if journal is not None and journal.has_new_steps else status.failures

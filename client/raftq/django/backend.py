@@ -81,7 +81,7 @@ class RaftqBackend(BaseTaskBackend):
                 not_before=task.run_after and task.run_after.astimezone(),
                 headers=headers,
             )
-            .make_draft(tuple(args), kwargs)
+            ._make_draft(tuple(args), kwargs)
         )
         result = new_result(
             task=task, id=str(draft.id), status=READY, args=args, kwargs=kwargs, backend=self.alias
@@ -120,12 +120,12 @@ class RaftqBackend(BaseTaskBackend):
 
         app = self.app
         try:
-            payload, status = app.access.run(read)
+            payload, status = app._access.run(read)
             record = CallRecord([], {}, {})
             if status.result is not None:
                 record = cast(CallRecord, app.serializer.decoder(CallRecord)(status.result))
             elif payload is not None:
-                call = app.read(payload)
+                call = app._read(payload)
                 record = CallRecord(call.args, call.kwargs, dict(call.headers))
             return task_result(self.alias, status, record)
         except (UnknownTask, InvalidRequest, ValidationError) as error:

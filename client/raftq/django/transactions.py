@@ -66,11 +66,11 @@ def enqueue_with_commit(draft: Draft[R], using: str = DEFAULT_DB_ALIAS) -> Job[R
         Conflict: A task with this id already exists.
         RaftqError: The task will not run. Let the error roll back the transaction.
     """
-    if spread_group(draft.new_task.id) is not None:
+    if spread_group(draft._new_task.id) is not None:
         raise InvalidRequest("a two-phase task needs the home group; set spread=False for it")
     if not connections[using].in_atomic_block:
         return draft.enqueue()
-    options = draft.new_task.options or TaskOptions()
+    options = draft._new_task.options or TaskOptions()
     if options.unique_key is not None:
         raise InvalidRequest("a two-phase task cannot have a unique_key; use a database constraint")
     options = structs.replace(
@@ -78,7 +78,7 @@ def enqueue_with_commit(draft: Draft[R], using: str = DEFAULT_DB_ALIAS) -> Job[R
     )
     with transaction.atomic(using):
         row = _rows("Commit", using).create(task=draft.id)
-        job = draft.with_options(options).enqueue()
+        job = draft._with_options(options).enqueue()
         if not job.created:
             raise Conflict(f"task {job.id} exists; a two-phase task needs a new id")
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final, Self
 
+from raftq._aliases import released_names
 from raftq.common.interpreter import module_command
 
 NODE_PROGRAM: Final = ("-m", "raftq.node.main")
@@ -23,6 +24,7 @@ _STOP_SECONDS: Final = 15.0
 _PORTS: Final = (10_000, 32_000)
 
 
+@released_names(folder="directory")
 class NodeProcess:
     """One `raftqd` process of a `LocalCluster`, which can be killed and started again.
 
@@ -36,7 +38,7 @@ class NodeProcess:
     def __init__(self, cluster: "LocalCluster", number: int) -> None:
         self._cluster = cluster
         self.id = f"n{number}"
-        self.directory = self.folder = cluster.directory / self.id
+        self.directory = cluster.directory / self.id
         self.log = cluster.directory / f"{self.id}.log"
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -170,6 +172,7 @@ class NodeProcess:
         return ""
 
 
+@released_names(folder="directory")
 class LocalCluster:
     """A cluster of real `raftqd` processes on the loopback interface.
 
@@ -208,7 +211,7 @@ class LocalCluster:
         settings: dict[str, str] | None = None,
         program: Sequence[str] = NODE_PROGRAM,
     ) -> None:
-        self.directory = self.folder = folder  # `folder` is the released name.
+        self.directory = folder
         self.settings = settings or {}
         self.program = program
         folder.mkdir(parents=True, exist_ok=True)

@@ -6,7 +6,7 @@ import pytest
 from fastapi.testclient import TestClient
 from fastapi_api import api
 
-from raftq import NoLeader
+from raftq import AsyncClient, NoLeader
 from raftq.testing import Testing
 
 MAIL = {"address": "a@example.org", "subject": "Hello"}
@@ -38,10 +38,10 @@ def test_an_unknown_mail_returns_404(raftq_app: Testing) -> None:
 def test_an_unavailable_cluster_returns_503(
     raftq_app: Testing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def unavailable() -> None:
+    async def unavailable(*_: object) -> None:
         raise NoLeader("there is no leader")
 
-    monkeypatch.setattr(raftq_app.app.access, "client", unavailable)
+    monkeypatch.setattr(AsyncClient, "enqueue_many", unavailable)
     with TestClient(api) as client:
         response = client.put(f"/mails/{uuid4()}", json=MAIL)
     assert (response.status_code, response.headers["Retry-After"]) == (503, "1")

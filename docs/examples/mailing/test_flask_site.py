@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 from flask_site import create_app
 
-from raftq.client import ConnectionLost
+from raftq.client import AsyncClient, ConnectionLost
 from raftq.testing import Testing
 
 MAIL = {"address": "a@example.org", "subject": "Hello"}
@@ -34,9 +34,9 @@ def test_an_unknown_mail_returns_404(raftq_app: Testing) -> None:
 def test_an_unknown_outcome_returns_503(
     raftq_app: Testing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def disconnect(call: object) -> None:
+    async def disconnect(*_: object) -> None:
         raise ConnectionLost("the request may have been executed")
 
-    monkeypatch.setattr(raftq_app.app.access, "run", disconnect)
+    monkeypatch.setattr(AsyncClient, "enqueue_many", disconnect)
     response = create_app().test_client().put(f"/mails/{uuid4()}", data=MAIL)
     assert (response.status_code, response.headers["Retry-After"]) == (503, "1")

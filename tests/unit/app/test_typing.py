@@ -92,6 +92,12 @@ app.chain(add.s(1, 2), app.group([add.s(3)]))  # wrong
 app.group([add])  # wrong
 app.task(on_conflict="fight")  # wrong
 app.schedule("* * * * *", catch_up="some")  # wrong
+app.meant  # wrong
+add.checker  # wrong
+add.enqueue(1, 2).access  # wrong
+add.draft(1, 2).new_task  # wrong
+add.s(1, 2).plan()  # wrong
+current().control  # wrong
 unlike: list[Job[str]] = app.group([add.s(1, 2)]).enqueue()  # wrong
 
 

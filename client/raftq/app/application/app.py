@@ -8,6 +8,7 @@ from functools import cached_property, partial
 from types import MappingProxyType
 from typing import Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
 
+from raftq._aliases import released_names
 from raftq.app.application.builtin_tasks import join, when_failed
 from raftq.app.application.declarations import Declarations, shared
 from raftq.app.application.declared_schedules import (
@@ -52,6 +53,12 @@ _BUILTIN_EXCEPTIONS: Final = tuple(
 )
 
 
+@released_names(
+    "access add_schedule builtin_tasks declare discovery_rules named owner pause_ms read",
+    "read_packed resolve_task spreading",
+    customs="_discovery_rules",
+    meant="_resolve_task",
+)
 class App(Declarations, ClusterConnection):
     """A set of tasks and the connection to the cluster that stores them.
 
@@ -116,11 +123,11 @@ class App(Declarations, ClusterConnection):
         self.backoff: Final = None if backoff is None else backoff_of(backoff)
         self._schedules: dict[str, DeclaredSchedule] = {}
         self.schedules: Final[Mapping[str, DeclaredSchedule]] = MappingProxyType(self._schedules)
-        self.discovery_rules: Final[list[TaskModules]] = []
+        self._discovery_rules: Final[list[TaskModules]] = []
         self.spread: Final = spread_queues(spread)
         """The names of the spread queues."""
         self._spreading = (
-            Spreading(self.spread, lambda: self.access, self.new_async_client)
+            Spreading(self.spread, lambda: self._access, self.new_async_client)
             if self.spread
             else None
         )
@@ -131,13 +138,8 @@ class App(Declarations, ClusterConnection):
                 hook.attach(self)
 
     @property
-    def owner(self) -> "App":
+    def _owner(self) -> "App":
         return self
-
-    @property
-    def spreading(self) -> Spreading | None:
-        """Places the tasks of the spread queues. This is internal."""
-        return self._spreading
 
     def autodiscover(self, packages: Iterable[str] | None = None, module: str = "tasks") -> None:
         """Make workers import the task module of each package that has one.
@@ -146,20 +148,20 @@ class App(Declarations, ClusterConnection):
             packages: The package names. Defaults to Django's installed apps.
             module: The name of the module in each package. Defaults to "tasks".
         """
-        self.discovery_rules.append(
+        self._discovery_rules.append(
             TaskModules(None if packages is None else tuple(packages), module)
         )
 
-    def resolve_task(self, packed: envelope.Envelope) -> Task[..., Any]:
-        return self._builtin_tasks.get(packed.name) or self._registry.resolve_task(packed)
+    def _resolve_task(self, packed: envelope.Envelope) -> Task[..., Any]:
+        return self._builtins.get(packed.name) or self._registry.resolve_task(packed)
 
     @property
-    def builtin_tasks(self) -> Mapping[str, Task[..., Any]]:
+    def _builtin_tasks(self) -> Mapping[str, Task[..., Any]]:
         """The internal tasks that workflows use, by name."""
-        return self._builtin_tasks
+        return self._builtins
 
     @cached_property
-    def _builtin_tasks(self) -> Mapping[str, Task[..., Any]]:
+    def _builtins(self) -> Mapping[str, Task[..., Any]]:
         plain = MsgpackSerializer()
         return {
             JOIN: SyncTask(self, join, {"name": JOIN}, self.serializer),
@@ -225,9 +227,9 @@ class App(Declarations, ClusterConnection):
         timezone = either("timezone", timezone, "tz", tz, "UTC")
         missed = either("missed", missed, "catch_up", catch_up, "one")
         when = timing(cron, every, timezone, missed, overlap, jitter)
-        return ScheduleDecorator(self.add_schedule, name, when, args, kwargs)
+        return ScheduleDecorator(self._add_schedule, name, when, args, kwargs)
 
-    def add_schedule(self, declared: DeclaredSchedule) -> None:
+    def _add_schedule(self, declared: DeclaredSchedule) -> None:
         """Register a schedule. `schedule` is the decorator form."""
         other = self._schedules.get(declared.name)
         if other is not None and not is_interactive_redefinition(other.task, declared.task):
@@ -244,11 +246,11 @@ class App(Declarations, ClusterConnection):
             InvalidRequest: The cluster rejected a schedule.
         """
         declared = list(self.schedules.values())
-        return self.access.run(lambda client: sync_schedules(client, declared))
+        return self._access.run(lambda client: sync_schedules(client, declared))
 
     async def async_schedules(self) -> list[str]:
         """Async version of `sync_schedules`."""
-        return await sync_schedules(await self.access.client(), list(self.schedules.values()))
+        return await sync_schedules(await self._access.client(), list(self.schedules.values()))
 
     # ------------------------------------------------------------ topics
 
@@ -283,7 +285,7 @@ class App(Declarations, ClusterConnection):
 
     def sync_bindings(self) -> None:
         """Bind the listening tasks to their topics, as a worker does when it starts."""
-        self.access.run(lambda client: sync_bindings(client, self.tasks))
+        self._access.run(lambda client: sync_bindings(client, self.tasks))
 
     # ------------------------------------------------------------ workflows
 
@@ -371,12 +373,12 @@ class App(Declarations, ClusterConnection):
             OutcomeUnknown: They may have been enqueued. It is safe to retry with the same drafts.
         """
         with around_sending(self, *(draft.queue for draft in drafts)):
-            return self.access.run(lambda client: enqueue_drafts(client, drafts, self._spreading))
+            return self._access.run(lambda client: enqueue_drafts(client, drafts, self._spreading))
 
     async def aenqueue_many(self, drafts: Sequence[Draft[R]]) -> list[Job[R]]:
         """Async version of `enqueue_many`."""
         with around_sending(self, *(draft.queue for draft in drafts)):
-            return await enqueue_drafts(await self.access.client(), drafts, self._spreading)
+            return await enqueue_drafts(await self._access.client(), drafts, self._spreading)
 
     def job(self, id: AnyId) -> Job[object]:
         """Return the job for a task id. Use `task.job(id)` to decode the result by its type."""
@@ -389,11 +391,11 @@ class App(Declarations, ClusterConnection):
         This raises the same errors as `Job.result`. The first failure is raised immediately, and
         the other tasks keep running.
         """
-        return gather(self.access, jobs, timeout)
+        return gather(self._access, jobs, timeout)
 
     async def agather(self, jobs: Iterable[Job[R]], timeout: Duration | None = None) -> list[R]:
         """Async version of `gather`."""
-        return await agather(self.access, jobs, timeout)
+        return await agather(self._access, jobs, timeout)
 
     def as_completed(
         self, jobs: Iterable[Job[R]], timeout: Duration | None = None
@@ -403,9 +405,9 @@ class App(Declarations, ClusterConnection):
         Raises:
             ResultTimeout: Some jobs did not finish within `timeout`, which is unlimited by default.
         """
-        return Completing(self.access, jobs, timeout)
+        return Completing(self._access, jobs, timeout)
 
-    def pause_ms(self, attempt: int) -> int | None:
+    def _pause_ms(self, attempt: int) -> int | None:
         """Return the App's backoff after a failed attempt, or None to use the queue's setting."""
         return None if self.backoff is None else pause_ms(self.backoff, attempt)
 

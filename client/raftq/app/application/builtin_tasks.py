@@ -29,14 +29,14 @@ def when_failed(queue: str, follower: bytes, failure: dict[str, str] | None = No
     assert run.app is not None
     new = msgspec.msgpack.decode(follower, type=NewTask)
     packed = envelope.unpack(new.payload)
-    task = run.app.resolve_task(packed)
+    task = run.app._resolve_task(packed)
     if packed.extras.takes is not None:
         packed = envelope.with_first(packed, task.serializer.encode(failure))
     failed_id = UUID(failure["task_id"]).bytes
     packed = structs.replace(packed, extras=structs.replace(packed.extras, failure_of=failed_id))
     options = _as_child(new.options or TaskOptions(), failed_id)
     new = structs.replace(new, payload=envelope.packed(packed), options=options)
-    run.follow_up(Draft(run.app, queue, new, task.decode_result))
+    run.follow_up(Draft(run.app, queue, new, task._decode_result))
 
 
 def _as_child(options: TaskOptions, failed_id: bytes) -> TaskOptions:

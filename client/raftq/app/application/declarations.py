@@ -32,7 +32,7 @@ class Declarations:
         """The tasks by name. Tasks that share a name are listed as `module.name`."""
 
     @property
-    def owner(self) -> "Declarations":
+    def _owner(self) -> "Declarations":
         """The App through which these tasks are enqueued."""
         raise NotImplementedError
 
@@ -214,7 +214,7 @@ class Declarations:
         checked = checked_options(options, TASK_OPTIONS, "@app.batch")
         return BatchDecorator(self, checked, Batching.of(size, wait))
 
-    def declare(
+    def _declare(
         self,
         function: Callable[..., Any],
         options: DeclarationOptions,
@@ -235,7 +235,7 @@ class Declarations:
         self._registry.add(task)
         return task
 
-    def read(self, payload: bytes, queue: str | None = None) -> Invocation:
+    def _read(self, payload: bytes, queue: str | None = None) -> Invocation:
         """Decode a payload that was leased from `queue`.
 
         Raises:
@@ -243,20 +243,16 @@ class Declarations:
             UnknownTaskName: This App has no such task.
             InvalidArguments: The arguments do not match the task's function.
         """
-        return self.read_packed(envelope.unpack(payload), queue)
+        return self._read_packed(envelope.unpack(payload), queue)
 
-    def read_packed(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
-        return self.resolve_task(packed).read(packed, queue)
+    def _read_packed(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
+        return self._resolve_task(packed)._read(packed, queue)
 
-    def resolve_task(self, packed: envelope.Envelope) -> Task[..., Any]:
+    def _resolve_task(self, packed: envelope.Envelope) -> Task[..., Any]:
         """Return the task that an envelope addresses, or raise UnknownTaskName."""
         return self._registry.resolve_task(packed)
 
-    def meant(self, packed: envelope.Envelope) -> Task[..., Any]:
-        """The released name of `resolve_task`."""
-        return self.resolve_task(packed)
-
-    def named(self, name: str) -> Task[..., Any]:
+    def _named(self, name: str) -> Task[..., Any]:
         """Return the only task with this name, or raise UnknownTaskName."""
         return self._registry.named(name)
 
@@ -276,7 +272,7 @@ class TaskDecorator:
     @overload
     def __call__(self, function: Callable[P, R], /) -> SyncTask[P, R]: ...
     def __call__(self, function: Callable[..., Any], /) -> Task[..., Any]:
-        task = self._declarations.declare(function, self._options)
+        task = self._declarations._declare(function, self._options)
         task.version = self._version
         return task
 
@@ -304,7 +300,7 @@ class BatchDecorator:
         self, function: Callable[[list[T]], Sequence[R | Exception]], /
     ) -> SyncBatchTask[T, R]: ...
     def __call__(self, function: Callable[..., Any], /) -> Task[..., Any]:
-        return self._declarations.declare(function, self._options, self._batching)
+        return self._declarations._declare(function, self._options, self._batching)
 
 
 class SharedTasks(Declarations):
@@ -316,7 +312,7 @@ class SharedTasks(Declarations):
         self._registries: WeakValueDictionary[int, Registry] = WeakValueDictionary()
 
     @property
-    def owner(self) -> "Declarations":
+    def _owner(self) -> "Declarations":
         """The most recently created App."""
         app = self._app()
         if app is None:
@@ -326,13 +322,13 @@ class SharedTasks(Declarations):
             )
         return app
 
-    def declare(
+    def _declare(
         self,
         function: Callable[..., Any],
         options: DeclarationOptions,
         batching: Batching | None = None,
     ) -> Task[..., Any]:
-        task = super().declare(function, options, batching)
+        task = super()._declare(function, options, batching)
         for each in list(self._registries.values()):
             each.add(task)
         return task

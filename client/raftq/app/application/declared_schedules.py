@@ -62,7 +62,7 @@ class DeclaredSchedule:
         is_named: bool = False,
     ) -> None:
         checked_name("the name of a schedule", name)
-        if task.policy.debouncing is not None:
+        if task._policy.debouncing is not None:
             raise InvalidRequest(
                 "a debounced task cannot be scheduled; schedule another task that enqueues it"
             )
@@ -83,7 +83,7 @@ class DeclaredSchedule:
         headers = schedule_headers(stored_name or self.name, self.name)
         return Schedule(
             queue=task.queue,
-            payload=task.payload(self._args, self._kwargs, headers),
+            payload=task._payload(self._args, self._kwargs, headers),
             cron=timing.cron,
             timezone=timing.timezone,
             every_ms=timing.every_ms,
@@ -91,12 +91,12 @@ class DeclaredSchedule:
             overlap=timing.overlap,
             jitter_ms=timing.jitter_ms,
             priority=task.priority,
-            attempts_max=task.attempts_max,
-            options=task.policy.wire_options(self._args, self._kwargs, self._named, None),
+            attempts_max=task.max_attempts,
+            options=task._policy.wire_options(self._args, self._kwargs, self._named, None),
         )
 
     def _named(self) -> dict[str, object]:
-        return self.task.arguments.named(self._args, self._kwargs)
+        return self.task._arguments.named(self._args, self._kwargs)
 
 
 class ScheduleDecorator:
@@ -120,7 +120,7 @@ class ScheduleDecorator:
         task = without_staticmethod(task)
         _check_task(task)
         try:
-            task.arguments.named(self._args, self._kwargs)
+            task._arguments.named(self._args, self._kwargs)
             declared = DeclaredSchedule(
                 self._name or task.name,
                 task,

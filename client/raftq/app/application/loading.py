@@ -33,7 +33,7 @@ def load_app(target: str) -> App:
     for module in included:
         _import(module)
     try:
-        discovered = [module for rule in app.discovery_rules for module in rule.modules()]
+        discovered = [module for rule in app._discovery_rules for module in rule.modules()]
     except Exception as error:
         raise AppNotFound(_import_error_message(target, error)) from None
     for module in discovered:

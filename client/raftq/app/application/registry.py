@@ -30,7 +30,7 @@ class Registry(Mapping[str, Task[..., Any]]):
     def add(self, task: Task[..., Any]) -> None:
         """Add a task. In an interactive session, a redefinition replaces the earlier task."""
         if self.spreading is not None:
-            self.spreading.check_task(task.name, task.policy, task.limit is not None)
+            self.spreading.check_task(task.name, task._policy, task._limit is not None)
         is_batch = issubclass(type(task), BatchTask)
         if is_batch or task.queue in self._batch_queues:
             for each in self.values():
@@ -43,8 +43,8 @@ class Registry(Mapping[str, Task[..., Any]]):
             if is_interactive_redefinition(other, task):
                 others[index] = task
                 return
-            both_explicit = other.module is None and task.module is None
-            if both_explicit or other.home == task.home:
+            both_explicit = other._module is None and task._module is None
+            if both_explicit or other._home == task._home:
                 raise InvalidTask(
                     f"two tasks are named {task.name!r}: {_location(other)} and {_location(task)}; "
                     "rename one, for example with @app.task(name='…')"
@@ -55,7 +55,7 @@ class Registry(Mapping[str, Task[..., Any]]):
         module = packed.extras.module
         if module is not None:
             for each in self._named.get(packed.name, ()):
-                if each.module == module:
+                if each._module == module:
                     return each
         return self.named(packed.name)
 
@@ -78,19 +78,19 @@ class Registry(Mapping[str, Task[..., Any]]):
     def __getitem__(self, key: str) -> Task[..., Any]:
         same = self._named.get(key, [])
         for each in same:
-            if len(same) == 1 or each.module is None:
+            if len(same) == 1 or each._module is None:
                 return each
         module, _, name = key.rpartition(".")
         for each in self._named.get(name, ()):
-            if each.module == module:
+            if each._module == module:
                 return each
         raise KeyError(key)
 
     def __iter__(self) -> Iterator[str]:
         for name, same in self._named.items():
             for each in same:
-                is_short = len(same) == 1 or each.module is None
-                yield name if is_short else f"{each.module}.{name}"
+                is_short = len(same) == 1 or each._module is None
+                yield name if is_short else f"{each._module}.{name}"
 
     def __len__(self) -> int:
         return sum(map(len, self._named.values()))

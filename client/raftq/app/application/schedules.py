@@ -36,7 +36,7 @@ async def sync_schedules(client: AsyncClient, declared: Sequence[DeclaredSchedul
     names = {each.name for each in declared}
     first = await _Registration.read(client, names)
     changed = [name for each in declared for name in await first.register(each)]
-    if not first.created or not declared[0].task.app.access.is_live:
+    if not first.created or not declared[0].task.app._access.is_live:
         return changed
     await asyncio.sleep(_RECHECK_SECONDS)
     second = await _Registration.read(client, names)
@@ -159,7 +159,7 @@ def _has_moved(declared: DeclaredSchedule, stored: Schedule) -> bool:
 def _has_same_module(declared: DeclaredSchedule, stored: Schedule) -> bool:
     """Return False only if both modules are known and differ."""
     call = call_of(stored.payload)
-    modules = {declared.task.module, None if call is None else call.extras.module}
+    modules = {declared.task._module, None if call is None else call.extras.module}
     return len(modules - {None}) <= 1
 
 

@@ -50,15 +50,15 @@ class Topic:
         """Atomically enqueue a call of every listener, and return the jobs."""
         with around_sending(self._app, self._name):
             payload = self._payload(args, kwargs)
-            return self._app.access.run(lambda client: self._send(client, payload))
+            return self._app._access.run(lambda client: self._send(client, payload))
 
     async def apublish(self, /, *args: object, **kwargs: object) -> list[Job[object]]:
         """Async version of `publish`."""
         with around_sending(self._app, self._name):
-            return await self._send(await self._app.access.client(), self._payload(args, kwargs))
+            return await self._send(await self._app._access.client(), self._payload(args, kwargs))
 
     async def _send(self, client: AsyncClient, payload: bytes) -> list[Job[object]]:
-        if type(self._app.access) is not Connections:  # In memory, no worker creates the bindings.
+        if type(self._app._access) is not Connections:  # In memory, no worker creates the bindings.
             await sync_bindings(client, self._app.tasks)
         copies = await client.publish(self._name, payload, **self._options)
         return [self._app.job(each.id) for each in copies]
@@ -69,9 +69,9 @@ class Topic:
             hook.enqueuing(outgoing)
         secret: dict[int | str, None] = {}
         for task in self._app.tasks.values():
-            if any(matches(pattern, self._name) for pattern in task.patterns):
-                task.arguments.named(args, kwargs)
-                secret |= dict.fromkeys(task.arguments.secret_places(args, kwargs))
+            if any(matches(pattern, self._name) for pattern in task._patterns):
+                task._arguments.named(args, kwargs)
+                secret |= dict.fromkeys(task._arguments.secret_places(args, kwargs))
         serializer = MsgpackSerializer()
         encode, given = serializer.encode, envelope.by_place(args, kwargs)
         try:
@@ -125,8 +125,8 @@ async def sync_bindings(
 def declared_bindings(tasks: Tasks) -> Iterable[Binding]:
     """Yield the bindings that the tasks declare with `on=`."""
     for name, task in tasks.items():
-        policy = task.policy
-        for pattern in task.patterns:
+        policy = task._policy
+        for pattern in task._patterns:
             options = structs.replace(policy.fixed or TaskOptions(), name=name)
             yield Binding(
                 task.queue, pattern, policy.priority, policy.delay_ms, policy.attempts_max, options

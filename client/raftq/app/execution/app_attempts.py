@@ -40,8 +40,8 @@ UNREADABLE: Final = (UnknownTaskName, UnreadablePayload, InvalidArguments)
 class CallReader(Protocol):
     """The part of an App that decodes calls."""
 
-    def resolve_task(self, packed: Envelope) -> Task[..., Any]: ...
-    def read_packed(self, packed: Envelope, queue: str | None = None) -> Invocation: ...
+    def _resolve_task(self, packed: Envelope) -> Task[..., Any]: ...
+    def _read_packed(self, packed: Envelope, queue: str | None = None) -> Invocation: ...
 
 
 async def complete_call(
@@ -59,7 +59,7 @@ async def complete_call(
             packed = await for_listener(client, run.task_id, packed)
             run.name, run.payload = packed.name, envelope.packed(packed)
         if packed.extras.takes is not None:
-            serializer = app.resolve_task(packed).serializer
+            serializer = app._resolve_task(packed).serializer
             packed = await with_results(client, run.task_id, packed, serializer)
             run.payload = envelope.packed(packed)  # A child process decodes it again.
         if packed.name == WHEN_FAILED:
@@ -86,7 +86,7 @@ def read_call(app: CallReader, run: Run, packed: Envelope, takes_results: bool) 
         RunFailed: No App could decode it.
     """
     try:
-        invocation = app.read_packed(packed, run.queue)
+        invocation = app._read_packed(packed, run.queue)
     except InvalidArguments as error:
         if takes_results and error.argument:
             raise failed(error) from error  # The task does not accept its parent's result.
@@ -98,10 +98,10 @@ def read_call(app: CallReader, run: Run, packed: Envelope, takes_results: bool) 
         raise
     except Exception as error:
         raise failed(error) from error
-    run.secrets, run.keeps_log = invocation.secrets, invocation.task.keeps_logs
+    run.secrets, run.keeps_log = invocation.secrets, invocation.task._keeps_logs
     if invocation.has_backoff:
         run.pause_ms = default_retry_delay
-    elif (own := invocation.task.policy.fixed) is not None and own.backoff is not None:
+    elif (own := invocation.task._policy.fixed) is not None and own.backoff is not None:
         # A task that was enqueued by name does not carry its declared backoff.
         run.pause_ms = partial(pause_ms, own.backoff)
     return invocation
@@ -138,12 +138,12 @@ def apply_retry_rules(
 ) -> None:
     """Make a failure final if the task's retry rules, attempt limit or steps require it."""
     task = invocation.task
-    error.is_final |= run.is_final
-    if is_time_limit_failure(error) and task.retrying.is_final(TimeLimitExceeded()):
+    error.is_final |= run._is_final
+    if is_time_limit_failure(error) and task._retrying.is_final(TimeLimitExceeded()):
         error.is_final = True
     # Crashes do not count against the attempt limit, and each durable step has its own attempts.
     failures = 1 if run.has_new_steps else run.attempt - run.crashes
-    if extras.is_json and not is_copy(run.task_id) and 0 < task.attempts_max <= failures:
+    if extras.is_json and not is_copy(run.task_id) and 0 < task.max_attempts <= failures:
         error.is_final = True
 
 
@@ -157,13 +157,13 @@ async def resolve_prepared(
         RunFailed: The request failed, so the check will be retried.
     """
     try:
-        if invocation.task.decode_result(result):
+        if invocation.task._decode_result(result):
             await client.confirm(run.task_id)
         else:
             with full_timeout():
                 await client.cancel(run.task_id)
     except Conflict as error:
-        _log.info("decided_meanwhile", extra={**run.log_fields, "error": str(error)})
+        _log.info("decided_meanwhile", extra={**run._log_fields, "error": str(error)})
     except Exception as error:
         raise failed(error) from error
     raise LeaseEnded

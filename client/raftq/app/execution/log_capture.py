@@ -33,9 +33,9 @@ def capture_attempt_logs() -> None:
     def call_and_capture(self: logging.Logger, record: logging.LogRecord) -> None:
         call_handlers(self, record)
         run = current_run.get()
-        if isinstance(run, Context) and run.write_log is not None:
+        if isinstance(run, Context) and run._write_log is not None:
             with suppress(Exception):  # The handlers have reported that it cannot be formatted.
-                run.write_log(_line(record, run.secrets))
+                run._write_log(_line(record, run.secrets))
 
     logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign]
 

@@ -29,13 +29,13 @@ def perform(invocation: Invocation, context: Context) -> bytes | None:
         UnstorableResult: The result cannot be serialized or is too large.
         RunStopped: The task must be suspended, or has lost its lease.
     """
-    run, task, result = context.run, invocation.task, None
+    run, task, result = context._run, invocation.task, None
     with _task_scope(invocation, context):
         try:
             if run is not None:
-                run.caller = threading.get_ident()
-                if run.has_steps or task.version or run.journal:
-                    run_blocking(context.journal.start(run, task.version))
+                run._caller = threading.get_ident()
+                if run.has_steps or task.version or run._journal:
+                    run_blocking(context._journal.start(run, task.version))
             result = task.function(*invocation.args, **invocation.kwargs)
             if result is not None and inspect.isawaitable(result):
                 if not inspect.iscoroutine(result):
@@ -43,37 +43,37 @@ def perform(invocation: Invocation, context: Context) -> bytes | None:
                     raise UnstorableResult(task.name, problem)
                 result = result_of(result)
         except BaseException as error:
-            if run is None or run.journal is None or not run_blocking(end_run(run, error)):
+            if run is None or run._journal is None or not run_blocking(end_run(run, error)):
                 raise
         else:
-            if run is not None and run.journal is not None:
+            if run is not None and run._journal is not None:
                 run_blocking(end_run(run, None))
-    if run is not None and run.journal is not None and (stop := run.journal.stop):
+    if run is not None and run._journal is not None and (stop := run._journal.stop):
         raise RunStopped(stop.reason, stop.suspension, stop.delay_seconds)
-    return None if result is None else task.encode_result(result)
+    return None if result is None else task._encode_result(result)
 
 
 async def aperform(invocation: Invocation, context: Context) -> bytes | None:
     """The equivalent of `perform` for an `async def` task."""
-    run, task, result = context.run, invocation.task, None
+    run, task, result = context._run, invocation.task, None
     with _task_scope(invocation, context):
         try:
             if run is not None:
-                run.caller = asyncio.current_task()
-                if run.has_steps or task.version or run.journal:
-                    await context.journal.start(run, task.version)
+                run._caller = asyncio.current_task()
+                if run.has_steps or task.version or run._journal:
+                    await context._journal.start(run, task.version)
             result = await task.function(*invocation.args, **invocation.kwargs)
         except GeneratorExit:
             raise
         except BaseException as error:
-            if run is None or run.journal is None or not await end_run(run, error):
+            if run is None or run._journal is None or not await end_run(run, error):
                 raise
         else:
-            if run is not None and run.journal is not None:
+            if run is not None and run._journal is not None:
                 await end_run(run, None)
-    if run is not None and run.journal is not None and (stop := run.journal.stop):
+    if run is not None and run._journal is not None and (stop := run._journal.stop):
         raise RunStopped(stop.reason, stop.suspension, stop.delay_seconds)
-    return task.encode_result(result)
+    return task._encode_result(result)
 
 
 def _task_scope(invocation: Invocation, context: Context) -> AbstractContextManager[None]:

@@ -6,11 +6,12 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 from uuid import UUID
 
 from msgspec import structs
 
+from raftq._aliases import released_names
 from raftq.app.errors import (
     RetryLater,
     RunFailed,
@@ -52,6 +53,7 @@ def _ignore_wait(_ids: Sequence[UUID]) -> None:
     """The default outside a worker."""
 
 
+@released_names("group journal log_fields of", facts="_log_fields")
 @dataclass(slots=True, eq=False)
 class Run:
     """One attempt of a task, as a `Worker` passes it to its handler.
@@ -84,11 +86,6 @@ class Run:
         keeps_log: Whether the history also receives them otherwise. The handler may set it.
         has_steps: Whether earlier runs have recorded durable steps or their failures.
         has_new_steps: Whether this run has recorded one, which restarts the count of attempts.
-        journal: The durable steps of an App's task, once it uses any.
-        group: For the worker's use: the attempts that were leased as one batch with this one.
-        keeps_failures: Whether the cluster records the positions, notes and failures of steps.
-        is_final: Whether the durable steps rule out a retry if this attempt fails.
-        caller: The asyncio task, or the id of the thread, that calls an App's function.
     """
 
     task_id: bytes
@@ -110,11 +107,20 @@ class Run:
     keeps_log: bool = False
     has_steps: bool = False
     has_new_steps: bool = False
-    journal: StepJournal | None = field(default=None, repr=False)
-    group: LeaseGroup | None = field(default=None, repr=False)
-    keeps_failures: bool = False
-    is_final: bool = False
-    caller: object = field(default=None, repr=False)
+    if TYPE_CHECKING:
+        _journal: StepJournal | None = None
+        """The durable steps of an App's task, once it uses any."""
+        _group: LeaseGroup | None = None
+        """The attempts that were leased as one batch with this one."""
+    else:
+        journal: StepJournal | None = field(default=None, repr=False)
+        group: LeaseGroup | None = field(default=None, repr=False)
+    _keeps_failures: bool = False
+    """Whether the cluster records the positions, notes and failures of steps."""
+    _is_final: bool = False
+    """Whether the durable steps rule out a retry if this attempt fails."""
+    _caller: object = field(default=None, repr=False)
+    """The asyncio task, or the id of the thread, that calls an App's function."""
 
     def write_log(self, text: str) -> None:
         """Append to the attempt's log. The caller masks secrets first. This is thread-safe."""
@@ -148,7 +154,7 @@ class Run:
         self.follow_ups += tasks
 
     @property
-    def log_fields(self) -> dict[str, object]:
+    def _log_fields(self) -> dict[str, object]:
         """The fields that identify this attempt in a log line."""
         return {
             **({"task_name": self.name} if self.name else {}),
@@ -158,10 +164,8 @@ class Run:
             "token": self.token,
         }
 
-    facts = log_fields  # The released spelling.
-
     @classmethod
-    def of(cls, lease: LeasedTask) -> "Run":
+    def _of(cls, lease: LeasedTask) -> "Run":
         """Create the attempt for a new lease."""
         return cls(
             lease.task_id,
@@ -171,7 +175,7 @@ class Run:
             lease.payload,
             crashes=lease.crashes,
             has_steps=lease.has_steps or lease.has_failures,
-            keeps_failures=lease.keeps_failures,
+            _keeps_failures=lease.keeps_failures,
         )
 
 
@@ -231,7 +235,7 @@ def with_retry_delay(run: Run, failed: FailItem) -> FailItem:
 def log_failure(run: Run, failed: FailItem) -> None:
     """Log a failure with its traceback, or without one if the task asked for the retry."""
     error = RemoteError.parse(failed.error)
-    fields = {**run.log_fields, "error": failed.error.removesuffix(error.traceback).rstrip()}
+    fields = {**run._log_fields, "error": failed.error.removesuffix(error.traceback).rstrip()}
     if is_kind_of(RetryLater, error.type):
         if failed.delay_ms is not None:
             fields["retry_in_seconds"] = failed.delay_ms / 1_000

@@ -27,7 +27,7 @@ def outcome_of(run: Run, error: BaseException) -> Settlement:
     if not isinstance(error, RequeueTask):
         return failure(run, error)
     if not error.is_known:
-        _log.warning("run_given_back", extra={**run.log_fields, "reason": str(error)})
+        _log.warning("run_given_back", extra={**run._log_fields, "reason": str(error)})
     return RequeueItem(run.token, milliseconds(error.delay_seconds))
 
 
@@ -68,4 +68,4 @@ def log_unread_signals(run: Run, reply: SettledTask) -> None:
             "count": len(reply.unread_signals),
             "advice": "the task finished without waiting for these signals, so they are lost",
         }
-        _log.warning("signals_unread", extra={**run.log_fields, **fields})
+        _log.warning("signals_unread", extra={**run._log_fields, **fields})

@@ -237,7 +237,7 @@ class ClusterConnection:
         self.tls_ca: Final = tls_ca
         self.timeout: Final = timeout
         self.connect_timeout: Final = connect_timeout
-        self.access: ClusterAccess = Connections(
+        self._access: ClusterAccess = Connections(
             lambda: Client(connect_timeout=connect_timeout, **self._client_arguments("app")),
             lambda: AsyncClient(connect_timeout=connect_timeout, **self._client_arguments("app")),
             addresses,
@@ -263,7 +263,7 @@ class ClusterConnection:
         }
 
     def _check_live(self) -> None:
-        if not self.access.is_live:
+        if not self._access.is_live:
             raise InvalidRequest(
                 "this App is in testing mode, where nothing touches the network: leave it before "
                 "starting a worker; testing.client() is a client of the cluster in memory"
@@ -281,17 +281,17 @@ class ClusterConnection:
 
     def close(self) -> None:
         """Close the blocking client. This is idempotent, and not needed at exit."""
-        self.access.close()
+        self._access.close()
 
     async def aclose(self) -> None:
         """Close the running loop's client. This is not needed under `asyncio.run`."""
-        await self.access.aclose()
+        await self._access.aclose()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self.access.leave()
+        self._access.leave()
 
     async def __aenter__(self) -> Self:
         return self

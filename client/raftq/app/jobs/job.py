@@ -5,6 +5,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 from uuid import UUID
 
+from raftq._aliases import released_names
 from raftq.app.errors.failed_task import failure_of
 from raftq.app.jobs.bulk import cancel_all, ids_of_flow, statuses_of
 from raftq.app.jobs.connections import ClusterAccess
@@ -43,7 +44,7 @@ class JobOwner(Protocol):
     """The part of an App that a job needs."""
 
     @property
-    def access(self) -> ClusterAccess: ...
+    def _access(self) -> ClusterAccess: ...
 
     @property
     def serializer(self) -> Serializer: ...
@@ -54,6 +55,7 @@ class JobOwner(Protocol):
     def job(self, id: UUID | str) -> "Job[object]": ...
 
 
+@released_names("access end flow_ids is_debounced with_id")
 class Job(Generic[R_co]):
     """A handle on an enqueued task. `enqueue`, `task.job(id)` and `app.job(id)` return one.
 
@@ -76,16 +78,16 @@ class Job(Generic[R_co]):
         self.id: Final = id
         self.created: Final = created
         """Whether the enqueue created the task rather than finding it. None for `app.job(id)`."""
-        self.access: Final[ClusterAccess] = app.access
+        self._access: Final[ClusterAccess] = app._access
         """A job from testing mode keeps using the in-memory cluster after the test."""
         self._remote_exceptions: Final = app.remote_exceptions
         self._serializer: Final = app.serializer
         self._decode: Final = decode
         self._finished: TaskOutcome | None = None
         self._app: Final = app
-        self.flow_ids: Sequence[UUID] = ()
+        self._flow_ids: Sequence[UUID] = ()
         """The tasks of the workflow that this job concludes, if any."""
-        self.is_debounced = False
+        self._is_debounced = False
         """Whether this job is known to come from a debounced call."""
 
     def __repr__(self) -> str:
@@ -109,11 +111,11 @@ class Job(Generic[R_co]):
         Raises:
             UnknownTask: The task does not exist, or its outcome has been evicted.
         """
-        return self.access.run(self._status)
+        return self._access.run(self._status)
 
     async def astatus(self) -> TaskStatus:
         """Async version of `status`."""
-        return await self._status(await self.access.client())
+        return await self._status(await self._access.client())
 
     async def _status(self, client: AsyncClient) -> TaskStatus:
         status = await client.task(self.id)
@@ -123,22 +125,22 @@ class Job(Generic[R_co]):
 
     def why(self) -> Why:
         """Return the reasons why the task is not running, starting with the first to resolve."""
-        return self.access.run(lambda client: client.why(self.id))
+        return self._access.run(lambda client: client.why(self.id))
 
     async def awhy(self) -> Why:
         """Async version of `why`."""
-        return await (await self.access.client()).why(self.id)
+        return await (await self._access.client()).why(self.id)
 
     def progress(self) -> Any:
         """Return the last value that the task passed to `current().progress`, or None.
 
         For a debounced call that was replaced, this is the progress of its replacement.
         """
-        return self._progress(self.access.run(self._newest_status))
+        return self._progress(self._access.run(self._newest_status))
 
     async def aprogress(self) -> Any:
         """Async version of `progress`."""
-        return self._progress(await self._newest_status(await self.access.client()))
+        return self._progress(await self._newest_status(await self._access.client()))
 
     async def _newest_status(self, client: AsyncClient) -> TaskStatus:
         status = await self._status(client)
@@ -161,11 +163,11 @@ class Job(Generic[R_co]):
             >>> [(failure.name, failure.error) for failure in job.steps().failures]
             []
         """
-        return self.access.run(lambda client: client.steps(self.id))
+        return self._access.run(lambda client: client.steps(self.id))
 
     async def asteps(self) -> StepList:
         """Async version of `steps`."""
-        return await (await self.access.client()).steps(self.id)
+        return await (await self._access.client()).steps(self.id)
 
     # ------------------------------------------------------------ control
 
@@ -182,12 +184,12 @@ class Job(Generic[R_co]):
             InvalidArguments, PayloadTooLarge: The value cannot be encoded, or is too large.
         """
         stored = encode_signal(self._serializer, name, value)
-        self.access.run(lambda client: client.signal(self.id, name, stored))
+        self._access.run(lambda client: client.signal(self.id, name, stored))
 
     async def asignal(self, name: str, value: object = None) -> None:
         """Async version of `signal`."""
         stored = encode_signal(self._serializer, name, value)
-        await (await self.access.client()).signal(self.id, name, stored)
+        await (await self._access.client()).signal(self.id, name, stored)
 
     def cancel(self) -> TaskState:
         """Cancel the task, or its whole workflow if this job came from one. This is idempotent.
@@ -200,14 +202,14 @@ class Job(Generic[R_co]):
             Conflict: The task is done or expired.
             UnknownTask: The task does not exist.
         """
-        return self.access.run(self._cancel)
+        return self._access.run(self._cancel)
 
     async def acancel(self) -> TaskState:
         """Async version of `cancel`."""
-        return await self._cancel(await self.access.client())
+        return await self._cancel(await self._access.client())
 
     async def _cancel(self, client: AsyncClient) -> TaskState:
-        await cancel_all(client, [each for each in self.flow_ids if each != self.id])
+        await cancel_all(client, [each for each in self._flow_ids if each != self.id])
         return await client.cancel(self.id)
 
     def flow(self) -> "Jobs[Any]":
@@ -215,14 +217,14 @@ class Job(Generic[R_co]):
 
         For a job from `app.job(id)`, these are the task and its ancestors, except evicted ones.
         """
-        return self.access.run(self._flow)
+        return self._access.run(self._flow)
 
     async def aflow(self) -> "Jobs[Any]":
         """Async version of `flow`."""
-        return await self._flow(await self.access.client())
+        return await self._flow(await self._access.client())
 
     async def _flow(self, client: AsyncClient) -> "Jobs[Any]":
-        ids = self.flow_ids or await ids_of_flow(client, self.id)
+        ids = self._flow_ids or await ids_of_flow(client, self.id)
         return Jobs(self if each == self.id else self._app.job(each) for each in ids)
 
     def confirm(self) -> TaskState:
@@ -232,11 +234,11 @@ class Job(Generic[R_co]):
             Conflict: The task is expired, cancelled or dead.
             UnknownTask: The task does not exist.
         """
-        return self.access.run(lambda client: client.confirm(self.id))
+        return self._access.run(lambda client: client.confirm(self.id))
 
     async def aconfirm(self) -> TaskState:
         """Async version of `confirm`."""
-        return await (await self.access.client()).confirm(self.id)
+        return await (await self._access.client()).confirm(self.id)
 
     # ------------------------------------------------------------ result
 
@@ -259,28 +261,28 @@ class Job(Generic[R_co]):
         if self._finished is None:
             waiter = self._waiter(timeout)
             with waiting_for([self.id]):
-                self._finished = self.access.run(Inline(waiter.poll_once))
+                self._finished = self._access.run(Inline(waiter.poll_once))
                 if self._finished is None:
                     if waiter.is_overdue:
-                        raise waiter.timeout_of(self.id, self.access)
-                    self.access.run(lambda client: self._wait(client, waiter))
+                        raise waiter.timeout_of(self.id, self._access)
+                    self._access.run(lambda client: self._wait(client, waiter))
         return self._outcome()
 
     async def aresult(self, timeout: Duration | None = None) -> R_co:
         """Async version of `result`."""
         if self._finished is None:
             with waiting_for([self.id]):
-                await self._wait(await self.access.client(), self._waiter(timeout))
+                await self._wait(await self._access.client(), self._waiter(timeout))
         return self._outcome()
 
     def _waiter(self, timeout: Duration | None) -> OutcomeWaiter:
-        return OutcomeWaiter([self.id.bytes], wait_seconds(self.access, timeout))
+        return OutcomeWaiter([self.id.bytes], wait_seconds(self._access, timeout))
 
     async def _wait(self, client: AsyncClient, waiter: OutcomeWaiter) -> None:
         try:
             ((_, self._finished),) = await waiter.next(client)
         except TimeoutError:
-            raise waiter.timeout_of(self.id, self.access) from None
+            raise waiter.timeout_of(self.id, self._access) from None
         finally:
             await waiter.close()
 
@@ -289,13 +291,13 @@ class Job(Generic[R_co]):
         """Whether this job has cached an outcome. It makes no request; use `status` to poll."""
         return self._finished is not None
 
-    def with_id(self, id: UUID, flow_ids: Sequence[UUID] = ()) -> "Job[R_co]":
+    def _with_id(self, id: UUID, flow_ids: Sequence[UUID] = ()) -> "Job[R_co]":
         """Return the job of another task with the same type of result."""
         job = Job(self._app, id, self._decode)
-        job.flow_ids, job.is_debounced = flow_ids, self.is_debounced
+        job._flow_ids, job._is_debounced = flow_ids, self._is_debounced
         return job
 
-    def end(self, ending: TaskOutcome) -> None:
+    def _end(self, ending: TaskOutcome) -> None:
         """Cache an outcome that was fetched together with others."""
         self._finished = ending
 
@@ -375,7 +377,7 @@ class Completing(Generic[R]):
         ended: list[Job[R]] = []
         for task_id, ending in endings:
             for job in self._open.pop(task_id):
-                job.end(ending)
+                job._end(ending)
                 ended.append(job)
         return ended
 
@@ -385,19 +387,19 @@ class Jobs(list[Job[R]]):
 
     def results(self, timeout: Duration | None = None) -> list[R]:
         """Wait for all jobs and return their results in order. See `App.gather`."""
-        return gather(self[0].access, self, timeout) if self else []
+        return gather(self[0]._access, self, timeout) if self else []
 
     async def aresults(self, timeout: Duration | None = None) -> list[R]:
         """Async version of `results`."""
-        return await agather(self[0].access, self, timeout) if self else []
+        return await agather(self[0]._access, self, timeout) if self else []
 
     def statuses(self) -> list[TaskStatus]:
         """Return the statuses in order, or raise UnknownTask if an outcome has been evicted."""
-        return self[0].access.run(self._statuses) if self else []
+        return self[0]._access.run(self._statuses) if self else []
 
     async def astatuses(self) -> list[TaskStatus]:
         """Async version of `statuses`."""
-        return await self._statuses(await self[0].access.client()) if self else []
+        return await self._statuses(await self[0]._access.client()) if self else []
 
     async def _statuses(self, client: AsyncClient) -> list[TaskStatus]:
         return await statuses_of(client, [job.id for job in self])
@@ -405,15 +407,15 @@ class Jobs(list[Job[R]]):
     def cancel(self) -> None:
         """Cancel all unfinished jobs, each with its workflow."""
         if self:
-            self[0].access.run(self._cancel)
+            self[0]._access.run(self._cancel)
 
     async def acancel(self) -> None:
         """Async version of `cancel`."""
         if self:
-            await self._cancel(await self[0].access.client())
+            await self._cancel(await self[0]._access.client())
 
     async def _cancel(self, client: AsyncClient) -> None:
-        await cancel_all(client, [id for job in self for id in job.flow_ids or [job.id]])
+        await cancel_all(client, [id for job in self for id in job._flow_ids or [job.id]])
 
 
 def gather(access: ClusterAccess, jobs: Iterable[Job[R]], timeout: Duration | None) -> list[R]:

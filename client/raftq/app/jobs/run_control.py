@@ -53,7 +53,7 @@ class Running(Protocol):
     """The part of `Context` that a job needs."""
 
     @property
-    def control(self) -> RunControl: ...
+    def _control(self) -> RunControl: ...
 
     @property
     def token(self) -> int: ...
@@ -69,8 +69,8 @@ def waiting_for(ids: Sequence[UUID]) -> Generator[None]:
     if run is None:
         yield
         return
-    run.control.wait_for(ids)
+    run._control.wait_for(ids)
     try:
         yield
     finally:
-        run.control.wait_for(())
+        run._control.wait_for(())

@@ -9,11 +9,12 @@ import threading
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from contextvars import Token
 from datetime import datetime
-from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID
 
 from msgspec import Struct
 
+from raftq._aliases import released_names
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.job import Job, agather, gather
 from raftq.app.jobs.run_control import RunControl, Running, current_run
@@ -50,9 +51,10 @@ _creating_journal: Final = threading.Lock()
 class FollowUp(Protocol[J_co]):
     """A draft, signature, chain or group."""
 
-    def plan(self) -> DraftBatch[J_co]: ...
+    def _plan(self) -> DraftBatch[J_co]: ...
 
 
+@released_names("control journal run write_log")
 class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 us as a dataclass.
     """One attempt of a task, as its function sees it. `current()` returns it."""
 
@@ -64,17 +66,24 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     The count restarts after each durable step."""
     token: int
     """The fencing token. Pass it to stores that can reject a smaller one."""
-    control: RunControl
+    if TYPE_CHECKING:
+        _control: RunControl
+    else:
+        control: RunControl
     headers: Mapping[str, str] = {}
     """The metadata that the producer sent with the arguments, such as a trace context."""
     app: Any = None
     """The task's App. It is typed as Any because App is built on this module."""
     secrets: SecretMask = NO_SECRETS
     """Masks the secret arguments. Pass a string to `secrets.text` before reporting it."""
-    write_log: Callable[[str], None] | None = None
-    """For the worker's use: adds masked lines to the log that the history keeps."""
-    run: DurableRun | None = None
-    """For the worker's use: holds the durable steps."""
+    if TYPE_CHECKING:
+        _write_log: Callable[[str], None] | None = None
+        """Adds masked lines to the log that the history keeps."""
+        _run: DurableRun | None = None
+        """Holds the durable steps."""
+    else:
+        write_log: Callable[[str], None] | None = None
+        run: DurableRun | None = None
     batch: Sequence[BatchItem] = ()
     """In a batch function, the attempt of each item, in order. `task_id`, `attempt` and `token` are
     then those of the first item, and `headers` are those that all items share."""
@@ -115,12 +124,12 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     @property
     def deadline(self) -> float | None:
         """The `time.monotonic` time at which this attempt is stopped, or None without a limit."""
-        return self.control.deadline
+        return self._control.deadline
 
     @property
     def is_lost(self) -> bool:
         """Whether the lease was lost. If so, stop: the outcome will not be recorded."""
-        return self.control.is_lost
+        return self._control.is_lost
 
     @property
     def is_cancelled(self) -> bool:
@@ -129,14 +138,14 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         The attempt is also interrupted: an `async def` by CancelledError, and other code by a
         BaseException. A child process that ignores the interruption is killed.
         """
-        return self.control.is_cancelled
+        return self._control.is_cancelled
 
     def extend(self, duration: Duration) -> None:
         """Move this attempt's time limit to `duration` from now.
 
         This does not concern the lease, which the worker extends automatically.
         """
-        self.control.extend(seconds(duration))
+        self._control.extend(seconds(duration))
 
     def progress(self, value: object) -> None:
         """Report progress for `job.progress()`. Any value that can be an argument is allowed.
@@ -147,7 +156,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             PayloadTooLarge: The value exceeds 4 KiB.
             InvalidArguments: The value cannot be encoded.
         """
-        self.control.tell(pack_progress(self._app.serializer, self.secrets.value(value), self.name))
+        self._control.tell(
+            pack_progress(self._app.serializer, self.secrets.value(value), self.name)
+        )
 
     def follow_up(self, work: "FollowUp[J]") -> J:
         """Enqueue a draft or workflow in the same log entry as this attempt's ack.
@@ -166,37 +177,37 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         """
         self._reject_in_batch("follow_up")
         plan = self._plan(work)
-        tasks = [(draft.queue, draft.new_task) for draft in plan.drafts]
+        tasks = [(draft.queue, draft._new_task) for draft in plan.drafts]
         if (step := self._running_step) is None:
-            self.control.follow_up(tasks)
+            self._control.follow_up(tasks)
         else:
             step.follow_ups += tasks
         return plan.outcome()
 
     def _plan(self, work: "FollowUp[J]") -> DraftBatch[J]:
         """Draft work that is enqueued in the same log entry as this task's ack or step."""
-        spreading: Spreading | None = getattr(self.app, "spreading", None)
+        spreading: Spreading | None = getattr(self.app, "_spreading", None)
         if spreading is None:
-            return work.plan()
+            return work._plan()
         group = token_group(self.token)
-        with placed(group if getattr(work, "is_spread", False) else NOT_SPREAD):
-            plan = work.plan()
+        with placed(group if getattr(work, "_is_spread", False) else NOT_SPREAD):
+            plan = work._plan()
         is_spread = spreading.is_spread(self.task_id.bytes, self.queue, self.token)
         for draft in plan.drafts:
-            draft.place(group)
+            draft._place(group)
             if is_spread:
-                spreading.check_follow_up(self.name, draft.queue, draft.new_task, group)
+                spreading.check_follow_up(self.name, draft.queue, draft._new_task, group)
         return plan
 
     def _joinable(self, name: str, jobs: object) -> list[Job[Any]]:
         """Return the jobs of a join, which must be in this task's Raft group."""
         wanted = children.as_jobs(jobs)
-        spreading: Spreading | None = getattr(self.app, "spreading", None)
+        spreading: Spreading | None = getattr(self.app, "_spreading", None)
         if spreading is not None:
             is_spread = spreading.is_spread(self.task_id.bytes, self.queue, self.token)
             for job in wanted:
                 may_be_elsewhere = is_spread or spread_group(job.id.bytes) is not None
-                if may_be_elsewhere and job.id not in self.journal.spawned:
+                if may_be_elsewhere and job.id not in self._journal.spawned:
                     raise InvalidStep(
                         f"step {name!r} waits for task {job.id}, which may be in another group, "
                         "because one of the two is spread; start it with spawn"
@@ -293,7 +304,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         Raises:
             InvalidStep: A value is invalid, or an option about retries lacks `max_attempts`.
         """
-        journal, default = self.journal, getattr(self.app, "backoff", None)
+        journal, default = self._journal, getattr(self.app, "backoff", None)
         policy = StepPolicy.of(max_attempts, backoff, timeout, retry_for, fail_on, default)
         return StepOptions(journal, policy)
 
@@ -309,7 +320,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
                 "idempotency_key belongs to a step: read current().idempotency_key inside the "
                 "step's function, or use task_id for the whole task"
             )
-        return self.journal.idempotency_key(step)
+        return self._journal.idempotency_key(step)
 
     def sleep(self, name: str, duration: Duration | datetime) -> None:
         """Suspend the task for a duration, or until a datetime with a time zone.
@@ -566,30 +577,30 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
     @property
     def _blocking(self) -> tuple[StepJournal, StepDriver]:
-        journal = self.journal
+        journal = self._journal
         return journal, journal.blocking
 
     @property
     def _async(self) -> tuple[StepJournal, StepDriver]:
-        journal = self.journal
+        journal = self._journal
         return journal, journal.async_driver()
 
     @property
-    def journal(self) -> StepJournal:
-        """For the worker's use: this run's steps. Plain tasks never create it."""
+    def _journal(self) -> StepJournal:
+        """This run's steps. Plain tasks never create it."""
         self._reject_in_batch("a durable step", InvalidStep)
-        run = self.run
+        run = self._run
         if run is None:
             raise InvalidStep("durable steps need a task that an App's worker runs on its own")
-        if run.journal is None:
-            made = StepJournal(run, self._app, self.control, self.name, self.secrets)
+        if run._journal is None:
+            made = StepJournal(run, self._app, self._control, self.name, self.secrets)
             with _creating_journal:  # The task's threads may start their first steps together.
-                run.journal = run.journal or made
-        return run.journal
+                run._journal = run._journal or made
+        return run._journal
 
     @property
     def _running_step(self) -> DurableOperation | None:
-        journal = None if self.run is None else self.run.journal
+        journal = None if self._run is None else self._run._journal
         return journal.current_step if journal else None
 
     def _reject_in_batch(self, feature: str, kind: type[Exception] = InvalidRequest) -> None:
@@ -603,19 +614,19 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
     def parents(self) -> list[Job[Any]]:
         """Return the jobs of this task's parents, in order."""
-        return self._app.access.run(self._parents)
+        return self._app._access.run(self._parents)
 
     async def aparents(self) -> list[Job[Any]]:
         """Async version of `parents`."""
-        return await self._parents(await self._app.access.client())
+        return await self._parents(await self._app._access.client())
 
     def parent_results(self) -> list[Any]:
         """Return the parents' results in order, or raise TaskFailed if one did not succeed."""
-        return gather(self._app.access, self.parents(), None)
+        return gather(self._app._access, self.parents(), None)
 
     async def aparent_results(self) -> list[Any]:
         """Async version of `parent_results`."""
-        return await agather(self._app.access, await self.aparents(), None)
+        return await agather(self._app._access, await self.aparents(), None)
 
     async def _parents(self, client: AsyncClient) -> list[Job[Any]]:
         self._reject_in_batch("parents")

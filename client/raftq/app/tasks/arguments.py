@@ -376,7 +376,7 @@ class Arguments:
 
 def _caller_stack_level() -> int:
     """Return the `stacklevel` of the nearest caller outside raftq."""
-    frame, level = sys._getframe(1), 1  # pyright: ignore[reportPrivateUsage]
+    frame, level = sys._getframe(1), 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("raftq."):
         frame, level = frame.f_back, level + 1
     return level

@@ -16,6 +16,7 @@ from uuid import UUID
 import msgspec
 from msgspec import Raw, Struct
 
+from raftq._aliases import released_names
 from raftq.app.errors import InvalidTask, RunFailed, UnstorableResult
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.serialization import envelope
@@ -97,6 +98,7 @@ class WrongBatchResult(UnstorableResult):
     """A batch function did not return one result per item, so every item of the call is dead."""
 
 
+@released_names("batching caller")
 class BatchTask(Task[[T], R], Generic[T, R]):
     """A function of a list whose items are enqueued one at a time. `@app.batch` creates one.
 
@@ -113,15 +115,16 @@ class BatchTask(Task[[T], R], Generic[T, R]):
     ) -> None:
         name = options.get("name", getattr(function, "__name__", ""))
         super().__init__(app, function, {"queue": name, **options}, serializer)
-        self.batching: Final = batching
+        self._batching: Final = batching
         self._of_list: Final = function
-        expires_ms = self.policy.fixed.expires_after_ms if self.policy.fixed else 0
+        expires_ms = self._policy.fixed.expires_after_ms if self._policy.fixed else 0
         if 0 < expires_ms <= batching.wait_ms:
             raise InvalidTask(
                 f"batch task {name!r}: expires must be longer than wait, or items would expire "
                 "while their batch fills"
             )
         self._caller: Final = _Caller(self)
+        """The task that executors run for a batch call."""
 
     def __repr__(self) -> str:
         return f"<batch task {self.name!r} on queue {self.queue!r}>"
@@ -135,19 +138,14 @@ class BatchTask(Task[[T], R], Generic[T, R]):
             ) from None
         return _ItemArguments(self.function, self.name, self.serializer, _SIGNATURE)
 
-    def read(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
+    def _read(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
         """Decode the call of one item or, in a child process, a batch call."""
         if packed.extras.serializer != _CALL_FORMAT:
-            return super().read(packed, queue)
+            return super()._read(packed, queue)
         items = [msgspec.msgpack.decode(each, type=LeasedItem) for each in packed.args]
-        read = super().read
+        read = super()._read
         invocations = [read(envelope.unpack(each.payload), queue) for each in items]
         return BatchCall(self, items, invocations).invocation()
-
-    @property
-    def caller(self) -> Task[..., Any]:
-        """The task that executors run for a batch call."""
-        return self._caller
 
 
 class SyncBatchTask(BatchTask[T, R]):
@@ -191,7 +189,7 @@ class BatchCall:
             for item, invocation in zip(self._items, self._invocations, strict=True)
         ]
         return Invocation(
-            self._task.caller,
+            self._task._caller,
             [self],
             {},
             shared,
@@ -203,7 +201,7 @@ class BatchCall:
     def payload(self) -> bytes:
         """Encode this call for a child process. The size limit of a task does not apply."""
         items = [Raw(msgspec.msgpack.encode(each)) for each in self._items]
-        extras = envelope.Extras(serializer=_CALL_FORMAT, module=self._task.module)
+        extras = envelope.Extras(serializer=_CALL_FORMAT, module=self._task._module)
         call = envelope.Envelope(VERSION, self._task.name, items, {}, extras)
         return msgspec.msgpack.encode(call)
 
@@ -234,12 +232,12 @@ class BatchCall:
     def _outcome(self, position: int, result: object) -> ItemOutcome:
         if not isinstance(result, BaseException):
             try:
-                return ItemOutcome(self._task.encode_result(result))
+                return ItemOutcome(self._task._encode_result(result))
             except UnstorableResult as error:
                 result = error
         self.errors[position] = result
         text = RemoteError.of(result).masked(self.secrets.text).text
-        return ItemOutcome(None, text, *terms(result, self._task.retrying))
+        return ItemOutcome(None, text, *terms(result, self._task._retrying))
 
 
 def decode_outcomes(result: bytes | None) -> list[ItemOutcome]:
@@ -260,14 +258,14 @@ class _Caller(Task[..., Any]):
 
     def __init__(self, task: BatchTask[Any, Any]) -> None:
         options: DeclarationOptions = {"name": task.name, "execution": task.execution}
-        options["fail_on"] = task.retrying.fail_on
-        if task.retrying.retry_for is not None:
-            options["retry_for"] = task.retrying.retry_for
+        options["fail_on"] = task._retrying.fail_on
+        if task._retrying.retry_for is not None:
+            options["retry_for"] = task._retrying.retry_for
         super().__init__(
-            task.declarer, _acall if task.is_async else _call, options, task.serializer
+            task._declarer, _acall if task.is_async else _call, options, task.serializer
         )
 
-    def encode_result(self, value: object) -> bytes | None:
+    def _encode_result(self, value: object) -> bytes | None:
         return cast(bytes, value)
 
 

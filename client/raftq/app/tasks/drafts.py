@@ -9,6 +9,7 @@ from uuid import UUID
 
 from msgspec import structs
 
+from raftq._aliases import released_names
 from raftq.app.jobs.job import Job, JobOwner
 from raftq.app.serialization import envelope
 from raftq.app.tasks.enqueue_hooks import EnqueueHook, entered
@@ -35,11 +36,12 @@ class Producer(JobOwner, Protocol):
     def hooks(self) -> Sequence[EnqueueHook]: ...
 
     @property
-    def spreading(self) -> Spreading | None:
+    def _spreading(self) -> Spreading | None:
         """None unless the App has spread queues."""
         ...
 
 
+@released_names("asend is_far is_movable job new_task place plan send with_options")
 class Draft(Generic[R_co]):
     """A call with a fixed id and payload that has not been enqueued yet. `task.draft` returns one.
 
@@ -51,9 +53,9 @@ class Draft(Generic[R_co]):
         (True, False)
     """
 
-    is_movable = False
+    _is_movable = False
     """Whether it is a spread task whose id nobody has seen, so that any group can take it."""
-    is_far = False
+    _is_far = False
     """Whether it is a spread task that starts so late that it should wait in the home group."""
 
     def __init__(
@@ -64,7 +66,7 @@ class Draft(Generic[R_co]):
         decode: Callable[[bytes | None], R_co],
     ) -> None:
         self.queue: Final = queue
-        self.new_task = new_task
+        self._new_task = new_task
         self._app: Final = app
         self._decode: Final = decode
 
@@ -73,72 +75,72 @@ class Draft(Generic[R_co]):
 
     @property
     def id(self) -> UUID:
-        if self.is_movable:
-            self.place(None)
-        return UUID(bytes=self.new_task.id)
+        if self._is_movable:
+            self._place(None)
+        return UUID(bytes=self._new_task.id)
 
-    def place(self, group: int | None) -> None:
+    def _place(self, group: int | None) -> None:
         """Make the id final, and name `group` in it if that is still possible."""
         with _placing:
             # A forked process may have a copy of the draft. Its id is then no longer unsent.
-            if self.is_movable and group is not None and take_unsent([self.new_task.id]):
-                moved = moved_to(self.new_task.id, group)
-                self.new_task = structs.replace(self.new_task, id=moved)
-            self.is_movable = False
+            if self._is_movable and group is not None and take_unsent([self._new_task.id]):
+                moved = moved_to(self._new_task.id, group)
+                self._new_task = structs.replace(self._new_task, id=moved)
+            self._is_movable = False
 
-    def with_options(self, options: TaskOptions) -> "Draft[R_co]":
+    def _with_options(self, options: TaskOptions) -> "Draft[R_co]":
         """Return the same call with different protocol options."""
-        self.place(None)
-        new_task = structs.replace(self.new_task, options=options)
+        self._place(None)
+        new_task = structs.replace(self._new_task, options=options)
         return Draft(self._app, self.queue, new_task, self._decode)
 
     def enqueue(self) -> Job[R_co]:
         """Enqueue the task. When this returns, a quorum has it on disk."""
         with around_sending(self._app, self.queue):
-            return self.send()
+            return self._send()
 
     async def aenqueue(self) -> Job[R_co]:
         """Async version of `enqueue`."""
         with around_sending(self._app, self.queue):
-            return await self.asend()
+            return await self._asend()
 
-    def send(self) -> Job[R_co]:
+    def _send(self) -> Job[R_co]:
         """Enqueue the task without entering the `sending` hooks, which the caller has done."""
-        if self._app.spreading is not None and spread_group(self.new_task.id) is not None:
-            return self._app.access.run(self._enqueue_spread)
-        return self._app.access.run(Inline(self._enqueue))
+        if self._app._spreading is not None and spread_group(self._new_task.id) is not None:
+            return self._app._access.run(self._enqueue_spread)
+        return self._app._access.run(Inline(self._enqueue))
 
-    async def asend(self) -> Job[R_co]:
-        """Async version of `send`."""
-        client = await self._app.access.client()
-        if self._app.spreading is not None:
+    async def _asend(self) -> Job[R_co]:
+        """Async version of `_send`."""
+        client = await self._app._access.client()
+        if self._app._spreading is not None:
             return await self._enqueue_spread(client)
         return await self._enqueue(client)
 
     async def _enqueue_spread(self, client: AsyncClient) -> Job[R_co]:
-        (job,) = await enqueue_drafts(client, [self], self._app.spreading)
+        (job,) = await enqueue_drafts(client, [self], self._app._spreading)
         return job
 
     async def _enqueue(self, client: AsyncClient) -> Job[R_co]:
         try:
-            (made,) = await client.enqueue_many(self.queue, [self.new_task])
+            (made,) = await client.enqueue_many(self.queue, [self._new_task])
         except Conflict:
             (made,) = (await send_drafts(client, [self])).values()
-        return self.job(made)
+        return self._job(made)
 
-    def job(self, made: EnqueuedTask | None = None) -> Job[R_co]:
+    def _job(self, made: EnqueuedTask | None = None) -> Job[R_co]:
         """Return the job. The cluster's reply, `made`, may name another task with the unique
         key."""
         if made is None:
             job = Job(self._app, self.id, self._decode)
         else:
             job = Job(self._app, UUID(bytes=made.id), self._decode, made.created)
-        if (options := self.new_task.options) is not None:
-            job.is_debounced = options.debounce_key is not None
+        if (options := self._new_task.options) is not None:
+            job._is_debounced = options.debounce_key is not None
         return job
 
-    def plan(self) -> "DraftBatch[Job[R_co]]":
-        return DraftBatch([self], lambda made: self.job(made.get(self.new_task.id)))
+    def _plan(self) -> "DraftBatch[Job[R_co]]":
+        return DraftBatch([self], lambda made: self._job(made.get(self._new_task.id)))
 
 
 class DraftBatch(Generic[R_co]):
@@ -160,10 +162,10 @@ class DraftBatch(Generic[R_co]):
     ) -> list[EnqueuedTask]:
         """Send the drafts, and return the response for each of them in order."""
         made = await send_drafts(client, self.drafts, timeout)
-        return [made[draft.new_task.id] for draft in self.drafts]
+        return [made[draft._new_task.id] for draft in self.drafts]
 
     def outcome_of(self, made: Sequence[EnqueuedTask]) -> R_co:
-        ids = [draft.new_task.id for draft in self.drafts]
+        ids = [draft._new_task.id for draft in self.drafts]
         return self._outcome(dict(zip(ids, made, strict=True)))
 
     def outcome(self, made: Mapping[bytes, EnqueuedTask] = MappingProxyType({})) -> R_co:
@@ -182,27 +184,27 @@ def around_sending(app: Producer, *queues: str) -> AbstractContextManager[object
 async def enqueue_drafts(
     client: AsyncClient, drafts: Sequence[Draft[R]], spreading: Spreading | None = None
 ) -> list[Job[R]]:
-    batch = DraftBatch(drafts, lambda made: [each.job(made[each.new_task.id]) for each in drafts])
+    batch = DraftBatch(drafts, lambda made: [each._job(made[each._new_task.id]) for each in drafts])
     if spreading is None or not drafts:
         return await batch.send(client)
     # The drafts that can still move join the others, so that the call stays atomic if possible.
-    fixed = next((each for each in drafts if not each.is_movable), None)
+    fixed = next((each for each in drafts if not each._is_movable), None)
     queues = {each.queue for each in drafts}
-    if any(each.is_far and each.is_movable for each in drafts):
+    if any(each._is_far and each._is_movable for each in drafts):
         group = HOME
     elif fixed is None:
         group = spreading.group_for(client, queues, len(drafts))
     else:
-        group = spread_group(fixed.new_task.id) or HOME
+        group = spread_group(fixed._new_task.id) or HOME
         group = group if group == HOME or _takes(client, group, queues) else HOME
     for each in drafts:
-        each.place(group)
+        each._place(group)
     (jobs,) = await spreading.send(batch, queues, group, False, client)
     return jobs
 
 
 def _takes(client: AsyncClient, group: int, queues: set[str]) -> bool:
-    return any(each.number == group for each in client.directory.candidates(queues))
+    return any(each.number == group for each in client._directory.candidates(queues))
 
 
 async def send_drafts(
@@ -211,8 +213,8 @@ async def send_drafts(
     """Enqueue drafts atomically in one request, and return the replies by task id."""
     if not drafts:
         return {}
-    unique = {draft.new_task.id: draft for draft in drafts}
-    parts = in_parts((draft.queue, draft.new_task) for draft in unique.values())
+    unique = {draft._new_task.id: draft for draft in drafts}
+    parts = in_parts((draft.queue, draft._new_task) for draft in unique.values())
     try:
         replies = await _send(client, parts, timeout)
     except Conflict as conflict:

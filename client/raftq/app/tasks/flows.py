@@ -14,6 +14,7 @@ from uuid import UUID
 import msgspec
 from msgspec import structs
 
+from raftq._aliases import released_names
 from raftq.app.jobs.job import Job
 from raftq.app.serialization import envelope
 from raftq.app.tasks.drafts import Draft, DraftBatch, Producer, around_sending
@@ -39,7 +40,7 @@ class FlowProducer(Producer, Protocol):
     """The part of an App that a workflow needs."""
 
     @property
-    def builtin_tasks(self) -> Mapping[str, "TaskSource[Any]"]: ...
+    def _builtin_tasks(self) -> Mapping[str, "TaskSource[Any]"]: ...
 
 
 class TaskSource(Protocol[R_co]):
@@ -53,12 +54,12 @@ class TaskSource(Protocol[R_co]):
     def task_name(self) -> str: ...
 
     @property
-    def policy(self) -> Policy: ...
+    def _policy(self) -> Policy: ...
 
     @property
-    def is_spread(self) -> bool: ...
+    def _is_spread(self) -> bool: ...
     def options(self, **options: Unpack[CallOptions]) -> "TaskSource[R_co]": ...
-    def make_draft(
+    def _make_draft(
         self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
     ) -> Draft[R_co]: ...
 
@@ -88,6 +89,7 @@ class BuiltFlow:
     """The tasks whose results are the workflow's result."""
 
 
+@released_names("build is_group is_spread plan queues sources")
 class Flow(ABC, Generic[J_co]):
     """The base class of workflows. `a | b` chains two of them.
 
@@ -104,15 +106,15 @@ class Flow(ABC, Generic[J_co]):
 
     @property
     @abstractmethod
-    def is_group(self) -> bool:
+    def _is_group(self) -> bool:
         """Whether the result is a list with one item per member."""
 
     @abstractmethod
-    def build(self, before: Predecessors) -> BuiltFlow:
+    def _build(self, before: Predecessors) -> BuiltFlow:
         """Return drafts with new ids that run after the tasks in `before` have finished."""
 
     @abstractmethod
-    def plan(self) -> DraftBatch[J_co]:
+    def _plan(self) -> DraftBatch[J_co]:
         """Return drafts with new ids, and the function that creates their jobs."""
 
     def enqueue(self) -> J_co:
@@ -122,38 +124,38 @@ class Flow(ABC, Generic[J_co]):
             InvalidArguments: A task's arguments do not match its function or cannot be encoded.
             OutcomeUnknown: The workflow may have been enqueued. A retry would create new tasks.
         """
-        with around_sending(self.app, *self.queues()):
-            if self.app.spreading is not None and self.is_spread:
-                return self.app.spreading.enqueue(self.queues(), self.plan, self._is_far)
+        with around_sending(self.app, *self._queues()):
+            if self.app._spreading is not None and self._is_spread:
+                return self.app._spreading.enqueue(self._queues(), self._plan, self._is_far)
             with placed(NOT_SPREAD):
-                plan = self.plan()
-            return self.app.access.run(plan.send)
+                plan = self._plan()
+            return self.app._access.run(plan.send)
 
     async def aenqueue(self) -> J_co:
         """Async version of `enqueue`."""
-        with around_sending(self.app, *self.queues()):
-            if self.app.spreading is not None and self.is_spread:
-                return await self.app.spreading.aenqueue(self.queues(), self.plan, self._is_far)
+        with around_sending(self.app, *self._queues()):
+            if self.app._spreading is not None and self._is_spread:
+                return await self.app._spreading.aenqueue(self._queues(), self._plan, self._is_far)
             with placed(NOT_SPREAD):
-                plan = self.plan()
-            return await plan.send(await self.app.access.client())
+                plan = self._plan()
+            return await plan.send(await self.app._access.client())
 
     @property
-    def is_spread(self) -> bool:
+    def _is_spread(self) -> bool:
         """Whether the workflow may go to any Raft group, because all of its tasks may."""
-        sources = self.sources()
-        return bool(sources) and all(each.is_spread for each in sources)
+        sources = self._sources()
+        return bool(sources) and all(each._is_spread for each in sources)
 
     @property
     def _is_far(self) -> bool:
-        return any(is_far(each.policy) for each in self.sources())
+        return any(is_far(each._policy) for each in self._sources())
 
-    def sources(self) -> "list[TaskSource[Any]]":
+    def _sources(self) -> "list[TaskSource[Any]]":
         """Return each task of the workflow, with its options."""
         return []
 
     @abstractmethod
-    def queues(self) -> list[str]:
+    def _queues(self) -> list[str]:
         """Return the queue of each task."""
 
     @overload
@@ -171,16 +173,16 @@ class Single(Flow[Job[R_co]]):
     """A workflow with a single result."""
 
     @property
-    def is_group(self) -> bool:
+    def _is_group(self) -> bool:
         return False
 
-    def plan(self) -> DraftBatch[Job[R_co]]:
-        built = self.build(Predecessors())
+    def _plan(self) -> DraftBatch[Job[R_co]]:
+        built = self._build(Predecessors())
         (end,) = built.ends
 
         def job(made: Mapping[bytes, EnqueuedTask]) -> Job[R_co]:
-            found = end.job(made.get(end.new_task.id))
-            found.flow_ids = [draft.id for draft in built.drafts]
+            found = end._job(made.get(end._new_task.id))
+            found._flow_ids = [draft.id for draft in built.drafts]
             return found
 
         return DraftBatch(built.drafts, job)
@@ -201,6 +203,7 @@ class Single(Flow[Job[R_co]]):
         return WithCallback(self, step, when_failed=True)
 
 
+@released_names("draft_for_failure")
 class Signature(Single[R_co]):
     """One call of a task in a workflow. `task.s(…)` returns one."""
 
@@ -227,7 +230,7 @@ class Signature(Single[R_co]):
     def app(self) -> FlowProducer:
         return self._source.app
 
-    def build(self, before: Predecessors) -> BuiltFlow:
+    def _build(self, before: Predecessors) -> BuiltFlow:
         args = self._args
         if before.is_empty and self._takes_results:
             no_results: list[object] = []
@@ -236,20 +239,20 @@ class Signature(Single[R_co]):
             draft = self._draft(args, before.chained(self._takes_results))
             return BuiltFlow([draft], [draft])
         takes = 0 if self._takes_results else None
-        draft = self._draft(args, Chained([placed_id(self.app.access.new_id())], takes))
+        draft = self._draft(args, Chained([placed_id(self.app._access.new_id())], takes))
         return BuiltFlow([*_joins(self.app, draft, before.tasks), draft], [draft])
 
     def _draft(self, args: tuple[object, ...], chained: Chained | None) -> Draft[R_co]:
-        return self._source.make_draft(args, self._kwargs, chained)
+        return self._source._make_draft(args, self._kwargs, chained)
 
-    def draft_for_failure(self) -> Draft[R_co]:
+    def _draft_for_failure(self) -> Draft[R_co]:
         """Return a draft whose first argument, the failure, is filled in later."""
         return self._draft(self._args, Chained((), 0 if self._takes_results else None))
 
-    def queues(self) -> list[str]:
+    def _queues(self) -> list[str]:
         return [self._source.queue]
 
-    def sources(self) -> list[TaskSource[Any]]:
+    def _sources(self) -> list[TaskSource[Any]]:
         return [self._source]
 
 
@@ -270,20 +273,20 @@ class WithCallback(Single[R_co]):
     def app(self) -> FlowProducer:
         return self._work.app
 
-    def build(self, before: Predecessors) -> BuiltFlow:
-        built = self._work.build(before)
+    def _build(self, before: Predecessors) -> BuiltFlow:
+        built = self._work._build(before)
         (end,) = built.ends
         if self._when_failed:
-            last = _failure_trigger(self.app, end, self._callback.draft_for_failure())
+            last = _failure_trigger(self.app, end, self._callback._draft_for_failure())
         else:
-            (last,) = self._callback.build(Predecessors([end.new_task.id])).drafts
+            (last,) = self._callback._build(Predecessors([end._new_task.id])).drafts
         return BuiltFlow([*built.drafts, last], built.ends)
 
-    def queues(self) -> list[str]:
-        return [*self._work.queues(), *self._callback.queues()]
+    def _queues(self) -> list[str]:
+        return [*self._work._queues(), *self._callback._queues()]
 
-    def sources(self) -> list[TaskSource[Any]]:
-        return [*self._work.sources(), *self._callback.sources()]
+    def _sources(self) -> list[TaskSource[Any]]:
+        return [*self._work._sources(), *self._callback._sources()]
 
 
 class Chain(Single[R_co]):
@@ -291,7 +294,7 @@ class Chain(Single[R_co]):
 
     def __init__(self, work: Sequence[Flow[Any]]) -> None:
         _check_parts(work)
-        if not work or work[-1].is_group:
+        if not work or work[-1]._is_group:
             raise InvalidRequest(_NO_FINAL_TASK)
         self._work: Final = work
 
@@ -305,21 +308,21 @@ class Chain(Single[R_co]):
     def app(self) -> FlowProducer:
         return self._work[0].app
 
-    def build(self, before: Predecessors) -> BuiltFlow:
+    def _build(self, before: Predecessors) -> BuiltFlow:
         drafts: list[Draft[Any]] = []
         built = BuiltFlow([], [])
         for each in self._work:
-            built = each.build(before)
+            built = each._build(before)
             drafts += built.drafts
-            ends = [end.new_task.id for end in built.ends]
-            before = Predecessors(ends or before.tasks, each.is_group, is_empty=not ends)
+            ends = [end._new_task.id for end in built.ends]
+            before = Predecessors(ends or before.tasks, each._is_group, is_empty=not ends)
         return BuiltFlow(drafts, built.ends)
 
-    def queues(self) -> list[str]:
-        return [queue for each in self._work for queue in each.queues()]
+    def _queues(self) -> list[str]:
+        return [queue for each in self._work for queue in each._queues()]
 
-    def sources(self) -> list[TaskSource[Any]]:
-        return [source for each in self._work for source in each.sources()]
+    def _sources(self) -> list[TaskSource[Any]]:
+        return [source for each in self._work for source in each._sources()]
 
 
 class OpenChain:
@@ -371,26 +374,26 @@ class Group(Flow[list[Job[R]]]):
         return self._members[0].app
 
     @property
-    def is_group(self) -> bool:
+    def _is_group(self) -> bool:
         return True
 
-    def build(self, before: Predecessors) -> BuiltFlow:
-        built = [each.build(before) for each in self._members]
+    def _build(self, before: Predecessors) -> BuiltFlow:
+        built = [each._build(before) for each in self._members]
         return BuiltFlow(
             [draft for each in built for draft in each.drafts],
             [end for each in built for end in each.ends],
         )
 
-    def plan(self) -> DraftBatch[list[Job[R]]]:
-        plans = [each.plan() for each in self._members]
+    def _plan(self) -> DraftBatch[list[Job[R]]]:
+        plans = [each._plan() for each in self._members]
         drafts = [draft for each in plans for draft in each.drafts]
         return DraftBatch(drafts, lambda made: [each.outcome(made) for each in plans])
 
-    def queues(self) -> list[str]:
-        return [queue for each in self._members for queue in each.queues()]
+    def _queues(self) -> list[str]:
+        return [queue for each in self._members for queue in each._queues()]
 
-    def sources(self) -> list[TaskSource[Any]]:
-        return [source for each in self._members for source in each.sources()]
+    def _sources(self) -> list[TaskSource[Any]]:
+        return [source for each in self._members for source in each._sources()]
 
 
 def _check_parts(parts: Iterable[object]) -> None:
@@ -420,29 +423,29 @@ def _joins(app: FlowProducer, end: Draft[Any], parents: Sequence[bytes]) -> list
     The parents are split into batches with one join each. A final join concatenates their results.
     It receives the placeholder id on which `end` already depends.
     """
-    assert end.new_task.options is not None
-    policy = end.new_task.options.on_parent_failure
-    (last_id,) = end.new_task.options.depends_on[:1]
-    queue, priority, task = end.queue, end.new_task.priority, app.builtin_tasks[JOIN]
+    assert end._new_task.options is not None
+    policy = end._new_task.options.on_parent_failure
+    (last_id,) = end._new_task.options.depends_on[:1]
+    queue, priority, task = end.queue, end._new_task.priority, app._builtin_tasks[JOIN]
     part = task.options(queue=queue, priority=priority, on_parent_failure=policy)
     last = task.options(queue=queue, priority=priority, id=UUID(bytes=last_id))
     parts: list[Draft[Any]] = []
     for at in range(0, len(parents), limits.PARENTS_MAX):
         members = parents[at : at + limits.PARENTS_MAX]
-        parts.append(part.make_draft((), {}, Chained(members, len(members))))
-    ids = [each.new_task.id for each in parts]
-    return [*parts, last.make_draft((), {"is_of_joins": True}, Chained(ids, len(ids)))]
+        parts.append(part._make_draft((), {}, Chained(members, len(members))))
+    ids = [each._new_task.id for each in parts]
+    return [*parts, last._make_draft((), {"is_of_joins": True}, Chained(ids, len(ids)))]
 
 
 def _failure_trigger(app: FlowProducer, end: Draft[Any], callback: Draft[Any]) -> Draft[Any]:
     """Return the internal task that enqueues `callback` if `end` does not succeed."""
-    new = msgspec.msgpack.encode(callback.new_task)
-    task = app.builtin_tasks[WHEN_FAILED].options(
-        queue=callback.queue, priority=callback.new_task.priority, on_parent_failure="run"
+    new = msgspec.msgpack.encode(callback._new_task)
+    task = app._builtin_tasks[WHEN_FAILED].options(
+        queue=callback.queue, priority=callback._new_task.priority, on_parent_failure="run"
     )
-    trigger = task.make_draft((callback.queue, new), {}, Chained([end.new_task.id]))
-    if envelope.unpack(callback.new_task.payload).extras.secret:  # `new` contains those secrets.
-        call = envelope.unpack(trigger.new_task.payload)
+    trigger = task._make_draft((callback.queue, new), {}, Chained([end._new_task.id]))
+    if envelope.unpack(callback._new_task.payload).extras.secret:  # `new` contains those secrets.
+        call = envelope.unpack(trigger._new_task.payload)
         call = structs.replace(call, extras=structs.replace(call.extras, secret=[1]))
-        trigger.new_task = structs.replace(trigger.new_task, payload=envelope.packed(call))
+        trigger._new_task = structs.replace(trigger._new_task, payload=envelope.packed(call))
     return trigger

@@ -20,9 +20,9 @@ _OPTIONS: Final = ("concurrency", "rate")
 
 class LimitedTask(Protocol):
     @property
-    def limit(self) -> KeyLimit | None: ...
+    def _limit(self) -> KeyLimit | None: ...
     @property
-    def policy(self) -> Policy: ...
+    def _policy(self) -> Policy: ...
 
 
 def limit_of(options: Mapping[str, Any]) -> KeyLimit | None:
@@ -45,10 +45,10 @@ def declared_limits(tasks: Iterable[LimitedTask]) -> dict[str, KeyLimit]:
     """Return the tasks' limits by key, or raise InvalidRequest if two tasks disagree."""
     found: dict[str, KeyLimit] = {}
     for task in tasks:
-        if task.limit is None:
+        if task._limit is None:
             continue
-        key = str(task.policy.forwarded["limit_key"])
-        if found.setdefault(key, task.limit) != task.limit:
+        key = str(task._policy.forwarded["limit_key"])
+        if found.setdefault(key, task._limit) != task._limit:
             raise InvalidRequest(
                 f"two tasks set different limits for the key {key!r}; set it on only one, or "
                 "give them a limit_key each"

@@ -165,7 +165,7 @@ class Spreading:
         is_unused = directory is None or directory.home.transport.is_closed
         if is_unused and not shared_views.is_empty() and self._access().is_live:
             # This client never connects. It only reads what the other clients have learned.
-            directory = self._directory = self._new_client().directory
+            directory = self._directory = self._new_client()._directory
         if directory is None or not directory.has_groups or not self._access().is_live:
             return HOME
         return directory.choose(queues, tasks).number
@@ -186,7 +186,7 @@ class Spreading:
         self, queues: Sequence[str], plan: Callable[[], Sendable[J]], at_home: bool = False
     ) -> J:
         client = await self._access().client()
-        self._directory = client.directory
+        self._directory = client._directory
         for send in self._attempts(queues, plan, at_home):
             if sent := await send(client):
                 return sent[0]
@@ -216,7 +216,7 @@ class Spreading:
 
         A call on the caller's thread has no event loop, even if a group has just been announced.
         """
-        self._directory = directory = client.directory
+        self._directory = directory = client._directory
         made: list[EnqueuedTask] | None
         if has_loop and directory.has_groups and (group := directory.known(number)) is not None:
             sending = partial(batch.send_tasks, client)
@@ -226,7 +226,7 @@ class Spreading:
         return [] if made is None else [batch.outcome_of(made)]
 
     def group_for(self, client: AsyncClient, queues: Collection[str], tasks: int) -> int:
-        self._directory = client.directory
+        self._directory = client._directory
         return self._choose(queues, tasks)
 
 

@@ -1,7 +1,7 @@
 """Tasks, and the path from a call to a draft that can be sent.
 
-`enqueue` enters the hooks, `make_draft` encodes the arguments and applies the options, and
-`Draft.send` makes the request. On the worker, `Task.read` decodes the payload again.
+`enqueue` enters the hooks, `_make_draft` encodes the arguments and applies the options, and
+`Draft._send` makes the request. On the worker, `Task._read` decodes the payload again.
 """
 
 import inspect
@@ -23,6 +23,7 @@ from uuid import UUID
 
 from msgspec import Struct, structs
 
+from raftq._aliases import released_names
 from raftq.app.errors import InvalidArguments, InvalidTask, UnreadablePayload, UnstorableResult
 from raftq.app.jobs.connections import shorten_traceback
 from raftq.app.jobs.job import Job
@@ -103,25 +104,26 @@ class Declarer(Protocol):
     """An App, or the set of shared tasks."""
 
     @property
-    def owner(self) -> Any: ...
+    def _owner(self) -> Any: ...
 
 
+@released_names("is_spread make_draft policy")
 class Enqueueable(Generic[P, R]):
     """A task with the options for enqueueing it: a `Task` itself, or `task.options(…)`."""
 
     def __init__(self, task: "Task[P, R]", policy: Policy, overrides: CallOptions) -> None:
         self._task = task
         self._overrides = overrides
-        self.policy: Final = policy
+        self._policy: Final = policy
 
     @property
     def app(self) -> Any:
         """The task's App. It is typed as Any because App is built on this module."""
-        return self._task.declarer.owner
+        return self._task._declarer._owner
 
     @property
     def queue(self) -> str:
-        return self.policy.queue
+        return self._policy.queue
 
     @property
     def task_name(self) -> str:
@@ -149,23 +151,25 @@ class Enqueueable(Generic[P, R]):
         """
         task = self._task
         overrides = self._overrides | checked_options(options, CALL_OPTIONS, f"task {task.name!r}")
-        policy = task.policy.with_options(overrides)
+        policy = task._policy.with_options(overrides)
         for rule in policy.rules:
-            rule.check(task.name, task.arguments.names)
-        # A shared task may have no App yet. `make_draft` checks the options again.
-        if (spreading := getattr(task.declarer, "spreading", None)) is not None:
+            rule.check(task.name, task._arguments.names)
+        # A shared task may have no App yet. `_make_draft` checks the options again.
+        if (spreading := getattr(task._declarer, "_spreading", None)) is not None:
             spreading.check(task.name, policy)
         return Enqueueable(task, policy, overrides)
 
     @property
-    def is_spread(self) -> bool:
+    def _is_spread(self) -> bool:
         """Whether a call may go to any Raft group. See `App(spread=…)`."""
-        spreading = self.app.spreading
+        spreading = self.app._spreading
         has_id = self._overrides.get("id") is not None
-        return spreading is not None and spreading.covers(self.policy) and not has_id
+        return spreading is not None and spreading.covers(self._policy) and not has_id
 
-    def _plan(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> DraftBatch[Job[R]]:
-        return self.make_draft(args, kwargs).plan()
+    def _plan_call(
+        self, args: tuple[object, ...], kwargs: Mapping[str, object]
+    ) -> DraftBatch[Job[R]]:
+        return self._make_draft(args, kwargs)._plan()
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Enqueue a call and return its job. When this returns, a quorum has the task on disk.
@@ -183,10 +187,10 @@ class Enqueueable(Generic[P, R]):
         app: Producer = self.app
         try:
             with around_sending(app, self.queue):
-                if app.spreading is not None and self.is_spread:
-                    plan = partial(self._plan, args, kwargs)
-                    return app.spreading.enqueue([self.queue], plan, is_far(self.policy))
-                return self.make_draft(args, kwargs).send()
+                if app._spreading is not None and self._is_spread:
+                    plan = partial(self._plan_call, args, kwargs)
+                    return app._spreading.enqueue([self.queue], plan, is_far(self._policy))
+                return self._make_draft(args, kwargs)._send()
         except NoLeader as error:
             shorten_traceback(error, self.app.addresses)
             raise
@@ -196,41 +200,41 @@ class Enqueueable(Generic[P, R]):
         app: Producer = self.app
         try:
             with around_sending(app, self.queue):
-                if app.spreading is not None and self.is_spread:
-                    plan = partial(self._plan, args, kwargs)
-                    return await app.spreading.aenqueue([self.queue], plan, is_far(self.policy))
-                return await self.make_draft(args, kwargs).asend()
+                if app._spreading is not None and self._is_spread:
+                    plan = partial(self._plan_call, args, kwargs)
+                    return await app._spreading.aenqueue([self.queue], plan, is_far(self._policy))
+                return await self._make_draft(args, kwargs)._asend()
         except NoLeader as error:
             shorten_traceback(error, self.app.addresses)
             raise
 
     def draft(self, *args: P.args, **kwargs: P.kwargs) -> Draft[R]:
         """Return a call to enqueue later, on its own or with `App.enqueue_many`."""
-        draft = self.make_draft(args, kwargs)
+        draft = self._make_draft(args, kwargs)
         # Hooks have seen the id.
-        draft.is_movable = self.is_spread and not self.app.hooks
-        draft.is_far = draft.is_movable and is_far(self.policy)
+        draft._is_movable = self._is_spread and not self.app.hooks
+        draft._is_far = draft._is_movable and is_far(self._policy)
         return draft
 
     def s(self, *args: Any, **kwargs: Any) -> Signature[R]:
         """Return a signature for a workflow. A chain inserts the previous result before `args`."""
         return Signature(self, args, kwargs)
 
-    def make_draft(
+    def _make_draft(
         self,
         args: tuple[object, ...],
         kwargs: Mapping[str, object],
         chained: Chained | None = None,
     ) -> Draft[R]:
         """Choose the id, call the `enqueuing` hooks, encode the arguments and apply the options."""
-        task, policy, overrides = self._task, self.policy, self._overrides
-        app: Producer = task.declarer.owner
+        task, policy, overrides = self._task, self._policy, self._overrides
+        app: Producer = task._declarer._owner
         given = overrides.get("id")
-        task_id = app.access.new_id() if given is None else read_option("id", given, ids.task_id)
-        if app.spreading is not None:
-            app.spreading.check(task.name, policy)
-            if self.is_spread:
-                task_id = app.spreading.new_id(task_id, policy)
+        task_id = app._access.new_id() if given is None else read_option("id", given, ids.task_id)
+        if app._spreading is not None:
+            app._spreading.check(task.name, policy)
+            if self._is_spread:
+                task_id = app._spreading.new_id(task_id, policy)
         headers = read_option("headers", overrides.get("headers", {}), dict)
         if app.hooks:
             outgoing = Outgoing(UUID(bytes=task_id), task.name, policy.queue, headers)
@@ -240,8 +244,8 @@ class Enqueueable(Generic[P, R]):
         _check_headers(headers)
         if SCHEDULE_HEADER in headers:  # A task that forwards its headers does not enqueue a tick.
             headers = {name: each for name, each in headers.items() if name != SCHEDULE_HEADER}
-        task.check_keys(policy)
-        payload = task.payload(
+        task._check_keys(policy)
+        payload = task._payload(
             args,
             kwargs,
             headers,
@@ -251,7 +255,7 @@ class Enqueueable(Generic[P, R]):
             is_padded=True,
         )
         skipped = 0 if chained is None else chained.skipped
-        named = partial(task.arguments.named, args, kwargs, skipped)
+        named = partial(task._arguments.named, args, kwargs, skipped)
         new = NewTask(
             task_id,
             payload,
@@ -263,7 +267,7 @@ class Enqueueable(Generic[P, R]):
         )
         if policy.debouncing is not None:
             new = self._debounced(new, policy.debouncing, args, kwargs, chained)
-        return Draft(app, policy.queue, new, task.decode_result)
+        return Draft(app, policy.queue, new, task._decode_result)
 
     def _debounced(
         self,
@@ -280,11 +284,11 @@ class Enqueueable(Generic[P, R]):
                 f"task {task.name!r} is debounced, so it cannot be part of a chain; let another "
                 "task enqueue it, for example with current().follow_up"
             )
-        named = partial(task.arguments.named, args, kwargs)
+        named = partial(task._arguments.named, args, kwargs)
         key: str | None
         if debouncing.rule is None:
-            values = task.arguments.with_classes(named())
-            key = default_key(task.name, [task.module, self.queue], values, task.serializer)
+            values = task._arguments.with_classes(named())
+            key = default_key(task.name, [task._module, self.queue], values, task.serializer)
         elif (key := debouncing.rule.key(args, kwargs, named)) is None:
             return new
         delay_ms, max_ms = debouncing.times
@@ -305,6 +309,11 @@ class Enqueueable(Generic[P, R]):
             raise AttributeError(f"a task has no {name!r}; use `{equivalent}`")
 
 
+@released_names(
+    "arguments check_keys checker declarer decode_arguments decode_result encode_result home",
+    "keeps_logs limit module patterns payload read retrying validate",
+    attempts_max="max_attempts",
+)
 class Task(Enqueueable[P, R]):
     """A function that workers can run. `@app.task` creates one.
 
@@ -333,36 +342,36 @@ class Task(Enqueueable[P, R]):
     ) -> None:
         function = without_staticmethod(function)
         check_function(function)
-        self.declarer: Final = app
+        self._declarer: Final = app
         self.function: Final = function
         try:
             self.name = options.get("name", function.__name__)
             checked_name("name", self.name)
-            self.home: Final = importable_name(function.__module__)
+            self._home: Final = importable_name(function.__module__)
             """The module from which other processes import the function."""
-            self.module: Final = None if "name" in options else self.home
+            self._module: Final = None if "name" in options else self._home
             """The module that payloads carry, or None if the task has an explicit name."""
-            self.limit: Final = limit_of(options)
+            self._limit: Final = limit_of(options)
             """The declared `concurrency` and `rate`, if any."""
-            if self.limit is not None:
+            if self._limit is not None:
                 options = {"limit_key": self.name, **options}
             super().__init__(self, Policy().with_options(options), {})
-            self.patterns: Final = patterns_of(options, self.policy)
+            self._patterns: Final = patterns_of(options, self._policy)
         except InvalidRequest as error:
             raise InvalidTask(f"task {options.get('name', function.__name__)!r}: {error}") from None
         self.is_async = inspect.iscoroutinefunction(function)
         self.execution = _execution(self.name, options.get("execution", "auto"), self.is_async)
-        self.retrying: Final = RetryRules.of(options.get("retry_for"), options.get("fail_on", ()))
-        self.keeps_logs: Final = bool(options.get("keep_logs"))
+        self._retrying: Final = RetryRules.of(options.get("retry_for"), options.get("fail_on", ()))
+        self._keeps_logs: Final = bool(options.get("keep_logs"))
         self.serializer: Final = options.get("serializer", serializer)
         if isinstance(self.serializer, MsgpackSerializer):  # Another one may send the object.
             check_not_method(function, arguments_of(function, self.name, self.serializer).signature)
-        self.arguments: Final = self._make_arguments()
-        self.positional_names: _PositionalNames = self.arguments.positional_names
+        self._arguments: Final = self._make_arguments()
+        self._positional_names: _PositionalNames = self._arguments.positional_names
         """Names a call's arguments for searches. A bridge replaces it for a function of its own."""
-        for rule in self.policy.rules:
-            rule.check(self.name, self.arguments.names)
-        self.checker: Task[P, Any] | None = None
+        for rule in self._policy.rules:
+            rule.check(self.name, self._arguments.names)
+        self._checker: Task[P, Any] | None = None
         """The function that was registered with `check`."""
         self.__wrapped__ = function  # For `inspect.signature` and `help`.
         self.__module__, self.__doc__ = function.__module__, function.__doc__
@@ -376,21 +385,16 @@ class Task(Enqueueable[P, R]):
 
     @property
     def priority(self) -> int:
-        return self.policy.priority
+        return self._policy.priority
 
     @property
     def max_attempts(self) -> int:
         """The declared limit of failed attempts, or 0 if the queue's setting applies."""
-        return self.policy.attempts_max
-
-    @property
-    def attempts_max(self) -> int:
-        """An alias of `max_attempts`."""
-        return self.policy.attempts_max
+        return self._policy.attempts_max
 
     @property
     def timeout_ms(self) -> int | None:
-        return self.policy.timeout_ms
+        return self._policy.timeout_ms
 
     def check(self, function: Callable[P, B], /) -> Callable[P, B]:
         """Register the function that decides about unconfirmed calls: `@task.check`.
@@ -400,28 +404,28 @@ class Task(Enqueueable[P, R]):
         cancelled. If the task's delay is edited in the meantime, that delay applies after the
         confirmation and does not postpone the check.
         """
-        if self.policy.check_queue is None:
+        if self._policy.check_queue is None:
             raise InvalidTask(f"task {self.name!r} has no check_queue, where its check would run")
-        self.checker = Task(self.declarer, function, {"name": self.name}, self.serializer)
+        self._checker = Task(self._declarer, function, {"name": self.name}, self.serializer)
         return function
 
-    def validate(self) -> None:
+    def _validate(self) -> None:
         """Raise InvalidTask for problems that only show once all modules have been imported."""
-        self.arguments.check()
-        self.check_keys(self.policy)
-        if self.checker is not None:
-            self.checker.arguments.check()
-        elif self.policy.check_queue is not None:
+        self._arguments.check()
+        self._check_keys(self._policy)
+        if self._checker is not None:
+            self._checker._arguments.check()
+        elif self._policy.check_queue is not None:
             raise InvalidTask(
                 f"task {self.name!r} has a check_queue and no check: declare one with "
                 f"@{self.__name__}.check"
             )
 
-    def check_keys(self, policy: Policy) -> None:
+    def _check_keys(self, policy: Policy) -> None:
         """Raise InvalidTask if a key would reveal a secret argument."""
-        if (policy.keys or policy.debouncing) and self.arguments.secret_names:
+        if (policy.keys or policy.debouncing) and self._arguments.secret_names:
             for rule in policy.rules:
-                rule.check(self.name, self.arguments.names, self.arguments.secret_names)
+                rule.check(self.name, self._arguments.names, self._arguments.secret_names)
             if policy.debouncing is not None and policy.debouncing.rule is None:
                 raise InvalidTask(
                     f"task {self.name!r} has a secret argument, so it needs a debounce_key: the "
@@ -430,9 +434,9 @@ class Task(Enqueueable[P, R]):
 
     def job(self, id: AnyId) -> Job[R]:
         """Return the job for the id of an earlier call of this task."""
-        return Job(self.app, task_uuid(id), self.decode_result)
+        return Job(self.app, task_uuid(id), self._decode_result)
 
-    def payload(
+    def _payload(
         self,
         args: tuple[object, ...],
         kwargs: Mapping[str, object],
@@ -449,28 +453,28 @@ class Task(Enqueueable[P, R]):
         another producer may repeat it with the same id.
         """
         skipped = 0 if takes is None else 1
-        positional, named = self.arguments.encode(args, kwargs, skipped)
-        secret = self.arguments.secret_places(args, kwargs, skipped)
-        names = " ".join(self.positional_names(args, kwargs, skipped))
+        positional, named = self._arguments.encode(args, kwargs, skipped)
+        secret = self._arguments.secret_places(args, kwargs, skipped)
+        names = " ".join(self._positional_names(args, kwargs, skipped))
         extras = envelope.Extras(
             dict(headers),
             timeout_ms,
             self.serializer.name,
             takes,
             has_backoff,
-            self.module,
+            self._module,
             secret,
             names=names,
             padding=PADDING if is_padded and names else b"",
         )
         return envelope.pack(self.name, positional, named, extras)
 
-    def decode_arguments(self, payload: bytes) -> tuple[list[object], dict[str, object]]:
+    def _decode_arguments(self, payload: bytes) -> tuple[list[object], dict[str, object]]:
         """Return the positional and keyword arguments in a payload."""
-        invocation = self.read(envelope.unpack(payload))
+        invocation = self._read(envelope.unpack(payload))
         return invocation.args, invocation.kwargs
 
-    def read(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
+    def _read(self, packed: envelope.Envelope, queue: str | None = None) -> Invocation:
         """Decode a call. If `queue` is the task's check queue, return a call of its check.
 
         Raises:
@@ -480,7 +484,7 @@ class Task(Enqueueable[P, R]):
         """
         extras = packed.extras
         if extras.is_json:
-            is_mine = packed.name in (self.name, f"{self.module}.{self.name}")
+            is_mine = packed.name in (self.name, f"{self._module}.{self.name}")
         else:
             is_mine = packed.name == self.name and extras.serializer == self.serializer.name
         if not is_mine:
@@ -494,7 +498,7 @@ class Task(Enqueueable[P, R]):
         named = {key: read(each) for key, each in call.kwargs.items()} if call.kwargs else {}
         positional = [*map(read, call.args)]
         try:
-            args, kwargs = self.arguments.decode(
+            args, kwargs = self._arguments.decode(
                 positional, named, skipped, extras.is_json, extras.edited
             )
         except InvalidArguments as error:
@@ -505,25 +509,25 @@ class Task(Enqueueable[P, R]):
             mask = SecretMask([*map(json_value, stored), *texts])
             raise InvalidArguments(mask.text(error.message), error.argument) from None
         secrets = NO_SECRETS
-        if extras.secret or self.arguments.secret_names:
-            places = [*extras.secret, *self.arguments.secret_places(args, kwargs, skipped)]
+        if extras.secret or self._arguments.secret_names:
+            places = [*extras.secret, *self._arguments.secret_places(args, kwargs, skipped)]
             values = _values_at(places, args, kwargs)
-            secrets = SecretMask([*values, *self.arguments.secret_defaults()])
+            secrets = SecretMask([*values, *self._arguments.secret_defaults()])
         timeout_ms = (
-            self.policy.timeout_ms if extras.timeout_ms is None else extras.timeout_ms or None
+            self._policy.timeout_ms if extras.timeout_ms is None else extras.timeout_ms or None
         )
-        has_backoff = extras.has_backoff or (self.policy.has_backoff and not extras.is_json)
-        is_check = queue is not None and queue == self.policy.check_queue
-        if is_check and self.checker is None:
-            self.validate()
-        task = self.checker if is_check and self.checker is not None else self
+        has_backoff = extras.has_backoff or (self._policy.has_backoff and not extras.is_json)
+        is_check = queue is not None and queue == self._policy.check_queue
+        if is_check and self._checker is None:
+            self._validate()
+        task = self._checker if is_check and self._checker is not None else self
         return Invocation(
             task, args, kwargs, extras.headers, timeout_ms, has_backoff, skipped, is_check, secrets
         )
 
-    def encode_result(self, value: object) -> bytes | None:
+    def _encode_result(self, value: object) -> bytes | None:
         """Encode a result, or raise UnstorableResult. None stays None."""
-        stored = self.arguments.encode_result(value)
+        stored = self._arguments.encode_result(value)
         if stored is not None and len(stored) > limits.RESULT_BYTES_MAX:
             raise UnstorableResult(
                 self.name,
@@ -532,9 +536,9 @@ class Task(Enqueueable[P, R]):
             )
         return stored
 
-    def decode_result(self, stored: bytes | None) -> R:
+    def _decode_result(self, stored: bytes | None) -> R:
         """Decode a result by the return annotation, or raise UnreadableResult."""
-        return cast(R, self.arguments.decode_result(stored))
+        return cast(R, self._arguments.decode_result(stored))
 
 
 class SyncTask(Task[P, R]):

@@ -45,7 +45,7 @@ class InlineAttempt:
         self._app = app
         self._cluster = cluster
         self.lease: Final = lease
-        self.run: Final = Run.of(lease)
+        self.run: Final = Run._of(lease)
         self.run.tell = partial(cluster.report_progress, lease)
         self.is_forced = False
         self.dies_after_step = False
@@ -74,7 +74,7 @@ class InlineAttempt:
             InvalidRequest: A worker would leave the task to a newer one. The lease is still held.
         """
         packed = envelope.unpack(self.run.payload)
-        self.task, self.run.name = self._app.resolve_task(packed), packed.name
+        self.task, self.run.name = self._app._resolve_task(packed), packed.name
         if self.has_ended:
             return
         try:
@@ -94,7 +94,7 @@ class InlineAttempt:
     def fail(self, error: BaseException) -> None:
         """Fail the attempt without running the function."""
         self.is_forced = True
-        self.end(None, error, failed(error, self.task.retrying, self.run.secrets))
+        self.end(None, error, failed(error, self.task._retrying, self.run.secrets))
 
     def end(
         self, stored: bytes | None, error: BaseException | None, ending: BaseException | None

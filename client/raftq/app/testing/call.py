@@ -114,7 +114,7 @@ class InlineCall:
         if isinstance(error, RunStopped):
             self.ending = error
         elif all(isinstance(each, _FAILURES) for each in leaves(error)):
-            self.error, self.ending = error, failed(error, self.invocation.task.retrying, secrets)
+            self.error, self.ending = error, failed(error, self.invocation.task._retrying, secrets)
         else:
             raise error
         if (seconds := self.control.exceeded_seconds) is not None:

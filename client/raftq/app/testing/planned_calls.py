@@ -28,7 +28,7 @@ def calls_of(attempts: Sequence[InlineAttempt], new_call: NewCall) -> Iterator[I
             continue
         call = new_call([attempt.run], attempt.invocation)
         if attempt.dies_after_step:
-            call.context.journal.stops_after_step = True
+            call.context._journal.stops_after_step = True
         yield call
         attempt.end(call.result, call.error, call.ending)
     for batch in batches.values():
@@ -43,7 +43,7 @@ def _batch_calls(batch: list[InlineAttempt], new_call: NewCall) -> Iterator[Inli
         items = BatchCall(
             task,
             [LeasedItem(run.payload, run.task_id, run.attempt, run.token) for run in runs],
-            [task.read(envelope.unpack(run.payload), run.queue) for run in runs],
+            [task._read(envelope.unpack(run.payload), run.queue) for run in runs],
         )
         call = new_call(runs, items.invocation())
         yield call

@@ -5,12 +5,14 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID
 
+from raftq._aliases import released_names
 from raftq.app.jobs.job import Job
 from raftq.app.tasks.task import Invocation, Task
 from raftq.protocol.fields import TaskState
 from raftq.protocol.options import NewTask, TaskOptions
 
 
+@released_names("of")
 @dataclass(frozen=True, slots=True)
 class EnqueuedCall:
     """An enqueued task, with its arguments as a worker decodes them."""
@@ -30,7 +32,7 @@ class EnqueuedCall:
     """The number of leading arguments that parent results have yet to fill in."""
 
     @classmethod
-    def of(cls, queue: str, new: NewTask, invocation: Invocation) -> "EnqueuedCall":
+    def _of(cls, queue: str, new: NewTask, invocation: Invocation) -> "EnqueuedCall":
         return cls(
             UUID(bytes=new.id),
             invocation.task,
@@ -57,7 +59,7 @@ class EnqueuedCall:
     def arguments(self) -> dict[str, object]:
         """All arguments by name, including defaults, but without a parent result that is
         pending."""
-        return self.task.arguments.named(self.args, self.kwargs, self.skipped)
+        return self.task._arguments.named(self.args, self.kwargs, self.skipped)
 
     @property
     def job(self) -> Job[Any]:
@@ -87,7 +89,7 @@ class RunRecord:
     @property
     def result(self) -> Any:
         """The function's return value, as a producer would receive it."""
-        return self.task.decode_result(self.stored)
+        return self.task._decode_result(self.stored)
 
     @property
     def job(self) -> Job[Any]:

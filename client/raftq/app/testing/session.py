@@ -162,15 +162,15 @@ class Testing:
         self._app.sync_bindings()
 
     def _activate(self) -> None:
-        if self._live is not None or not self._app.access.is_live:
+        if self._live is not None or not self._app._access.is_live:
             raise InvalidRequest("this App is in testing mode already; enter it only once")
         if is_in_worker():
             raise InvalidRequest("testing mode cannot be entered inside a running task")
-        self._live, self._app.access = self._app.access, self._access
+        self._live, self._app._access = self._app._access, self._access
 
     def _deactivate(self) -> None:
         if self._live is not None:
-            self._app.access, self._live = self._live, None
+            self._app._access, self._live = self._live, None
 
     def _check_running(self) -> None:
         if self._live is None:
@@ -309,7 +309,7 @@ class Testing:
         """
         name = None if task is None else self._name(task)
         calls = [
-            EnqueuedCall.of(queue, new, self._app.read_packed(_call_of(new)))
+            EnqueuedCall._of(queue, new, self._app._read_packed(_call_of(new)))
             for queue, new in self._cluster.enqueued
         ]
         return [call for call in calls if name is None or call.name == name]
@@ -345,17 +345,17 @@ class Testing:
         if first is None:
             return []
         task = batch_queues(self._app.tasks).get(first.lease.queue)
-        if task is None or task.batching.size == 1:
+        if task is None or task._batching.size == 1:
             return [first]
         others = await client.lease(
-            first.lease.queue, worker=_WORKER, count=task.batching.size - 1, lease=_ALIVE_SECONDS
+            first.lease.queue, worker=_WORKER, count=task._batching.size - 1, lease=_ALIVE_SECONDS
         )
         return [first, *[await self._attempt(client, each) for each in others]]
 
     async def _attempt(self, client: AsyncClient, lease: LeasedTask) -> InlineAttempt:
         attempt = InlineAttempt(self._app, self._cluster, lease)
         if self._is_realistic:
-            attempt.run.pause_ms = self._app.pause_ms
+            attempt.run.pause_ms = self._app._pause_ms
         await attempt.fetch(client)
         return attempt
 

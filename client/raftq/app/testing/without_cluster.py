@@ -37,7 +37,7 @@ class WithoutCluster(Testing):
 
     def start(self) -> None:
         """Switch the App to the in-memory cluster and start the background thread."""
-        if isinstance(self._app.access, LiveAccess):
+        if isinstance(self._app._access, LiveAccess):
             raise InvalidRequest("this App runs without a cluster already; call this only once")
         self._activate()
         atexit.register(self._stopped.set)  # This runs before the clients are closed.

@@ -123,7 +123,7 @@ def _save(
 
     async def status(client: AsyncClient) -> ClusterStatus:
         found = await client.cluster()
-        has_groups = group is not None or client.directory.has_groups
+        has_groups = group is not None or client._directory.has_groups
         if has_groups and consistency is Consistency.LINEARIZABLE:
             await client.groups()  # This fails early if the group has lost its majority.
         return found

@@ -161,7 +161,7 @@ def call(
 def _declared(target: str, name: str) -> "Task[..., Any]":
     from raftq.app.application.loading import load_app
 
-    return load_app(target).named(name)
+    return load_app(target)._named(name)
 
 
 def _by_app(
@@ -170,8 +170,8 @@ def _by_app(
     kwargs: Mapping[str, Given],
     options: dict[str, Any],
 ) -> tuple[str, NewTask]:
-    draft = task.options(**options).make_draft(*as_annotated(task.arguments, args, kwargs))
-    return draft.queue, draft.new_task
+    draft = task.options(**options)._make_draft(*as_annotated(task._arguments, args, kwargs))
+    return draft.queue, draft._new_task
 
 
 async def _by_name(

@@ -38,7 +38,7 @@ def doctor(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = 
         elif home.answers:
             with suppress(RaftqError):
                 await client.cluster()  # The handshake reports whether there are other groups.
-        if not client.directory.has_groups:
+        if not client._directory.has_groups:
             return home, 1
         if not any(each.leader for each in home.answers):
             home.findings[:] = [replace(x, text=f"home group: {x.text}") for x in home.findings]

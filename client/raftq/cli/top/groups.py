@@ -29,7 +29,7 @@ class Sampler:
 
     async def view(self) -> TopView:
         """Sample all groups. Raises RaftqError if no node of the home group answers."""
-        home, directory = await self._view_of(HOME), self._client.directory
+        home, directory = await self._view_of(HOME), self._client._directory
         if not directory.has_groups:
             return home
         table = await directory.refresh(self._timeout, Consistency.STALE)

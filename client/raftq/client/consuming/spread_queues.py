@@ -60,7 +60,7 @@ class SpreadQueues:
         about: WorkerDescription | None,
     ) -> None:
         self._client = client
-        self._directory = client.directory
+        self._directory = client._directory
         self._queues = frozenset(queues)
         self._terms = terms
         self._about = about

@@ -53,7 +53,7 @@ _ITEM_ERRORS = {
 
 def loop_time() -> float:
     """Return the running event loop's time, which may be simulated, or else the system's."""
-    loop = asyncio._get_running_loop()  # pyright: ignore[reportPrivateUsage] - in `asyncio.__all__`
+    loop = asyncio._get_running_loop()
     return time.monotonic() if loop is None else loop.time()
 
 
@@ -76,7 +76,7 @@ class ClientBase:
         self._use_directory(Directory(home, None, random, loop_time))
 
     def _use_directory(self, directory: Directory) -> None:
-        self.directory = directory
+        self._directory = directory
         """The Raft groups that this client knows. This is internal."""
         self._home = directory.home.endpoints
 
@@ -105,7 +105,7 @@ class ClientBase:
         limit = self._timeout if timeout is None else seconds(timeout)
         # Until the home group reports other groups, every call goes to it alone. A call during
         # which that happens is then routed too.
-        directory, reply = self.directory, None
+        directory, reply = self._directory, None
         is_early = not self._home.has_answered and not directory.has_groups
         if is_early and names_extra_group(call):
             limit = await self._greet_home(call, limit)
@@ -140,7 +140,7 @@ class ClientBase:
         began_at, fails_fast = loop_time(), may_fail_fast(call)
         self._home.expects_groups = True
         try:
-            await self.directory.home.call(ClusterCall(), limit if fails_fast else limit / 2)
+            await self._directory.home.call(ClusterCall(), limit if fails_fast else limit / 2)
         except UnavailableError:
             if fails_fast:
                 raise

@@ -39,7 +39,7 @@ _BATCH_TASKS: Final = 200
 
 
 class ControlMethods(ClientBase):
-    on_swept: Callable[[int], None] | None = None
+    _on_swept: Callable[[int], None] | None = None
     """If set, it is called after each batch of a bulk action with the count of tasks changed."""
 
     async def cancel(self, id: AnyId, *, timeout: Duration | None = None) -> TaskState:
@@ -307,8 +307,8 @@ class ControlMethods(ClientBase):
             sweep = Sweep(action, selection, after, until, _BATCH_TASKS, to_queue)
             part = await self._call(sweep, Swept, timeout)
             changed += part.tasks
-            if self.on_swept is not None:
-                self.on_swept(changed)
+            if self._on_swept is not None:
+                self._on_swept(changed)
             after, until = part.next_after, part.until
         return changed
 

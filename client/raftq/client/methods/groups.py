@@ -21,7 +21,7 @@ from raftq.protocol.replies import Done, EnqueuedTask
 class GroupMethods(EnqueueMethods):
     async def groups(self, *, timeout: Duration | None = None) -> GroupTable:
         """Return the extra Raft groups and the spread queues."""
-        return await self.directory.refresh(self._seconds(timeout))
+        return await self._directory.refresh(self._seconds(timeout))
 
     async def add_group(
         self,
@@ -49,11 +49,11 @@ class GroupMethods(EnqueueMethods):
                 may be in use.
         """
         hosts = list(parse_url(addresses).hosts)
-        return await membership.add(self.directory, hosts, force, self._seconds(timeout), number)
+        return await membership.add(self._directory, hosts, force, self._seconds(timeout), number)
 
     async def drain_group(self, number: int, *, timeout: Duration | None = None) -> GroupEntry:
         """Stop sending new tasks to an extra group. Workers still run the tasks that it has."""
-        return await membership.drain(self.directory, number, self._seconds(timeout))
+        return await membership.drain(self._directory, number, self._seconds(timeout))
 
     async def retire_group(
         self, number: int, *, force: bool = False, timeout: Duration | None = None
@@ -68,7 +68,7 @@ class GroupMethods(EnqueueMethods):
         Raises:
             Conflict: The group is open, or has unfinished or dead tasks.
         """
-        return await membership.retire(self.directory, number, force, self._seconds(timeout))
+        return await membership.retire(self._directory, number, force, self._seconds(timeout))
 
     async def prefer_leader(self, node: str | None, *, timeout: Duration | None = None) -> bool:
         """Name the member that should lead whenever it is healthy; return whether that changed."""
@@ -101,7 +101,7 @@ class GroupMethods(EnqueueMethods):
             shortest = limit and min(limit, self._seconds(timeout))
             return await self.enqueue_many(queue, placed, timeout=shortest or timeout)
 
-        directory, attempts = self.directory, 0
+        directory, attempts = self._directory, 0
         while True:
             attempts += 1
             group = directory.choose([queue], len(new))

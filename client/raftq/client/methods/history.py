@@ -90,8 +90,8 @@ class HistoryMethods(ClientBase):
 
     async def _find_groups_for(self, cursor: int, timeout: Duration | None) -> None:
         """Prepare a new client for a cursor of several groups, which no single node accepts."""
-        if cursor >> CURSOR_BITS > 0 and not self.directory.has_groups:
-            await self.directory.refresh(self._seconds(timeout), Consistency.STALE)
+        if cursor >> CURSOR_BITS > 0 and not self._directory.has_groups:
+            await self._directory.refresh(self._seconds(timeout), Consistency.STALE)
 
     async def record(self, id: AnyId, *, timeout: Duration | None = None) -> TaskReport:
         """Return a task with its call, its result, and the worker, error and log of each attempt.

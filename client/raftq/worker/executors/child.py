@@ -96,19 +96,19 @@ class Child:
             request.payload,
             held_until=request.held_until,
             has_steps=request.has_steps,
-            keeps_failures=request.keeps_failures,
+            _keeps_failures=request.keeps_failures,
         )
         self._log_owner = (os.getpid(), run.token)
         try:
             self._is_running = True
             try:
                 try:
-                    invocation = app.read(run.payload, run.queue)
+                    invocation = app._read(run.payload, run.queue)
                 # This process's code is newer or older than the worker's.
                 except InvalidRequest as error:
                     failure = child_messages.RunFailure(str(error), is_unread=True)
                 else:
-                    retrying, run.secrets = invocation.task.retrying, invocation.secrets
+                    retrying, run.secrets = invocation.task._retrying, invocation.secrets
                     control = _ChildControl(self, run, limit_seconds(invocation))
                     run.check_lease()
                     write_log = partial(self._write_log, run)
@@ -126,7 +126,7 @@ class Child:
         restore_root_logger(run.token)
         follow_ups = run.follow_ups if failure is None else []
         return child_messages.RunFinished(
-            result, failure, memory_bytes(), follow_ups, run.has_new_steps, run.is_final
+            result, failure, memory_bytes(), follow_ups, run.has_new_steps, run._is_final
         )
 
     def _write_log(self, run: Run, text: str) -> None:

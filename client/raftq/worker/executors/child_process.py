@@ -132,7 +132,7 @@ class ChildProcess:
             run.attempt,
             run.held_until,
             run.has_steps,
-            run.keeps_failures,
+            run._keeps_failures,
         )
         self._writer.write(child_messages.frame(request))
         timed.start_clock()
@@ -227,7 +227,7 @@ class ChildProcess:
 
     def _update_run(self, finished: child_messages.RunFinished) -> None:
         if (run := self._run) is not None:
-            run.has_new_steps, run.is_final = finished.has_new_steps, finished.is_final
+            run.has_new_steps, run._is_final = finished.has_new_steps, finished.is_final
             run.follow_up(finished.follow_ups)
 
     def _end_run(self, result: bytes | None, error: BaseException | None) -> None:

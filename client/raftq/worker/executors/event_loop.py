@@ -190,7 +190,7 @@ class _LoopRun:
         except RunStopped:
             raise
         except BaseException as error:
-            raise failed(error, self._invocation.task.retrying, self._invocation.secrets) from None
+            raise failed(error, self._invocation.task._retrying, self._invocation.secrets) from None
         # This saves one event-loop iteration.
         if self._task is not None and not self._task.cancelling():
             self._task.remove_done_callback(self._on_ended)
@@ -263,7 +263,7 @@ class _LoopRun:
 def _record_subprocess(pid: int) -> None:
     """Record a subprocess that the current task, or one of its asyncio tasks, has started."""
     with contextlib.suppress(NotRunning):
-        control = current().control
+        control = current()._control
         if isinstance(control, TimedRun):
             control.started.append(pid)
 

@@ -160,7 +160,7 @@ class _ThreadRun:
             except RequeueTask as late:
                 error = late
             except BaseException as problem:
-                error = failed(problem, self._invocation.task.retrying, self._invocation.secrets)
+                error = failed(problem, self._invocation.task._retrying, self._invocation.secrets)
             self._disable_interrupts()
         # The interrupt arrived just after the task had finished.
         except (Interrupted, LimitReached) as late:

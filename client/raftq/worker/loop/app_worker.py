@@ -130,12 +130,12 @@ class AppWorker:
     def _on_failed(self, run: Run, item: FailItem, is_dead: bool) -> None:
         if is_dead:
             _log.warning(
-                "task_dead", extra={**run.log_fields, "error": item.error.partition("\n")[0]}
+                "task_dead", extra={**run._log_fields, "error": item.error.partition("\n")[0]}
             )
         self._failures.notify(run, item, is_dead)
 
     async def _run(self, run: Run) -> bytes | None:
-        run.pause_ms = self._app.pause_ms
+        run.pause_ms = self._app._pause_ms
         started_at = time.monotonic()
         try:
             packed = envelope.unpack(run.payload)
@@ -152,8 +152,8 @@ class AppWorker:
                 if isinstance(invocation.task, BatchTask):
                     result = await run_item(run, invocation, execute)
                 else:
-                    if run.group is not None:  # The batch must not wait for this task.
-                        run.group.arrive(run.token)
+                    if run._group is not None:  # The batch must not wait for this task.
+                        run._group.arrive(run.token)
                     result = await execute(run, invocation)
             except RunFailed as error:
                 apply_retry_rules(error, run, invocation, packed.extras)
@@ -161,7 +161,7 @@ class AppWorker:
             except RunStopped as stop:
                 if self._logs_runs and stop.suspension is not None:
                     _log.info(
-                        "run_suspended", extra={**run.log_fields, "step": stop.suspension.name}
+                        "run_suspended", extra={**run._log_fields, "step": stop.suspension.name}
                     )
                 raise
         except _UNREADABLE as error:
@@ -169,7 +169,7 @@ class AppWorker:
         if self._logs_runs:
             _log.info(
                 "run_done",
-                extra={**run.log_fields, "seconds": round(time.monotonic() - started_at, 3)},
+                extra={**run._log_fields, "seconds": round(time.monotonic() - started_at, 3)},
             )
         if invocation.is_check:
             await resolve_prepared(self._client, run, invocation, result)
@@ -215,7 +215,7 @@ class UnreadableTasks:
             progress = self._serializer.encode(to_progress(reason))
             await self._client.extend(run.token, self._lease_seconds, progress=progress)
         except (RaftqError, TypeError, ValueError) as error:
-            fields = {**run.log_fields, "error": str(error)}
+            fields = {**run._log_fields, "error": str(error)}
             _log.info("reason_not_told", extra=fields)
 
 

@@ -46,7 +46,7 @@ class _Member:
     def fresh_invocation(self, task: BatchTask[Any, Any]) -> Invocation:
         """Return the decoded item. An earlier call may have modified the first copy."""
         if self.was_called:
-            return task.read(envelope.unpack(self.run.payload), self.run.queue)
+            return task._read(envelope.unpack(self.run.payload), self.run.queue)
         self.was_called = True
         return self.invocation
 
@@ -81,7 +81,7 @@ async def run_item(run: Run, invocation: Invocation, execute: Execute) -> bytes 
     and its place under a limit must stay taken. The call is interrupted only when none of its items
     is wanted.
     """
-    group = run.group or LeaseGroup([run.token])
+    group = run._group or LeaseGroup([run.token])
     member = _Member(run, invocation, execute)
     group.members.append(member)
     group.arrive(run.token)

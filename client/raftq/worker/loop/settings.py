@@ -100,8 +100,8 @@ def plan_queues(app: App, settings: WorkerSettings) -> QueuePlan:
     kinds: dict[str, set[str]] = {}
     for task in app.tasks.values():
         kinds.setdefault(task.queue, set()).add(task.execution)
-        if task.checker is not None and task.policy.check_queue is not None:
-            kinds.setdefault(task.policy.check_queue, set()).add(task.checker.execution)
+        if task._checker is not None and task._policy.check_queue is not None:
+            kinds.setdefault(task._policy.check_queue, set()).add(task._checker.execution)
     if not settings.queues and isinstance(app, OpenQueueApp) and app.uses_any_queue:
         return QueuePlan(list(kinds), {}, [], True, _batches(app, list(kinds), kinds, settings))
     wanted = settings.queues or [(name, None) for name in kinds]
@@ -126,7 +126,7 @@ def _batches(
     found |= {name: limit for name, limit in settings.queues if limit is not None}
     return [
         BatchQueue(
-            name, task.batching.size, task.batching.wait_ms, found.get(name, settings.concurrency)
+            name, task._batching.size, task._batching.wait_ms, found.get(name, settings.concurrency)
         )
         for name, task in batch_queues(app.tasks).items()
         if name in names

@@ -324,7 +324,7 @@ class SlotLender:
             return
         (run, ids), *others = waiting
         fields = {
-            **run.log_fields,
+            **run._log_fields,
             "waits_for": [str(each) for each in ids],
             "waiting_runs": 1 + len(others),
             "advice": "a waiting task keeps its thread and its memory; use app.chain, a group's "

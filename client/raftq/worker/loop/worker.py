@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
+from raftq._aliases import released_names
 from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.lease_group import LeaseGroup
 from raftq.app.execution.outcomes import (
@@ -69,6 +70,7 @@ _SETTLE_SECONDS: Final = 5.0
 """The minimum time that a stopping worker spends recording outcomes, and again on requeueing."""
 
 
+@released_names("crash_reason prefetched", struck_by="_crash_reason", unbegun="_prefetched")
 class Worker:
     """Lease tasks from queues and run a handler for each one, until stopped.
 
@@ -151,9 +153,9 @@ class Worker:
         about = None if about is None else described(about, names, concurrency)
         self._about = about
         self._announced = partial(announced, client, self.name, about)
-        self.prefetched = PrefetchBuffer(self._requeue)
+        self._prefetched = PrefetchBuffer(self._requeue)
         if prefetch is None and not queue_limits:
-            self.prefetched.estimator = PrefetchEstimator()
+            self._prefetched.estimator = PrefetchEstimator()
         self._batch_queues = {each.name for each in batches}
         self._batch_items = 0
         """How many of the running handlers are items of batches."""
@@ -161,7 +163,7 @@ class Worker:
             concurrency + (prefetch or 0),
             [name for name in names if name not in self._batch_queues],
             queue_limits or {},
-            self.prefetched.wanted,
+            self._prefetched.wanted,
             prefetch or 0,
         )
         lease_seconds = seconds(lease)
@@ -202,7 +204,7 @@ class Worker:
             [partial(poll_batches, each, new_request, self._on_batch) for each in batches]
             + ([partial(self._spread.run)] if self._spread else []),
         )
-        self._waiting = self.prefetched.leases
+        self._waiting = self._prefetched.leases
         self._running: set[asyncio.Task[None]] = set()
         self._deferred_failures: list[FailItem] = []
         """Failures of attempts that cannot be stopped. They are recorded last, at shutdown."""
@@ -213,7 +215,7 @@ class Worker:
         self._settlements = Settlements(client, self._on_settled, leases=self._leases)
         self._reports = defaultdict[int, AttemptReports](lambda: AttemptReports(client))
         """By Raft group."""
-        self.on_activity: Callable[[], None] | None = None
+        self._on_activity: Callable[[], None] | None = None
         """For `raftq worker`: called whenever an attempt starts or finishes."""
         self.runs_total = 0
         self.failures_total = 0
@@ -224,7 +226,7 @@ class Worker:
         """The number of outcomes that could not be recorded before the worker stopped."""
         self.given_up: str | None = None
         """Why this worker stopped by itself, if it did."""
-        self.crash_reason: str | None = None
+        self._crash_reason: str | None = None
         """Set if something other than the supervisor stopped this worker, probably one of its
         tasks. Interrupted attempts then count as crashes, because a requeued task could repeat this
         forever."""
@@ -244,7 +246,7 @@ class Worker:
         if self._about is not None:
             self._about.queues[:] = sorted(queues)
 
-    def postpone_home(self, until: "asyncio.Future[None]") -> None:
+    def _postpone_home(self, until: "asyncio.Future[None]") -> None:
         """For `raftq worker`: lease only from extra groups until a future is done."""
         if self._spread is not None:
             self._spread.may_use_home = until.done
@@ -325,7 +327,7 @@ class Worker:
         # A retried request may return a lease that is already held.
         leases = [each for each in leases if each.token not in self._leases]
         new = self._hold(leases, requested_at, now)
-        if estimator := self.prefetched.estimator:
+        if estimator := self._prefetched.estimator:
             if any(each.must_begin for each in leases):
                 estimator.reset(now)  # The next task probably cannot be prefetched either.
             elif not self._running and len(new) >= self._slots.asked:
@@ -346,7 +348,7 @@ class Worker:
         self, leases: Sequence[LeasedTask], requested_at: float, now: float
     ) -> list[AttemptLease]:
         new = [
-            AttemptLease(each.token, run=Run.of(each), must_begin=each.must_begin, received_at=now)
+            AttemptLease(each.token, run=Run._of(each), must_begin=each.must_begin, received_at=now)
             for each in leases
         ]
         for held in new:
@@ -370,9 +372,9 @@ class Worker:
         together = new[:-1] if leases[-1].needs_isolation and len(new) > 1 else new
         group = LeaseGroup([each.token for each in together], free_slot)
         for held in together:
-            held.run.group = group
+            held.run._group = group
         last = new[-1]
-        last.run.group = last.run.group or LeaseGroup([last.token])
+        last.run._group = last.run._group or LeaseGroup([last.token])
         suspect = self._isolation.add(leases)
         for held in new if suspect is None else new[:-1]:
             self._start(held)
@@ -382,10 +384,10 @@ class Worker:
             )
 
     def _release_slot(self, run: Run) -> None:
-        if run.group is None:
+        if run._group is None:
             self._slots.release(run.queue)
         else:
-            run.group.finish(run.token)
+            run._group.finish(run.token)
 
     async def _wait_for_outcome(self) -> None:
         """Briefly hold back the next lease request, so that it shares a write with an ack."""
@@ -403,7 +405,7 @@ class Worker:
             self._outcome.set_result(None)
 
     def _buffer(self, leases: Sequence[AttemptLease]) -> None:
-        self.prefetched.add(leases, self._free_slots())
+        self._prefetched.add(leases, self._free_slots())
         self._start_next()
 
     def _free_slots(self) -> int:
@@ -413,7 +415,7 @@ class Worker:
         if WAITS_FOR_GROUP in task_ids and not (self._spread and self._spread.has_groups):
             return  # No other group could use its slot.
         # A task in a batch queue holds none of the slots that can be lent.
-        if not (task_ids and (held := self._leases.get(token)) and held.run.group):
+        if not (task_ids and (held := self._leases.get(token)) and held.run._group):
             self._waits.set_awaited(token, task_ids)
         self._isolation.set_awaited(token, task_ids)
 
@@ -431,7 +433,7 @@ class Worker:
         task = self._loop.create_task(self._handle(held), context=isolated_context(self._variables))
         held.task = task
         self._running.add(task)
-        if held.run.group is not None:
+        if held.run._group is not None:
             self._batch_items += 1
         task.add_done_callback(partial(self._on_handler_done, held, self._loop.time()))
 
@@ -440,17 +442,17 @@ class Worker:
     ) -> None:
         now = self._loop.time()
         self._is_quick = now - started_at < _QUICK_SECONDS
-        if held.run.group is not None:
+        if held.run._group is not None:
             self._batch_items -= 1
-        elif self.prefetched.estimator is not None:
-            self.prefetched.estimator.record_attempt(started_at, now)
+        elif self._prefetched.estimator is not None:
+            self._prefetched.estimator.record_attempt(started_at, now)
         self._running.discard(task)
         if held.run.is_cancelled and not held.is_settling and task.cancelled():  # It never started.
             self._settle(held, RequeueItem(held.token))
         self._on_waiting(held.token, ())
         self._release_slot(held.run)
-        if self.on_activity is not None:
-            self.on_activity()
+        if self._on_activity is not None:
+            self._on_activity()
         self._on_slot_free()
 
     def _on_slot_free(self) -> None:
@@ -461,8 +463,8 @@ class Worker:
         """Run the handler and queue its outcome, unless the lease is lost or being requeued."""
         run = held.run
         self.runs_total += 1
-        if self.on_activity is not None:
-            self.on_activity()
+        if self._on_activity is not None:
+            self._on_activity()
         try:
             # A task that waited for long may have been cancelled since the last extension.
             has_waited = self._loop.time() - held.received_at > PREFETCH_HOLD_SECONDS
@@ -504,7 +506,7 @@ class Worker:
             # The outcome is discarded. The requeue releases what the task holds, such as its place
             # under a limit, which must not happen before the handler has finished.
             outcome = RequeueItem(held.token)
-            _log.info("cancelled_run_released", extra=held.run.log_fields)
+            _log.info("cancelled_run_released", extra=held.run._log_fields)
         elif held.token not in self._leases:
             return
         held.is_settling = True
@@ -536,10 +538,10 @@ class Worker:
         held = self._leases.remove(item.token)
         if code == TaskCancelled.code:
             if held is not None:  # It was cancelled after its last extension.
-                _log.info("run_cancelled", extra=held.run.log_fields)
+                _log.info("run_cancelled", extra=held.run._log_fields)
         elif code:
             self.lost_total += 1
-            fields = {"token": item.token} if held is None else held.run.log_fields
+            fields = {"token": item.token} if held is None else held.run._log_fields
             _log.warning("outcome_refused", extra={**fields, "code": code})
         elif held is not None and self._on_failed is not None and isinstance(item, FailItem):
             self._on_failed(held.run, item, outcome.state is TaskState.DEAD)
@@ -555,10 +557,10 @@ class Worker:
         if code == TaskCancelled.code:
             self.cancelled_total += 1
             run.is_cancelled = True
-            _log.info("run_cancelled", extra=run.log_fields)
+            _log.info("run_cancelled", extra=run._log_fields)
         else:
             self.lost_total += 1
-            _log.warning("lease_lost", extra=run.log_fields)
+            _log.warning("lease_lost", extra=run._log_fields)
         run.lost.set()
         if held.task is not None:
             held.task.cancel()
@@ -578,7 +580,7 @@ class Worker:
 
     def _crashed(self, run: Run, error: RunCrashed) -> FailItem:
         self.crashes_total += 1
-        _log.error("run_crashed", extra={**run.log_fields, "reason": str(error)})
+        _log.error("run_crashed", extra={**run._log_fields, "reason": str(error)})
         return FailItem(run.token, error_text(f"crashed: {error}"), is_crash=True)
 
     # ------------------------------------------------------------ stopping
@@ -599,7 +601,7 @@ class Worker:
     async def _shut_down(self) -> None:
         """Wait for handlers up to the drain timeout, record outcomes, and requeue the rest."""
         give_up_at = asyncio.get_running_loop().time() + self._drain_seconds
-        if tokens := self.prefetched.close():
+        if tokens := self._prefetched.close():
             await self._leases.requeue(_SETTLE_SECONDS, tokens)
         await self._let_handlers_finish()
         self._is_requeueing = True
@@ -610,10 +612,10 @@ class Worker:
             _, stubborn = await asyncio.wait(self._running, timeout=_CANCEL_SECONDS)
             if stubborn:
                 _log.error("handlers_ignore_cancellation", extra={"handlers": len(stubborn)})
-        if self.crash_reason is not None:
+        if self._crash_reason is not None:
             for held in interrupted:
                 if not held.is_settling:
-                    self._settle(held, self._crashed(held.run, RunCrashed(self.crash_reason)))
+                    self._settle(held, self._crashed(held.run, RunCrashed(self._crash_reason)))
         for failed in self._deferred_failures:
             self._settlements.add(failed)
         # The reports are sent meanwhile, so they do not prolong a shutdown during an outage.
@@ -634,7 +636,7 @@ class Worker:
         unrecorded = [held.run for held in self._leases.all() if held.is_settling]
         self.unrecorded_total = len(unrecorded)
         for run in unrecorded:
-            _log.error("outcome_not_recorded", extra=run.log_fields)
+            _log.error("outcome_not_recorded", extra=run._log_fields)
 
     async def _let_handlers_finish(self) -> None:
         if self._running:

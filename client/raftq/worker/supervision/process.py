@@ -122,12 +122,12 @@ class WorkerRuntime:
 
         Only the home group has tasks with limits, so the others need not wait while it is down.
         """
-        directory = client.directory
+        directory = client._directory
         while self._limits and not registering.done() and not worker.is_stopping:
             if self._app.spread and directory.has_groups:
                 directory.keep_fresh(all_groups=False)
                 if directory.home.is_failing:
-                    worker.postpone_home(registering)
+                    worker._postpone_home(registering)
                     return
             await asyncio.wait([registering], timeout=_POLL_SECONDS)
 
@@ -140,7 +140,7 @@ class WorkerRuntime:
                 if command == link.MAY_RETIRE:
                     recycling.allow()
                     continue
-                worker.crash_reason = None
+                worker._crash_reason = None
                 if command == link.STOP:
                     worker.abandon()
                 else:
@@ -153,7 +153,7 @@ class WorkerRuntime:
         self._signals += 1
         if self._signals == 1:
             if not worker.is_stopping:  # The supervisor forwards its own signals over the socket.
-                worker.crash_reason = "a signal ended its worker process, but not the supervisor"
+                worker._crash_reason = "a signal ended its worker process, but not the supervisor"
             _drain(worker)
         else:
             worker.abandon()
@@ -276,7 +276,7 @@ def main() -> None:
         app = load_app(settings.target)
         plan = plan_queues(app, settings)
         for task in app.tasks.values():
-            task.validate()
+            task._validate()
         declared_limits(app.tasks.values())
     except RequestError as error:
         _exit(_report_error(error))

@@ -44,7 +44,7 @@ class Recycling:
             advice += "that size; raise --max-process-memory"
             _log.warning("memory_limit_too_low", extra={"advice": advice})
         if self._tasks_max is not None or limit is not None:
-            self._worker.on_activity = self.check
+            self._worker._on_activity = self.check
 
     def allow(self) -> None:
         """Record that the supervisor has capacity for another retired process."""

@@ -74,7 +74,7 @@ def worker_count(
     """Drain a backlog with a growing number of worker processes, with default settings."""
     tasks = max(int(3 * bench.scale.seconds * _BACKLOG_A_SECOND), 1)
     queues, addresses = {count: bench.new_queue() for count in counts}, bench.cluster.addresses
-    payload = nothing_in_a_thread.draft().new_task.payload
+    payload = nothing_in_a_thread.draft()._new_task.payload
 
     def rate(queue: str) -> float:
         client.pause(queue)

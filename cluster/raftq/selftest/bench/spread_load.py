@@ -127,8 +127,8 @@ async def _do_nothing(_run: Run) -> None:
 
 async def _discover(client: AsyncClient, groups: int) -> None:
     def knows_all() -> bool:
-        client.directory.keep_fresh()
-        return len(client.directory.candidates([QUEUE])) == groups
+        client._directory.keep_fresh()
+        return len(client._directory.candidates([QUEUE])) == groups
 
     await client.groups()
     await _until(knows_all, "a client to reach all groups")

@@ -133,12 +133,12 @@ def _worker(bench: BenchCluster) -> Generator[tuple[Client, int]]:
 def _call(client: Client, task: Task[..., Any], *args: object) -> Any:
     draft = task.draft(*args)
     _run_all(client, [draft])
-    return task.decode_result(client.task(draft.id).result)
+    return task._decode_result(client.task(draft.id).result)
 
 
 def _enqueue(client: Client, drafts: Sequence[Draft[Any]]) -> None:
     for at in range(0, len(drafts), _FILL_BATCH):
-        client.enqueue_many(QUEUE, [each.new_task for each in drafts[at : at + _FILL_BATCH]])
+        client.enqueue_many(QUEUE, [each._new_task for each in drafts[at : at + _FILL_BATCH]])
 
 
 def _run_all(client: Client, drafts: Sequence[Draft[Any]]) -> float:

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import structs
 
+from raftq._aliases import released_names
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.calls import (
@@ -77,6 +78,7 @@ _NO_HISTORY: Final = Coverage(
 )
 
 
+@released_names("cursor leave lock next_entry poll wake")
 class MemoryBroker:
     """An in-memory cluster that behaves like the leader of a single-node cluster.
 
@@ -106,6 +108,7 @@ class MemoryBroker:
         self.enqueued: list[tuple[QueueName, NewTask]] = []
         """Every task that was created, in order."""
         self._lock = threading.RLock()
+        """Guards all state. Hold it while reading from a cursor."""
         self._machine = Machine(payloads=RetainedPayloads())
         self._workers = Workers(lambda: self.clock.wall_ms)
         self._entries = 0
@@ -144,7 +147,7 @@ class MemoryBroker:
                 "real ones (the fixture raftq_cluster)"
             )
 
-    def poll(self, call: WaitingCall) -> Poll:
+    def _poll(self, call: WaitingCall) -> Poll:
         """Start a request that waits. It times out in virtual time.
 
         A caller that stops waiting must call `leave`.
@@ -174,7 +177,7 @@ class MemoryBroker:
             self._offer(poll, call)
             return poll
 
-    def leave(self, poll: Poll) -> None:
+    def _leave(self, poll: Poll) -> None:
         """Remove a poll whose caller has stopped waiting. This is idempotent."""
         with self._lock:
             if poll in self._polls:
@@ -278,12 +281,7 @@ class MemoryBroker:
             if isinstance(poll.call, ValuesCall) and read_values(self._machine, poll.call).values:
                 self._finish_poll(poll)
 
-    @property
-    def lock(self) -> threading.RLock:
-        """The lock that guards all state. Hold it while reading from a cursor."""
-        return self._lock
-
-    def cursor(self, position: Position | None, wanted: EventFilter) -> Cursor:
+    def _cursor(self, position: Position | None, wanted: EventFilter) -> Cursor:
         """Return a cursor over the events after `position`, or from now if that is None.
 
         Raises:
@@ -292,7 +290,7 @@ class MemoryBroker:
         with self._lock:
             return Cursor(self._ring, position or Position(self._entries), wanted)
 
-    def next_entry(self, cursor: Cursor) -> Future[None]:
+    def _next_entry(self, cursor: Cursor) -> Future[None]:
         """Return a future that completes when the cursor has something to read."""
         with self._lock:
             waiting: Future[None] = Future()
@@ -301,7 +299,7 @@ class MemoryBroker:
                 self._wake_subscribers()
             return waiting
 
-    def wake(self, waiting: Future[None]) -> None:
+    def _wake(self, waiting: Future[None]) -> None:
         """Complete a future from `next_entry` early."""
         with self._lock:
             if waiting in self._subscribers:

@@ -63,7 +63,7 @@ class MemoryCalls:
         return reply
 
     async def _wait(self, call: WaitingCall) -> Reply:
-        poll = self._broker.poll(call)
+        poll = self._broker._poll(call)
         linger_ms = linger_ms_of(call) if isinstance(call, LeaseCall) else 0
         try:
             # The virtual clock may never reach the end of a linger either.
@@ -72,13 +72,13 @@ class MemoryCalls:
         except TimeoutError:
             pass
         finally:
-            self._broker.leave(poll)
+            self._broker._leave(poll)
         # Check once more, in case the request was served just as it timed out.
         return self._broker.execute(with_wait(call, 0))
 
 
 def async_client(broker: MemoryBroker) -> AsyncClient:
-    return AsyncClient.over(
+    return AsyncClient._over(
         MemoryCalls(broker),
         random=broker.random,
         wall_ms=lambda: broker.clock.wall_ms,
@@ -87,7 +87,7 @@ def async_client(broker: MemoryBroker) -> AsyncClient:
 
 
 def client(broker: MemoryBroker) -> Client:
-    return Client.over(async_client(broker))
+    return Client._over(async_client(broker))
 
 
 def _as_received(call: Call, timeout: float) -> Call:

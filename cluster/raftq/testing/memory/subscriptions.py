@@ -33,14 +33,14 @@ class MemoryLink:
     def next_update(self) -> TaskEvent | Position | None:
         """Return the next event or position, or None if there is none yet."""
         if not self._pending and self._cursor.is_behind:
-            with self._broker.lock:
+            with self._broker._lock:
                 events, _ = self._cursor.read(_STEPS_AT_ONCE, _STEPS_AT_ONCE)
                 self._pending += [*events, self._cursor.position]
         return self._pending.popleft() if self._pending else None
 
     async def wait(self) -> None:
         """Wait for more events. Raises ConnectionLost if the subscription is closed."""
-        self._waiting = self._broker.next_entry(self._cursor)
+        self._waiting = self._broker._next_entry(self._cursor)
         await asyncio.wrap_future(self._waiting)
         if self._is_closed:
             raise ConnectionLost("this subscription was closed")
@@ -48,7 +48,7 @@ class MemoryLink:
     def close(self) -> None:
         self._is_closed = True
         if self._waiting is not None:
-            self._broker.wake(self._waiting)
+            self._broker._wake(self._waiting)
 
 
 class MemoryFollower(SubscriptionManager):
@@ -70,6 +70,6 @@ class MemoryFollower(SubscriptionManager):
         if request.after_index is not None:
             after = Position.after(request.after_index, request.after_number)
         wanted = EventFilter(request.queue, frozenset(request.states), request.task_id)
-        cursor = self._broker.cursor(after, wanted)
+        cursor = self._broker._cursor(after, wanted)
         await asyncio.sleep(0)
         return MemoryLink(self._broker, cursor), "memory", cursor.position

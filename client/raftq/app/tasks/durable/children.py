@@ -27,7 +27,7 @@ def awaited_ids(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> li
     ids = dict.fromkeys([job.id.bytes for job in jobs])
     if journal.task_id.bytes in ids:
         raise InvalidStep(f"step {name!r} waits for its own task, which would never finish")
-    if any(job.is_debounced for job in jobs):
+    if any(job._is_debounced for job in jobs):
         raise InvalidStep(
             f"step {name!r} waits for a debounced task, which a newer call can replace; call the "
             "job's result() inside a step instead"
@@ -55,7 +55,7 @@ def fill_outcomes(journal: StepJournal, name: str, jobs: Sequence[Job[Any]]) -> 
             )
         journal.joined.add(job.id.bytes)
         if outcome.state is not None and not outcome.is_result_omitted:
-            job.end(_status_of(outcome, outcome.state, _cause_of(journal, job, outcome)))
+            job._end(_status_of(outcome, outcome.state, _cause_of(journal, job, outcome)))
         elif not outcome.is_result_pinned:
             unkept = unkept or outcome
     if unkept is not None:
@@ -85,7 +85,7 @@ def _cause_of(journal: StepJournal, job: Job[Any], outcome: ChildOutcome) -> Cau
     """Return the task whose failure cancelled the rest of a child workflow."""
     if outcome.state is TaskState.CANCELLED:
         # The other members may still change, and older nodes do not name the cause.
-        members = [outcome.cause_id] if outcome.cause_id else [x.bytes for x in job.flow_ids]
+        members = [outcome.cause_id] if outcome.cause_id else [x.bytes for x in job._flow_ids]
         for each in map(journal.children.get, members):
             if each and each.state and each.state in (TaskState.DEAD, TaskState.EXPIRED):
                 return Cause(id=each.id, queue="", state=each.state, error=each.error)

@@ -59,7 +59,7 @@ def of_job(drafts: Sequence[Draft[Any]]) -> bytes:
     exact: list[object] = []
     unordered: list[object] = []
     for draft in drafts:
-        call, options = envelope.unpack(draft.new_task.payload), draft.new_task.options
+        call, options = envelope.unpack(draft._new_task.payload), draft._new_task.options
         keys = options and (
             options.unique_key,
             options.order_key,

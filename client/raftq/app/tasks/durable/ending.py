@@ -27,7 +27,7 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     Raises:
         InvalidStep: A strict task has diverged, even if it has caught that error.
     """
-    journal = run.journal
+    journal = run._journal
     assert journal is not None
     driver = journal.callers_driver()
     try:
@@ -88,7 +88,7 @@ async def _record_escapes(
         if error is None:
             return
         verdict = verdict_of(journal, error)
-        run.is_final = verdict.is_final or (journal.is_strict and journal.has_stepped_after_limit)
+        run._is_final = verdict.is_final or (journal.is_strict and journal.has_stepped_after_limit)
         _explain(journal, verdict, error)
         for stored, has_dependents in verdict.forgotten_records():
             journal.forget(stored, has_dependents=has_dependents)

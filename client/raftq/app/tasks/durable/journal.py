@@ -49,10 +49,10 @@ class DurableRun(Protocol):
     token: int
     has_steps: bool
     has_new_steps: bool
-    keeps_failures: bool
-    is_final: bool
-    caller: object
-    journal: "StepJournal | None"
+    _keeps_failures: bool
+    _is_final: bool
+    _caller: object
+    _journal: "StepJournal | None"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,11 +83,11 @@ class StepJournal:
         self.secrets: Final = secrets
         self.task_id: Final = UUID(bytes=attempt.task_id)
         self.token: Final = attempt.token
-        self.keeps_failures: Final = attempt.keeps_failures
-        self._caller = attempt.caller
+        self.keeps_failures: Final = attempt._keeps_failures
+        self._caller = attempt._caller
         self._started_at = time.monotonic()
         self.version = 0
-        self.blocking: Final = BlockingDriver(app.access, control)
+        self.blocking: Final = BlockingDriver(app._access, control)
         self._async_drivers: dict[asyncio.AbstractEventLoop, AsyncDriver] = {}
         self._fill(StepList(attempt.task_id))
 
@@ -130,7 +130,7 @@ class StepJournal:
 
     async def start(self, run: DurableRun, version: int) -> None:
         """Read what earlier runs have recorded. `version` is 0 unless the task is strict."""
-        self.version, self._caller = version, run.caller
+        self.version, self._caller = version, run._caller
         if version:
             self.require_new_nodes("@app.durable")
         if not run.has_steps:
@@ -152,7 +152,7 @@ class StepJournal:
         loop = asyncio.get_running_loop()
         if (driver := self._async_drivers.get(loop)) is None:
             turns = Turns(loop, self, self._caller)
-            driver = self._async_drivers[loop] = AsyncDriver(self.app.access, self.control, turns)
+            driver = self._async_drivers[loop] = AsyncDriver(self.app._access, self.control, turns)
         return driver
 
     def close(self) -> None:

@@ -52,7 +52,7 @@ class RestDetector:
         for callback in reversed(ready.copy()):  # Other threads may append to it.
             if callback is self._newest:
                 break
-            run = callback._context.get(current_run)  # pyright: ignore[reportPrivateUsage]
-            if run is not None and run.control is self._control:
+            run = callback._context.get(current_run)
+            if run is not None and run._control is self._control:
                 return True
         return False

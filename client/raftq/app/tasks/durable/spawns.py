@@ -23,7 +23,7 @@ J = TypeVar("J")
 
 def check_work(name: str, work: object) -> None:
     """Raise InvalidStep unless `work` is something that a step can start."""
-    if not hasattr(work, "plan"):
+    if not hasattr(work, "_plan"):
         raise InvalidStep(f"step {name!r} cannot start this work: {not_a_workflow(work).message}")
 
 
@@ -32,13 +32,15 @@ async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: Draft
     jobs = cast("list[Job[Any]]", planned if isinstance(planned, list) else [planned])
     _check_plan(name, plan, jobs)
     drafts = {draft.id: draft for draft in plan.drafts}
-    children = [digests.of_job([drafts[each] for each in job.flow_ids or [job.id]]) for job in jobs]
+    children = [
+        digests.of_job([drafts[each] for each in job._flow_ids or [job.id]]) for job in jobs
+    ]
 
     async def perform(step: DurableOperation) -> RecordedStep:
         """Record, for each job, its id and those of its workflow."""
         step.is_running = True
-        step.follow_ups += [(draft.queue, draft.new_task) for draft in plan.drafts]
-        ids = [[job.id, *(job.flow_ids if len(job.flow_ids) > 1 else ())] for job in jobs]
+        step.follow_ups += [(draft.queue, draft._new_task) for draft in plan.drafts]
+        ids = [[job.id, *(job._flow_ids if len(job._flow_ids) > 1 else ())] for job in jobs]
         return await journal.record_value(driver, step, msgspec.msgpack.encode(ids))
 
     note = Note(children=children)
@@ -51,7 +53,7 @@ async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: Draft
         # A replay's plan has new ids, and only supplies the types of the results.
         job_id, *flow_ids = recorded[index]
         job = jobs[min(at, len(jobs) - 1)] if jobs else journal.app.job(job_id)
-        started.append(job.with_id(job_id, flow_ids))
+        started.append(job._with_id(job_id, flow_ids))
         journal.spawned.update(recorded[index])
     return cast(J, started if isinstance(planned, list) else started[0])
 
@@ -71,7 +73,7 @@ def match_children(
 
 def _check_plan(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> None:
     for draft in plan.drafts:
-        options = draft.new_task.options
+        options = draft._new_task.options
         if options is not None and options.on_conflict is OnConflict.EXISTING:
             raise InvalidStep(
                 f"step {name!r} cannot start a task with on_conflict='existing', whose id is not "

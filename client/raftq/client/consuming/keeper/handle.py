@@ -55,7 +55,7 @@ class LeaseKeeper:
     @classmethod
     def of(cls, client: AsyncClient, lease_seconds: float) -> "LeaseKeeper":
         """Return the keeper that all users of a client with this lease duration share."""
-        made = cls(client.connection_arguments, lease_seconds)
+        made = cls(client._connection_arguments, lease_seconds)
         return _shared.setdefault(client, {}).setdefault(lease_seconds, made)
 
     @contextmanager

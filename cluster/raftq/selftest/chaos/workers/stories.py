@@ -79,7 +79,7 @@ class Stories:
         unwanted = await durable.ship.options(depends_on=options.depends_on).aenqueue(story)
         await unwanted.acancel()
         notes.add(durable.REPAIRED, True)
-        await (await app.access.client()).retry(options.depends_on[0])
+        await (await app._access.client()).retry(options.depends_on[0])
         await self._ends_as(last, TaskState.DONE)
         await self._ends_as(unwanted, TaskState.CANCELLED)
         shipped = set(notes.of("shipped"))

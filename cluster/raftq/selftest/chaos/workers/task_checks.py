@@ -125,7 +125,7 @@ class TaskChecker:
             self._report_task(
                 "untrue-end", enqueued, f"is {status.state}: {_short(reason)}; expected done"
             )
-        elif not (enqueued.chaos_task.task.decode_result(status.result) or "").endswith(
+        elif not (enqueued.chaos_task.task._decode_result(status.result) or "").endswith(
             enqueued.text
         ):
             self._report_task("untrue-end", enqueued, "is done with a result that is not its own")

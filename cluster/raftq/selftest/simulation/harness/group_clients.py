@@ -117,10 +117,10 @@ class GroupClients:
         while not context.is_stopping():
             await context.pause(0.05)
             with suppress(UnavailableError, OutcomeUnknown, Conflict, InvalidRequest):
-                if not (context.client.directory.live[1:] and self.acknowledged and self.started):
+                if not (context.client._directory.live[1:] and self.acknowledged and self.started):
                     await context.client.groups()
                     continue
-                group = context.random.choice(context.client.directory.live)
+                group = context.random.choice(context.client._directory.live)
                 await context.random.choice(acts)(context, group.number)
 
     async def _repeat_enqueue(self, context: ClientContext, number: int) -> None:

@@ -67,7 +67,7 @@ def payload_of(item: int) -> bytes:
 def is_outcome_of(item: int, status: TaskStatus) -> bool:
     if item % 10 in (_RETURNS_ERROR, _RAISES):
         return status.state is TaskState.DEAD and f"bad item {item}." in status.errors[-1]
-    return status.result is not None and _double.decode_result(status.result) == 2 * item
+    return status.result is not None and _double._decode_result(status.result) == 2 * item
 
 
 async def _produce(cluster: SimCluster, queue: str, context: ClientContext) -> None:
@@ -107,7 +107,7 @@ async def run_until_stopped(worker: Worker, context: ClientContext) -> None:
 
 
 async def _handle(run: Run) -> bytes | None:
-    return await run_item(run, _double.read(envelope.unpack(run.payload), run.queue), _execute)
+    return await run_item(run, _double._read(envelope.unpack(run.payload), run.queue), _execute)
 
 
 async def _execute(_run: Run, invocation: Invocation) -> bytes | None:

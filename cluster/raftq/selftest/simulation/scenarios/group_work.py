@@ -119,7 +119,7 @@ async def _patiently(call: Callable[[], Awaitable[T]]) -> T:
 
 
 def _some_group(context: ClientContext, queue: str) -> int:
-    directory = context.client.directory
+    directory = context.client._directory
     directory.keep_fresh()
     return context.random.choice(directory.candidates([queue]) or [directory.home]).number
 

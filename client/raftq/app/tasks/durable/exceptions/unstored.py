@@ -143,7 +143,7 @@ class StandIn:
 
 def _is_read_by_machinery() -> bool:
     """raftq and `ExitStack` follow the links of an exception only to find one that is raised."""
-    reader = sys._getframe(2).f_globals.get("__name__")  # pyright: ignore[reportPrivateUsage] - documented in `sys`
+    reader = sys._getframe(2).f_globals.get("__name__")
     return str(reader).partition(".")[0] in ("raftq", "contextlib")
 
 

@@ -60,7 +60,7 @@ def _written(context: Context) -> Generator[None]:
 
 def _run_of(context: Context) -> Run:
     """Return the worker's record of an attempt, which the public context does not expose."""
-    run: Run = cast(Any, context.control)._run
+    run: Run = cast(Any, context._control)._run
     return run
 
 

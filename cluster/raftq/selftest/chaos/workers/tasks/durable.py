@@ -73,8 +73,8 @@ async def _afulfil(story: str) -> list[str]:
 
 
 ORDERS: Final[list[Task[[str], list[str]]]] = [
-    app.declare(_afulfil, {**_OPTIONS, "name": "fulfil-async"}),
-    *(app.declare(_fulfil, {**_OPTIONS, "name": f"fulfil-{x}", "execution": x}) for x in IN_BOTH),
+    app._declare(_afulfil, {**_OPTIONS, "name": "fulfil-async"}),
+    *(app._declare(_fulfil, {**_OPTIONS, "name": f"fulfil-{x}", "execution": x}) for x in IN_BOTH),
 ]
 
 

@@ -57,7 +57,7 @@ def chaos_task(
                 "crashes_max": 100,
             }
             merged.update(options)
-            TASKS.setdefault(called, []).append(ChaosTask(app.declare(function, merged), dies_of))
+            TASKS.setdefault(called, []).append(ChaosTask(app._declare(function, merged), dies_of))
         return function
 
     return declare
