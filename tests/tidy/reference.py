@@ -406,9 +406,12 @@ Those pages describe the fields. Several routes can share one native method.
 
 def _operations() -> str:
     text = OPERATIONS_INTRODUCTION
-    for each in OPERATIONS:
-        http = f"`{each.http.partition('?')[0]}`" if each.http else "not available"
-        text += _row(each.summary, f"`{each.name}`", http)
+    for operation in OPERATIONS:
+        for route in operation.routes:
+            path = route.http.partition("?")[0]
+            text += _row(route.summary or operation.summary, f"`{operation.name}`", f"`{path}`")
+        if not operation.routes:
+            text += _row(operation.summary, f"`{operation.name}`", "not available")
     return text
 
 

@@ -1,341 +1,421 @@
 """Declares every operation once.
 
-The native methods, the HTTP routes, the OpenAPI document and the reply types that a client expects
-are all derived from this table.
+The native methods, the HTTP routes, the OpenAPI document, the roles, and every table by which nodes
+and clients classify calls are derived from these rows. `treatment` explains their values.
 """
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple, get_args
+from typing import Final, get_args
 
-from raftq.protocol.calls import (
-    AddMember,
-    AnnounceWorker,
-    Call,
-    ChangesCall,
-    ClusterCall,
-    LeaseCall,
-    MemberCall,
-    NamesCall,
-    NewestTasksCall,
-    PayloadCall,
-    QueueCall,
-    QueuesCall,
-    RemoveMember,
-    ReplayLeaseCall,
-    ResetTime,
-    ResultCall,
-    ResumesCall,
-    SchedulesCall,
-    SettingsCall,
-    TaskCall,
-    TasksCall,
-    TransferLeadership,
-    WatchCall,
-    WhyCall,
-    WorkerLeaseCall,
-    WorkersCall,
-)
-from raftq.protocol.commands import (
-    Ack,
-    Cancel,
-    Checkpoint,
-    Confirm,
-    ControlCommand,
-    DeleteQueue,
-    DeleteSchedule,
-    Edit,
-    Enqueue,
-    EnqueueParts,
-    Extend,
-    Fail,
-    GroupDeleteQueue,
-    GroupSetQueue,
-    GroupSweep,
-    RecordFailures,
-    RecordStep,
-    Requeue,
-    SetLimit,
-    SetQueue,
-    SetQuota,
-    SetSchedule,
-    Signal,
-    StartWaits,
-    Suspend,
-    Sweep,
-)
-from raftq.protocol.groups import (
-    CopySettings,
-    GroupsCall,
-    GroupTable,
-    JoinGroup,
-    PreferLeader,
-    PutGroup,
-    RetireGroup,
-    SpreadQueue,
-)
-from raftq.protocol.history import (
-    Erase,
-    ErrorList,
-    ErrorsCall,
-    FindingsCall,
-    HistoryCall,
-    HistoryContent,
-    RecordCall,
-    ReportAttempts,
-    RetryTask,
-    ScheduleRuns,
-    ScheduleRunsCall,
-    SearchCall,
-    SearchPage,
-    Statistics,
-    StatisticsCall,
-    TaskFindings,
-    TaskReport,
-    Workflow,
-    WorkflowCall,
-    WorkflowList,
-    WorkflowsCall,
-)
-from raftq.protocol.replies import (
-    ChangeList,
-    ClusterStatus,
-    Done,
-    Enqueued,
-    Leased,
-    NameList,
-    QueueList,
-    QueueStatus,
-    Reply,
-    Resumes,
-    ScheduleList,
-    Settings,
-    Settled,
-    Swept,
-    TaskPage,
-    TaskPayload,
-    TaskStatus,
-    Why,
-    WorkerList,
-)
-from raftq.protocol.steps import Recorded, StepList, StepsCall
-from raftq.protocol.topics import Bind, BindingList, BindingsCall, Publish, Published, Unbind
-from raftq.protocol.values import (
-    AddToValue,
-    DeleteValues,
-    SetResult,
-    SetValue,
-    Sum,
-    ValueList,
-    ValuesCall,
+from msgspec import Struct
+
+from raftq.protocol import calls, commands, groups, history, replies, steps, topics, values
+from raftq.protocol.calls import Call
+from raftq.protocol.errors import NotReady
+from raftq.protocol.replies import Reply
+from raftq.protocol.treatment import (
+    Admission,
+    Auditing,
+    Execution,
+    Logged,
+    Roles,
+    Routing,
+    Scoping,
+    VersionGate,
+    Work,
 )
 
 
-class Operation(NamedTuple):
+class HttpRoute(Struct, frozen=True):
+    http: str
+    """The HTTP method, path and query. The call's remaining fields form the body."""
+    summary: str = ""
+    """What the route does, if the operation's summary does not fit."""
+    part: str = ""
+    """The field of the reply that the route returns, or empty for the whole reply."""
+
+
+class Operation(Struct, frozen=True):
     name: str
     """The method of the native protocol."""
     call: type[Call]
     reply: type[Reply]
-    http: str = ""
-    """The HTTP method, path and query. The call's remaining fields form the body."""
-    summary: str = ""
-    part: str = ""
-    """The field of the reply that HTTP returns, or empty for the whole reply."""
+    summary: str
+    roles: Roles
+    scoping: Scoping
+    auditing: Auditing
+    routing: Routing
+    work: Work
+    execution: Execution | Logged
+    routes: list[HttpRoute] = []
 
 
-_READ: Final = "?consistency&timeout_ms"
-_WRITE: Final = "?timeout_ms"
+_DELETION: Final = VersionGate(4, "deleting a queue")
+_TOPICS: Final = VersionGate(5, "a topic", NotReady)
+_VALUES: Final = VersionGate(5, "a value", NotReady)
+_GROUPS: Final = VersionGate(6, "a group or a spread queue")
+_STEPS: Final = VersionGate(6, "a durable step", NotReady)
+_POSITIONS: Final = VersionGate(8, "recording the positions and failures of steps", NotReady)
 # fmt: off
 OPERATIONS: Final = (
-    Operation("enqueue", Enqueue, Enqueued,
-              "POST /v1/queues/{queue}/tasks", "Enqueue tasks, all or none"),
-    Operation("enqueue_parts", EnqueueParts, Enqueued,
-              "POST /v1/tasks", "Enqueue tasks of several queues, all or none"),
-    Operation("lease", LeaseCall, Leased,
-              "POST /v1/queues/{queue}/leases", "Lease tasks"),
-    Operation("worker_lease", WorkerLeaseCall, Leased,
-              summary="Lease tasks to start now and tasks to prefetch"),
-    Operation("replay_lease", ReplayLeaseCall, Leased,
-              summary="Lease tasks for a worker that replays the failures of steps"),
-    Operation("watch", WatchCall, Leased,
-              summary="Wait until tasks could be leased"),
-    Operation("ack", Ack, Settled,
-              "POST /v1/leases/{token}/ack", "Record a task as done"),
-    Operation("fail", Fail, Settled,
-              "POST /v1/leases/{token}/fail", "Record a failed attempt"),
-    Operation("requeue", Requeue, Settled,
-              "POST /v1/leases/{token}/requeue", "Requeue a leased task"),
-    Operation("extend", Extend, Settled,
-              "POST /v1/leases/{token}/extend", "Extend a lease"),
-    Operation("checkpoint", Checkpoint, Recorded,
-              summary="Record a step of a leased task"),
-    Operation("suspend", Suspend, Settled,
-              summary="End a lease until a time, a signal or the end of other tasks"),
-    Operation("record_step", RecordStep, Recorded,
-              summary="Record a step with its position and the failures before it"),
-    Operation("record_failures", RecordFailures, Done,
-              summary="Record failed steps of a leased task"),
-    Operation("start_waits", StartWaits, Settled,
-              summary="End a lease for a wait that has a position, or for a backoff"),
+    # Enqueueing and leases
+    Operation("enqueue", commands.Enqueue, replies.Enqueued, "Enqueue tasks, all or none",
+        Roles.PRODUCE, Scoping.QUEUES, Auditing.NEVER, Routing.NEW_TASKS, Work.ADDS,
+        Logged(Admission.NEW_TASKS, []), [HttpRoute("POST /v1/queues/{queue}/tasks")]),
+    Operation("enqueue_parts", commands.EnqueueParts, replies.Enqueued,
+        "Enqueue tasks of several queues, all or none",
+        Roles.PRODUCE, Scoping.QUEUES, Auditing.NEVER, Routing.NEW_TASKS, Work.ADDS,
+        Logged(Admission.NEW_TASKS, []), [HttpRoute("POST /v1/tasks")]),
+    Operation("lease", calls.LeaseCall, replies.Leased, "Lease tasks",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Execution.LEASE, [HttpRoute("POST /v1/queues/{queue}/leases")]),
+    Operation("worker_lease", calls.WorkerLeaseCall, replies.Leased,
+        "Lease tasks to start now and tasks to prefetch",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Execution.LEASE),
+    Operation("replay_lease", calls.ReplayLeaseCall, replies.Leased,
+        "Lease tasks for a worker that replays the failures of steps",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Execution.LEASE),
+    Operation("watch", calls.WatchCall, replies.Leased, "Wait until tasks could be leased",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Execution.LEASE),
+    Operation("ack", commands.Ack, replies.Settled, "Record a task as done",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.ADDS,
+        Logged(Admission.ACK, []), [HttpRoute("POST /v1/leases/{token}/ack")]),
+    Operation("fail", commands.Fail, replies.Settled, "Record a failed attempt",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.WAITS,
+        Logged(Admission.LEASE_UPDATE, []), [HttpRoute("POST /v1/leases/{token}/fail")]),
+    Operation("requeue", commands.Requeue, replies.Settled, "Requeue a leased task",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.WAITS,
+        Logged(Admission.ALWAYS, []), [HttpRoute("POST /v1/leases/{token}/requeue")]),
+    Operation("extend", commands.Extend, replies.Settled, "Extend a lease",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.WAITS,
+        Logged(Admission.LEASE_UPDATE, []), [HttpRoute("POST /v1/leases/{token}/extend")]),
+    Operation("checkpoint", commands.Checkpoint, steps.Recorded, "Record a step of a leased task",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKEN, Work.ADDS,
+        Logged(Admission.STEP, [_STEPS])),
+    Operation("suspend", commands.Suspend, replies.Settled,
+        "End a lease until a time, a signal or the end of other tasks",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.WAITS,
+        Logged(Admission.ALWAYS, [_STEPS])),
+    Operation("record_step", commands.RecordStep, steps.Recorded,
+        "Record a step with its position and the failures before it",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKEN, Work.ADDS,
+        Logged(Admission.STEP, [_STEPS, _POSITIONS])),
+    Operation("record_failures", commands.RecordFailures, replies.Done,
+        "Record failed steps of a leased task",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKEN, Work.WAITS,
+        Logged(Admission.STEP, [_POSITIONS])),
+    Operation("start_waits", commands.StartWaits, replies.Settled,
+        "End a lease for a wait that has a position, or for a backoff",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.WAITS,
+        Logged(Admission.ALWAYS, [_POSITIONS])),
 
-    Operation("tasks", TasksCall, TaskPage,
-              "GET /v1/tasks?filter&after&count_max&consistency&timeout_ms",
-              "List tasks, oldest first"),
-    Operation("newest_tasks", NewestTasksCall, TaskPage,
-              "GET /v1/newest-tasks?filter&before&count_max&consistency&timeout_ms",
-              "List tasks, newest first"),
-    Operation("task_names", NamesCall, NameList,
-              f"GET /v1/task-names{_READ}", "Read statistics by task name"),
-    Operation("task", TaskCall, TaskStatus,
-              f"GET /v1/tasks/{{id}}{_READ}&min_index", "Read one task"),
-    Operation("edit", Edit, Settled,
-              f"PATCH /v1/tasks/{{id}}{_WRITE}", "Edit a waiting task"),
-    Operation("result", ResultCall, TaskStatus,
-              f"GET /v1/tasks/{{id}}/result{_READ}&min_index&wait_ms",
-              "Read one task, waiting for it to finish"),
-    Operation("why", WhyCall, Why,
-              f"GET /v1/tasks/{{id}}/why{_READ}", "Explain why a task is not running"),
-    Operation("payload", PayloadCall, TaskPayload,
-              f"GET /v1/tasks/{{id}}/call{_READ}", "Read the payload of a task"),
-    Operation("payload", PayloadCall, TaskPayload,
-              f"GET /v1/tasks/{{id}}/arguments{_READ}", "Read the arguments of a task as JSON"),
-    Operation("steps", StepsCall, StepList,
-              f"GET /v1/tasks/{{id}}/steps{_READ}", "Read the steps and signals of a task"),
-    Operation("signal", Signal, Done,
-              "POST /v1/tasks/{id}/signals", "Send a signal to a task"),
-    Operation("resumes", ResumesCall, Resumes,
-              "GET /v1/resumes?filter&task_ids&consistency&timeout_ms",
-              "Count the cancelled tasks that a retry would resume"),
-    Operation("cancel", Cancel, Settled,
-              "POST /v1/tasks/{id}/cancel", "Cancel a task"),
-    Operation("confirm", Confirm, Settled,
-              "POST /v1/tasks/{id}/confirm", "Confirm a prepared task"),
-    Operation("sweep", Sweep, Swept,
-              "POST /v1/sweeps", "Apply a bulk action to matching tasks"),
-    Operation("retry_task", RetryTask, Done,
-              "POST /v1/tasks/{id}/retry", "Retry a dead task, optionally with other arguments"),
+    # Tasks
+    Operation("tasks", calls.TasksCall, replies.TaskPage, "List tasks, oldest first",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.LIST, [HttpRoute("GET /v1/tasks?filter&after&count_max&consistency&timeout_ms")]),
+    Operation("newest_tasks", calls.NewestTasksCall, replies.TaskPage, "List tasks, newest first",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.LIST,
+        [HttpRoute("GET /v1/newest-tasks?filter&before&count_max&consistency&timeout_ms")]),
+    Operation("task_names", calls.NamesCall, replies.NameList, "Read statistics by task name",
+        Roles.VIEW, Scoping.CLUSTER, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.LIST, [HttpRoute("GET /v1/task-names?consistency&timeout_ms")]),
+    Operation("task", calls.TaskCall, replies.TaskStatus, "Read one task",
+        Roles.ANY, Scoping.TASK, Auditing.NEVER, Routing.TASK, Work.NONE,
+        Execution.READ, [HttpRoute("GET /v1/tasks/{id}?consistency&timeout_ms&min_index")]),
+    Operation("edit", commands.Edit, replies.Settled, "Edit a waiting task",
+        Roles.PRODUCE, Scoping.TASK, Auditing.ALWAYS, Routing.TASK, Work.WAKES,
+        Logged(Admission.ALWAYS, []), [HttpRoute("PATCH /v1/tasks/{id}?timeout_ms")]),
+    Operation("result", calls.ResultCall, replies.TaskStatus,
+        "Read one task, waiting for it to finish",
+        Roles.ANY, Scoping.TASK, Auditing.NEVER, Routing.TASK, Work.WAITS,
+        Execution.READ,
+        [HttpRoute("GET /v1/tasks/{id}/result?consistency&timeout_ms&min_index&wait_ms")]),
+    Operation("why", calls.WhyCall, replies.Why, "Explain why a task is not running",
+        Roles.ANY, Scoping.TASK, Auditing.NEVER, Routing.TASK, Work.NONE,
+        Execution.READ, [HttpRoute("GET /v1/tasks/{id}/why?consistency&timeout_ms")]),
+    Operation("payload", calls.PayloadCall, replies.TaskPayload, "Read the payload of a task",
+        Roles.ANY, Scoping.TASK, Auditing.NEVER, Routing.TASK, Work.NONE,
+        Execution.READ,
+        [HttpRoute("GET /v1/tasks/{id}/call?consistency&timeout_ms"),
+         HttpRoute("GET /v1/tasks/{id}/arguments?consistency&timeout_ms",
+                   "Read the arguments of a task as JSON")]),
+    Operation("steps", steps.StepsCall, steps.StepList, "Read the steps and signals of a task",
+        Roles.ANY, Scoping.TASK, Auditing.NEVER, Routing.TASK, Work.NONE,
+        Execution.READ, [HttpRoute("GET /v1/tasks/{id}/steps?consistency&timeout_ms")]),
+    Operation("signal", commands.Signal, replies.Done, "Send a signal to a task",
+        Roles.PRODUCE, Scoping.TASK, Auditing.OPERATORS, Routing.TASK, Work.ADDS,
+        Logged(Admission.NO_RESERVE, [VersionGate(6, "a signal")]),
+        [HttpRoute("POST /v1/tasks/{id}/signals")]),
+    Operation("resumes", calls.ResumesCall, replies.Resumes,
+        "Count the cancelled tasks that a retry would resume",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.LIST, [HttpRoute("GET /v1/resumes?filter&task_ids&consistency&timeout_ms")]),
+    Operation("cancel", commands.Cancel, replies.Settled, "Cancel a task",
+        Roles.PRODUCE, Scoping.QUEUES, Auditing.ALWAYS, Routing.TASKS, Work.NONE,
+        Logged(Admission.ALWAYS, []), [HttpRoute("POST /v1/tasks/{id}/cancel")]),
+    Operation("confirm", commands.Confirm, replies.Settled, "Confirm a prepared task",
+        Roles.PRODUCE, Scoping.QUEUES, Auditing.NEVER, Routing.TASKS, Work.WAITS,
+        Logged(Admission.ALWAYS, []), [HttpRoute("POST /v1/tasks/{id}/confirm")]),
+    Operation("retry_task", history.RetryTask, replies.Done,
+        "Retry a dead task, optionally with other arguments",
+        Roles.OPERATE, Scoping.TASK, Auditing.ALWAYS, Routing.TASK, Work.WAKES,
+        Logged(Admission.ALWAYS, [VersionGate(6, "retrying a single task")]),
+        [HttpRoute("POST /v1/tasks/{id}/retry")]),
 
-    Operation("search", SearchCall, SearchPage,
-              "GET /v1/search?name&queue&state&text&since_ms&until_ms&error_group&before&count_max"
-              "&timeout_ms", "Search finished and unfinished tasks"),
-    Operation("record", RecordCall, TaskReport,
-              "GET /v1/tasks/{id}/record?timeout_ms", "Read a task with its attempts and logs"),
-    Operation("erase", Erase, Done,
-              f"DELETE /v1/tasks/{{id}}/record{_WRITE}", "Erase the record of a finished task"),
-    Operation("statistics", StatisticsCall, Statistics,
-              "GET /v1/statistics?span&name&queue&timeout_ms",
-              "Read throughput, failures and percentiles by task name"),
-    Operation("errors", ErrorsCall, ErrorList,
-              "GET /v1/errors?span&name&queue&timeout_ms", "Read groups of errors"),
-    Operation("workflows", WorkflowsCall, WorkflowList,
-              "GET /v1/workflows?before&count_max&timeout_ms", "List workflows, newest first"),
-    Operation("workflow", WorkflowCall, Workflow,
-              "GET /v1/tasks/{id}/workflow?timeout_ms", "Read the workflow of a task"),
-    Operation("schedule_runs", ScheduleRunsCall, ScheduleRuns,
-              "GET /v1/schedules/{name}/runs?timeout_ms", "Read the latest runs of a schedule"),
-    Operation("findings", FindingsCall, TaskFindings,
-              "GET /v1/findings?timeout_ms", "Read the current problems with tasks"),
-    Operation("report_attempts", ReportAttempts, Done,
-              summary="Add logs and outcomes to the records of attempts"),
-    Operation("history", HistoryCall, HistoryContent,
-              summary="Copy the responding node's history"),
+    # The history
+    Operation("search", history.SearchCall, history.SearchPage,
+        "Search finished and unfinished tasks",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.HISTORY,
+        [HttpRoute("GET /v1/search?name&queue&state&text&since_ms&until_ms&error_group&before"
+                   "&count_max&timeout_ms")]),
+    Operation("record", history.RecordCall, history.TaskReport,
+        "Read a task with its attempts and logs",
+        Roles.ANY, Scoping.QUEUES, Auditing.NEVER, Routing.TASK, Work.NONE,
+        Execution.HISTORY, [HttpRoute("GET /v1/tasks/{id}/record?timeout_ms")]),
+    Operation("erase", history.Erase, replies.Done, "Erase the record of a finished task",
+        Roles.OPERATE, Scoping.CLUSTER, Auditing.ALWAYS, Routing.TASK, Work.NONE,
+        Logged(Admission.ALWAYS, [VersionGate(6, "erasing a task")]),
+        [HttpRoute("DELETE /v1/tasks/{id}/record?timeout_ms")]),
+    Operation("statistics", history.StatisticsCall, history.Statistics,
+        "Read throughput, failures and percentiles by task name",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.HISTORY, [HttpRoute("GET /v1/statistics?span&name&queue&timeout_ms")]),
+    Operation("errors", history.ErrorsCall, history.ErrorList, "Read groups of errors",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.HISTORY, [HttpRoute("GET /v1/errors?span&name&queue&timeout_ms")]),
+    Operation("workflows", history.WorkflowsCall, history.WorkflowList,
+        "List workflows, newest first",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.HISTORY, [HttpRoute("GET /v1/workflows?before&count_max&timeout_ms")]),
+    Operation("workflow", history.WorkflowCall, history.Workflow, "Read the workflow of a task",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.TASK, Work.NONE,
+        Execution.HISTORY, [HttpRoute("GET /v1/tasks/{id}/workflow?timeout_ms")]),
+    Operation("schedule_runs", history.ScheduleRunsCall, history.ScheduleRuns,
+        "Read the latest runs of a schedule",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.NONE,
+        Execution.HISTORY, [HttpRoute("GET /v1/schedules/{name}/runs?timeout_ms")]),
+    Operation("findings", history.FindingsCall, history.TaskFindings,
+        "Read the current problems with tasks",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.UNREPLICATED, [HttpRoute("GET /v1/findings?timeout_ms")]),
+    Operation("report_attempts", history.ReportAttempts, replies.Done,
+        "Add logs and outcomes to the records of attempts",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.WAITS,
+        Logged(Admission.NO_RESERVE, [VersionGate(6, "recording logs")])),
+    Operation("history", history.HistoryCall, history.HistoryContent,
+        "Copy the responding node's history",
+        Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Execution.UNREPLICATED),
 
-    Operation("queues", QueuesCall, QueueList,
-              "GET /v1/queues?after_name&consistency&timeout_ms", "Read all queues"),
-    Operation("queue", QueueCall, QueueStatus,
-              f"GET /v1/queues/{{queue}}{_READ}", "Read the counts of a queue"),
-    Operation("queue", QueueCall, QueueStatus,
-              f"GET /v1/queues/{{queue}}/settings{_READ}", "Read the settings of a queue",
-              part="settings"),
-    Operation("set_queue", SetQueue, Done,
-              f"PATCH /v1/queues/{{queue}}/settings{_WRITE}", "Change settings of a queue"),
-    Operation("sweep", Sweep, Swept,
-              "POST /v1/queues/{queue}/purge", "Cancel the waiting tasks of a queue"),
-    Operation("delete_queue", DeleteQueue, Done,
-              f"DELETE /v1/queues/{{queue}}{_WRITE}", "Delete a queue without unfinished tasks"),
+    # Queues
+    Operation("queues", calls.QueuesCall, replies.QueueList, "Read all queues",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.LIST, [HttpRoute("GET /v1/queues?after_name&consistency&timeout_ms")]),
+    Operation("queue", calls.QueueCall, replies.QueueStatus, "Read the counts of a queue",
+        Roles.ANY, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.READ,
+        [HttpRoute("GET /v1/queues/{queue}?consistency&timeout_ms"),
+         HttpRoute("GET /v1/queues/{queue}/settings?consistency&timeout_ms",
+                   "Read the settings of a queue", part="settings")]),
+    Operation("set_queue", commands.SetQueue, replies.Done, "Change settings of a queue",
+        Roles.OPERATE, Scoping.QUEUES, Auditing.ALWAYS, Routing.ALL, Work.NONE,
+        Logged(Admission.SETTING, []), [HttpRoute("PATCH /v1/queues/{queue}/settings?timeout_ms")]),
+    Operation("sweep", commands.Sweep, replies.Swept, "Apply a bulk action to matching tasks",
+        Roles.OPERATE, Scoping.QUEUES, Auditing.ALWAYS, Routing.ALL, Work.WAKES,
+        Logged(Admission.ALWAYS, []),
+        [HttpRoute("POST /v1/sweeps"),
+         HttpRoute("POST /v1/queues/{queue}/purge", "Cancel the waiting tasks of a queue")]),
+    Operation("delete_queue", commands.DeleteQueue, replies.Done,
+        "Delete a queue without unfinished tasks",
+        Roles.OPERATE, Scoping.QUEUES, Auditing.ALWAYS, Routing.ALL, Work.NONE,
+        Logged(Admission.ALWAYS, [_DELETION]), [HttpRoute("DELETE /v1/queues/{queue}?timeout_ms")]),
 
-    Operation("publish", Publish, Published,
-              "POST /v1/topics/{topic}/publish", "Enqueue a task for each subscriber of a topic"),
-    Operation("bind", Bind, Done,
-              "POST /v1/queues/{queue}/bind", "Bind a queue to a topic pattern"),
-    Operation("unbind", Unbind, Done,
-              "POST /v1/queues/{queue}/unbind", "Remove a binding"),
-    Operation("bindings", BindingsCall, BindingList,
-              "GET /v1/bindings?after_binding&consistency&timeout_ms", "Read all bindings"),
+    # Topics
+    Operation("publish", topics.Publish, topics.Published,
+        "Enqueue a task for each subscriber of a topic",
+        Roles.PRODUCE, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Logged(Admission.NEW_TASKS, [_TOPICS]), [HttpRoute("POST /v1/topics/{topic}/publish")]),
+    Operation("bind", topics.Bind, replies.Done, "Bind a queue to a topic pattern",
+        Roles.DECLARE, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.SETTING, [_TOPICS]), [HttpRoute("POST /v1/queues/{queue}/bind")]),
+    Operation("unbind", topics.Unbind, replies.Done, "Remove a binding",
+        Roles.DECLARE, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_TOPICS]), [HttpRoute("POST /v1/queues/{queue}/unbind")]),
+    Operation("bindings", topics.BindingsCall, topics.BindingList, "Read all bindings",
+        Roles.VIEW_OR_DECLARE, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.NONE,
+        Execution.LIST, [HttpRoute("GET /v1/bindings?after_binding&consistency&timeout_ms")]),
 
-    Operation("values", ValuesCall, ValueList,
-              f"GET /v1/values/{{key}}{_READ}&after&wait_ms", "Read a value, waiting for it"),
-    Operation("set_value", SetValue, Done,
-              f"PUT /v1/values/{{key}}{_WRITE}", "Set a value"),
-    Operation("set_result", SetResult, Done,
-              summary="Set a value that may move from memory to disk"),
-    Operation("delete_values", DeleteValues, Done,
-              f"DELETE /v1/values/{{key}}{_WRITE}", "Delete a value"),
-    Operation("add_to_value", AddToValue, Sum,
-              "POST /v1/values/{key}/add", "Add to a value that is a number"),
+    # The key-value store
+    Operation("values", values.ValuesCall, values.ValueList, "Read a value, waiting for it",
+        Roles.ANY, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Execution.READ, [HttpRoute("GET /v1/values/{key}?consistency&timeout_ms&after&wait_ms")]),
+    Operation("set_value", values.SetValue, replies.Done, "Set a value",
+        Roles.PRODUCE, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Logged(Admission.VALUE, [_VALUES]), [HttpRoute("PUT /v1/values/{key}?timeout_ms")]),
+    Operation("set_result", values.SetResult, replies.Done,
+        "Set a value that may move from memory to disk",
+        Roles.PRODUCE, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Logged(Admission.VALUE, [_VALUES])),
+    Operation("delete_values", values.DeleteValues, replies.Done, "Delete a value",
+        Roles.PRODUCE, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Logged(Admission.ALWAYS, [_VALUES]), [HttpRoute("DELETE /v1/values/{key}?timeout_ms")]),
+    Operation("add_to_value", values.AddToValue, values.Sum, "Add to a value that is a number",
+        Roles.PRODUCE, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Logged(Admission.VALUE, [_VALUES]), [HttpRoute("POST /v1/values/{key}/add")]),
 
-    Operation("workers", WorkersCall, WorkerList,
-              "GET /v1/workers?after_worker&consistency&timeout_ms",
-              "List the workers and what they run"),
-    Operation("announce_worker", AnnounceWorker, Done,
-              "POST /v1/workers", "Announce a running or stopping worker"),
+    # Workers
+    Operation("workers", calls.WorkersCall, replies.WorkerList,
+        "List the workers and what they run",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
+        Execution.LIST, [HttpRoute("GET /v1/workers?after_worker&consistency&timeout_ms")]),
+    Operation("announce_worker", calls.AnnounceWorker, replies.Done,
+        "Announce a running or stopping worker",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.WAITS,
+        Execution.UNREPLICATED, [HttpRoute("POST /v1/workers")]),
 
-    Operation("settings", SettingsCall, Settings,
-              f"GET /v1/quota{_READ}", "Read the quota of the cluster", part="quota"),
-    Operation("set_quota", SetQuota, Done,
-              f"PUT /v1/quota{_WRITE}", "Set the quota of the cluster"),
-    Operation("settings", SettingsCall, Settings,
-              "GET /v1/limits?after_key&consistency&timeout_ms", "Read all limit keys"),
-    Operation("set_limit", SetLimit, Done,
-              f"PUT /v1/limits/{{key}}{_WRITE}", "Limit the tasks of a key"),
-    Operation("set_limit", SetLimit, Done,
-              f"DELETE /v1/limits/{{key}}{_WRITE}", "Remove the limit of a key"),
-    Operation("schedules", SchedulesCall, ScheduleList,
-              "GET /v1/schedules?after_name&consistency&timeout_ms", "Read all schedules"),
-    Operation("schedules", SchedulesCall, ScheduleList,
-              f"GET /v1/schedules/{{name}}{_READ}", "Read one schedule", part="schedules"),
-    Operation("set_schedule", SetSchedule, Done,
-              f"PUT /v1/schedules/{{name}}{_WRITE}", "Set a schedule"),
-    Operation("delete_schedule", DeleteSchedule, Done,
-              f"DELETE /v1/schedules/{{name}}{_WRITE}", "Delete a schedule"),
+    # Quotas, limits and schedules
+    Operation("settings", calls.SettingsCall, replies.Settings, "Read the quota of the cluster",
+        Roles.VIEW_OR_DECLARE, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.NONE,
+        Execution.LIST,
+        [HttpRoute("GET /v1/quota?consistency&timeout_ms", part="quota"),
+         HttpRoute("GET /v1/limits?after_key&consistency&timeout_ms", "Read all limit keys")]),
+    Operation("set_quota", commands.SetQuota, replies.Done, "Set the quota of the cluster",
+        Roles.OPERATE, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, []), [HttpRoute("PUT /v1/quota?timeout_ms")]),
+    Operation("set_limit", commands.SetLimit, replies.Done, "Limit the tasks of a key",
+        Roles.DECLARE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, []),
+        [HttpRoute("PUT /v1/limits/{key}?timeout_ms"),
+         HttpRoute("DELETE /v1/limits/{key}?timeout_ms", "Remove the limit of a key")]),
+    Operation("schedules", calls.SchedulesCall, replies.ScheduleList, "Read all schedules",
+        Roles.VIEW_OR_DECLARE, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.NONE,
+        Execution.LIST,
+        [HttpRoute("GET /v1/schedules?after_name&consistency&timeout_ms"),
+         HttpRoute("GET /v1/schedules/{name}?consistency&timeout_ms",
+                   "Read one schedule", part="schedules")]),
+    Operation("set_schedule", commands.SetSchedule, replies.Done, "Set a schedule",
+        Roles.DECLARE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.SETTING, []), [HttpRoute("PUT /v1/schedules/{name}?timeout_ms")]),
+    Operation("delete_schedule", commands.DeleteSchedule, replies.Done, "Delete a schedule",
+        Roles.OPERATE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, []), [HttpRoute("DELETE /v1/schedules/{name}?timeout_ms")]),
 
-    Operation("cluster", ClusterCall, ClusterStatus,
-              "GET /v1/cluster", "Read the responding node's view of the cluster"),
-    Operation("add_member", AddMember, ClusterStatus,
-              "POST /v1/cluster/members", "Add a node"),
-    Operation("remove_member", RemoveMember, ClusterStatus,
-              f"DELETE /v1/cluster/members/{{member}}{_WRITE}", "Remove a member"),
-    Operation("member", MemberCall, ClusterStatus,
-              "GET /v1/cluster/members/{member}/status?timeout_ms", "Read one member's status"),
-    Operation("changes", ChangesCall, ChangeList,
-              "GET /v1/cluster/members/{member}/changes?after&timeout_ms",
-              "Read one member's audit log"),
-    Operation("transfer_leadership", TransferLeadership, ClusterStatus,
-              "POST /v1/cluster/transfer-leader", "Transfer leadership"),
-    Operation("reset_time", ResetTime, ClusterStatus,
-              "POST /v1/cluster/reset-time", "Set the cluster's time back to its clocks"),
+    # The cluster
+    Operation("cluster", calls.ClusterCall, replies.ClusterStatus,
+        "Read the responding node's view of the cluster",
+        Roles.ANY, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.NONE,
+        Execution.STATUS, [HttpRoute("GET /v1/cluster")]),
+    Operation("add_member", calls.AddMember, replies.ClusterStatus, "Add a node",
+        Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Execution.MEMBERSHIP, [HttpRoute("POST /v1/cluster/members")]),
+    Operation("remove_member", calls.RemoveMember, replies.ClusterStatus, "Remove a member",
+        Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Execution.MEMBERSHIP, [HttpRoute("DELETE /v1/cluster/members/{member}?timeout_ms")]),
+    Operation("member", calls.MemberCall, replies.ClusterStatus, "Read one member's status",
+        Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.NONE,
+        Execution.STATUS, [HttpRoute("GET /v1/cluster/members/{member}/status?timeout_ms")]),
+    Operation("changes", calls.ChangesCall, replies.ChangeList, "Read one member's audit log",
+        Roles.OPERATE, Scoping.CLUSTER, Auditing.NEVER, Routing.HOME, Work.NONE,
+        Execution.STATUS, [HttpRoute("GET /v1/cluster/members/{member}/changes?after&timeout_ms")]),
+    Operation("transfer_leadership", calls.TransferLeadership, replies.ClusterStatus,
+        "Transfer leadership",
+        Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Execution.MEMBERSHIP, [HttpRoute("POST /v1/cluster/transfer-leader")]),
+    Operation("reset_time", calls.ResetTime, replies.ClusterStatus,
+        "Set the cluster's time back to its clocks",
+        Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Execution.MEMBERSHIP, [HttpRoute("POST /v1/cluster/reset-time")]),
 
-    Operation("groups", GroupsCall, GroupTable,
-              f"GET /v1/groups{_READ}", "Read the Raft groups and the spread queues"),
-    Operation("put_group", PutGroup, Done, summary="List an extra group, or change its entry"),
-    Operation("join_group", JoinGroup, Done, summary="Turn an unused cluster into an extra group"),
-    Operation("retire_group", RetireGroup, Done, summary="Close an empty extra group forever"),
-    Operation("prefer_leader", PreferLeader, Done, summary="Name the member that should lead"),
-    Operation("spread_queue", SpreadQueue, Done, summary="Declare a queue as spread"),
-    Operation("copy_settings", CopySettings, Done,
-              summary="Store the settings of a spread queue in an extra group"),
-    Operation("group_set_queue", GroupSetQueue, Done,
-              summary="Change the settings of a spread queue in the home group"),
-    Operation("group_sweep", GroupSweep, Swept,
-              summary="Apply a bulk action to one group's part of a spread queue"),
-    Operation("group_delete_queue", GroupDeleteQueue, Done,
-              summary="Delete one group's part of a spread queue"),
+    # Groups
+    Operation("groups", groups.GroupsCall, groups.GroupTable,
+        "Read the Raft groups and the spread queues",
+        Roles.ANY, Scoping.QUEUES, Auditing.NEVER, Routing.HOME, Work.NONE,
+        Execution.READ, [HttpRoute("GET /v1/groups?consistency&timeout_ms")]),
+    Operation("put_group", groups.PutGroup, replies.Done,
+        "List an extra group, or change its entry",
+        Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_GROUPS])),
+    Operation("join_group", groups.JoinGroup, replies.Done,
+        "Turn an unused cluster into an extra group",
+        Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_GROUPS])),
+    Operation("retire_group", groups.RetireGroup, replies.Done,
+        "Close an empty extra group forever",
+        Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_GROUPS])),
+    Operation("prefer_leader", groups.PreferLeader, replies.Done,
+        "Name the member that should lead",
+        Roles.ADMIN, Scoping.CLUSTER, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_GROUPS])),
+    Operation("spread_queue", groups.SpreadQueue, replies.Done, "Declare a queue as spread",
+        Roles.DECLARE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_GROUPS])),
+    Operation("copy_settings", groups.CopySettings, replies.Done,
+        "Store the settings of a spread queue in an extra group",
+        Roles.OPERATE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_GROUPS])),
+    Operation("group_set_queue", commands.GroupSetQueue, replies.Done,
+        "Change the settings of a spread queue in the home group",
+        Roles.OPERATE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_GROUPS])),
+    Operation("group_sweep", commands.GroupSweep, replies.Swept,
+        "Apply a bulk action to one group's part of a spread queue",
+        Roles.OPERATE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.WAKES,
+        Logged(Admission.ALWAYS, [_GROUPS])),
+    Operation("group_delete_queue", commands.GroupDeleteQueue, replies.Done,
+        "Delete one group's part of a spread queue",
+        Roles.OPERATE, Scoping.QUEUES, Auditing.ALWAYS, Routing.HOME, Work.NONE,
+        Logged(Admission.ALWAYS, [_DELETION, _GROUPS])),
 )
 # fmt: on
-"""The order is that of the OpenAPI document. Some operations have several routes."""
+"""The order is that of the OpenAPI document."""
 
-_OF_CALL: Final[Mapping[type[Call], Operation]] = {each.call: each for each in OPERATIONS}
-METHODS: Final[Mapping[str, type[Call]]] = {_OF_CALL[call].name: call for call in get_args(Call)}
-METHOD_OF: Final[Mapping[type[Call], str]] = {call: name for name, call in METHODS.items()}
-REPLY_OF: Final[Mapping[type[Call], type[Reply]]] = {each.call: each.reply for each in OPERATIONS}
-NEEDS_IDEMPOTENCY_KEY: Final = (Extend, *get_args(ControlCommand))
+
+def calls_with(*facts: Routing | Work | Execution | Admission) -> frozenset[type[Call]]:
+    """Return the calls whose rows have any of these values. This is meant for import time."""
+    return frozenset(
+        row.call
+        for fact in facts
+        for row in OPERATIONS
+        if fact in (row.routing, row.work, row.execution)
+        or (isinstance(row.execution, Logged) and fact is row.execution.admission)
+    )
+
+
+def _check_rows() -> None:
+    """Fail if the rows disagree with the structs, or with the unions that decode and type them."""
+    all_calls = set(get_args(Call))
+    for name, members, declared in (
+        ("Call", all_calls, METHODS.values()),
+        ("Command", all_calls.intersection(get_args(commands.Command)), LOGGED),
+        ("ReadCall", get_args(calls.ReadCall), calls_with(Execution.READ, Execution.LIST)),
+        ("HistoryRead", get_args(history.HistoryRead), calls_with(Execution.HISTORY)),
+    ):
+        if unmatched := set(members).symmetric_difference(declared):
+            raise TypeError(f"OPERATIONS and the union {name} disagree about {unmatched}")
+    for call, field in TASK_ID_FIELD.items():
+        if field not in ("id", "task_id"):
+            raise TypeError(f"{call} is about one task, so its first field must be id or task_id")
+
+
+METHODS: Final[Mapping[str, type[Call]]] = {row.name: row.call for row in OPERATIONS}
+METHOD_OF: Final[Mapping[type[Call], str]] = {row.call: row.name for row in OPERATIONS}
+REPLY_OF: Final[Mapping[type[Call], type[Reply]]] = {row.call: row.reply for row in OPERATIONS}
+LOGGED: Final[Mapping[type[Call], Logged]] = {
+    row.call: row.execution for row in OPERATIONS if isinstance(row.execution, Logged)
+}
+"""The commands that clients send."""
+TASK_ID_FIELD: Final[Mapping[type[Call], str]] = {
+    row.call: row.call.__struct_fields__[0]
+    for row in OPERATIONS
+    if row.routing is Routing.TASK or row.scoping is Scoping.TASK
+}
+"""The calls about one task, and the field that has its id."""
+NEEDS_IDEMPOTENCY_KEY: Final = (commands.Extend, *get_args(commands.ControlCommand))
 """The calls that need an idempotency key, because their content does not identify a retry."""
+_check_rows()

@@ -1,7 +1,8 @@
 """The capacity and validity checks that a leader runs before it proposes a client's command."""
 
-from collections.abc import Callable, Iterable
-from typing import Final, TypeAlias, TypeGuard, get_args
+from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
+from typing import Final, TypeAlias, TypeGuard
 
 from msgspec import UNSET, structs
 
@@ -12,23 +13,14 @@ from raftq.protocol.commands import (
     Ack,
     Checkpoint,
     ControlCommand,
-    DeleteQueue,
     Edit,
     Enqueue,
     EnqueueParts,
-    GroupCommand,
-    GroupDeleteQueue,
-    GroupSetQueue,
-    GroupSweep,
-    RecordFailures,
     RecordStep,
     SetQueue,
     SetSchedule,
     Settlement,
-    Signal,
-    StartWaits,
     StepCommand,
-    Suspend,
     Sweep,
     new_tasks,
 )
@@ -44,15 +36,16 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import TERMINAL_STATES
 from raftq.protocol.groups import SpreadQueue
-from raftq.protocol.history import Erase, ReportAttempts, RetryTask
+from raftq.protocol.operations import LOGGED, calls_with
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Enqueued, EnqueuedTask
-from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, Unbind, copy_for, matches
-from raftq.protocol.values import AddToValue, DeleteValues, SetResult, SetValue
+from raftq.protocol.topics import Bind, Binding, Copy, Publish, Published, copy_for, matches
+from raftq.protocol.treatment import Admission, VersionGate
+from raftq.protocol.values import SetResult, SetValue
 from raftq.protocol.versions import (
+    ENTRY_VERSION,
     ENTRY_VERSION_6,
     ENTRY_VERSION_8,
-    ENTRY_VERSION_WITH_NAMES,
     ENTRY_VERSION_WITH_TOPICS,
 )
 from raftq.server.schedules import first_tick
@@ -60,24 +53,15 @@ from raftq.server.schedules import first_tick
 ClientCommand: TypeAlias = Enqueue | Settlement | StepCommand | ControlCommand
 """The calls that go into the log directly. A lease arrives as a `LeaseCall`, and only the leader
 fires schedules."""
-_COMMANDS: Final = frozenset(get_args(ClientCommand))
+_WITH_NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
+_WITHOUT_RESERVE: Final = calls_with(Admission.NO_RESERVE)
 _CONTROL_MESSAGE_BYTES_MAX: Final = 16 * limits.KIB
 _CONTROL_BACKLOG_MAX: Final = 100
 _DURABLE_BYTES_FOR_ENQUEUES: Final = limits.DURABLE_BYTES_MAX // 16 * 15
-_VERSION_6_FEATURES: Final[dict[type, str]] = {
-    ReportAttempts: "recording logs",
-    Signal: "a signal",
-    Erase: "erasing a task",
-    RetryTask: "retrying a single task",
-    **dict.fromkeys(
-        (*get_args(GroupCommand), GroupSweep, GroupSetQueue, GroupDeleteQueue),
-        "a group or a spread queue",
-    ),
-}
 
 
 def is_command(call: Call) -> TypeGuard[ClientCommand]:
-    return type(call) in _COMMANDS
+    return type(call) in LOGGED
 
 
 NEEDS_ALL_NODES: Final = (
@@ -114,47 +98,28 @@ def admit(
         return command
     if type(command) is RecordStep and version >= ENTRY_VERSION_8 and not command.follow_ups:
         return command
-    if version < ENTRY_VERSION_WITH_TOPICS:
-        # NotReady makes workers retry, for example if a new cluster's last node starts late.
-        if what := _topics_feature(command):
-            raise NotReady(f"{what} {NEEDS_ALL_NODES}")
-        # These are batched with other callers' requests, so they fail instead of being retried.
-        if version < ENTRY_VERSION_WITH_NAMES and (what := _names_feature(command)):
-            raise Conflict(f"{what} {NEEDS_ALL_NODES}")
-    if version < ENTRY_VERSION_6:
-        if type(command) is SetResult:
-            command = SetValue(*structs.astuple(command))
-        elif isinstance(command, Checkpoint | Suspend):
-            raise NotReady(f"a durable step {NEEDS_ALL_NODES}")
-        elif what := _version_6_feature(command):
-            raise Conflict(f"{what} {NEEDS_ALL_NODES}")
-    if version < ENTRY_VERSION_8 and isinstance(command, RecordStep | RecordFailures | StartWaits):
-        raise NotReady(f"recording the positions and failures of steps {NEEDS_ALL_NODES}")
+    if version < ENTRY_VERSION:
+        command = _for_version(command, version)
     if isinstance(command, SetSchedule | Bind | Publish) and _has_debounce(command):
         raise InvalidRequest("a schedule, a binding or a published task cannot be debounced")
     for queue in target_queues(command):
         if queue in (".", "..") and not machine.has_queue(queue):
             raise InvalidRequest(f"queue name {queue!r} is not valid in a URL; choose another name")
+    if type(command) in _WITH_NEW_TASKS:
+        tasks = command.tasks if type(command) is Enqueue else list(new_tasks(command))
+        _check_parents(tasks)
+        _check_capacity(machine, command, len(tasks), disk_is_full, memory_is_short, has_reserve)
+        return command
+    if type(command) in _WITHOUT_RESERVE and (
+        error := shortage_error(disk_is_full, memory_is_short)
+    ):
+        raise error
     match command:
-        case Enqueue(tasks=tasks):
-            _check_parents(tasks)
-            _check_capacity(
-                machine, command, len(tasks), disk_is_full, memory_is_short, has_reserve
-            )
-        case EnqueueParts() | Publish():
-            tasks = list(new_tasks(command))
-            _check_parents(tasks)
-            _check_capacity(
-                machine, command, len(tasks), disk_is_full, memory_is_short, has_reserve
-            )
         case Ack(items=items):
-            if any([each.follow_ups for each in items]):
+            if any([item.follow_ups for item in items]):
                 _check_parents(new_tasks(command))
         case Checkpoint():
             _check_parents(new_tasks(command))
-        case Signal():
-            if error := shortage_error(disk_is_full, memory_is_short):
-                raise error
         case SetSchedule(schedule=schedule):
             now_ms = max(wall_ms(), machine.wall_now_ms)
             if schedule.cron is not None:  # Store the expanded form, which every version reads.
@@ -176,46 +141,51 @@ def admit(
 
 
 def _is_plain(command: Enqueue) -> bool:
-    return command.queue[0] != "." and not [True for each in command.tasks if each.options]
+    return command.queue[0] != "." and not [True for task in command.tasks if task.options]
 
 
-def _topics_feature(command: ClientCommand) -> str | None:
-    """Return the feature of a command that needs `ENTRY_VERSION_WITH_TOPICS`, if there is one.
+def _for_version(command: ClientCommand, version: int) -> ClientCommand:
+    """Return a command in a form that an older entry version has, or reject it.
 
     An older node would reject the whole log entry, while newer nodes would apply it.
     """
-    if isinstance(command, Bind | Unbind | Publish):
-        return "a topic"
-    if isinstance(command, SetValue | AddToValue | DeleteValues):
-        return "a value"
+    gates = [*_gates_of_fields(command), *LOGGED[type(command)].gates]
+    if closed := [gate for gate in gates if version < gate.version]:
+        gate = min(closed, key=_precedence)
+        raise gate.error(f"{gate.feature} {NEEDS_ALL_NODES}")
+    if type(command) is SetResult and version < ENTRY_VERSION_6:
+        return SetValue(*structs.astuple(command))
+    return command
+
+
+def _precedence(gate: VersionGate) -> tuple[int, bool]:
+    """Prefer the oldest gate, and then one that makes clients retry.
+
+    An App names every task that it publishes, so names count as being as old as topics.
+    """
+    return max(gate.version, ENTRY_VERSION_WITH_TOPICS), gate.error is Conflict
+
+
+def _gates_of_fields(command: ClientCommand) -> Iterator[VersionGate]:
+    """Yield the gates of the fields in use that are newer than their command."""
     if isinstance(command, SetQueue) and command.changes.expires_unused_ms is not UNSET:
-        return "a queue that expires"
-    return None
-
-
-def _version_6_feature(command: ClientCommand) -> str | None:
-    """Return the feature of a command that needs `ENTRY_VERSION_6`, if there is one."""
+        yield VersionGate(5, "a queue that expires", NotReady)
     if isinstance(command, SetQueue) and command.changes.history_ms is not UNSET:
-        return "the retention of a queue's history"
+        yield VersionGate(6, "the retention of a queue's history")
+    if isinstance(command, Sweep) and command.filter.name is not None:
+        yield VersionGate(4, "choosing tasks by name")
+    # Tasks are batched with those of other callers, so they fail instead of being retried.
+    if any(options.name is not None for options in _options(command)):
+        yield VersionGate(4, "naming a task")
     if _has_debounce(command):
-        return "debouncing"
-    return _VERSION_6_FEATURES.get(type(command))
+        yield VersionGate(6, "debouncing")
 
 
 def _has_debounce(command: ClientCommand) -> bool:
-    options = [command.options] if isinstance(command, Bind) else _options(command)
-    return any(each and (each.debounce_key or each.debounce_max_ms) for each in options)
-
-
-def _names_feature(command: ClientCommand) -> str | None:
-    """Return the feature of a command that needs `ENTRY_VERSION_WITH_NAMES`, if there is one."""
-    if isinstance(command, DeleteQueue):
-        return "deleting a queue"
-    if isinstance(command, Sweep) and command.filter.name is not None:
-        return "choosing tasks by name"
-    if any(options.name is not None for options in _options(command)):
-        return "naming a task"
-    return None
+    all_options = [command.options] if isinstance(command, Bind) else _options(command)
+    return any(
+        options and (options.debounce_key or options.debounce_max_ms) for options in all_options
+    )
 
 
 def _options(command: ClientCommand) -> list[TaskOptions]:
@@ -248,7 +218,7 @@ def target_queues(command: ClientCommand) -> list[str | None]:
 
 def _check_capacity(
     machine: Machine,
-    command: Enqueue | EnqueueParts | Publish,
+    command: ClientCommand,
     count: int,
     disk_is_full: Callable[[], bool],
     memory_is_short: Callable[[], bool],
@@ -275,14 +245,14 @@ def _check_capacity(
         raise error
 
 
-def _is_control_message(command: Enqueue | EnqueueParts | Publish, machine: Machine) -> bool:
+def _is_control_message(command: ClientCommand, machine: Machine) -> bool:
     """Return whether a command is one small message for temporary queues that are nearly empty.
 
     A Celery worker exchanges such messages with its peers, and does not start if that fails.
     """
     if isinstance(command, Publish):
         task = command.task
-        queues = [each.queue for each in _matching_bindings(command.topic, machine)]
+        queues = [binding.queue for binding in _matching_bindings(command.topic, machine)]
     elif isinstance(command, Enqueue) and len(command.tasks) == 1:
         task, queues = command.tasks[0], [command.queue]
     else:
@@ -299,7 +269,8 @@ def _unfinished(queue: str, machine: Machine) -> int:
 
 
 def _matching_bindings(topic: str, machine: Machine) -> list[Binding]:
-    return [each for each in machine.bindings.candidates(topic) if matches(each.pattern, topic)]
+    candidates = machine.bindings.candidates(topic)
+    return [binding for binding in candidates if matches(binding.pattern, topic)]
 
 
 def _cluster_full(usage: str, limit: int) -> QueueFull:
@@ -337,17 +308,17 @@ def response_if_stored(command: ClientCommand, machine: Machine) -> Enqueued | P
             return _stored_copies(command, machine)
         case _:
             return None
-    found: list[EnqueuedTask] = []
+    stored: list[EnqueuedTask] = []
     for queue, task in requested:
         if (existing := machine.existing_task(queue, task)) is None:
             return None
-        found.append(existing)
-    return Enqueued(found)
+        stored.append(existing)
+    return Enqueued(stored)
 
 
 def _stored_copies(command: Publish, machine: Machine) -> Published | None:
     copies: dict[str, Copy] = {}
-    for binding in sorted(_matching_bindings(command.topic, machine), key=lambda each: each.key):
+    for binding in sorted(_matching_bindings(command.topic, machine), key=attrgetter("key")):
         if binding.listener not in copies:
             task = machine.existing_task(binding.queue, copy_for(binding, command.task))
             if task is None:
@@ -377,7 +348,7 @@ def _check_binding_options(options: TaskOptions) -> None:
 
 
 def _check_edit(command: Edit) -> None:
-    times = [each for each in (command.delay_ms, command.not_before_at_ms) if each is not None]
+    times = [time for time in (command.delay_ms, command.not_before_at_ms) if time is not None]
     if len(times) > 1:
         raise InvalidRequest("an edit takes either delay_ms or not_before_at_ms, not both")
     if not times and command.priority is None:

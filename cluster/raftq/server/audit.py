@@ -13,11 +13,11 @@ import msgspec
 from msgspec import structs
 
 from raftq.protocol.calls import Call
-from raftq.protocol.commands import Cancel, DeleteQueue, Edit, SetQueue, SetSchedule, Signal, Sweep
+from raftq.protocol.commands import Cancel, DeleteQueue, SetQueue, SetSchedule, Signal, Sweep
 from raftq.protocol.errors import OutcomeUnknown
 from raftq.protocol.fields import SweepAction
-from raftq.protocol.history import Erase, HistoryCall, RetryTask
-from raftq.protocol.operations import METHOD_OF
+from raftq.protocol.history import HistoryCall, RetryTask
+from raftq.protocol.operations import METHOD_OF, TASK_ID_FIELD
 from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import Change, ChangeList, Done, Reply, Swept
 from raftq.protocol.topics import Bind, Unbind
@@ -51,14 +51,14 @@ class Audit:
         """Load the changes from before this start."""
         for topic, kept in (("audit", self._changes), ("signals", self._signals)):
             stored: list[Change] = await self._history.notes(topic, Change) if self._history else []
-            by_number = {each.number: each for each in (*stored, *kept)}
+            by_number = {change.number: change for change in (*stored, *kept)}
             kept.clear()
-            kept.extend(by_number[each] for each in sorted(by_number))
+            kept.extend(by_number[number] for number in sorted(by_number))
             self._number = max([self._number, *by_number])
 
     def after(self, number: int) -> ChangeList:
-        newer = [each for each in (*self._changes, *self._signals) if each.number > number]
-        return ChangeList(sorted(newer, key=lambda each: each.number))
+        newer = [change for change in (*self._changes, *self._signals) if change.number > number]
+        return ChangeList(sorted(newer, key=lambda change: change.number))
 
     def record(self, who: str, host: str, operation: str, what: str, outcome: str = "ok") -> None:
         at_ms = self._wall_ms()
@@ -95,8 +95,8 @@ class Audit:
     def _record_copy(self, who: str, host: str, operation: str) -> None:
         """Record a copy of the history once, because its pages would displace all real changes."""
         since_ms = self._wall_ms() - _COPY_MS
-        recent = takewhile(lambda each: each.at_ms > since_ms, reversed(self._changes))
-        if not any((each.who, each.operation) == (who, operation) for each in recent):
+        recent = takewhile(lambda change: change.at_ms > since_ms, reversed(self._changes))
+        if not any((change.who, change.operation) == (who, operation) for change in recent):
             self.record(who, host, operation, "")
 
 
@@ -126,17 +126,19 @@ def _describe(call: Call) -> str:
     """Format the arguments of a call, without its payload."""
     fields = structs.asdict(call)
     if isinstance(call, Cancel):
-        fields["ids"] = [UUID(bytes=each) for each in call.ids]
-    elif isinstance(call, Edit | Erase):
-        fields["id"] = UUID(bytes=call.id)
+        fields["ids"] = [UUID(bytes=task_id) for task_id in call.ids]
     elif isinstance(call, RetryTask):
         is_edited = call.payload is not None
-        fields = {"id": UUID(bytes=call.id), "is_edited": is_edited, "from_step": call.from_step}
+        fields = {"id": call.id, "is_edited": is_edited, "from_step": call.from_step}
     elif isinstance(call, Signal):
-        fields = {"id": UUID(bytes=call.id), "name": call.name}
+        fields = {"id": call.id, "name": call.name}
     elif isinstance(call, SetSchedule):
         fields = {"name": call.name, "schedule": structs.replace(call.schedule, payload=b"")}
     elif isinstance(call, Sweep):
         del fields["after"], fields["until"], fields["tasks_max"]
-    given = {name: each for name, each in fields.items() if each is not None}
-    return " ".join(f"{name}={msgspec.json.encode(each).decode()}" for name, each in given.items())
+    if id_field := TASK_ID_FIELD.get(type(call)):
+        fields = {**fields, id_field: UUID(bytes=getattr(call, id_field))}
+    given = {name: value for name, value in fields.items() if value is not None}
+    return " ".join(
+        f"{name}={msgspec.json.encode(value).decode()}" for name, value in given.items()
+    )

@@ -41,9 +41,11 @@ from raftq.protocol.errors import (
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import Erase, RetryTask
 from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
+from raftq.protocol.operations import TASK_ID_FIELD, calls_with
 from raftq.protocol.recall import RecalledTask, RecallTasks
 from raftq.protocol.replies import Reply, Settled, SettledTask, TaskStatus
 from raftq.protocol.topics import Publish
+from raftq.protocol.treatment import Routing
 from raftq.protocol.versions import ENTRY_VERSION_9
 from raftq.server.admission import NEEDS_ALL_NODES, ClientCommand
 from raftq.server.history.lookups import Lookups
@@ -55,9 +57,10 @@ Propose: TypeAlias = Callable[
 _RECALL_SECONDS: Final = limits.RECALL_MS / 2_000
 """A recall must end well before the first tasks that it holds are released."""
 _WITH_PARENTS: Final = frozenset({Enqueue, EnqueueParts, Publish, Checkpoint, RecordStep})
-_WITH_IDS: Final = frozenset(
-    {*_WITH_PARENTS, Ack, Suspend, StartWaits, Cancel, Confirm, Edit, Signal, RetryTask, Erase}
+_WITH_IDS: Final = (
+    calls_with(Routing.TASK, Routing.TASKS) | _WITH_PARENTS | {Ack, Suspend, StartWaits}
 )
+_ACTIONS: Final[dict[type, str]] = {Signal: "receive a signal", RetryTask: "be retried"}
 _NOT_READY: Final = SettledTask(None, NotReady.code)
 
 
@@ -134,13 +137,13 @@ class EvictedTasks:
         """Return the true response to a command whose first response names an unknown task."""
         if not self._replica.machine.has_evicted:
             return first.result()
-        if isinstance(command, Signal | RetryTask):
-            if (task := await self._lookups.outcome(command.id)) is not None:
-                what = "receive a signal" if isinstance(command, Signal) else "be retried"
-                raise Conflict(f"the task is {task.state}, so it cannot {what}")
-            return first.result()
         if isinstance(command, Cancel | Confirm | Edit):
             return await self._correct_items(command, _settled(first.result()))
+        if field := TASK_ID_FIELD.get(type(command)):
+            if (task := await self._lookups.outcome(getattr(command, field))) is not None:
+                action = _ACTIONS.get(type(command), "be changed")
+                raise Conflict(f"the task is {task.state}, so it cannot {action}")
+            return first.result()
         if self._replica.machine.entry_version < ENTRY_VERSION_9:
             await self._explain_upgrade(command)
             return first.result()
@@ -157,8 +160,8 @@ class EvictedTasks:
         unknown = {task_id: item for task_id, item in pairs if _is_unknown(item)}
         answers: dict[bytes, SettledTask] = {}
         try:
-            async for found in self._lookups.outcomes(unknown):
-                answers.update({each.id: _answer_for(command, each) for each in found})
+            async for outcomes in self._lookups.outcomes(unknown):
+                answers.update({task.id: _answer_for(command, task) for task in outcomes})
         except NotReady:
             if len(unknown) == len(ids):
                 raise
@@ -185,14 +188,15 @@ class EvictedTasks:
         """Reject an enqueue whose parent exists, but which an older member could not recall."""
         if isinstance(command, Ack):
             return
-        async for found in self._lookups.outcomes(self._evicted(_parents(command))):
-            if found:
+        async for outcomes in self._lookups.outcomes(self._evicted(_parents(command))):
+            if outcomes:
                 raise Conflict(
-                    f"depending on task {found[0].uuid}, which has left memory, {NEEDS_ALL_NODES}"
+                    f"depending on task {outcomes[0].uuid}, which has left memory, "
+                    f"{NEEDS_ALL_NODES}"
                 )
 
     def _evicted(self, task_ids: Sequence[bytes]) -> list[bytes]:
-        return [each for each in task_ids if self._replica.machine.record_of(each) is None]
+        return [task_id for task_id in task_ids if self._replica.machine.record_of(task_id) is None]
 
     async def _recall(self, task_ids: list[bytes], deadline: float) -> None:
         """Hold in memory those of some tasks whose results can be read.
@@ -225,10 +229,10 @@ class EvictedTasks:
                 RecallTasks(task_ids[at : at + limits.STEP_CHILDREN_MAX]), deadline
             )
         await replica.between_entries()
-        async for found in self._lookups.outcomes(self._evicted(task_ids)):
+        async for outcomes in self._lookups.outcomes(self._evicted(task_ids)):
             if replica.view().term != term:
                 raise NotLeader("the leader has changed")
-            if tasks := [RecalledTask.of(each) for each in found if each.id not in erased]:
+            if tasks := [RecalledTask.of(task) for task in outcomes if task.id not in erased]:
                 if error := self._shortage():
                     raise error
                 await replica.propose(RecallTasks(evicted=tasks), deadline)
@@ -236,20 +240,20 @@ class EvictedTasks:
 
 def _may_meet_unknown_task(command: ClientCommand) -> bool:
     if type(command) is Enqueue:  # This and the next are the most common commands.
-        return any([each.options and each.options.depends_on for each in command.tasks])
-    if type(command) is Ack and not any([each.follow_ups for each in command.items]):
+        return any([task.options and task.options.depends_on for task in command.tasks])
+    if type(command) is Ack and not any([item.follow_ups for item in command.items]):
         return False
     if type(command) is Ack or type(command) in _WITH_PARENTS:
-        return any(each.options and each.options.depends_on for each in new_tasks(command))
+        return any(task.options and task.options.depends_on for task in new_tasks(command))
     return True
 
 
 def _parents(command: ClientCommand) -> list[bytes]:
     """Return the distinct parents of a command's tasks that it does not create itself."""
     tasks = list(new_tasks(command))
-    new_ids = {each.id for each in tasks}
+    new_ids = {task.id for task in tasks}
     parents = (x for task in tasks if task.options for x in task.options.depends_on)
-    return [each for each in dict.fromkeys(parents) if each not in new_ids]
+    return [parent for parent in dict.fromkeys(parents) if parent not in new_ids]
 
 
 def _second_key(key: IdempotencyKey | None) -> IdempotencyKey | None:

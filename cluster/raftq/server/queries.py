@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, TypeGuard, TypeVar, assert_never, get_args
+from typing import Final, TypeGuard, TypeVar, assert_never
 
 from msgspec import structs
 
@@ -40,6 +40,7 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import Consistency, TaskId, TaskState
 from raftq.protocol.groups import GroupsCall
+from raftq.protocol.operations import calls_with
 from raftq.protocol.replies import (
     LimitStatus,
     NameList,
@@ -60,6 +61,7 @@ from raftq.protocol.replies import (
 )
 from raftq.protocol.steps import StepList, StepsCall
 from raftq.protocol.topics import Binding, BindingList, BindingsCall
+from raftq.protocol.treatment import Execution
 from raftq.protocol.values import ValueList, ValuesCall
 from raftq.protocol.wire import codec
 from raftq.server.history.local import History
@@ -74,19 +76,8 @@ _ROWS_PER_STEP: Final = 200
 """The number of rows that a listing builds before it yields to the event loop."""
 _STATUS_BYTES: Final = 1_000
 """An upper estimate of the size of a task's status, without its variable-length fields."""
-_READS: Final = frozenset(get_args(ReadCall))
-_LISTS: Final = (
-    BindingsCall,
-    TasksCall,
-    QueuesCall,
-    SettingsCall,
-    SchedulesCall,
-    NewestTasksCall,
-    NamesCall,
-    WorkersCall,
-    ResumesCall,
-)
-"""The queries whose cost grows with the size of the state."""
+_READS: Final = calls_with(Execution.READ, Execution.LIST)
+_LISTS: Final = calls_with(Execution.LIST)
 
 
 def is_read(call: Call) -> TypeGuard[ReadCall]:
@@ -153,13 +144,13 @@ class Queries:
             return None
         answer: asyncio.Future[Reply] = self._loop.create_future()
 
-        def end(found: TaskStatus | None) -> None:
+        def end(status: TaskStatus | None) -> None:
             if answer.done():
                 return
-            if found is None or _may_be_retried(found):
+            if status is None or _may_be_retried(status):
                 answer.set_exception(NotLeader("the task must be read after a read barrier"))
             else:
-                answer.set_result(found)
+                answer.set_result(status)
 
         index = replica.applied_index
         if is_finished(status):
@@ -186,12 +177,12 @@ class Queries:
             status = await read_task(task_call)
             if is_finished(status) or self._is_shutting_down or self._loop.time() >= wait_ends_at:
                 return status
-            found = await self.results.until_finished(
+            finished = await self.results.until_finished(
                 call.task_id, status.applied_index, wait_ends_at
             )
-            if found is not None:
+            if finished is not None:
                 is_stale = call.consistency is Consistency.STALE
-                return structs.replace(found, lag_ms=self._lag_ms() if is_stale else None)
+                return structs.replace(finished, lag_ms=self._lag_ms() if is_stale else None)
 
     def _lag_ms(self) -> int:
         """Return an upper bound on the staleness of the local state."""
@@ -222,15 +213,15 @@ def read(machine: Machine, workers: Workers, call: ReadCall, index: int = 0) -> 
         case ValuesCall():
             return read_values(machine, call, index)
         case BindingsCall():
-            remaining = (each for each in machine.bindings.rows() if each.key > (call.after or ""))
-            return BindingList(*_page(remaining, lambda each: each.key))
+            remaining = (row for row in machine.bindings.rows() if row.key > (call.after or ""))
+            return BindingList(*_page(remaining, lambda row: row.key))
         case GroupsCall():
             return machine.group_table()
         case NamesCall():
             return NameList(machine.names())
         case WorkersCall():
             statuses = workers.statuses(machine.held_tasks(), call.after)
-            return WorkerList(*_page(statuses, lambda each: each.worker))
+            return WorkerList(*_page(statuses, lambda status: status.worker))
         case WhyCall():
             why = machine.why(call.task_id)
             if why is None:
@@ -284,7 +275,7 @@ def _resumes(machine: Machine, call: ResumesCall) -> Resumes:
         dead = list(machine.search(wanted)) if may_be_dead else []
     else:
         tasks = map(machine.record_of, dict.fromkeys(call.task_ids))
-        dead = [each for each in tasks if each is not None and each.state is TaskState.DEAD]
+        dead = [task for task in tasks if task is not None and task.state is TaskState.DEAD]
     return Resumes(len(dead), len(machine.resumed_by(dead)), machine.count_resumable(dead))
 
 
@@ -308,21 +299,21 @@ def _queues(machine: Machine, after: str | None) -> QueueList:
     if after is not None and after not in names:
         raise InvalidRequest(f"invalid page cursor: there is no queue {after}")
     first = 0 if after is None else names.index(after) + 1
-    return QueueList(*_page(map(machine.queue, names[first:]), lambda each: each.queue))
+    return QueueList(*_page(map(machine.queue, names[first:]), lambda status: status.queue))
 
 
 def _settings(machine: Machine, after: str | None) -> Settings:
     settings = machine.settings()
-    remaining = [each for each in settings.limits if after is None or each.key > after]
-    return Settings(settings.quota, *_page(remaining, lambda each: each.key))
+    remaining = [limit for limit in settings.limits if after is None or limit.key > after]
+    return Settings(settings.quota, *_page(remaining, lambda limit: limit.key))
 
 
 def _schedules(machine: Machine, name: str | None, after: str | None) -> ScheduleList:
-    found = machine.schedule_list(name).schedules
-    if name is not None and not found:
+    schedules = machine.schedule_list(name).schedules
+    if name is not None and not schedules:
         raise UnknownSchedule(f"there is no schedule {name}")
-    remaining = [each for each in found if after is None or each.name > after]
-    return ScheduleList(*_page(remaining, lambda each: each.name))
+    remaining = [status for status in schedules if after is None or status.name > after]
+    return ScheduleList(*_page(remaining, lambda status: status.name))
 
 
 def _page(items: Iterable[T], name_of: Callable[[T], str]) -> tuple[list[T], str | None]:

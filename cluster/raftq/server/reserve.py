@@ -6,7 +6,7 @@ that is left for the journal and for a snapshot. See docs/decisions/0023-admissi
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import ClassVar, Final
 
 from msgspec import structs
 
@@ -26,9 +26,10 @@ from raftq.protocol.commands import (
     StepCommand,
 )
 from raftq.protocol.errors import QueueFull, UnavailableError
-from raftq.protocol.history import ReportAttempts
+from raftq.protocol.operations import LOGGED
 from raftq.protocol.topics import Bind, Binding
-from raftq.protocol.values import AddToValue, SetResult, SetValue
+from raftq.protocol.treatment import Admission
+from raftq.protocol.values import AddToValue, SetValue
 from raftq.protocol.wire import codec
 from raftq.server.admission import ClientCommand, shortage_error
 
@@ -80,24 +81,11 @@ class Reserve:
         Raises:
             DiskFull, RateLimited, QueueFull: There is no capacity for what the command stores.
         """
-        if type(command) is Ack:
-            self._check_ack(command, machine)
-        elif type(command) is SetValue or type(command) is SetResult or type(command) is AddToValue:
-            self._check_value(command, machine)
-        elif (
-            type(command) is Checkpoint
-            or type(command) is RecordStep
-            or type(command) is RecordFailures
-        ):
-            self._check_step(command, machine)
-        elif type(command) is ReportAttempts:
-            if error := self._shortage():  # Logs must not use up what acks need.
-                raise error
-        elif type(command) is Extend or type(command) is Fail:
-            return command if self.is_available() else _without_details(command)
-        elif type(command) is SetQueue or type(command) is Bind or type(command) is SetSchedule:
-            self._check_setting(command, machine)
-        return command
+        rule = _RULE_OF[type(command)]
+        return command if rule is None else rule(self, command, machine) or command
+
+    def _trim(self, command: Extend | Fail, machine: Machine) -> Extend | Fail:
+        return command if self.is_available() else _without_details(command)
 
     def _check_ack(self, command: Ack, machine: Machine) -> None:
         spare_bytes = self._spare_bytes()
@@ -166,6 +154,21 @@ class Reserve:
 
     def _shortage(self) -> UnavailableError | None:
         return shortage_error(self._disk_is_full, self._memory_is_short)
+
+    RULES: ClassVar[dict[Admission, Callable[..., ClientCommand | None] | None]] = {
+        Admission.ALWAYS: None,
+        Admission.NEW_TASKS: None,  # `admit` has decided on these two.
+        Admission.NO_RESERVE: None,
+        Admission.ACK: _check_ack,
+        Admission.STEP: _check_step,
+        Admission.VALUE: _check_value,
+        Admission.SETTING: _check_setting,
+        Admission.LEASE_UPDATE: _trim,
+    }
+    """A rule raises an error, returns a replacement for the command, or accepts it with None."""
+
+
+_RULE_OF: Final = {call: Reserve.RULES[logged.admission] for call, logged in LOGGED.items()}
 
 
 def _stored_bytes(item: AckItem) -> int:

@@ -53,8 +53,9 @@ from raftq.protocol.history import (
     TaskFindings,
 )
 from raftq.protocol.idempotency import IdempotencyKey, IdempotencyKeySource, new_idempotency_key
-from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY
+from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY, calls_with
 from raftq.protocol.replies import ClusterStatus, Leased, Reply, TaskStatus
+from raftq.protocol.treatment import Execution
 from raftq.protocol.values import ValuesCall
 from raftq.server.admission import ClientCommand, admit, is_command, shortage_error
 from raftq.server.audit import Audit
@@ -79,14 +80,8 @@ _log = logging.getLogger(__name__)
 
 _TRANSFER_TIMEOUT_SECONDS: Final = 3.0
 _GROUP_CHANGES: Final = frozenset({PutGroup, SpreadQueue})
-_CHANGES_NOTHING: Final = (
-    ClusterCall
-    | AnnounceWorker
-    | MemberCall
-    | ChangesCall
-    | HistoryRead
-    | FindingsCall
-    | HistoryCall
+_CHANGES_NOTHING: Final = calls_with(
+    Execution.READ, Execution.LIST, Execution.HISTORY, Execution.STATUS, Execution.UNREPLICATED
 )
 
 
@@ -215,7 +210,7 @@ class Service:
 
         Args:
             deadline: The event-loop time at which the caller gives up.
-            mark: The idempotency key. One is generated if the call needs it.
+            idempotency_key: The call's key. One is generated if the call needs it.
             began_at: When the call was first sent, if that was earlier. Long polls and the age of
                 the idempotency key are measured from then.
             may_have_happened: Whether the call was sent before, with an unknown outcome.
@@ -236,7 +231,7 @@ class Service:
                     call, deadline, wait_ends_at, key_source.idempotency_key(is_repeat)
                 ),
                 deadline,
-                changes_something=not is_read(call) and not isinstance(call, _CHANGES_NOTHING),
+                changes_something=type(call) not in _CHANGES_NOTHING,
                 may_have_happened=may_have_happened,
             )
         finally:
@@ -248,11 +243,11 @@ class Service:
         Raises:
             NoLeader, ShuttingDown: No leader responded by the deadline.
         """
-        found = await self._retries.until_answered(
+        status = await self._retries.until_answered(
             lambda _: self._try_leader(ClusterCall(), deadline), deadline, changes_something=False
         )
-        assert isinstance(found, ClusterStatus)
-        return found.applied_index
+        assert isinstance(status, ClusterStatus)
+        return status.applied_index
 
     async def catch_up(self, deadline: float) -> None:
         """Wait until this node has applied every write acknowledged so far."""
@@ -270,7 +265,7 @@ class Service:
         if call.id == status.node:
             return status if isinstance(call, MemberCall) else self.audit.after(call.after)
         # A node that reports no version is too old to support these calls.
-        if not any(each.id == call.id and each.reachable and each.version for each in status.nodes):
+        if not any(node.id == call.id and node.reachable and node.version for node in status.nodes):
             raise Conflict(f"{call.id} is not a member, is unreachable, or runs an older version")
         try:
             async with asyncio.timeout_at(deadline):

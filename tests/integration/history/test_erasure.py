@@ -40,7 +40,12 @@ ONLY_IN_LOG = {"rawpayload", "secret", "header", "celeryheader"}
 BRIDGE_RESULTS = {x for x in READABLE if re.match("celery|dramatiq|django", x)} - {
     "dramatiqargument"
 }
-READS = [each for each in OPERATIONS if each.http.startswith("GET")]
+READS = {
+    route.http: operation
+    for operation in OPERATIONS
+    for route in operation.routes
+    if route.http.startswith("GET")
+}
 OTHER_PATHS = ["/v1/search/export", "/page/status", "/page/curves?span=6h", "/metrics"]
 RELEASING_RESULTS = """
 from raftq.protocol import limits
@@ -78,7 +83,7 @@ def run_marked_tasks(cluster, function):
 def native_reads(node, choices):
     """Yield the reply to each read of the operations table, for each choice of its arguments."""
     with Client(node.native, timeout=60) as client:
-        for operation in {each.name: each for each in READS}.values():
+        for operation in {read.name: read for read in READS.values()}.values():
             required = [x.name for x in msgspec.structs.fields(operation.call) if x.required]
             names = ["member" if each == "id" else each for each in required]
             for values in product(*map(choices.__getitem__, names)):
@@ -91,7 +96,7 @@ def native_reads(node, choices):
 
 
 def http_reads(node, choices):
-    for path in [each.http.split()[1].partition("?")[0] for each in READS] + OTHER_PATHS:
+    for path in [http.split()[1].partition("?")[0] for http in READS] + OTHER_PATHS:
         names = re.findall(r"{(\w+)}", path)
         for values in product(*map(choices.__getitem__, names)):
             answer = call(node, "GET", path.format(**dict(zip(names, values, strict=True))))

@@ -172,9 +172,9 @@ def test_every_operation_is_allowed_to_its_roles_and_to_no_other(node):
 
 def test_http_and_the_dashboard_enforce_the_same_roles(node):
     lines = {
-        re.sub(r"\{\w+\}", "1", each.http.partition("?")[0]): WHO[each.name]
-        for each in OPERATIONS
-        if each.http
+        re.sub(r"\{\w+\}", "1", route.http.partition("?")[0]): WHO[operation.name]
+        for operation in OPERATIONS
+        for route in operation.routes
     }
     lines |= {"GET /v1/backup": "a", "POST /page/mend": "oa"}
     lines |= dict.fromkeys(

@@ -6,6 +6,7 @@ A new operation adds a line to `RECORDED`. A change to an existing line is a cha
 import asyncio
 import sys
 from contextlib import suppress
+from pathlib import Path
 from random import Random
 from unittest.mock import AsyncMock, MagicMock
 
@@ -14,7 +15,7 @@ from msgspec import UNSET, inspect, structs
 
 from raftq.client.groups import abandoned, by_task, routing
 from raftq.client.transport import fail_fast, retries
-from raftq.protocol import limits
+from raftq.protocol import limits, operations
 from raftq.protocol.auth.grants import Grant
 from raftq.protocol.auth.roles import Role
 from raftq.protocol.commands import EnqueuePart
@@ -325,3 +326,22 @@ def test_every_operation_is_treated_as_recorded():
 def test_requests_that_are_not_calls_have_roles_too(name, allowed, audited, is_cluster_wide):
     assert (roles(name), audit(name)) == (allowed, audited)
     assert (name not in Grant("", "", queues=("q",)).operations) is is_cluster_wide
+
+
+@pytest.mark.parametrize(
+    ("module", "old", "new", "problem"),
+    [
+        (operations, 'Operation("why", calls.WhyCall', 'Operation("why", calls.TaskCall', "Call"),
+        (operations, "Auditing.OPERATORS, Routing.TASK, Work.ADDS,", "", "Missing required"),
+        (operations, "(Admission.NEW_TASKS, [])", "(Admission.NEW_TASKS)", "Missing required"),
+        (operations, "Logged(Admission.ACK, [])", "Execution.LEASE", "union Command"),
+        (operations, "Execution.LIST", "Execution.STATUS", "union ReadCall"),
+        (operations, "Routing.HOME", "Routing.TASK", "first field"),
+        (routing, "**totals.HANDLERS,", "", "QueueCall"),
+    ],
+)
+def test_an_omission_fails_at_import(module, old, new, problem):
+    source = Path(module.__file__).read_text()
+    assert old in source
+    with pytest.raises(TypeError, match=problem):
+        exec(source.replace(old, new, 1), {"__name__": module.__name__})

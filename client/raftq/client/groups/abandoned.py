@@ -9,26 +9,28 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from raftq.protocol.calls import Call
-from raftq.protocol.commands import Ack, Checkpoint, Edit, Enqueue, EnqueueParts, Signal, Sweep
+from raftq.protocol.commands import Ack, Checkpoint, Sweep
 from raftq.protocol.errors import CommitTimeout, Conflict, LeaseLost
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.groups import TAKES_NO_TASKS
-from raftq.protocol.history import RetryTask
+from raftq.protocol.operations import calls_with
 from raftq.protocol.replies import Settled, SettledTask
+from raftq.protocol.treatment import Work
 
 TRUST_SECONDS: Final = 3.0
 """How long after the start of a read a client assumes that the listed groups are not retired."""
+_MAY_ADD_WORK: Final = calls_with(Work.WAKES, Work.ADDS)
 
 
 def adds_work(call: Call) -> bool:
     """Return whether the success of a call promises that a task will run."""
     if isinstance(call, Ack):
-        return any([each.follow_ups for each in call.items])
+        return any([item.follow_ups for item in call.items])
     if isinstance(call, Checkpoint):
         return bool(call.follow_ups)
     if isinstance(call, Sweep):
         return call.action in (SweepAction.REDRIVE, SweepAction.MOVE)
-    return isinstance(call, Enqueue | EnqueueParts | RetryTask | Signal | Edit)
+    return type(call) in _MAY_ADD_WORK
 
 
 async def call_unless_abandoned(

@@ -3,28 +3,20 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast, get_args
+from typing import Any, Final, TypeVar, cast
 from uuid import UUID
 
 from msgspec import structs
 
 from raftq.client.groups.directory import Directory, RaftGroup
-from raftq.protocol.calls import Call, PayloadCall, ResultCall, ResumesCall, TaskCall, WhyCall
+from raftq.protocol.calls import Call, ResumesCall, TaskCall
 from raftq.protocol.commands import (
-    Ack,
     Cancel,
     Confirm,
-    Edit,
     Enqueue,
     EnqueuePart,
     EnqueueParts,
-    Extend,
-    Fail,
-    Requeue,
-    Signal,
-    StartWaits,
     StepCommand,
-    Suspend,
 )
 from raftq.protocol.errors import (
     CommitTimeout,
@@ -38,11 +30,12 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import Consistency
 from raftq.protocol.groups import OTHER_GROUP, GroupsCall, GroupState
-from raftq.protocol.history import Erase, RecordCall, ReportAttempts, RetryTask, WorkflowCall
+from raftq.protocol.history import Erase, ReportAttempts
+from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD, calls_with
 from raftq.protocol.options import NewTask
 from raftq.protocol.placement import HOME, home_option, spread_group, token_group
 from raftq.protocol.replies import Done, Enqueued, Settled, SettledTask, TaskStatus
-from raftq.protocol.steps import StepsCall
+from raftq.protocol.treatment import Routing
 
 T = TypeVar("T")
 Handler = Callable[[Directory, Any, float], Awaitable[object]]
@@ -52,13 +45,11 @@ SEQUENCE_BITS: Final = 47
 _SHORT_SECONDS: Final = 2.0
 """The time limit for asking a group that probably does not have the task."""
 _GONE: Final = "which is retired and no longer running"
-_ID_FIELDS: Final[Mapping[type, str]] = {
-    **dict.fromkeys((TaskCall, ResultCall, WhyCall, PayloadCall, StepsCall), "task_id"),
-    **dict.fromkeys((RecordCall, WorkflowCall), "task_id"),
-    **dict.fromkeys((Edit, Signal, RetryTask, Erase), "id"),
-}
-_BY_TOKENS: Final = (Ack, Fail, Requeue, Extend, Suspend, StartWaits, ReportAttempts)
-_BY_TOKEN: Final = get_args(StepCommand)
+_BY_TASK: Final = calls_with(Routing.TASK)
+_BY_TASKS: Final = calls_with(Routing.TASKS)
+_BY_NEW_TASKS: Final = calls_with(Routing.NEW_TASKS)
+_BY_TOKEN: Final = calls_with(Routing.TOKEN)
+_BY_TOKENS: Final = calls_with(Routing.TOKENS)
 
 
 def names_extra_group(call: Any) -> bool:
@@ -66,15 +57,15 @@ def names_extra_group(call: Any) -> bool:
     kind: type = call.__class__
     if kind in _BY_TOKENS:
         return any([token_group(each.token) for each in call.items])
-    if kind is Enqueue or kind is EnqueueParts:
+    if kind in _BY_NEW_TASKS:
         return any([spread_group(task.id) for _, task in _new_tasks(call)])
-    if kind is Cancel or kind is Confirm:
+    if kind in _BY_TASKS:
         return any(map(spread_group, call.ids))
     if kind is ResumesCall:
         return any(map(spread_group, call.task_ids))
     if kind in _BY_TOKEN:
         return token_group(call.token) != HOME
-    return kind in _ID_FIELDS and bool(spread_group(getattr(call, _ID_FIELDS[kind])))
+    return kind in _BY_TASK and bool(spread_group(getattr(call, TASK_ID_FIELD[kind])))
 
 
 def localized(reply: T, group: RaftGroup) -> T:
@@ -110,7 +101,7 @@ async def group_of(directory: Directory, number: int | None, timeout: float) -> 
 
 
 async def _one_task(directory: Directory, call: Any, timeout: float) -> object:
-    task_id: bytes = getattr(call, _ID_FIELDS[type(call)])
+    task_id: bytes = getattr(call, TASK_ID_FIELD[type(call)])
     group = await group_of(directory, spread_group(task_id), timeout)
     sent = call
     if getattr(call, "min_index", 0) or getattr(call, "consistency", None) is Consistency.STALE:
@@ -293,12 +284,15 @@ async def _enqueue(directory: Directory, call: Enqueue | EnqueueParts, timeout: 
     return await send()
 
 
+_HANDLER_OF: Final[Mapping[Routing, Handler]] = {
+    Routing.TASK: _one_task,
+    Routing.TASKS: _by_ids,
+    Routing.NEW_TASKS: _enqueue,
+    Routing.TOKEN: _by_token,
+    Routing.TOKENS: _by_tokens,
+}
 HANDLERS: Final[Mapping[type, Handler]] = {
-    **dict.fromkeys(_ID_FIELDS, _one_task),
-    **dict.fromkeys(_BY_TOKENS, _by_tokens),
-    Cancel: _by_ids,
-    Confirm: _by_ids,
-    Enqueue: _enqueue,
-    EnqueueParts: _enqueue,
-    **dict.fromkeys(_BY_TOKEN, _by_token),
+    row.call: _HANDLER_OF[row.routing]
+    for row in OPERATIONS
+    if row.routing not in (Routing.HOME, Routing.ALL)
 }

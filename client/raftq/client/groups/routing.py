@@ -10,7 +10,9 @@ from raftq.client.groups.directory import Directory
 from raftq.client.transport.fail_fast import full_timeout, may_fail_fast
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import GroupSweep, Sweep
+from raftq.protocol.operations import calls_with
 from raftq.protocol.replies import Done, Enqueued, Swept
+from raftq.protocol.treatment import Routing
 
 _ACROSS_GROUPS: Final[Mapping[type, by_task.Handler]] = {
     **history.HANDLERS,
@@ -18,6 +20,8 @@ _ACROSS_GROUPS: Final[Mapping[type, by_task.Handler]] = {
     **settings.HANDLERS,
     **totals.HANDLERS,
 }
+if _unmatched := _ACROSS_GROUPS.keys() ^ calls_with(Routing.ALL):
+    raise TypeError(f"a call has a handler exactly if it has Routing.ALL; check {_unmatched}")
 
 
 def is_routed(call: Call) -> bool:

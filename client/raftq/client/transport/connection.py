@@ -20,7 +20,6 @@ from raftq.client.transport.frames import request_frame as request_frame
 from raftq.client.transport.pending_calls import PendingBatch, PendingCall, item_at
 from raftq.protocol import limits
 from raftq.protocol.calls import GIVE_UP, Call, GiveUp, ResultCall, WaitingCall
-from raftq.protocol.commands import Enqueue, EnqueueParts
 from raftq.protocol.errors import (
     ConnectionLost,
     InternalError,
@@ -28,13 +27,14 @@ from raftq.protocol.errors import (
     RateLimited,
 )
 from raftq.protocol.idempotency import IdempotencyKey
-from raftq.protocol.operations import METHOD_OF, REPLY_OF
+from raftq.protocol.operations import METHOD_OF, REPLY_OF, calls_with
 from raftq.protocol.replies import HelloReply
-from raftq.protocol.topics import Publish
+from raftq.protocol.treatment import Admission
 from raftq.protocol.values import ValuesCall
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
 from raftq.protocol.wire import codec
 
+_WITH_NEW_TASKS: Final = calls_with(Admission.NEW_TASKS)
 _WATCH_SECONDS: Final = 0.5
 _OPEN_MAX_FOR_WAITS: Final = limits.NATIVE_CALLS_IN_FLIGHT_MAX * 9 // 10
 """Above this many pending calls, long polls are rejected. A node stops reading from a connection
@@ -125,7 +125,7 @@ class Connection(asyncio.Protocol):
             idempotency_key = None
         at = item_at(call, raw) if idempotency_key is None else None
         if at is None:
-            if type(call) in (Enqueue, EnqueueParts, Publish):
+            if type(call) in _WITH_NEW_TASKS:
                 self._send_batches()  # Preserve the order in which tasks were enqueued.
             frame = frame_of(self._last_id + 1, timeout_ms, call, raw, idempotency_key)
             self._send(PendingCall(REPLY_OF[type(call)], future), frame)
@@ -300,8 +300,8 @@ class Connection(asyncio.Protocol):
             self._watch = None
         awaited = [*self._open.values(), *self._batches.values()]
         self._open, self._batches = {}, {}
-        for each in awaited:
-            each.fail(text)
+        for pending in awaited:
+            pending.fail(text)
         self._on_lost()
 
 

@@ -7,17 +7,11 @@ meanwhile. See docs/decisions/0038-failing-fast.md.
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, get_args
+from typing import Final
 
-from raftq.protocol import commands, values
 from raftq.protocol.calls import (
-    AnnounceWorker,
     Call,
-    ChangesCall,
-    ClusterCall,
-    MemberCall,
     ResultCall,
-    WaitingCall,
 )
 from raftq.protocol.errors import (
     DiskFull,
@@ -28,25 +22,16 @@ from raftq.protocol.errors import (
     UnavailableError,
 )
 from raftq.protocol.fields import Consistency
-from raftq.protocol.history import HistoryRead, ReportAttempts
-from raftq.protocol.topics import Publish
+from raftq.protocol.operations import calls_with
+from raftq.protocol.treatment import Execution, Work
 
 DOWN_AFTER_SECONDS: Final = 3.0
 """How long calls must have failed before a group without a leader is down. With the default
 settings, this covers an election and two split votes."""
 RECHECK_SECONDS: Final = 0.5
 """How long a call tries a group that is down, in case it has recovered."""
-_CARRIES_WORK: Final = frozenset(
-    {
-        *(commands.Enqueue, commands.EnqueueParts, commands.Confirm, commands.Signal, Publish),
-        *(commands.Ack, commands.Fail, commands.Requeue, commands.Extend, AnnounceWorker),
-        *(commands.Suspend, commands.StartWaits, *get_args(commands.StepCommand), ReportAttempts),
-        # The bridges use the key-value store to enqueue tasks and to record their results.
-        *(values.SetValue, values.SetResult, values.AddToValue, values.DeleteValues),
-        *get_args(WaitingCall),
-    }
-)
-_ANY_NODE_SERVES: Final = frozenset({ClusterCall, MemberCall, ChangesCall, *get_args(HistoryRead)})
+_CARRIES_WORK: Final = calls_with(Work.WAITS, Work.ADDS)
+_ANY_NODE_SERVES: Final = calls_with(Execution.STATUS, Execution.HISTORY)
 _uses_full_timeout: Final = ContextVar("raftq_uses_full_timeout", default=False)
 
 

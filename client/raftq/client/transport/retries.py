@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from operator import attrgetter
 from random import Random
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast, get_args
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 from msgspec import structs
 
@@ -28,10 +28,6 @@ from raftq.common.connecting import timeout_reason, waits_for_name_server
 from raftq.protocol import limits
 from raftq.protocol.calls import (
     Call,
-    ChangesCall,
-    ClusterCall,
-    MemberCall,
-    ReadCall,
     WaitingCall,
     may_wait,
 )
@@ -56,15 +52,16 @@ from raftq.protocol.errors import (
 )
 from raftq.protocol.fields import Consistency, TaskState
 from raftq.protocol.idempotency import IdempotencyKey, IdempotencyKeySource, new_idempotency_key
-from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY
+from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY, calls_with
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Enqueued, EnqueuedTask, Settled
+from raftq.protocol.treatment import Execution
 from raftq.protocol.values import ValuesCall
 
 _PAUSE_SECONDS: Final = 0.01
 _PAUSE_MAX_SECONDS: Final = 0.2
 _IS_CREATED: Final = attrgetter("created")
-READS: Final = (*get_args(ReadCall), ClusterCall, MemberCall, ChangesCall)
+READS: Final = tuple(calls_with(Execution.READ, Execution.LIST, Execution.STATUS))
 _NEEDS_IDEMPOTENCY_KEY: Final = frozenset({Enqueue, *NEEDS_IDEMPOTENCY_KEY})
 W = TypeVar("W", bound=WaitingCall)
 

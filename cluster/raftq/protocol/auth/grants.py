@@ -10,7 +10,13 @@ from fnmatch import translate
 from functools import cached_property
 from typing import Final
 
-from raftq.protocol.auth.roles import AUDITED, CLUSTER_WIDE_OPERATIONS, OPERATIONS_OF, Role
+from raftq.protocol.auth.roles import (
+    AUDITED,
+    AUDITED_FOR_OPERATORS,
+    CLUSTER_WIDE_OPERATIONS,
+    OPERATIONS_OF,
+    Role,
+)
 from raftq.protocol.errors import Forbidden, InvalidRequest
 from raftq.protocol.fields import NAME_PATTERN
 from raftq.protocol.vocabulary import one_of
@@ -35,13 +41,9 @@ class Grant:
 
     @cached_property
     def audited(self) -> frozenset[str]:
-        """The operations that the audit log records when this token requests them.
-
-        An operator's signal is a decision, such as an approval. The signals of producers and
-        workers are ordinary traffic, like their enqueues.
-        """
+        """The operations that the audit log records when this token requests them."""
         is_operator = Role.OPERATE in self.roles or Role.ADMIN in self.roles
-        return AUDITED | {"signal"} if is_operator else AUDITED
+        return AUDITED_FOR_OPERATORS if is_operator else AUDITED
 
     @cached_property
     def _pattern(self) -> re.Pattern[str]:
@@ -87,9 +89,11 @@ def roles_of(text: str) -> tuple[Role, ...]:
 def patterns_of(text: str) -> tuple[str, ...]:
     """Parse comma-separated queue patterns; raise InvalidRequest if one is malformed."""
     patterns = tuple(word.strip() for word in text.split(","))
-    for each in patterns:
-        if not re.match(NAME_PATTERN, each.replace("*", "x")):
-            raise InvalidRequest(f"{each!r} is neither a queue name nor a pattern such as 'mail.*'")
+    for pattern in patterns:
+        if not re.match(NAME_PATTERN, pattern.replace("*", "x")):
+            raise InvalidRequest(
+                f"{pattern!r} is neither a queue name nor a pattern such as 'mail.*'"
+            )
     return () if "*" in patterns else patterns
 
 
@@ -100,7 +104,7 @@ def parse_grant(line: str) -> Grant:
         ValueError: The line is malformed. The message does not quote it, because it may contain a
             token instead of its hash.
     """
-    name, *fields = (each.strip() for each in line.split(":"))
+    name, *fields = (field.strip() for field in line.split(":"))
     if not (
         re.match(NAME_PATTERN, name) and fields and re.fullmatch("(?i)[0-9a-f]{64}", fields[0])
     ):

@@ -8,11 +8,10 @@ from msgspec import Struct, structs
 
 from raftq.protocol import limits
 from raftq.protocol.history import ShownState, TaskSummary
-from raftq.protocol.operations import Operation
 from raftq.protocol.wire.json_form import form_of
 from raftq.server.http import export
 from raftq.server.http.handler import IDEMPOTENCY_KEY
-from raftq.server.http.operations import ENDPOINTS
+from raftq.server.http.operations import ENDPOINTS, Endpoint
 from raftq.server.http.parameters import PATH_KINDS, QUERY_KINDS, path_names, split_http
 from raftq.server.http.probes import LiveAnswer, ReadyAnswer
 from raftq.server.http.problems import CODES
@@ -56,9 +55,9 @@ _OPERATION_IDS: Final[Mapping[str, str]] = {
 names, so a released one must not change."""
 
 
-def _operation_id(operation: Operation) -> str:
-    method, path, _ = split_http(operation.http)
-    first, *rest = (f"get_{operation.name}" if method == "GET" else operation.name).split("_")
+def _operation_id(endpoint: Endpoint) -> str:
+    method, path, name = endpoint.method, endpoint.path, endpoint.operation.name
+    first, *rest = (f"get_{name}" if method == "GET" else name).split("_")
     return _OPERATION_IDS.get(f"{method} {path}", first + "".join(map(str.title, rest)))
 
 
@@ -66,14 +65,14 @@ _EVENTS: Final = "?queue&name&state&task_id&position&timeout_ms"
 PATHS: Final = (
     *(
         Path(
-            _operation_id(each.operation),
-            each.operation.http,
-            each.operation.summary,
-            each.answer_kind(),
-            each.body,
-            each.status,
+            _operation_id(endpoint),
+            endpoint.route.http,
+            endpoint.route.summary or endpoint.operation.summary,
+            endpoint.answer_kind(),
+            endpoint.body,
+            endpoint.status,
         )
-        for each in ENDPOINTS
+        for endpoint in ENDPOINTS
     ),
     Path("streamEvents", f"GET /v1/events{_EVENTS}", "Stream events as server-sent events"),
     Path(
@@ -95,16 +94,16 @@ PATHS: Final = (
 
 
 def document(version: str) -> dict[str, Any]:
-    types = [each.body for each in PATHS] + [each.answer for each in PATHS]
+    types = [entry.body for entry in PATHS] + [entry.answer for entry in PATHS]
     _, schemas = msgspec.json.schema_components(
         [kind for kind in types if kind is not None], ref_template="#/components/schemas/{name}"
     )
     for schema in schemas.values():
         _adapt_to_generators(schema)
     paths: dict[str, Any] = {}
-    for each in PATHS:
-        method, path, _ = split_http(each.http)
-        paths.setdefault(path, {})[method.lower()] = _describe(each)
+    for entry in PATHS:
+        method, path, _ = split_http(entry.http)
+        paths.setdefault(path, {})[method.lower()] = _describe(entry)
     whole: dict[str, Any] = {
         "openapi": "3.1.0",
         "info": {"title": "raftq", "version": version},
@@ -166,18 +165,18 @@ _PROBLEM: Final[dict[str, Any]] = {
 }
 
 
-def _describe(each: Path) -> dict[str, Any]:
+def _describe(entry: Path) -> dict[str, Any]:
     described: dict[str, Any] = {
-        "operationId": each.operation_id,
-        "summary": each.summary,
-        "parameters": _parameters(each.http),
-        "responses": _responses(each.status, each.answer, each.content_type),
+        "operationId": entry.operation_id,
+        "summary": entry.summary,
+        "parameters": _parameters(entry.http),
+        "responses": _responses(entry.status, entry.answer, entry.content_type),
     }
-    if each.body is not None:
-        content = {"application/json": {"schema": _reference(each.body)}}
-        is_required = any(field.required for field in structs.fields(each.body))
+    if entry.body is not None:
+        content = {"application/json": {"schema": _reference(entry.body)}}
+        is_required = any(field.required for field in structs.fields(entry.body))
         described["requestBody"] = {"required": is_required, "content": content}
-    if not each.needs_token:
+    if not entry.needs_token:
         described["security"] = []
     return described
 

@@ -30,7 +30,7 @@ from raftq.protocol.fields import (
     WorkerName,
 )
 from raftq.protocol.history import RetryTask, TaskReport
-from raftq.protocol.operations import OPERATIONS, Operation
+from raftq.protocol.operations import OPERATIONS, HttpRoute, Operation
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import (
     Enqueued,
@@ -79,7 +79,7 @@ class OperationHandler(Handler):
     ) -> None:
         super().initialize(context)
         self._endpoints = endpoints or {}
-        self.op = next(each.operation.name for each in self._endpoints.values())
+        self.op = next(endpoint.operation.name for endpoint in self._endpoints.values())
 
     def prepare(self) -> Awaitable[None] | None:
         endpoint = self._endpoints.get(self.method)
@@ -106,16 +106,17 @@ class OperationHandler(Handler):
 
 
 class Endpoint:
-    def __init__(self, operation: Operation) -> None:
+    def __init__(self, operation: Operation, route: HttpRoute) -> None:
         self.operation: Final = operation
-        self.method, self.path, self.query = parameters.split_http(operation.http)
+        self.route: Final = route
+        self.method, self.path, self.query = parameters.split_http(route.http)
         self.names: Final = parameters.path_names(self.path)
         self.parameters: Final = frozenset(self.query)
         self.status: Final = 201 if operation.reply is Enqueued else 200
         self._path: Final = [
             parameters.reader_of(name, parameters.PATH_KINDS[name]) for name in self.names
         ]
-        self._has_filter: Final = "?filter" in operation.http
+        self._has_filter: Final = "?filter" in route.http
         self._query: Final = [
             (name, parameters.reader_of(name, parameters.QUERY_KINDS[name]))
             for name in self.query
@@ -154,8 +155,8 @@ class Endpoint:
                 if is_lease
                 else single_item_answers.ChangedTaskAnswer
             )
-        if self.operation.part:
-            kind = {each.name: each.type for each in structs.fields(kind)}[self.operation.part]
+        if self.route.part:
+            kind = {field.name: field.type for field in structs.fields(kind)}[self.route.part]
         return form_of(_item_of(kind) or kind).kind
 
     async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
@@ -207,7 +208,7 @@ class Endpoint:
             if "token" in self.names:
                 return single_item_answers.lease_answer(reply, values[0])
             return single_item_answers.task_answer(reply)
-        body: Any = getattr(reply, self.operation.part) if self.operation.part else reply
+        body: Any = getattr(reply, self.route.part) if self.route.part else reply
         if isinstance(body, list):
             (body,) = cast("list[Struct]", body)
         return to_json(body)
@@ -331,9 +332,9 @@ class BulkActionEndpoint(Endpoint):
         if not states:
             return form_of(Swept).kind(0, None, None, None)
         call = TasksCall(structs.replace(task_filter, states=states), body.after, 0)
-        found = await handler.execute(call, body.timeout_ms)
-        assert isinstance(found, TaskPage)
-        return form_of(Swept).kind(found.matched, found.next_after, None, None)
+        page = await handler.execute(call, body.timeout_ms)
+        assert isinstance(page, TaskPage)
+        return form_of(Swept).kind(page.matched, page.next_after, None, None)
 
 
 class CallAnswer(Struct, frozen=True):
@@ -390,11 +391,11 @@ class RetryEndpoint(Endpoint):
             deadline = asyncio.get_running_loop().time() + body.timeout_ms / 1_000
             # Not `handler.execute`: the request's idempotency key belongs to the write.
             read = PayloadCall(values[0])
-            found = await execute_as(handler.grant, handler.context.service, read, deadline)
-            assert isinstance(found, TaskPayload)
+            stored = await execute_as(handler.grant, handler.context.service, read, deadline)
+            assert isinstance(stored, TaskPayload)
             # For a finished task, the command returns a conflict or its first response.
-            if found.payload is not None:
-                payload = edited_payload(found.payload, body.args, body.kwargs)
+            if stored.payload is not None:
+                payload = edited_payload(stored.payload, body.args, body.kwargs)
         retry = RetryTask(values[0], payload, body.from_step)
         return self._render(await handler.execute(retry, body.timeout_ms), values)
 
@@ -461,10 +462,10 @@ _KINDS: Final[Mapping[str, type[Endpoint]]] = {
 }
 
 
-def _endpoint(operation: Operation) -> Endpoint:
-    if "/arguments?" in operation.http:
-        return ArgumentsEndpoint(operation)
-    return (Endpoint if operation.part else _KINDS.get(operation.name, Endpoint))(operation)
+def _endpoint(operation: Operation, route: HttpRoute) -> Endpoint:
+    if "/arguments?" in route.http:
+        return ArgumentsEndpoint(operation, route)
+    return (Endpoint if route.part else _KINDS.get(operation.name, Endpoint))(operation, route)
 
 
-ENDPOINTS: Final = tuple(_endpoint(each) for each in OPERATIONS if each.http)
+ENDPOINTS: Final = tuple(_endpoint(row, route) for row in OPERATIONS for route in row.routes)

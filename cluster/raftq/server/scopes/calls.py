@@ -19,14 +19,18 @@ from raftq.protocol.errors import Forbidden, KeyTaken, RequestError
 from raftq.protocol.fields import Consistency
 from raftq.protocol.groups import GroupsCall, SpreadQueue
 from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD
 from raftq.protocol.options import TaskOptions
 from raftq.protocol.replies import Reply
-from raftq.protocol.steps import StepsCall
+from raftq.protocol.treatment import Scoping
 from raftq.server.scopes.replies import visible_page, visible_reply
 from raftq.server.service import Service
 
 _NEVER_GRANTED: Final = 2**53 - 1
 _WITH_SCOPE: Final = history.HistoryRead | history.FindingsCall
+_CHECKED_ID: Final = {
+    row.call: TASK_ID_FIELD[row.call] for row in OPERATIONS if row.scoping is Scoping.TASK
+}
 _PAGED: Final = (calls.QueuesCall, calls.SettingsCall, calls.SchedulesCall, calls.WorkersCall)
 
 
@@ -53,8 +57,8 @@ async def execute_as(
     evicted: dict[bytes, str] = {}
     if check.unknown and not isinstance(call, calls.TaskCall | calls.ResultCall):
         # The grace period covers a leader whose clock has not reached the end of a TTL yet.
-        async for found in service.queries.lookups.outcomes(check.unknown, limits.MINUTE_MS):
-            evicted.update({each.id: each.queue for each in found})
+        async for outcomes in service.queries.lookups.outcomes(check.unknown, limits.MINUTE_MS):
+            evicted.update({task.id: task.queue for task in outcomes})
         evicted.update(check.queues)  # These may have left memory in the meantime.
         check = _ScopeCheck(grant, service.machine, evicted)
         scoped = check.call(call)
@@ -62,7 +66,7 @@ async def execute_as(
         raise check.rejection
     try:
         if isinstance(scoped, _PAGED):
-            return await visible_page(grant, scoped, lambda each: service.execute(each, deadline))
+            return await visible_page(grant, scoped, lambda page: service.execute(page, deadline))
         reply = await service.execute(scoped, deadline, idempotency_key)
     except RequestError as error:
         text = error.message
@@ -91,11 +95,13 @@ class _ScopeCheck:
 
     def call(self, call: Call) -> Call:
         """Return the call with all out-of-scope references replaced."""
+        if field := _CHECKED_ID.get(type(call)):
+            return structs.replace(call, **{field: self._task(getattr(call, field))})
         match call:
             case commands.Enqueue():
                 return structs.replace(call, tasks=self._part(call).tasks)
             case commands.EnqueueParts():
-                return structs.replace(call, parts=[self._part(each) for each in call.parts])
+                return structs.replace(call, parts=[self._part(part) for part in call.parts])
             case (
                 commands.Ack()
                 | commands.Fail()
@@ -104,24 +110,14 @@ class _ScopeCheck:
                 | commands.Suspend()
                 | commands.StartWaits()
             ):
-                return structs.replace(call, items=[self._item(each) for each in call.items])
+                return structs.replace(call, items=[self._item(item) for item in call.items])
             case commands.Cancel() | commands.Confirm():
-                return structs.replace(call, ids=[self._task(each) for each in call.ids])
+                return structs.replace(call, ids=[self._task(id) for id in call.ids])
             case commands.Checkpoint() | commands.RecordFailures():
                 scoped: Call = self._item(call)
                 return scoped
             case calls.ResumesCall(task_ids=[_, *_]):
                 return structs.replace(call, task_ids=[self._task(x) for x in call.task_ids])
-            case commands.Edit() | commands.Signal() | history.RetryTask():
-                return structs.replace(call, id=self._task(call.id))
-            case (
-                calls.TaskCall()
-                | calls.ResultCall()
-                | calls.WhyCall()
-                | calls.PayloadCall()
-                | StepsCall()
-            ):
-                return structs.replace(call, task_id=self._task(call.task_id))
             case commands.DeleteSchedule() | calls.SchedulesCall():
                 return structs.replace(call, name=call.name and self._schedule(call.name))
             case commands.SetSchedule():
@@ -163,15 +159,15 @@ class _ScopeCheck:
             self.may_be_outdated = True
             item = structs.replace(item, token=_NEVER_GRANTED)
         if isinstance(item, commands.AckItem | commands.Checkpoint) and item.follow_ups:
-            return structs.replace(item, follow_ups=[self._part(each) for each in item.follow_ups])
+            return structs.replace(item, follow_ups=[self._part(part) for part in item.follow_ups])
         if isinstance(item, commands.SuspendItem) and item.tasks:
-            return structs.replace(item, tasks=[self._task(each) for each in item.tasks])
+            return structs.replace(item, tasks=[self._task(id) for id in item.tasks])
         return item
 
     def _part(self, part: commands.Enqueue | commands.EnqueuePart) -> commands.EnqueuePart:
         self._grant.require_queue(part.queue)
-        self._new_ids.update([each.id for each in part.tasks])
-        tasks = [structs.replace(each, options=self._options(each.options)) for each in part.tasks]
+        self._new_ids.update([task.id for task in part.tasks])
+        tasks = [structs.replace(task, options=self._options(task.options)) for task in part.tasks]
         return commands.EnqueuePart(part.queue, tasks)
 
     def _options(self, options: TaskOptions | None) -> TaskOptions | None:
@@ -191,8 +187,8 @@ class _ScopeCheck:
 
     def _schedule(self, name: str) -> str:
         self.may_be_outdated = True
-        found = self._machine.schedule_list(name).schedules
-        if not any(self._is_foreign(each.schedule.queue) for each in found):
+        schedules = self._machine.schedule_list(name).schedules
+        if not any(self._is_foreign(status.schedule.queue) for status in schedules):
             return name
         stand_in = secrets.token_hex(16)
         self.stand_ins[stand_in] = name
@@ -211,7 +207,7 @@ class _ScopeCheck:
 
     def _set_limit(self, call: commands.SetLimit) -> None:
         self.may_be_outdated = True
-        existing = ((each.key, each.limit) for each in self._machine.settings().limits)
+        existing = ((status.key, status.limit) for status in self._machine.settings().limits)
         if not self._grant.covers(call.key) and (call.key, call.limit) not in existing:
             self.rejection = Forbidden(
                 f"the limit key {call.key!r} may affect other queues: name it after "
