@@ -129,7 +129,7 @@ def verify(path: Path, expected: Header) -> dict[str, object]:
         if isinstance(frame, RowPage):
             rows[frame.table] += len(frame.rows)
         else:
-            gaps = sum(each.after < expected.index for each in frame.source.gaps)
+            gaps = sum(gap.after < expected.index for gap in frame.source.gaps)
     return {
         "history_bytes": path.stat().st_size,
         "history_tasks": rows["tasks"],
@@ -153,7 +153,7 @@ def restore(path: Path, header: Header, directory: Path, first_index: int, now_m
             for frame in read(path, header):
                 if isinstance(frame, RowPage):
                     rows = [_as_of(header.index, frame.table, row) for row in frame.rows]
-                    _merge_sound_rows(store, structs.replace(frame, rows=rows))
+                    _merge_valid_rows(store, structs.replace(frame, rows=rows))
                 else:
                     store.close_gaps(CloseGaps(0, header.index, frame.source))
             store.sync()
@@ -161,7 +161,7 @@ def restore(path: Path, header: Header, directory: Path, first_index: int, now_m
         raise StorageError(f"cannot write the history in {directory}: {error}") from None
 
 
-def _merge_sound_rows(store: Store, page: RowPage) -> None:
+def _merge_valid_rows(store: Store, page: RowPage) -> None:
     """Skip rows that were damaged when an older version copied them, as no other copy is left."""
     try:
         store.merge(page)

@@ -76,7 +76,7 @@ MEASURED_COLUMNS: Final = {
     "errors": ("error_group", "last_error"),
     "members": ("name", "parents"),
 }
-"""The tables whose size triggers keep in `usage`. Tasks are counted by kind, which is cheaper."""
+"""Triggers keep the sizes of these tables in `usage`. Tasks are counted by kind, at less cost."""
 
 
 class Damaged(sqlite3.DatabaseError):
@@ -96,7 +96,7 @@ def is_damage(error: BaseException) -> bool:
 
 @contextmanager
 def errors_are_damage() -> Generator[None]:
-    """Enclose statements that fail on a sound file only for reasons outside it, such as I/O."""
+    """Raise `Damaged` for SQL errors, from statements that cannot fail on an intact file."""
     try:
         yield
     except UnicodeDecodeError as error:  # SQLite's message quotes the damaged bytes.
@@ -137,6 +137,11 @@ def open_for_writing(directory: Path) -> sqlite3.Connection:
     return db
 
 
+def pragma(db: sqlite3.Connection, name: str) -> int:
+    value: int = db.execute(f"PRAGMA {name}").fetchone()[0]
+    return value
+
+
 def _schema(db: sqlite3.Connection) -> set[tuple[str, str, str, str | None]]:
     return {*db.execute("SELECT name, type, tbl_name, sql FROM sqlite_master")}
 
@@ -163,7 +168,7 @@ def check_schema(db: sqlite3.Connection) -> None:
 
     A new format must change the schema, which distinguishes it from a damaged version number.
     """
-    schema, (version,) = _schema(db), db.execute("PRAGMA user_version").fetchone()
+    schema, version = _schema(db), pragma(db, "user_version")
     if version > FORMAT_VERSION and schema != _own_schema():
         raise NewerFormat(f"a newer version of raftq wrote it in format {version}")
     if version != FORMAT_VERSION or not schema >= _own_schema():

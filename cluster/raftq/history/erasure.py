@@ -42,8 +42,12 @@ def leave_error_groups(db: sqlite3.Connection, task_id: bytes) -> None:
                 "AND ifnull(error, reported_error) != '' ORDER BY token DESC",
                 (own - _NEARBY_ATTEMPTS, own + _NEARBY_ATTEMPTS, task_id, queue, first_ms, last_ms),
             )
-            same = (x for x in others.fetchall() if error_group(x[1], x[2]) == group)
-            latest = next(((x[0], error_message(x[1])) for x in same), None) if count > 1 else None
+            same = (
+                (other_id, error_message(error))
+                for other_id, error, end in others.fetchall()
+                if error_group(error, end) == group
+            )
+            latest = next(same, None) if count > 1 else None
         if latest is None:
             db.execute("DELETE FROM errors WHERE rowid = ?", (rowid,))
         else:

@@ -1,7 +1,7 @@
 """Finds damage that SQLite does not report when it reads a row.
 
 A changed byte can give a column another type, or hide a row from an index. The first makes every
-statement that meets the row fail, and the second makes an answer wrong. A `Checker` therefore reads
+statement that reads the row fail, and the second makes an answer wrong. A `Checker` therefore reads
 the whole file in the background, and pages of rows are checked before they leave or enter it.
 """
 
@@ -48,7 +48,7 @@ _NULLABLE: Final = {
 _STATES: Final = frozenset({"", *ShownState})
 _BUCKETS: Final = range(600)
 """These cover all durations of 64 bits."""
-_IS_FOUND: Final = (
+_TASK_IS_INDEXED: Final = (
     "kind IN (SELECT kind FROM kinds WHERE kind = old.kind) AND EXISTS (SELECT 1 FROM minutes "
     f"WHERE at = old.finished - old.finished % {limits.MINUTE_MS} "
     "AND old.sequence BETWEEN first_sequence AND last_sequence "
@@ -83,13 +83,13 @@ class _RowCheck:
     def check(self, rows: Sequence[Sequence[Any]]) -> None:
         try:
             typed = msgspec.convert(rows, self._rows_type, builtin_types=[bytes])
-            is_sound = all(map(self._is_sound, typed))
+            is_valid = all(map(self._is_valid, typed))
         except (msgspec.DecodeError, RecursionError) as error:
             raise Damaged(f"a row of {self._table} is malformed: {error}") from None
-        if not is_sound:
+        if not is_valid:
             raise Damaged(f"a row of {self._table} has a wrong checksum or an impossible value")
 
-    def _is_sound(self, row: Any) -> bool:
+    def _is_valid(self, row: Any) -> bool:
         if getattr(row, "state", "") not in _STATES:
             return False
         match self._table:
@@ -105,10 +105,8 @@ class _RowCheck:
             case "members":
                 decode_parents(row.parents)
             case "statistics":
-                counts = [
-                    *decode_histogram(row.waits).items(),
-                    *decode_histogram(row.times).items(),
-                ]
+                waits, times = decode_histogram(row.waits), decode_histogram(row.times)
+                counts = [*waits.items(), *times.items()]
                 return all(bucket in _BUCKETS and count > 0 for bucket, count in counts)
             case _:
                 pass
@@ -120,7 +118,7 @@ def _page_check(table: str) -> _RowCheck:
     types = _column_types()[table]
     if table == "tasks":
         joined = _column_types()["kinds"] | types
-        types = {x: joined[x] for x in f"name, queue, state, {TASK_COLUMNS}".split(", ")}
+        types = {name: joined[name] for name in f"name, queue, state, {TASK_COLUMNS}".split(", ")}
     return _RowCheck(table, types)
 
 
@@ -149,27 +147,28 @@ def check_file(db: sqlite3.Connection) -> Iterator[None]:
 
 
 def _check_table(db: sqlite3.Connection, table: str) -> Iterator[None]:
-    rows, is_found = _RowCheck(table, _column_types()[table]), _found_conditions(db, table)
+    row_check, indexed = _RowCheck(table, _column_types()[table]), _index_condition(db, table)
     for window in windows(db, table):
-        cursor = db.execute(f"SELECT *, {is_found} FROM {table} AS old NOT INDEXED WHERE {window}")
-        while some := cursor.fetchmany(_ROWS_AT_ONCE):
-            if not all(row[-1] for row in some):
+        cursor = db.execute(f"SELECT *, {indexed} FROM {table} AS old NOT INDEXED WHERE {window}")
+        while rows := cursor.fetchmany(_ROWS_AT_ONCE):
+            if not all(row[-1] for row in rows):
                 raise Damaged(f"a row of {table} is missing from an index")
-            rows.check(some)
+            row_check.check(rows)
         yield
 
 
-def _found_conditions(db: sqlite3.Connection, table: str) -> str:
+def _index_condition(db: sqlite3.Connection, table: str) -> str:
     """Return SQL for whether the row `old` is in all indexes of its table."""
-    conditions = [_IS_FOUND if table == "tasks" else "1"]
+    conditions = [_TASK_IS_INDEXED if table == "tasks" else "1"]
     for index, is_partial in db.execute(
         "SELECT name, partial FROM pragma_index_list(?)", (table,)
     ).fetchall():
         if index in database.own_names():
-            columns = [x for (x,) in db.execute("SELECT name FROM pragma_index_info(?)", (index,))]
+            rows = db.execute("SELECT name FROM pragma_index_info(?)", (index,))
+            columns = [name for (name,) in rows]
             same = " AND ".join(f"{column} = old.{column}" for column in [*columns, "rowid"])
-            found = f"EXISTS (SELECT 1 FROM {table} INDEXED BY {index} WHERE {same})"
-            conditions.append(f"({columns[0]} ISNULL OR {found})" if is_partial else found)
+            exists = f"EXISTS (SELECT 1 FROM {table} INDEXED BY {index} WHERE {same})"
+            conditions.append(f"({columns[0]} ISNULL OR {exists})" if is_partial else exists)
     return " AND ".join(conditions)
 
 

@@ -140,7 +140,7 @@ class HistoryStatus(Struct, array_like=True):
         """Return whether any entry above `after` and up to `through` is missing."""
         if after >= through:
             return False
-        is_in_gap = any(each.after < through and each.through > after for each in self.gaps)
+        is_in_gap = any(gap.after < through and gap.through > after for gap in self.gaps)
         return is_in_gap or self.through < through
 
 
@@ -217,7 +217,7 @@ class CloseGaps(Struct, array_like=True, tag=107):
 
 
 class AddNote(Struct, array_like=True, tag=108):
-    """Keep something that only this node knows, such as an entry of its audit log."""
+    """Store data that only this node has, such as an entry of its audit log."""
 
     topic: str
     content: bytes

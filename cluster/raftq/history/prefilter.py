@@ -46,7 +46,7 @@ def _may_be_in_a_name(db: sqlite3.Connection, word: str) -> bool:
 def _column_test(word: str, column: str) -> tuple[str, list[str]]:
     """Return the cheapest test that is true if a column can contain a folded word."""
     digits, stable, plain = (
-        max(each.findall(word), key=len, default="") for each in (_DIGITS, _STABLE, _PLAIN)
+        max(pattern.findall(word), key=len, default="") for pattern in (_DIGITS, _STABLE, _PLAIN)
     )
     if digits and (digits == plain or len(digits) >= _SELECTIVE_CHARACTERS):
         return f"instr({column}, ?)", [digits]

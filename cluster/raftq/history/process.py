@@ -58,8 +58,7 @@ _READERS: Final = 2
 _NICENESS: Final = 5
 """The queue has priority, but a busy host must not starve the history."""
 _IDLE_MS: Final = 2_000
-_WRITES: Final = (Batch, RowPage, CloseGaps, AddNote)
-_QUICK: Final = (*_WRITES, CheckFile, GetStatus, GetOutcome, GetResults)
+_QUICK: Final = (Batch, RowPage, CloseGaps, AddNote, CheckFile, GetStatus, GetOutcome, GetResults)
 
 
 class _Numbered(Struct, array_like=True):
@@ -132,7 +131,7 @@ class HistoryServer:
             _send(self._link, Answer(numbered.number, status, body, failure))
 
     def _suspect_damage(self, error: Exception) -> None:
-        """Damage can cause any exception, but so can a bug, which must not cost the file."""
+        """Damage can cause any exception, but so can a bug, so the file is checked first."""
         self._exit_if_damaged(error)
         if not isinstance(error, DiskNearlyFull | DamagedPage):
             self._checker.request()

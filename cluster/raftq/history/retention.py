@@ -11,7 +11,7 @@ from raftq.protocol import limits
 
 ROWS_PER_STEP: Final = 1_000
 _UNFINISHED_KEPT_MS: Final = 400 * limits.DAY_MS
-"""The age at which a row goes although it still waits for an outcome, which a gap may hide."""
+"""The age at which a row without an outcome is removed. The outcome may be in a gap."""
 
 
 def remove_old(
@@ -37,7 +37,7 @@ def remove_old(
     very_old_ms = now_ms - _UNFINISHED_KEPT_MS
     for table, is_old in {
         "attempts": f"at < {now_ms - default_ms} AND {has_no_task}",
-        # A node that is away can keep results and the errors of schedules beyond the retention.
+        # An offline node can keep results and the errors of schedules beyond the retention.
         "erasures": f"at < {min(very_old_ms, now_ms - max([default_ms, *history_ms.values()]))}",
         "ticks": f"(at < {very_old_ms} OR state != '' AND EXISTS ({newer_ticks} LIMIT 1 "
         f"OFFSET {limits.SCHEDULE_RUNS_KEPT - 1})) AND {has_no_task}",
@@ -59,8 +59,8 @@ def remove_old(
         for step, kept_ms in KEPT_MS.items()
     ]
     for table, is_old in selections:
-        some = f"SELECT rowid FROM {table} WHERE {is_old} LIMIT {ROWS_PER_STEP}"
-        while db.execute(f"DELETE FROM {table} WHERE rowid IN ({some})").rowcount:
+        rows = f"SELECT rowid FROM {table} WHERE {is_old} LIMIT {ROWS_PER_STEP}"
+        while db.execute(f"DELETE FROM {table} WHERE rowid IN ({rows})").rowcount:
             yield
     db.execute("DELETE FROM kinds WHERE NOT EXISTS (SELECT 1 FROM tasks WHERE kind = kinds.kind)")
     for window in windows(db, "minutes"):
@@ -79,10 +79,8 @@ def _kinds(db: sqlite3.Connection) -> Iterator[tuple[int, str]]:
 def windows(db: sqlite3.Connection, table: str) -> Iterator[str]:
     """Yield SQL conditions that cover a table in steps."""
     after = 0
-    some = f"SELECT rowid AS number FROM {table} WHERE rowid > ? ORDER BY rowid LIMIT ?"
-    while end := db.execute(f"SELECT max(number) FROM ({some})", (after, ROWS_PER_STEP)).fetchone()[
-        0
-    ]:
+    rows = f"SELECT rowid AS n FROM {table} WHERE rowid > ? ORDER BY rowid LIMIT {ROWS_PER_STEP}"
+    while end := db.execute(f"SELECT max(n) FROM ({rows})", (after,)).fetchone()[0]:
         if end <= after:
             raise Damaged(f"the rows of {table} are out of order")
         yield f"rowid BETWEEN {after + 1} AND {end}"
@@ -91,11 +89,9 @@ def windows(db: sqlite3.Connection, table: str) -> Iterator[str]:
 
 def _step_end(db: sqlite3.Connection, kind: int, after: int) -> int:
     """Return the last sequence number of the next tasks of a kind, or 0 if there are none."""
-    some = "SELECT sequence FROM tasks WHERE kind = ? AND sequence > ? ORDER BY sequence LIMIT ?"
-    (end,) = db.execute(
-        f"SELECT max(sequence) FROM ({some})", (kind, after, ROWS_PER_STEP)
-    ).fetchone()
-    return end or 0
+    rows = "SELECT sequence FROM tasks WHERE kind = ? AND sequence > ? ORDER BY sequence LIMIT ?"
+    cursor = db.execute(f"SELECT max(sequence) FROM ({rows})", (kind, after, ROWS_PER_STEP))
+    return cursor.fetchone()[0] or 0
 
 
 def remove_tasks(db: sqlite3.Connection, kind: int, condition: str) -> tuple[int, int, int]:

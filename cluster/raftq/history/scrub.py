@@ -21,7 +21,7 @@ from struct import unpack_from
 from typing import Final
 
 from raftq.history import erasure
-from raftq.history.database import FILE_NAME, Damaged
+from raftq.history.database import FILE_NAME, Damaged, pragma
 
 _PAGES_PER_STEP: Final = 1_024
 _PAUSE_FACTOR: Final = 20
@@ -84,9 +84,9 @@ class Scrubber:
             self._descriptor = os.open(directory / FILE_NAME, os.O_RDWR)
             weakref.finalize(self, os.close, self._descriptor)
         erasure.begin_scrub(db)
-        page_bytes = _pragma(db, "page_size")
+        page_bytes = pragma(db, "page_size")
         with _setting(db, "wal_autocheckpoint", 0):
-            left, written = _pragma(db, "page_count"), set[int]()
+            left, written = pragma(db, "page_count"), set[int]()
             while left:
                 written.update(_pages_in_wal(directory / f"{FILE_NAME}-wal", page_bytes))
                 with _setting(db, "busy_timeout", _READERS_WAIT_MS):
@@ -104,14 +104,9 @@ class Scrubber:
         erasure.end_scrub(db)
 
 
-def _pragma(db: sqlite3.Connection, name: str) -> int:
-    value: int = db.execute(f"PRAGMA {name}").fetchone()[0]
-    return value
-
-
 @contextmanager
 def _setting(db: sqlite3.Connection, name: str, value: int) -> Generator[None]:
-    before = _pragma(db, name)
+    before = pragma(db, name)
     db.execute(f"PRAGMA {name} = {value}")
     try:
         yield
@@ -216,15 +211,15 @@ def _overflows(page: bytes) -> dict[int, int]:
     usable, is_table = len(page), page[0] == _TABLE_LEAF
     local_max = usable - 35 if is_table else (usable - 12) * 64 // 255 - 23
     local_min = (usable - 12) * 32 // 255 - 23
-    found: dict[int, int] = {}
+    overflow_bytes: dict[int, int] = {}
     for cell in unpack_from(f">{count}H", page, first):
         size, at = _varint(page, cell + 4 * (page[0] == _INDEX_INTERIOR))
         if size > local_max:
             at = _varint(page, at)[1] if is_table else at
             local = local_min + (size - local_min) % (usable - 4)
             local = local if local <= local_max else local_min
-            found[int.from_bytes(page[at + local : at + local + 4])] = size - local
-    return found
+            overflow_bytes[int.from_bytes(page[at + local : at + local + 4])] = size - local
+    return overflow_bytes
 
 
 def _varint(page: bytes, at: int) -> tuple[int, int]:

@@ -46,6 +46,7 @@ _SELECT_COUNTS: Final = (
     "SELECT runs, failures, waits, times FROM statistics "
     "WHERE step = ? AND at = ? AND name = ? AND queue = ?"
 )
+_REPLACE_COUNTS: Final = "INSERT OR REPLACE INTO statistics VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 decode_histogram: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 
 
@@ -124,10 +125,8 @@ class Tally:
                 total = Counts(new.runs, new.failures, new.waits.copy(), new.times.copy())
                 for row in self._db.execute(_SELECT_COUNTS, key):
                     total.add_row(*row)
-                self._db.execute(
-                    "INSERT OR REPLACE INTO statistics VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                    (*key, total.runs, total.failures, encode(total.waits), encode(total.times)),
-                )
+                values = total.runs, total.failures, encode(total.waits), encode(total.times)
+                self._db.execute(_REPLACE_COUNTS, (*key, *values))
 
 
 def merge_rows(db: sqlite3.Connection, rows: list[list[Any]]) -> None:
@@ -140,7 +139,7 @@ def merge_rows(db: sqlite3.Connection, rows: list[list[Any]]) -> None:
     for row in rows:
         own = db.execute(_SELECT_COUNTS, row[:4]).fetchone()
         if own is None or events(*own) < events(*row[4:]):
-            db.execute("INSERT OR REPLACE INTO statistics VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row)
+            db.execute(_REPLACE_COUNTS, row)
 
 
 def _period(span: Span, now_ms: int) -> tuple[int, int]:
@@ -191,8 +190,8 @@ def statistics(db: sqlite3.Connection, call: StatisticsCall, now_ms: int) -> Sta
                 by_time[at_ms].add_row(*row)
             yield NameStatistics(name or None, *counts.fields())
 
-    names = nlargest(_NAMES_MAX, totals(), key=lambda each: (each.failures, each.runs))
-    points = [StatisticsPoint(each, *by_time[each].fields()) for each in sorted(by_time)]
+    names = nlargest(_NAMES_MAX, totals(), key=lambda total: (total.failures, total.runs))
+    points = [StatisticsPoint(at_ms, *by_time[at_ms].fields()) for at_ms in sorted(by_time)]
     return Statistics(from_ms, now_ms, step, names, points, Coverage())
 
 

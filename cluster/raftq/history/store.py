@@ -16,7 +16,8 @@ import msgspec
 from msgspec import structs
 
 from raftq.history import erasure, retention, transfer
-from raftq.history.database import Damaged, open_for_writing, read_status, write_status
+from raftq.history.database import Damaged, open_for_writing, pragma, read_status, write_status
+from raftq.history.gaps import remaining_gaps
 from raftq.history.integrity import check_page
 from raftq.history.messages import (
     AddNote,
@@ -90,14 +91,9 @@ class Store:
             raise
         self.status = status
 
-    def _pragma(self, name: str) -> int:
-        value: int = self.db.execute(f"PRAGMA {name}").fetchone()[0]
-        return value
-
     def _size_bytes(self) -> int:
-        return (self._pragma("page_count") - self._pragma("freelist_count")) * self._pragma(
-            "page_size"
-        )
+        used_pages = pragma(self.db, "page_count") - pragma(self.db, "freelist_count")
+        return used_pages * pragma(self.db, "page_size")
 
     def write(self, batch: Batch) -> None:
         """Record the entries of a batch that are new, after a gap if earlier ones are missing."""
@@ -124,7 +120,7 @@ class Store:
 
     def _write_only_removals(self, batch: Batch) -> None:
         """Apply the erasures of a batch that becomes a gap, which no peer may be able to fill."""
-        entries = [each for each in _entries_of(batch) if each.index > self.status.through]
+        entries = [entry for entry in _entries_of(batch) if entry.index > self.status.through]
         with self._transaction():
             writer = Writer(self.db, has_gaps=False)
             for entry in entries:
@@ -134,7 +130,7 @@ class Store:
     def merge(self, page: RowPage) -> None:
         try:
             check_page(page)
-        except Damaged as error:  # That would replace this file, which is sound.
+        except Damaged as error:  # That would replace this file, which is intact.
             raise DamagedPage(f"the rows to copy are damaged: {error}") from None
         self._make_space()
         with self._transaction():
@@ -148,7 +144,7 @@ class Store:
             gaps, status.gaps = status.gaps, []
             for gap in gaps:
                 if gap.after == copied.after:
-                    status.gaps += transfer.remaining_gaps(gap, copied.source, copied.through)
+                    status.gaps += remaining_gaps(gap, copied.source, copied.through)
                     if gap.from_ms <= copied.source.trimmed_until_ms:
                         trimmed_ms = min(copied.source.trimmed_until_ms, gap.until_ms)
                         status.trimmed_until_ms = max(status.trimmed_until_ms, trimmed_ms)
@@ -168,13 +164,13 @@ class Store:
         """Make all commits durable. Only a commit that writes something syncs the file."""
         self.db.execute("PRAGMA synchronous = FULL")
         try:
-            self.db.execute(f"PRAGMA user_version = {self._pragma('user_version')}")
+            self.db.execute(f"PRAGMA user_version = {pragma(self.db, 'user_version')}")
         finally:
             self.db.execute("PRAGMA synchronous = NORMAL")
 
     def _make_space(self) -> None:
         """Trim the history to its limit, which is lower if the queue needs the disk."""
-        file_bytes = self._pragma("page_count") * self._pragma("page_size")
+        file_bytes = pragma(self.db, "page_count") * pragma(self.db, "page_size")
         available = file_bytes + shutil.disk_usage(self._directory).free - self._reserve_bytes
         bytes_max = max(min(self._bytes_max, available), _SIZE_BYTES_MIN)
         is_trimmed = True

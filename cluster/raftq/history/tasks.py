@@ -42,10 +42,10 @@ _CANDIDATES_MAX: Final = 1_000
 
 
 def outcome(db: sqlite3.Connection, request: GetOutcome) -> TaskStatus | None:
-    found = _finished(db, request.task_id)
-    if found is None or found[2] <= request.now_ms:
+    _, status, until_ms = _finished(db, request.task_id) or (None, None, 0)
+    if status is None or until_ms <= request.now_ms:
         return None
-    return structs.replace(found[1], steps=[], failed_steps=[], divergence="")
+    return structs.replace(status, steps=[], failed_steps=[], divergence="")
 
 
 def _finished(db: sqlite3.Connection, task_id: bytes) -> tuple[TaskSummary, TaskStatus, int] | None:
@@ -63,18 +63,12 @@ def _finished(db: sqlite3.Connection, task_id: bytes) -> tuple[TaskSummary, Task
     task = _summary(shown)
     if details is not None:
         status = decode_status(details)
-        errors = [each.error for each in status.history if each.error]
+        errors = [attempt.error for attempt in status.history if attempt.error]
         return task, structs.replace(status, result=result, errors=errors), until_ms
     status = TaskStatus(
         *(task.id, task.queue, TaskState.DONE, limits.PRIORITY_DEFAULT, 0, 0, 1, attempts_max),
-        *(
-            token,
-            result,
-            list[str](),
-            task.enqueued_at_ms,
-            task.enqueued_at_ms,
-            task.finished_at_ms,
-        ),
+        *(token, result, list[str]()),
+        *(task.enqueued_at_ms, task.enqueued_at_ms, task.finished_at_ms),
         sequence=task.sequence,
         name=task.name,
         is_call=bool(is_call),
@@ -92,8 +86,7 @@ def _summary(row: Any) -> TaskSummary:
 
 def record(db: sqlite3.Connection, call: RecordCall) -> StoredRecord:
     """Read a task's record. The caller checks that the token may see the task."""
-    found = _finished(db, call.task_id)
-    task, status = (None, None) if found is None else found[:2]
+    task, status, _ = _finished(db, call.task_id) or (None, None, 0)
     attempts: list[AttemptRecord] = []
     reported: tuple[int | None, str, str] = (None, "", "")
     for token, queue, number, worker, began, ended, how, error, *report in db.execute(
@@ -121,18 +114,18 @@ def record(db: sqlite3.Connection, call: RecordCall) -> StoredRecord:
 
 
 def results(db: sqlite3.Connection, request: GetResults) -> list[StoredResult]:
-    found: list[StoredResult] = []
+    stored: list[StoredResult] = []
     bytes_left = limits.LEASE_REPLY_BYTES_MAX
     for key in request.keys:
         row = db.execute("SELECT idx, value, ends, crc FROM results WHERE key = ?", (key,))
         index, value, ends_at_ms, crc = row.fetchone() or (0, None, 0, 0)
         if value is not None and checksum(key.encode(), value) != crc:
             raise Damaged(f"the result {key!r} does not match its checksum")
-        found.append(StoredResult(index, value, ends_at_ms))
+        stored.append(StoredResult(index, value, ends_at_ms))
         bytes_left -= len(value or b"")
         if bytes_left < 0:
             break
-    return found
+    return stored
 
 
 def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
@@ -149,19 +142,19 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
     if highest and call.until_ms:
         highest = _last_enqueued_by(db, call.until_ms, highest)
     before = min(before, (highest or 0) + 1)
-    found: list[TaskSummary] = []
+    matches: list[TaskSummary] = []
     ends_at = time.monotonic() + _SEARCH_SECONDS
-    while len(found) <= call.count_max:
+    while len(matches) <= call.count_max:
         (top,) = db.execute(
             "SELECT max(sequence) FROM tasks WHERE sequence < ?", (before,)
         ).fetchone()
         if top is None or top < lowest:
             break
         # Matches are returned early, because the next ones may be far away.
-        if time.monotonic() >= ends_at - (0.8 * _SEARCH_SECONDS if found else 0):
-            return SearchPage(found, before, Coverage())
+        if time.monotonic() >= ends_at - (0.8 * _SEARCH_SECONDS if matches else 0):
+            return SearchPage(matches, before, Coverage())
         before = max(top - _WINDOW, lowest)
-        missing = call.count_max + 1 - len(found)
+        missing = call.count_max + 1 - len(matches)
         limit = _CANDIDATES_MAX if query.terms else missing
         rows = db.execute(
             f"SELECT sequence, call, name, keys, error, worker {_FROM} "
@@ -172,8 +165,8 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
         if len(rows) == limit:
             before = rows[-1][0]
         candidates = [row[0] for row in rows if not query.terms or query.may_match(*row[1:])]
-        found += islice(_matching(db, query, candidates), missing)
-    return _page(found, call.count_max)
+        matches += islice(_matching(db, query, candidates), missing)
+    return _page(matches, call.count_max)
 
 
 def _matching(
@@ -216,9 +209,9 @@ def _last_enqueued_by(db: sqlite3.Connection, until_ms: int, highest: int) -> in
     return high
 
 
-def _page(found: list[TaskSummary], count_max: int) -> SearchPage:
-    next_before = found[count_max - 1].sequence if len(found) > count_max else None
-    return SearchPage(found[:count_max], next_before, Coverage())
+def _page(matches: list[TaskSummary], count_max: int) -> SearchPage:
+    next_before = matches[count_max - 1].sequence if len(matches) > count_max else None
+    return SearchPage(matches[:count_max], next_before, Coverage())
 
 
 def _search_by_id(

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from raftq.history import erasure, statistics, workflows
 from raftq.history.database import ROW_BYTES
-from raftq.history.messages import GetPage, HistoryStatus, IndexGap, RowPage, WorkflowMember
+from raftq.history.messages import GetPage, RowPage, WorkflowMember
 from raftq.history.writer import Writer, decode_status
 from raftq.protocol import limits
 
@@ -33,7 +33,7 @@ _SOURCES: Final = {
     "statistics": "* FROM statistics WHERE 1",
     "errors": "* FROM errors WHERE 1",
 }
-"""The tables in the order of a copy. Tasks settle the rows that precede them."""
+"""The tables in the order of a copy. Tasks copy their outcomes to earlier tables."""
 _PAGE_BYTES: Final = 512 * limits.KIB
 _WINDOW: Final = 50_000
 
@@ -53,9 +53,8 @@ def read_page(db: sqlite3.Connection, request: GetPage, through: int) -> RowPage
         ).fetchone()
         first = lowest and max(first, lowest)
     if first is None or first > highest:
-        return RowPage(
-            table, [], through, (position + 1, 0) if position + 1 < len(_SOURCES) else None
-        )
+        next_table = (position + 1, 0) if position + 1 < len(_SOURCES) else None
+        return RowPage(table, [], through, next_table)
     rows: list[list[Any]] = []
     size, last = 0, first + _WINDOW
     for rowid, *row in db.execute(
@@ -64,7 +63,7 @@ def read_page(db: sqlite3.Connection, request: GetPage, through: int) -> RowPage
         {**bounds, "first": first, "last": last},
     ):
         rows.append(row)
-        size += ROW_BYTES + sum([len(each) for each in row if isinstance(each, str | bytes)])
+        size += ROW_BYTES + sum([len(value) for value in row if isinstance(value, str | bytes)])
         if size >= _PAGE_BYTES:
             last = rowid
             break
@@ -110,7 +109,7 @@ def merge_page(db: sqlite3.Connection, writer: Writer, page: RowPage) -> None:
         case _:
             raise ValueError(f"unknown table {page.table!r}")
     if page.table in ("members", "ticks") and page.rows:
-        writer.settle_relatives([row[0] for row in page.rows])
+        writer.copy_outcomes([row[0] for row in page.rows])
 
 
 def _without_erased_errors(writer: Writer, rows: list[list[Any]]) -> Iterator[list[Any]]:
@@ -127,7 +126,7 @@ def _merge_larger(
     db: sqlite3.Connection, page: RowPage, by: str, positions: dict[str, int]
 ) -> None:
     """Store each row unless one with the same key is at least as large in the column `by`."""
-    same = " AND ".join(f"{x} {'>=' if x == by else '='} ?" for x in positions)
+    same = " AND ".join(f"{column} {'>=' if column == by else '='} ?" for column in positions)
     if page.rows:
         values = ", ".join("?" * len(page.rows[0]))
         db.executemany(
@@ -156,24 +155,5 @@ def _merge_tasks(db: sqlite3.Connection, writer: Writer, rows: list[list[Any]]) 
         writer.add_to_minute(finished, index, sequence, sequence)
         added.append(sequence)
     if added:
-        writer.settle_relatives(added)
+        writer.copy_outcomes(added)
         writer.apply_reported_errors(added)
-
-
-def remaining_gaps(gap: IndexGap, source: HistoryStatus, through: int) -> list[IndexGap]:
-    """Return what is left of a gap after copying what a source has up to `through`."""
-    end = min(through, source.through)
-    missing = [each for each in source.gaps if each.after < end]
-    missing.append(
-        IndexGap(max([end, *(x.through for x in missing)]), gap.through, 0, gap.until_ms)
-    )
-    parts = (
-        IndexGap(
-            max(gap.after, each.after),
-            min(gap.through, each.through),
-            max(gap.from_ms, each.from_ms),
-            min(gap.until_ms, each.until_ms),
-        )
-        for each in missing
-    )
-    return [each for each in parts if each.after < each.through]

@@ -3,7 +3,7 @@
 Rows belong to *categories*: the tasks in one state, or another table. A *round* removes an eighth
 of the largest category. Within the category, rows belong to *owners*, such as a task name and then
 a queue, and the largest owners lose their oldest rows until they are level with the next ones.
-This is max-min fairness at each level, so the frequent never displaces the rare.
+This is max-min fairness at each level, so frequent tasks never displace rare ones.
 
 A round consists of small steps, and advances only while the history is over its limit.
 """
@@ -11,7 +11,7 @@ A round consists of small steps, and advances only while the history is over its
 import re
 import sqlite3
 from collections import Counter, defaultdict
-from collections.abc import Generator, Mapping
+from collections.abc import Container, Generator, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq.history.database import MEASURED_COLUMNS, ROW_BYTES, row_bytes
@@ -60,7 +60,7 @@ _TABLES: Final = {
     "members": _Table("(SELECT name FROM members WHERE sequence = old.workflow)", "enqueued"),
     "ticks": _Table("queue, schedule", "at", f"{ROW_BYTES} + length(schedule) + length(error)"),
     "notes": _Table("topic", size="length(topic) * 2 + length(content) + 30"),
-    # Without its erasure, a node that was away keeps a task. Erasures therefore count with a
+    # Without its erasure, a node that was offline keeps a task. Erasures therefore count with a
     # fraction of their 70 bytes, so that they are trimmed only when they fill most of the history.
     "erasures": _Table("0", size="20"),
 }
@@ -79,7 +79,7 @@ def _error_origin(error: object) -> str:
         return ""
     if (frame := error.rfind('File "')) >= 0:
         return error[frame : frame + 200].partition("\n")[0]
-    return found[0] if (found := _ERROR_CLASS.match(error)) else "other"
+    return match[0] if (match := _ERROR_CLASS.match(error)) else "other"
 
 
 def _excess(
@@ -90,9 +90,9 @@ def _excess(
     for owner, size in sizes.items():
         branches[owner[: depth + 1]][owner] = size
     totals = {key: sum(branch.values()) for key, branch in branches.items()}
-    some = next(iter(sizes), ())
-    if depth == len(some) or max(totals.values()) < significant:
-        return {some[:depth]: goal}
+    sample = next(iter(sizes), ())
+    if depth == len(sample) or max(totals.values()) < significant:
+        return {sample[:depth]: goal}
     level, kept = 0, -goal
     for count, size in enumerate(sorted(totals.values(), reverse=True), 1):
         if count > 1 and size <= level:
@@ -145,7 +145,10 @@ class Trimmer:
     def _sizes(self) -> tuple[dict[str, int], dict[str, int]]:
         """Return the bytes of the tasks in each state, and of each other table."""
         usage = dict(self._db.execute("SELECT name, bytes FROM usage"))
-        tables = {x: usage[x] if x in MEASURED_COLUMNS else self._measure(x) for x in _TABLES}
+        tables = {
+            name: usage[name] if name in MEASURED_COLUMNS else self._measure(name)
+            for name in _TABLES
+        }
         return dict(self._db.execute("SELECT state, sum(bytes) FROM kinds GROUP BY state")), tables
 
     def _measure(self, table: str) -> int:
@@ -183,18 +186,19 @@ class Trimmer:
         }
         goal, removed = sum(sizes.values()) // _ROUNDS_PER_CATEGORY + 1, 0
         excess = _excess(sizes, goal) if sizes else {}
-        for owner in excess:
-            size = yield from self._sweep(owner[1], excess[owner], sizes[owner] // 8, is_spent=True)
-            excess[owner], removed = excess[owner] - size, removed + size
+        for owner, over in excess.items():
+            size = yield from self._trim_kind(owner[1], over, sizes[owner] // 8, keeps_results=True)
+            excess[owner], removed = over - size, removed + size
         if state == "done":
-            removed += yield from self._trim_busy_tasks(goal - removed, {x[1] for x in excess})
+            trimmed = {kind for _, kind in excess}
+            removed += yield from self._trim_busy_tasks(goal - removed, trimmed)
         for owner, size in excess.items():
             goal_of_kind = min(size, goal - removed)
-            size = yield from self._sweep(owner[1], goal_of_kind, sizes[owner] // 4)
-            removed += size + (yield from self._sweep(owner[1], goal_of_kind - size, None))
+            size = yield from self._trim_kind(owner[1], goal_of_kind, sizes[owner] // 4)
+            removed += size + (yield from self._trim_kind(owner[1], goal_of_kind - size, None))
         return removed
 
-    def _trim_busy_tasks(self, goal: int, skipped: set[int] | None = None) -> _Steps:
+    def _trim_busy_tasks(self, goal: int, skipped: Container[int] = ()) -> _Steps:
         """Remove frequent tasks whose result TTL has ended, in order to keep readable results."""
         removed, floor = 0, int(_BUSY_SHARE_MIN * self._status.size_bytes)
         for kind, size in self._db.execute(
@@ -203,20 +207,20 @@ class Trimmer:
             "ORDER BY bytes DESC",
             (floor,),
         ).fetchall():
-            if kind not in (skipped or ()):
+            if kind not in skipped:
                 spare = min(goal - removed, size - floor)
-                removed += yield from self._sweep(kind, spare, size // 8, is_spent=True)
+                removed += yield from self._trim_kind(kind, spare, size // 8, keeps_results=True)
         return removed
 
-    def _sweep(
-        self, kind: int, goal: int, spared_max: int | None, *, is_spent: bool = False
+    def _trim_kind(
+        self, kind: int, goal: int, spared_max: int | None, *, keeps_results: bool = False
     ) -> _Steps:
         """Remove about `goal` bytes of the oldest tasks of a kind.
 
         Args:
-            spared_max: How many bytes of tasks with failed attempts to pass over before giving up,
+            spared_max: How many bytes of tasks with failed attempts to skip before giving up,
                 or None to remove them too.
-            is_spent: Whether to pass over the tasks whose results are still readable as well.
+            keeps_results: Whether to also skip the tasks whose results are still readable.
         """
         after = removed = spared = 0
         while removed < goal and spared <= (spared_max or 0):
@@ -225,9 +229,9 @@ class Trimmer:
                 break
             conditions = [f"sequence BETWEEN {after + 1} AND {end}"]
             conditions += [_WITHOUT_FAILURES] * (spared_max is not None)
-            conditions += [f"result_until <= {self._now_ms}"] * is_spent
+            conditions += [f"result_until <= {self._now_ms}"] * keeps_results
             freed, finished_ms, until_ms = remove_tasks(self._db, kind, " AND ".join(conditions))
-            self._note(finished_ms, until_ms)
+            self._record_removal(finished_ms, until_ms)
             after, removed, spared = end, removed + freed, spared + size - freed
             yield
         return removed
@@ -245,7 +249,7 @@ class Trimmer:
                 return end, int(size)
             count_max = max(int(count * size_max / size), 1)
 
-    def _note(self, finished_ms: int, result_until_ms: int = 0) -> None:
+    def _record_removal(self, finished_ms: int, result_until_ms: int) -> None:
         status = self._status
         status.trimmed_until_ms = max(status.trimmed_until_ms, min(finished_ms, self._now_ms))
         if result_until_ms > self._now_ms:
@@ -276,7 +280,7 @@ class Trimmer:
             for rowid, row_size, at_ms, *owner in self._rows(table, after):
                 after = rowid
                 prefixes = (tuple(owner[:depth]) for depth in range(len(owner) + 1))
-                key = next((each for each in prefixes if excess.get(each, 0) > 0), None)
+                key = next((prefix for prefix in prefixes if excess.get(prefix, 0) > 0), None)
                 if key is not None:
                     chosen.append(rowid)
                     excess[key] -= row_size
@@ -289,7 +293,7 @@ class Trimmer:
             if table == "members":
                 rows = f"workflow IN (SELECT workflow FROM members WHERE {rows})"
             if self._db.execute(f"DELETE FROM {table} WHERE {rows}").rowcount:
-                self._note(*((0, latest_ms) if table == "results" else (latest_ms, 0)))
+                self._record_removal(*((0, latest_ms) if table == "results" else (latest_ms, 0)))
                 removed += size
             yield
         return removed

@@ -42,14 +42,14 @@ def add_member(
 ) -> None:
     """Add a task to the workflow of its parents, and join their workflows if they differ."""
     related = [member.sequence, *member.parents]
-    found = db.execute(
+    rows = db.execute(
         f"SELECT DISTINCT workflow FROM members WHERE sequence IN ({', '.join(map(str, related))})"
     )
-    numbers = {number for (number,) in found} | {min(workflow, member.sequence)}
+    numbers = {number for (number,) in rows} | {min(workflow, member.sequence)}
     number = min(numbers)
     db.executemany(
         "UPDATE members SET workflow = ? WHERE workflow = ?",
-        [(number, each) for each in numbers - {number}],
+        [(number, other) for other in numbers - {number}],
     )
     db.execute(
         "INSERT INTO members VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?) "
@@ -84,14 +84,14 @@ def workflow(db: sqlite3.Connection, call: WorkflowCall) -> Workflow:
         f"AND {condition} ORDER BY sequence LIMIT ?"
     )
     parameters = (call.task_id, *queues, *queues)
-    found = db.execute(f"SELECT sequence {members}", (*parameters, count_max + 1))
-    shown = {sequence: sequence for (sequence,) in found}  # All links share these integers.
+    sequences = db.execute(f"SELECT sequence {members}", (*parameters, count_max + 1))
+    shown = {sequence: sequence for (sequence,) in sequences}  # All links share these integers.
     links_left = 5 * limits.PARENTS_PER_CALL_MAX
     tasks: list[WorkflowTask] = []
     for id_, sequence, name, queue, state, stored in db.execute(
         f"SELECT id, sequence, name, queue, state, parents {members}", (*parameters, count_max)
     ):
-        parents = [shown[each] for each in decode_parents(stored) if each in shown]
+        parents = [shown[parent] for parent in decode_parents(stored) if parent in shown]
         links_left -= len(parents)
         if links_left < 0:
             break

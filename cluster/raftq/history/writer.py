@@ -1,6 +1,7 @@
 """Turns the changes of log entries into rows. One `Writer` serves one transaction."""
 
 import sqlite3
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Any, Final
@@ -57,7 +58,7 @@ class Writer:
         self._has_gaps = has_gaps
         self._tally = Tally(db)
         self._kinds: dict[tuple[str, str, str], int] = {}
-        self._growth: dict[int, int] = {}
+        self._growth = Counter[int]()
         self._minutes: dict[int, tuple[int, int, int, int]] = {}
         self._rows: list[tuple[Any, ...]] = []
         """The tasks that are not inserted yet. Inserting many at once is faster."""
@@ -75,7 +76,7 @@ class Writer:
                 case WorkflowMember():
                     workflows.add_member(self._db, change, index, index)
                     if change.state == "done":  # Its worker may have reported a failure.
-                        self.settle_relatives([change.sequence])
+                        self.copy_outcomes([change.sequence])
                 case Tick():
                     self._db.execute(
                         "INSERT OR IGNORE INTO ticks (sequence, id, queue, schedule, at, created, "
@@ -118,7 +119,7 @@ class Writer:
                 self._db.execute("INSERT INTO kinds (name, queue, state) VALUES (?, ?, ?)", key)
             (self._kinds[key],) = self._db.execute(select, key).fetchone()
         kind = self._kinds[key]
-        self._growth[kind] = self._growth.get(kind, 0) + growth_bytes
+        self._growth[kind] += growth_bytes
         return kind
 
     def add_to_minute(self, at_ms: int, index: int, first: int, last: int) -> None:
@@ -175,12 +176,11 @@ class Writer:
             self._details,
         )
         db.executemany("UPDATE tasks SET own_id = ? WHERE sequence = ?", self._own_ids)
-        sequences = [row[0] for row in self._rows]
-        self.settle_relatives(sequences)
+        self.copy_outcomes([row[0] for row in rows])
         self.apply_reported_errors([sequence for _, sequence in self._own_ids])
         self._rows, self._details, self._own_ids = [], [], []
 
-    def settle_relatives(self, sequences: Sequence[int]) -> None:
+    def copy_outcomes(self, sequences: Sequence[int]) -> None:
         """Copy outcomes to the rows of workflows and schedules, which may outlive the tasks."""
         db, bounds = self._db, (min(sequences), max(sequences))
         outcome = "FROM tasks JOIN kinds USING (kind) WHERE sequence = :sequence"
@@ -193,7 +193,7 @@ class Writer:
                 db.executemany(
                     f"UPDATE {table} SET ({columns}) = (SELECT {values} {outcome}) "
                     f"WHERE sequence = :sequence AND EXISTS (SELECT 1 {outcome})",
-                    [{"sequence": each} for each in sequences],
+                    [{"sequence": sequence} for sequence in sequences],
                 )
 
     def apply_reported_errors(self, sequences: Iterable[int]) -> None:
@@ -211,7 +211,7 @@ class Writer:
                     "UPDATE tasks SET kind = ?, error = ?, error_group = ? WHERE sequence = ?",
                     (kind, error_message(error), error_group(error), sequence),
                 )
-                self.settle_relatives([sequence])
+                self.copy_outcomes([sequence])
 
     def erase(self, task_id: bytes, index: int, at_ms: int) -> None:
         self._insert_tasks()
@@ -222,7 +222,7 @@ class Writer:
             (task_id, index),  # An erasure from a peer may be older than a reuse of the id.
         ).fetchall()
         for sequence, kind, size, _ in rows:
-            self._growth[kind] = self._growth.get(kind, 0) - size
+            self._growth[kind] -= size
             db.execute("DELETE FROM tasks WHERE sequence = ?", (sequence,))
         db.execute("UPDATE ticks SET error = '' WHERE id = ? AND created <= ?", (task_id, index))
         erasure.leave_error_groups(db, task_id)
@@ -255,11 +255,11 @@ class Writer:
             status = decode_status(details)
             if status.cause is not None and status.cause.id == task_id:
                 shorter, crc = erasure.without_cause(status, result)
-                self._growth[kind] = self._growth.get(kind, 0) + len(shorter) - len(details)
+                self._growth[kind] += len(shorter) - len(details)
                 update = "UPDATE tasks SET details = ?, crc = ? WHERE sequence = ?"
                 self._db.execute(update, (shorter, crc, sequence))
 
-    def is_erased(self, task_id: bytes, index: int = 0) -> bool:
+    def is_erased(self, task_id: bytes, index: int) -> bool:
         """Return whether a task was erased after a log index."""
         query = "SELECT 1 FROM erasures WHERE id = ? AND idx > ?"
         return self._db.execute(query, (task_id, index)).fetchone() is not None
@@ -302,13 +302,13 @@ class Writer:
             self.apply_reported_errors(self.sequences_of(report.task_id))
 
     def sequences_of(self, task_id: bytes) -> list[int]:
-        found = self._db.execute("SELECT sequence FROM tasks WHERE id = ?", (task_id,))
-        return [sequence for (sequence,) in found]
+        rows = self._db.execute("SELECT sequence FROM tasks WHERE id = ?", (task_id,))
+        return [sequence for (sequence,) in rows]
 
     def merge_attempt(self, row: Sequence[object]) -> None:
         """Add an attempt, or fill in the columns that it lacks."""
         columns = "number worker began ended how error reported_ms reported_error reported_log"
-        missing = ", ".join(f"{x} = ifnull({x}, excluded.{x})" for x in columns.split())
+        missing = ", ".join(f"{name} = ifnull({name}, excluded.{name})" for name in columns.split())
         self._db.execute(
             f"INSERT INTO attempts VALUES ({', '.join('?' * len(row))}) "
             "ON CONFLICT (id, token, queue) DO UPDATE SET "

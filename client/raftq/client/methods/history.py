@@ -57,7 +57,7 @@ class HistoryMethods(ClientBase):
 
         Example:
             >>> task = client.enqueue("searched", b"hello")
-            >>> [each.state.value for each in client.search(queue="searched").tasks]
+            >>> [task.state.value for task in client.search(queue="searched").tasks]
             ['ready']
 
         Args:
@@ -77,7 +77,7 @@ class HistoryMethods(ClientBase):
         call = SearchCall(
             name,
             queue,
-            [one_of(ShownState, each, "state") for each in words],
+            [one_of(ShownState, word, "state") for word in words],
             text,
             0 if since is None else timestamp_ms(since),
             0 if until is None else timestamp_ms(until),

@@ -29,7 +29,7 @@ _CALL_SYNTAX: Final = re.compile(r"""[\\'",:()\[\]{}<>]""")
 
 
 def fold(text: str) -> str:
-    """Return the form in which texts are compared: case-folded, and with accents composed.
+    """Return the form in which strings are compared: case-folded, and with accents composed.
 
     Unicode folds `İ` to `i` and a combining dot, which is removed so that `istanbul` matches.
     """
@@ -52,7 +52,7 @@ class Term(NamedTuple):
     name: str
     value: str
     pattern: re.Pattern[str]
-    """Finds the term in a text. `name=value` can be a part of a string too, such as a URL."""
+    """Finds the term in a string. `name=value` can be a part of a string too, such as a URL."""
     worker_pattern: re.Pattern[str] | None
     """Finds whole parts of a worker's name. None for a number, which could be its pid."""
     is_syntax: bool
@@ -66,7 +66,8 @@ class TextQuery:
         self.task_id: Final = id_in(text)
         self.own_id: Final = text.strip()
         self.terms: Final = [*map(_term, _TERM.finditer(fold(text)))]
-        self._needles: Final = [re.compile(_pattern(x.value)) for x in self.terms if x.value]
+        values = [term.value for term in self.terms if term.value]
+        self._needles: Final = [re.compile(_pattern(value)) for value in values]
         self._numbered: Final = [*_numbered_words(self.terms)]
 
     def is_id_of(self, task: TaskSummary) -> bool:
@@ -87,27 +88,27 @@ class TextQuery:
             term.pattern.search(text)
             or (term.is_syntax and term.pattern.search(shown))
             or (term.worker_pattern is not None and term.worker_pattern.search(worker))
-            or (term.name and any(_has_value(each, term) for each in arguments))
+            or (term.name and any(_has_value(argument, term) for argument in arguments))
             for term in self.terms
-        ) and all(_is_in_parameter(*each, arguments, text) for each in self._numbered)
+        ) and all(_is_in_parameter(*pair, arguments, text) for pair in self._numbered)
 
     def may_match(self, call: str, *others: str | None) -> bool:
-        """Rule out most tasks without parsing their call. `others` are all their other texts."""
+        """Rule out most tasks without parsing their call. `others` are all their other strings."""
         if "\\" in call:
             return True
         text = fold("\n".join([call, *filter(None, others)]))
         return all(needle.search(text) for needle in self._needles)
 
 
-def _term(found: re.Match[str]) -> Term:
-    name, value = found["name"] or "", found["phrase"] or found["word"] or found["single"]
-    pattern = _pattern(found[0] if name else value)
+def _term(match: re.Match[str]) -> Term:
+    name, value = match["name"] or "", match["phrase"] or match["word"] or match["single"]
+    pattern = _pattern(match[0] if name else value)
     worker_pattern = None
     if name:
         pattern = rf"(?<![a-z0-9_]){pattern}(?![a-z0-9_]|\.\d)"
     elif any(map(str.isalpha, value)):
         worker_pattern = re.compile(rf"(?<![^\W_]){re.escape(value)}(?![^\W_])")
-    is_syntax = _CALL_SYNTAX.search(found[0] if name else value) is not None
+    is_syntax = _CALL_SYNTAX.search(match[0] if name else value) is not None
     return Term(name, value, re.compile(pattern), worker_pattern, is_syntax)
 
 
@@ -162,7 +163,7 @@ def _is_in_parameter(word: str, number: Term, arguments: list[ShownArgument], te
 
     Otherwise it would also find order 3 with a quantity of 17.
     """
-    named = [each for each in arguments if fold(each.name) == word]
-    if not named or any(number.pattern.search(fold(_text_of(each))) for each in named):
+    named = [argument for argument in arguments if fold(argument.name) == word]
+    if not named or any(number.pattern.search(fold(_text_of(argument))) for argument in named):
         return True
     return re.search(rf"""{re.escape(word)}[\s"]+{number.pattern.pattern}""", text) is not None

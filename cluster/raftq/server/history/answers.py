@@ -1,4 +1,4 @@
-"""Answers the reads of people and tools from this node's history and its state machine.
+"""Answers history reads from this node's history and its state machine.
 
 Unfinished and dead tasks are in the state machine, and all others are in the history.
 """
@@ -6,6 +6,7 @@ Unfinished and dead tasks are in the state machine, and all others are in the hi
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final, assert_never
 
 from msgspec import structs
@@ -43,7 +44,6 @@ from raftq.protocol.history import (
     WorkflowList,
     WorkflowsCall,
 )
-from raftq.protocol.replies import Attempt
 from raftq.protocol.steps import StepList
 from raftq.server.history import in_memory
 from raftq.server.history.link import HistoryUnavailable
@@ -51,7 +51,7 @@ from raftq.server.history.local import SWITCHED_OFF, History
 from raftq.server.history.lookups import Lookups
 
 _CATCH_UP_SECONDS: Final = 1.0
-_NOTHING: Final = Coverage()
+_NO_GAPS: Final = Coverage()
 
 
 class Answers:
@@ -70,7 +70,7 @@ class Answers:
         is_current = True
         try:
             await self._catch_up(asyncio.get_running_loop().time() + _CATCH_UP_SECONDS)
-        except UnavailableError:  # During an outage, what this node knows is needed most.
+        except UnavailableError:  # A stale answer is most useful during an outage.
             is_current = False
         now_ms = self._replica.machine.wall_now_ms
         if isinstance(call, RecordCall) and not self._is_in_memory(call):
@@ -98,7 +98,7 @@ class Answers:
         except UnknownTask:
             if not isinstance(call, RecordCall):
                 raise
-            return await self._evicted_record(call, is_current=is_current)  # It has just left.
+            return await self._evicted_record(call, is_current=is_current)  # Just evicted.
         return reply
 
     def _is_in_memory(self, call: RecordCall) -> bool:
@@ -115,7 +115,9 @@ class Answers:
         failure = SWITCHED_OFF if stored is None and self._history.link is None else ""
         coverage = self._history.coverage(is_current=is_current, failure=failure)
         record = stored or _empty_answer(call, 0)
-        report: TaskReport = await self._reads.run(lambda x: _report(x, call, record, coverage))
+        report: TaskReport = await self._reads.run(
+            lambda machine: _report(machine, call, record, coverage)
+        )
         return report
 
 
@@ -127,21 +129,20 @@ def answer_from_memory(machine: Machine, call: HistoryRead, coverage: Coverage) 
 def _empty_answer(call: HistoryRead, now_ms: int) -> Any:
     match call:
         case SearchCall():
-            return SearchPage([], None, _NOTHING)
+            return SearchPage([], None, _NO_GAPS)
         case RecordCall():
             return StoredRecord(None, None, [], None, None)
         case StatisticsCall():
-            return Statistics(
-                now_ms - SPAN_MS[call.span], now_ms, SPAN_MS[call.span], [], [], _NOTHING
-            )
+            span_ms = SPAN_MS[call.span]
+            return Statistics(now_ms - span_ms, now_ms, span_ms, [], [], _NO_GAPS)
         case ErrorsCall():
-            return ErrorList([], False, _NOTHING)
+            return ErrorList([], False, _NO_GAPS)
         case WorkflowsCall():
-            return StoredWorkflows(WorkflowList([], None, _NOTHING), [])
+            return StoredWorkflows(WorkflowList([], None, _NO_GAPS), [])
         case WorkflowCall():
-            return Workflow([], False, _NOTHING)
+            return Workflow([], False, _NO_GAPS)
         case ScheduleRunsCall():
-            return ScheduleRuns([], _NOTHING)
+            return ScheduleRuns([], _NO_GAPS)
         case _:
             assert_never(call)
 
@@ -155,8 +156,8 @@ def _complete(
         case SearchCall():
             live = in_memory.search(machine, call, stored.next_before or 0, recorded_until_ms)
             if coverage.gaps:
-                missing = [x for x in live.tasks if _may_be_unrecorded(machine, x, coverage)]
-                live = structs.replace(live, tasks=missing)
+                missing = filter(partial(_may_be_unrecorded, machine, coverage), live.tasks)
+                live = structs.replace(live, tasks=list(missing))
             stored, live = in_memory.narrowed_to_id(call, stored, live)
             reply = _merged(stored, live, call.count_max)
         case RecordCall():
@@ -164,35 +165,35 @@ def _complete(
         case WorkflowsCall():
             reply = _with_live_counts(machine, stored)
         case WorkflowCall():
-            tasks = [
-                x if x.state else structs.replace(x, state=_live_state(machine, x.id, count))
-                for count, x in enumerate(stored.tasks, 1)
-            ]
+            tasks = list(stored.tasks)
+            for at, task in enumerate(tasks):
+                if task.state is None:
+                    tasks[at] = structs.replace(task, state=_live_state(machine, task.id, at + 1))
             reply = structs.replace(stored, tasks=tasks)
         case ScheduleRunsCall():
-            reply = ScheduleRuns([live_run(machine, each) for each in stored.runs], coverage)
+            reply = ScheduleRuns([live_run(machine, run) for run in stored.runs], coverage)
         case _:
             pass
     completed: HistoryReply = structs.replace(reply, coverage=coverage)
     return completed
 
 
-def _may_be_unrecorded(machine: Machine, task: TaskSummary, coverage: Coverage) -> bool:
+def _may_be_unrecorded(machine: Machine, coverage: Coverage, task: TaskSummary) -> bool:
     """Outside its gaps the history decides, because only it knows that a done task has failed."""
     at_ms = task.finished_at_ms or 0
     if task.state != ShownState.DONE or not machine.is_recorded(task.queue):
         return True
-    return any(each.from_ms <= at_ms <= each.until_ms for each in coverage.gaps)
+    return any(gap.from_ms <= at_ms <= gap.until_ms for gap in coverage.gaps)
 
 
 def _merged(stored: SearchPage, live: SearchPage, count_max: int) -> SearchPage:
     """Combine two pages, down to the sequence number that both searches have reached."""
     reached = max(stored.next_before or 0, live.next_before or 0)
-    by_sequence = {each.sequence: each for each in (*live.tasks, *stored.tasks)}
-    tasks = [by_sequence[each] for each in sorted(by_sequence, reverse=True) if each >= reached]
+    by_sequence = {task.sequence: task for task in (*live.tasks, *stored.tasks)}
+    tasks = [by_sequence[key] for key in sorted(by_sequence, reverse=True) if key >= reached]
     if len(tasks) > count_max:
-        return SearchPage(tasks[:count_max], tasks[count_max - 1].sequence, _NOTHING)
-    return SearchPage(tasks, reached or None, _NOTHING)
+        return SearchPage(tasks[:count_max], tasks[count_max - 1].sequence, _NO_GAPS)
+    return SearchPage(tasks, reached or None, _NO_GAPS)
 
 
 def _report(
@@ -206,10 +207,12 @@ def _report(
         text = "there is no such task, or its record has passed the retention or was erased"
         raise UnknownTask(f"{text}. {coverage.notice}" if coverage.notice else text)
     # The id may have belonged to an earlier task, and the history may lack the newest attempts.
-    attempts = [each for each in attempts if each.began_at_ms >= task.enqueued_at_ms]
-    known = {(each.number, each.began_at_ms) for each in attempts}
-    attempts += [_record_of(x) for x in status.history if (x.number, x.began_at_ms) not in known]
-    attempts.sort(key=lambda each: each.began_at_ms)
+    attempts = [attempt for attempt in attempts if attempt.began_at_ms >= task.enqueued_at_ms]
+    known = {(attempt.number, attempt.began_at_ms) for attempt in attempts}
+    for attempt in status.history:
+        if (attempt.number, attempt.began_at_ms) not in known:
+            attempts.append(AttemptRecord(*structs.astuple(attempt)))
+    attempts.sort(key=lambda attempt: attempt.began_at_ms)
     if status.state not in TERMINAL_STATES and status.worker and status.leased_at_ms:
         attempts.append(
             AttemptRecord(status.attempts, status.worker, status.leased_at_ms, None, "running")
@@ -227,16 +230,12 @@ def _report(
     )
 
 
-def _without_notes(found: StepList) -> StepList:
+def _without_notes(steps: StepList) -> StepList:
     return structs.replace(
-        found,
-        steps=[structs.replace(each, note=b"") for each in found.steps],
-        failures=[structs.replace(each, note=b"") for each in found.failures],
+        steps,
+        steps=[structs.replace(step, note=b"") for step in steps.steps],
+        failures=[structs.replace(failure, note=b"") for failure in steps.failures],
     )
-
-
-def _record_of(attempt: Attempt) -> AttemptRecord:
-    return AttemptRecord(*structs.astuple(attempt))
 
 
 def _live_state(machine: Machine, task_id: bytes, count: int) -> ShownState | None:
@@ -250,8 +249,8 @@ def _with_live_counts(machine: Machine, stored: StoredWorkflows) -> WorkflowList
     workflows = list(stored.page.workflows)
     for position, unfinished in enumerate(stored.unfinished):
         counts = Counter(workflows[position].counts)
-        states = (_live_state(machine, each, count) for count, each in enumerate(unfinished, 1))
-        counts.update(str(each or "unknown") for each in states)
+        for count, task_id in enumerate(unfinished, 1):
+            counts[str(_live_state(machine, task_id, count) or "unknown")] += 1
         workflows[position] = structs.replace(workflows[position], counts=dict(counts))
     return structs.replace(stored.page, workflows=workflows)
 

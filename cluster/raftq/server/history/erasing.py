@@ -58,12 +58,12 @@ class Erasing:
             return
         pointer = pointer_key(task.own_id)
         keys = [pointer, *default_keys(task.queue, task.name, task.own_id)]
-        found = await self._execute(ValuesCall(keys), deadline)
-        assert isinstance(found, ValueList)
-        deleted = [each.key for each in found.values]
-        for each in found.values:
-            if each.key == pointer and each.value:  # Any client can write it, so it is sanitized.
-                deleted.append(prefixed_name("", each.value.decode(errors="replace")))
+        stored = await self._execute(ValuesCall(keys), deadline)
+        assert isinstance(stored, ValueList)
+        deleted = [item.key for item in stored.values]
+        for item in stored.values:
+            if item.key == pointer and item.value:  # Any client can write it, so it is sanitized.
+                deleted.append(prefixed_name("", item.value.decode(errors="replace")))
         if deleted:
             await self._execute(DeleteValues(deleted), deadline)
 

@@ -1,4 +1,4 @@
-"""Finds the problems that someone on call must know about: with tasks, and with the history."""
+"""Finds the problems with tasks and with the history that an operator must know about."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -39,9 +39,8 @@ class TaskProblems:
 
     async def find(self, scope: list[str]) -> TaskFindings:
         now_ms, failure = self._replica.wall_ms, ""
-        names = [
-            each.name for each in self._replica.machine.schedules.rows() if not each.schedule.paused
-        ]
+        schedules = self._replica.machine.schedules
+        names = [row.name for row in schedules.rows() if not row.schedule.paused]
         stored: _Failures = ([], [])
         try:
             request = GetFailures(now_ms - _WINDOW_MS, names)
@@ -55,20 +54,21 @@ class TaskProblems:
                 _failing_schedules(machine, dict(zip(names, stored[1], strict=False))),
                 _unserved_queues(machine, self._served(), now_ms),
             )
-            visible = ([x for x in kind if is_in_scope(x.queue, scope)] for kind in kinds)
-            return [each for kind in visible for each in kind[:_FINDINGS_MAX]]
+            findings: list[TaskFinding] = []
+            for kind in kinds:
+                visible = [finding for finding in kind if is_in_scope(finding.queue, scope)]
+                findings += visible[:_FINDINGS_MAX]
+            return findings
 
         coverage = self._history.coverage(failure=failure, since_ms=now_ms - _WINDOW_MS)
         return TaskFindings(await self._reads.run(gather), coverage)
 
 
 def _failing_tasks(counts: list[tuple[str, str, int, int]]) -> Iterator[TaskFinding]:
-    for name, queue, runs, failures in sorted(counts, key=lambda each: -each[3]):
+    for name, queue, runs, failures in counts:
         if failures >= max(_FAILURES_MIN, _FAILURE_RATIO_MIN * runs):
-            what = name or "unnamed tasks"
-            text = (
-                f"{failures:,} of {runs:,} attempts of {what} in {queue} failed in the last 15 min"
-            )
+            tasks = f"{name or 'unnamed tasks'} in {queue}"
+            text = f"{failures:,} of {runs:,} attempts of {tasks} failed in the last 15 min"
             advice = f"see why with `raftq errors --queue {queue}`"
             yield TaskFinding("failing_task", name, queue, text, advice)
 
@@ -76,27 +76,26 @@ def _failing_tasks(counts: list[tuple[str, str, int, int]]) -> Iterator[TaskFind
 def _failing_schedules(
     machine: Machine, latest: dict[str, list[ScheduleRun]]
 ) -> Iterator[TaskFinding]:
-    """A schedule fails if its latest concluded run did, or if its last runs are all retrying."""
+    """A schedule fails if its latest finished run did, or if its last runs are all retrying."""
     for count, (name, stored) in enumerate(latest.items(), 1):
-        runs = [live_run(machine, each) for each in stored]
-        concluded = next((x for x in runs if x.finished_at_ms), None)
-        failing = [each for each in runs if each.error and each.state is not ShownState.DONE]
-        if concluded is not None and concluded.state in _FAILED:
-            run, text = concluded, f"the last run of the schedule {name} is {concluded.state}"
-        elif concluded is None and len(failing) > 1:
-            run, text = (
-                failing[0],
-                f"the last {len(failing)} runs of the schedule {name} are failing",
-            )
-        else:
-            run, text = None, ""
-        if run is not None:
-            reason = run.error.partition("\n")[0][:200]
-            advice = f"see its runs with `raftq schedule runs {name}`"
-            text = f"{text}: {reason}" if reason else text
-            yield TaskFinding("failing_schedule", name, run.queue, text, advice)
+        runs = [live_run(machine, run) for run in stored]
+        finished = next((run for run in runs if run.finished_at_ms), None)
+        failing = [run for run in runs if run.error and run.state is not ShownState.DONE]
+        if finished is not None and finished.state in _FAILED:
+            text = f"the last run of the schedule {name} is {finished.state}"
+            yield _schedule_finding(name, finished, text)
+        elif finished is None and len(failing) > 1:
+            text = f"the last {len(failing)} runs of the schedule {name} are failing"
+            yield _schedule_finding(name, failing[0], text)
         if not count % 200:
             pause()
+
+
+def _schedule_finding(name: str, run: ScheduleRun, text: str) -> TaskFinding:
+    if reason := run.error.partition("\n")[0]:
+        text += f": {reason[:200]}"
+    advice = f"see its runs with `raftq schedule runs {name}`"
+    return TaskFinding("failing_schedule", name, run.queue, text, advice)
 
 
 def _unserved_queues(
@@ -127,7 +126,7 @@ def history_findings(history: History, node: str, now_ms: int) -> Iterator[Findi
         text = f"the history of {node} is not being written: {problem}"
         advice = "check its disk and its log; the queue is not affected"
         yield Finding("history_unavailable", text, advice)
-    elif gaps := [each for each in history.gaps() if each.from_ms]:
+    elif gaps := [gap for gap in history.gaps() if gap.from_ms]:
         text = f"the history of {node} has no records {describe_gap(gaps[-1])}"
         advice = "it copies them from a peer that has them"
         yield Finding("history_gap", text, advice, is_note=True)

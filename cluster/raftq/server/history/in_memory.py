@@ -14,20 +14,14 @@ from raftq.protocol import limits
 from raftq.protocol.commands import WAITING
 from raftq.protocol.error_groups import error_group, error_message
 from raftq.protocol.fields import TaskState
-from raftq.protocol.history import (
-    Coverage,
-    SearchCall,
-    SearchPage,
-    ShownState,
-    TaskSummary,
-)
+from raftq.protocol.history import Coverage, SearchCall, SearchPage, ShownState, TaskSummary
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.search.query import TextQuery, keys_text
 from raftq.protocol.wire.summaries import CallSummary, size_summary, summary_of
 
 _SEARCH_SECONDS: Final = 0.5
 _WORK_PER_STEP: Final = 100
-_STATES_OF: Final = {ShownState.RETRYING: WAITING, ShownState.FAILED: ()}
+_REFINED_STATES: Final = (ShownState.RETRYING, ShownState.FAILED)
 
 
 class RetainedPayloads(PayloadsInMemory):
@@ -97,28 +91,28 @@ def search(machine: Machine, call: SearchCall, lowest: int, recorded_until_ms: i
     if call.states and (not states or _are_all_recorded(machine, call, recorded_until_ms)):
         return SearchPage([], None, Coverage())
     wanted = TaskFilter(queue=call.queue, states=states, name=call.name)
-    found, work = list[TaskSummary](), 0
+    matches, work = list[TaskSummary](), 0
     ends_at = time.monotonic() + _SEARCH_SECONDS
     next_before: int | None = before
     while next_before is not None and next_before > lowest and time.monotonic() < ends_at:
         part = machine.newest(wanted, next_before)
         for task in part:
             if task.sequence < lowest:
-                return SearchPage(found, lowest, Coverage())
+                return SearchPage(matches, lowest, Coverage())
             if not _matches(machine, task, call, recorded_until_ms):
                 continue
-            if (shown := _found(machine, task, query)) is not None:
-                if len(found) == call.count_max:
-                    return SearchPage(found, found[-1].sequence, Coverage())
-                found.append(shown)
+            if (shown := _text_match(machine, task, query)) is not None:
+                if len(matches) == call.count_max:
+                    return SearchPage(matches, matches[-1].sequence, Coverage())
+                matches.append(shown)
             work += 1 + task.payload_bytes // 10_000
             if work >= _WORK_PER_STEP:
                 if time.monotonic() >= ends_at:
-                    return SearchPage(found, task.sequence, Coverage())
+                    return SearchPage(matches, task.sequence, Coverage())
                 work = 0
                 pause()
         next_before = part.next_after
-    return SearchPage(found, next_before, Coverage())
+    return SearchPage(matches, next_before, Coverage())
 
 
 def narrowed_to_id(
@@ -130,7 +124,7 @@ def narrowed_to_id(
     if not recorded and not waiting:
         return stored, live
     # Celery's and Dramatiq's retries share an id, so more of those may follow.
-    is_unique = any(each.id == query.task_id for each in (*recorded, *waiting))
+    is_unique = any(task.id == query.task_id for task in (*recorded, *waiting))
     return (
         SearchPage(recorded, stored.next_before if recorded else None, Coverage()),
         SearchPage(waiting, None if is_unique else live.next_before, Coverage()),
@@ -154,17 +148,14 @@ def matcher(machine: Machine, call: SearchCall) -> Callable[[TaskRecord], bool]:
         return lambda task: task.id == query.task_id and _matches(machine, task, call, 0)
     return lambda task: (
         _matches(machine, task, call, 0)
-        and (not query.terms or _found(machine, task, query) is not None)
+        and (not query.terms or _text_match(machine, task, query) is not None)
     )
 
 
 def task_states(shown: list[ShownState]) -> list[TaskState]:
     """Return the states in which the state machine keeps the tasks that are shown in these."""
-    return sorted({x for each in shown for x in _STATES_OF.get(each) or _same_state(each)})
-
-
-def _same_state(state: ShownState) -> tuple[TaskState, ...]:
-    return () if state in _STATES_OF else (TaskState(state),)
+    states = {TaskState(state) for state in shown if state not in _REFINED_STATES}
+    return sorted(states.union(WAITING if ShownState.RETRYING in shown else ()))
 
 
 def _matches(machine: Machine, task: TaskRecord, call: SearchCall, recorded_until_ms: int) -> bool:
@@ -185,7 +176,7 @@ def _matches(machine: Machine, task: TaskRecord, call: SearchCall, recorded_unti
     )
 
 
-def _found(machine: Machine, task: TaskRecord, query: TextQuery) -> TaskSummary | None:
+def _text_match(machine: Machine, task: TaskRecord, query: TextQuery) -> TaskSummary | None:
     """Return the summary of a task if it matches the text of a search."""
     call = _call_summary(machine, task)
     shown = _summary(task, call)

@@ -75,8 +75,8 @@ class HistoryLink:
     @property
     def problem(self) -> str:
         """Why the history is not being written, or an empty string."""
-        if self._failure or self.status.problem:
-            return self._failure or self.status.problem
+        if problem := self._failure or self.status.problem:
+            return problem
         lag = self.lag_seconds
         return f"it is {lag:.0f} s behind" if lag > _STALLED_SECONDS else ""
 

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from math import inf
 from typing import Any, Final
 
 import msgspec
@@ -47,7 +48,7 @@ class History:
         self.recorder: Final = None if self.link is None else Recorder(replica, self.link)
         self._syncs: set[asyncio.Task[None]] = set()
         self.lost: list[IndexGap] = []
-        """The gaps that all members were seen to have at once, which nobody can fill."""
+        """The gaps that all members were seen to have at once, which no peer can fill."""
         self.peers_with_history: set[str] = set()
         """The peers that have answered from a history since this node started."""
 
@@ -88,7 +89,7 @@ class History:
         answer = await self.ask(request, kind, seconds)
         # A record is read on a thread, from a snapshot that may be older than the filling of a gap.
         if isinstance(request, RecordCall) and before and before != self.status.gaps:
-            gaps = sorted({*before, *self.status.gaps}, key=lambda each: each.after)
+            gaps = sorted({*before, *self.status.gaps}, key=lambda gap: gap.after)
             return answer, structs.replace(self.status, gaps=gaps)
         return answer, self.status
 
@@ -160,11 +161,12 @@ class History:
         if self.link is None:
             return []
         status, now_ms = self.link.status, self._replica.wall_ms
-        gaps = [Gap(each.from_ms, each.until_ms) for each in status.gaps]
+        gaps = [Gap(gap.from_ms, gap.until_ms) for gap in status.gaps]
         if status.problem:
             gaps.append(Gap(status.through_ms, now_ms))
         since_ms = max(since_ms, now_ms - self.kept_ms())
-        return [x for x in gaps if x.until_ms >= since_ms and x.from_ms <= (until_ms or x.from_ms)]
+        last_ms = until_ms or inf
+        return [gap for gap in gaps if gap.until_ms >= since_ms and gap.from_ms <= last_ms]
 
     def coverage(
         self, *, is_current: bool = True, failure: str = "", since_ms: int = 0, until_ms: int = 0
@@ -174,7 +176,7 @@ class History:
         gaps = [] if failure else self.gaps(since_ms, until_ms)
         trimmed_ms = self.status.trimmed_until_ms
         is_trimmed = not failure and trimmed_ms > since_ms
-        sentences = [f"{node} has no records {describe_gap(each)}." for each in gaps[-3:]]
+        sentences = [f"{node} has no records {describe_gap(gap)}." for gap in gaps[-3:]]
         if failure:
             sentences.append(
                 f"The history of {node} is unavailable ({failure}), so this shows only what the "

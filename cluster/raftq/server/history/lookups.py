@@ -2,7 +2,7 @@
 
 Programs act on these answers, so "there is none" must be true. A node whose history may lack the
 answer asks its peers. If the answer may be in a history that cannot be read, the caller is asked to
-retry. A gap that every member has delays nobody, because no history will ever fill it.
+retry. A gap that every member has delays no caller, because no history will ever fill it.
 """
 
 import asyncio
@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq.consensus.contract import Replica
+from raftq.history.gaps import common_gaps, gaps_through, gaps_without
 from raftq.history.messages import (
     GetOutcome,
     GetResults,
@@ -25,7 +26,6 @@ from raftq.protocol.errors import NotReady
 from raftq.protocol.history import RecordCall
 from raftq.protocol.replies import TaskStatus
 from raftq.protocol.values import Value, ValueList, ValuesCall
-from raftq.server.history.gaps import common_gaps, gaps_through, gaps_without
 from raftq.server.history.in_memory import is_in_scope
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import History, NoHistory
@@ -50,7 +50,7 @@ class _Readings(NamedTuple):
 
     def require(self, matters: Callable[[IndexGap], bool]) -> None:
         """Raise `NotReady` if a gap that matters is in all readings, but maybe not in all nodes."""
-        gaps = [each.gaps for each in self.readings]
+        gaps = [reading.gaps for reading in self.readings]
         if self.failures and (not gaps or any(map(matters, reduce(common_gaps, gaps)))):
             reasons = "; ".join(f"{node}: {why}" for node, why in sorted(self.failures.items()))
             raise NotReady(
@@ -99,8 +99,8 @@ class Lookups:
                 if await answered:
                     return _Readings(readings, {})
         finally:
-            for each in asking:
-                each.cancel()
+            for question in asking:
+                question.cancel()
         # If no connected node keeps a history, one that is down is assumed to keep none either.
         is_kept = bool(readings or failures)
         for node, is_up in view.reachable.items():
@@ -118,29 +118,31 @@ class Lookups:
         """Return the answer that has a task which finished after a time, or None."""
 
         def finished_at_ms(readings: list[_Reading]) -> int:
-            found = filter(None, [status_of(each.answer) for each in readings])
-            return max([each.finished_at_ms or 0 for each in found], default=since_ms)
+            statuses = filter(None, [status_of(reading.answer) for reading in readings])
+            return max([status.finished_at_ms or 0 for status in statuses], default=since_ms)
 
         def decides(reading: _Reading, readings: list[_Reading]) -> bool:
             # A gap after the outcome may hide its erasure, and the size limit differs by node.
             at_ms, status = finished_at_ms(readings), reading.status
-            is_whole = all(each.until_ms < at_ms for each in reading.gaps)
+            is_whole = all(gap.until_ms < at_ms for gap in reading.gaps)
             may_be_cut = status.results_cut_at_ms and status.trimmed_until_ms >= at_ms
             return is_whole and not (may_be_cut and status_of(reading.answer) is None)
 
-        index = self._replica.applied_index
-        read = await self._read(request, kind, index, lambda x: any(decides(y, x) for y in x))
+        def is_conclusive(readings: list[_Reading]) -> bool:
+            return any(decides(reading, readings) for reading in readings)
+
+        read = await self._read(request, kind, self._replica.applied_index, is_conclusive)
         readings = read.readings
         read.require(lambda gap: gap.until_ms >= finished_at_ms(readings))
-        deciding = [each for each in readings if decides(each, readings)] or readings
-        found = [each.answer for each in deciding if status_of(each.answer) is not None]
-        return max(found, key=lambda x: getattr(status_of(x), "sequence", 0), default=None)
+        deciding = [reading for reading in readings if decides(reading, readings)] or readings
+        answers = [reading.answer for reading in deciding if status_of(reading.answer) is not None]
+        return max(answers, key=lambda one: getattr(status_of(one), "sequence", 0), default=None)
 
     def _now_ms(self) -> int:
         return max(self._replica.machine.wall_now_ms, self._replica.wall_ms)
 
     async def outcome(self, task_id: bytes, grace_ms: int = 0) -> TaskStatus | None:
-        """Return the status of an evicted task, unless its result TTL and a grace period are over.
+        """Return the status of an evicted task, unless its result TTL and a grace period ended.
 
         Raises:
             NotReady: It may be in a history that cannot be read.
@@ -148,12 +150,11 @@ class Lookups:
         if not self._replica.machine.has_evicted:
             return None
         now_ms = self._now_ms() - grace_ms
-        since_ms = now_ms - limits.RESULT_TTL_MS_MAX
-        request = GetOutcome(task_id, now_ms)
-        found: TaskStatus | None = await self._task(
-            request, TaskStatus | None, lambda each: each, since_ms
+        request, since_ms = GetOutcome(task_id, now_ms), now_ms - limits.RESULT_TTL_MS_MAX
+        status: TaskStatus | None = await self._task(
+            request, TaskStatus | None, lambda status: status, since_ms
         )
-        return found
+        return status
 
     async def outcomes(
         self, task_ids: Iterable[bytes], grace_ms: int = 0
@@ -161,14 +162,14 @@ class Lookups:
         """Yield in small batches what `outcome` finds for some ids."""
         remaining = iter(task_ids)
         while batch := list(islice(remaining, _LOOKUPS_AT_ONCE)):
-            lookups = [self.outcome(each, grace_ms) for each in batch]
-            found: list[TaskStatus] = []
+            lookups = [self.outcome(task_id, grace_ms) for task_id in batch]
+            statuses: list[TaskStatus] = []
             for answer in await asyncio.gather(*lookups, return_exceptions=True):
                 if isinstance(answer, BaseException):
                     raise answer
                 if answer is not None:
-                    found.append(answer)
-            yield found
+                    statuses.append(answer)
+            yield statuses
 
     async def record(self, call: RecordCall) -> StoredRecord | None:
         """Return the record of a finished task from any history. The errors are as in `outcome`."""
@@ -181,23 +182,23 @@ class Lookups:
         if not machine.has_evicted and machine.record_of(call.task_id) is None:
             return None
         since_ms = self._now_ms() - max(self._history.kept_ms(), limits.RESULT_TTL_MS_MAX)
-        found: StoredRecord | None = await self._task(call, StoredRecord, visible, since_ms)
-        return found
+        record: StoredRecord | None = await self._task(call, StoredRecord, visible, since_ms)
+        return record
 
-    async def with_released(self, call: ValuesCall, found: ValueList) -> ValueList:
+    async def with_released(self, call: ValuesCall, from_memory: ValueList) -> ValueList:
         """Add the results that are only in the history to what was read from memory."""
-        machine, index = self._replica.machine, found.index
+        machine, index = self._replica.machine, from_memory.index
         after = 0 if call.after > index else call.after
         if machine.values.released_index <= after:
-            return found
-        keys, now_ms = call.keys[: found.keys_read], machine.wall_now_ms
+            return from_memory
+        keys, now_ms = call.keys[: from_memory.keys_read], machine.wall_now_ms
         missing = [key for key in keys if machine.values.get(key, now_ms) is None]
         if not missing:
-            return found
+            return from_memory
         newest = await self._newest(missing, machine.values.first_result_index - 1, index)
         # A released result has no timer, so no entry advances the machine's time when it expires.
         clock_ms = max(now_ms, self._replica.wall_ms)
-        in_memory = {each.key: each.value for each in found.values}
+        in_memory = {item.key: item.value for item in from_memory.values}
         values: list[Value] = []
         bytes_left, absent = limits.LEASE_REPLY_BYTES_MAX, set(missing)
         for count, key in enumerate(keys):
@@ -218,17 +219,18 @@ class Lookups:
         """Return the last write of the first keys, as many as fit into a reply."""
 
         def newest(readings: list[_Reading]) -> list[StoredResult]:
-            writes = zip(*[each.answer for each in readings], strict=False)
-            unwritten = [StoredResult(0, None, 0)] * len(keys)
-            return [max(x, key=lambda each: each.index) for x in writes] if readings else unwritten
+            if not readings:
+                return [StoredResult(0, None, 0)] * len(keys)
+            writes = zip(*[reading.answer for reading in readings], strict=False)
+            return [max(candidates, key=lambda write: write.index) for candidates in writes]
 
         def known_through(readings: list[_Reading]) -> int:
-            return max(min([each.index for each in newest(readings)], default=index), after)
+            return max(min([write.index for write in newest(readings)], default=index), after)
 
         def is_conclusive(readings: list[_Reading]) -> bool:
-            gaps = reduce(common_gaps, [each.gaps for each in readings])
+            gaps = reduce(common_gaps, [reading.gaps for reading in readings])
             through = known_through(readings) if gaps else index
-            return all(each.through <= through for each in gaps)
+            return all(gap.through <= through for gap in gaps)
 
         read = await self._read(GetResults(keys), list[StoredResult], index, is_conclusive)
         read.require(lambda gap: gap.through > known_through(read.readings))

@@ -1,6 +1,7 @@
 """The Prometheus metrics of the history, and of the problems that the leader finds in it."""
 
 from collections.abc import Iterable
+from typing import Final
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -10,10 +11,10 @@ from raftq.protocol.history import TaskFinding
 from raftq.server.history.findings import TaskProblems, are_results_cut
 from raftq.server.history.local import History
 
-_FINDINGS = {
-    "failing_task": ("name", "1 if a quarter of a task's attempts, and at least five, fail."),
-    "failing_schedule": ("schedule", "1 if the last run of a schedule did not succeed."),
-    "no_worker": ("", "1 if a queue has ready tasks and no worker."),
+_FINDINGS: Final[dict[str, tuple[list[str], str]]] = {
+    "failing_task": (["name"], "1 if a quarter of a task's attempts, and at least five, fail."),
+    "failing_schedule": (["schedule"], "1 if the last run of a schedule did not succeed."),
+    "no_worker": ([], "1 if a queue has ready tasks and no worker."),
 }
 
 
@@ -30,13 +31,11 @@ class HistoryMetrics(Collector):
         self._findings = (await self._problems.find([])).findings if is_leader else []
 
     def collect(self) -> Iterable[Metric]:
-        for code, (label, text) in _FINDINGS.items():
-            family = GaugeMetricFamily(
-                f"raftq_{code}", text, labels=["queue", *filter(None, [label])]
-            )
-            for each in self._findings:
-                if each.code == code:
-                    family.add_metric([each.queue, each.subject], 1)
+        for code, (labels, text) in _FINDINGS.items():
+            family = GaugeMetricFamily(f"raftq_{code}", text, labels=["queue", *labels])
+            for finding in self._findings:
+                if finding.code == code:
+                    family.add_metric([finding.queue, finding.subject], 1)
             yield family
         history, link = self._history, self._history.link
         gauges = {
@@ -51,7 +50,7 @@ class HistoryMetrics(Collector):
             ),
             "gaps": (
                 "Periods after the start of the history of which this node has no records.",
-                sum(bool(each.from_ms) for each in history.gaps()),
+                sum(bool(gap.from_ms) for gap in history.gaps()),
             ),
             "results_cut": (
                 "Whether the size limit removed a result before its TTL ended, in the last hour.",

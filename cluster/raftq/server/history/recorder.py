@@ -87,12 +87,11 @@ class Recorder:
             if self._size_bytes >= _BATCH_BYTES:
                 self._send()
 
-    def flush(self) -> int:
-        """Send everything that is applied, and return the log index that it reaches."""
+    def flush(self) -> None:
+        """Send everything that is applied."""
         self._catch_up()
         if self._through > min(self._after, self._link.status.through):
             self._send()
-        return self._through
 
     def _catch_up(self) -> None:
         """Extend the open batch over the applied entries that had nothing to record."""
@@ -162,16 +161,13 @@ class _EntryReader:
         is_recorded, add = self._machine.is_recorded, self._changes.append
         match event:
             case events.AttemptEnded(task, queue, token, attempt, due_at_ms) if is_recorded(queue):
-                add(
-                    messages.FailedAttempt(
-                        task.id, task.label.name, queue, token, due_at_ms, attempt
-                    )
-                )
+                name = task.label.name
+                add(messages.FailedAttempt(task.id, name, queue, token, due_at_ms, attempt))
             case events.Linked(task, parents) if is_recorded(task.queue):
-                parents = [each for each in parents if is_recorded(each.queue)]
+                parents = [parent for parent in parents if is_recorded(parent.queue)]
                 for parent in parents:
                     self._add_member(parent, [])
-                self._add_member(task, [each.sequence for each in parents])
+                self._add_member(task, [parent.sequence for parent in parents])
                 self._count_work(len(parents))
             case events.Ticked(schedule, tick_at_ms, task) if is_recorded(task.queue):
                 add(messages.Tick(task.sequence, task.id, task.queue, schedule, tick_at_ms))
@@ -182,7 +178,7 @@ class _EntryReader:
             case events.ResultsRemoved(keys):
                 self._changes += [messages.Result(key, None) for key in keys]
             case ReportAttempts(items=items):
-                add(messages.Reports([each for each in items if is_recorded(each.queue)]))
+                add(messages.Reports([report for report in items if is_recorded(report.queue)]))
             case _:
                 pass
 
@@ -231,7 +227,7 @@ class _EntryReader:
             self._count_work(1 + payload_bytes // 1_000)
 
     def _new_group(self, task: TaskRecord, ttl_ms: int) -> list[Any] | None:
-        """Start the outcomes that are like a task and return their rows, or None to skip them."""
+        """Start a task's group of outcomes and return its rows, or None if it is not recorded."""
         if not self._machine.is_recorded(task.queue):
             return None
         settings, label = self._machine.queue_settings(task.queue), task.label

@@ -4,15 +4,16 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from itertools import dropwhile, takewhile
 from typing import Final
 
 from raftq.consensus.contract import Replica
+from raftq.history.gaps import common_gaps
 from raftq.history.messages import CloseGaps, GetPage, GetStatus, HistoryStatus, IndexGap, RowPage
 from raftq.protocol import limits
 from raftq.protocol.errors import RaftqError
 from raftq.protocol.values import ReleaseResults
-from raftq.server.history.gaps import common_gaps
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import SYNC_SECONDS, History, NoHistory
 
@@ -88,11 +89,9 @@ class Upkeep:
                 continue
             cursor: tuple[int, int] | None = (0, 0)
             while cursor is not None:
-                page: RowPage
-                page, now = await history.ask_peer(
-                    peer, GetPage(gap.after, through, cursor), RowPage
-                )
-                if now.history_id != source.history_id:
+                request = GetPage(gap.after, through, cursor)
+                page, status = await history.ask_peer(peer, request, RowPage)
+                if status.history_id != source.history_id:
                     raise HistoryUnavailable("the peer has replaced its history")
                 if page.rows:
                     await self._until_applied(page.through, self._loop.time() + SYNC_SECONDS)
@@ -107,11 +106,8 @@ class Upkeep:
         """Run until cancelled."""
         while True:
             await asyncio.sleep(_INTERVAL_SECONDS)
-            values = self._replica.machine.values
-            if (
-                self._replica.is_leader
-                and values.result_bytes > limits.RESULT_VALUE_BYTES_IN_MEMORY
-            ):
+            result_bytes = self._replica.machine.values.result_bytes
+            if self._replica.is_leader and result_bytes > limits.RESULT_VALUE_BYTES_IN_MEMORY:
                 with suppress(RaftqError):
                     await self._release()
 
@@ -120,16 +116,17 @@ class Upkeep:
         replica, voters = self._replica, self._voters()
         if not replica.machine.values.excess_results(replica.machine.wall_now_ms):
             return
-        statuses = [x for x in await asyncio.gather(*map(self._synced_status, voters)) if x]
+        statuses = [*filter(None, await asyncio.gather(*map(self._synced_status, voters)))]
 
         def is_safe(after: int, through: int) -> bool:
-            return 2 * sum(not each.lacks(after, through) for each in statuses) > len(voters)
+            return 2 * sum(not status.lacks(after, through) for status in statuses) > len(voters)
 
         after = 0
         while 2 * len(statuses) > len(voters) and (
             excess := replica.machine.values.excess_results(replica.machine.wall_now_ms, after)
         ):
-            rest = [*dropwhile(lambda x: not is_safe(x - 1, x), [each.index for each in excess])]
+            indexes = [result.index for result in excess]
+            rest = [*dropwhile(lambda index: not is_safe(index - 1, index), indexes)]
             if not rest:
                 if len(excess) < limits.DUE_PER_ENTRY_MAX:
                     return
@@ -137,7 +134,7 @@ class Upkeep:
                 await asyncio.sleep(0)
                 continue
             first = rest[0] - 1
-            *_, through = takewhile(lambda x, first=first: is_safe(first, x), rest)  # type: ignore[misc]
+            *_, through = takewhile(partial(is_safe, first), rest)
             await replica.propose(ReleaseResults(first, through), self._loop.time() + SYNC_SECONDS)
 
     async def _synced_status(self, node: str) -> HistoryStatus | None:

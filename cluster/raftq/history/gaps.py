@@ -11,7 +11,7 @@ _UNTIL_NOW_MS: Final = 2**62
 
 def gaps_through(status: HistoryStatus, index: int) -> list[IndexGap]:
     """Return what a history lacks up to a log index, including what it has not written yet."""
-    gaps = [each for each in status.gaps if each.after < index]
+    gaps = [gap for gap in status.gaps if gap.after < index]
     if status.through < index:
         gaps.append(IndexGap(status.through, index, status.through_ms, _UNTIL_NOW_MS))
     return gaps
@@ -33,7 +33,15 @@ def common_gaps(first: list[IndexGap], second: list[IndexGap]) -> list[IndexGap]
 
 def gaps_without(gaps: list[IndexGap], removed: list[IndexGap]) -> list[IndexGap]:
     for cut in removed:
-        before = [structs.replace(x, through=min(x.through, cut.after)) for x in gaps]
-        after = [structs.replace(x, after=max(x.after, cut.through)) for x in gaps]
-        gaps = [each for each in (*before, *after) if each.after < each.through]
+        before = [structs.replace(gap, through=min(gap.through, cut.after)) for gap in gaps]
+        after = [structs.replace(gap, after=max(gap.after, cut.through)) for gap in gaps]
+        gaps = [gap for gap in (*before, *after) if gap.after < gap.through]
     return gaps
+
+
+def remaining_gaps(gap: IndexGap, source: HistoryStatus, through: int) -> list[IndexGap]:
+    """Return what is left of a gap after copying what a source has up to `through`."""
+    end = min(through, source.through)
+    missing = [source_gap for source_gap in source.gaps if source_gap.after < end]
+    last_index = max([end, *(source_gap.through for source_gap in missing)])
+    return common_gaps([gap], [*missing, IndexGap(last_index, gap.through, 0, gap.until_ms)])
