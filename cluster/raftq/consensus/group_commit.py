@@ -65,7 +65,6 @@ class GroupCommit:
         self._started_at = 0.0
         self._retry_at = 0.0
         self._quick_syncs = 0
-        self.syncs_total = 0
 
     def start(self, *, may_wait: bool = False) -> None:
         """Write and sync the buffer, unless a sync is running. `may_wait` allows blocking."""
@@ -110,7 +109,6 @@ class GroupCommit:
         self._quick_syncs = self._quick_syncs + 1 if is_quick else 0
         try:
             self._journal.finish_sync(job)  # This may write, and so fail.
-            self.syncs_total += 1
             self._on_durable()
         except Exception as failure:  # Otherwise the waiters would wait forever.
             self._on_failure(failure)

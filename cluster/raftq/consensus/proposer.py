@@ -78,8 +78,6 @@ class Proposer:
         self._waiting_bytes = 0
         self._in_flight: dict[int, list[_Waiting]] = {}
         self._number = 0
-        self.entries_total = 0
-        self.commands_total = 0
 
     @property
     def is_idle(self) -> bool:
@@ -157,8 +155,6 @@ class Proposer:
         self._number += 1
         number = self._number
         self._in_flight[number] = batch
-        self.entries_total += 1
-        self.commands_total += len(batch)
         self._propose(entry, partial(self._resolve, number))
 
     def _send_step(self, version: int, wall_at_ms: int) -> None:

@@ -48,23 +48,21 @@ def read_config(arguments: Sequence[str], environment: Mapping[str, str]) -> Nod
     path = flags.pop("config") or environment.get(_CONFIG_VARIABLE)
     from_file = _read_file(Path(path)) if path else {}
     values: dict[str, Any] = {}
-    sources: dict[str, str] = {}
     for setting in SETTINGS:
-        found = _find(setting, flags, environment, from_file, path)
-        if found is None:
+        given = _find(setting, flags, environment, from_file, path)
+        if given is None:
             raise ConfigError(
                 f"{setting.key} is missing: set {setting.flag}, {setting.variable} or "
                 f"{setting.key} in the configuration file. {setting.text}"
             )
-        text, source = found
+        text, source = given
         try:
             values[setting.key] = setting.parse(text)
         except BadSetting as error:
             raise ConfigError(
                 f"{setting.key} is {mask_url_tokens(text)!r} ({source}); expected {error}"
             ) from None
-        sources[setting.key] = source
-    config = NodeConfig(**values, sources=sources)
+    config = NodeConfig(**values)
     if config.node_id not in config.cluster:
         members = ", ".join(config.cluster)
         raise ConfigError(

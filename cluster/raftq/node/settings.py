@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Final
 
@@ -301,8 +301,6 @@ class NodeConfig:
     log_file: Path | None = None
     history_days: int = 7
     history_mib: int = 1_024
-    sources: dict[str, str] = field(default_factory=dict[str, str], compare=False)
-    """A description of where each value came from."""
 
     @property
     def advertised_addresses(self) -> dict[str, str]:
@@ -320,4 +318,4 @@ class NodeConfig:
         return address_text(advertised or (host, port))
 
 
-assert [each.key for each in SETTINGS] == [each.name for each in fields(NodeConfig)][:-1]
+assert [setting.key for setting in SETTINGS] == [field.name for field in fields(NodeConfig)]

@@ -20,8 +20,6 @@ REPLY_BYTES_MAX: Final = 32 * MIB
 """One native frame from a node. It must fit the largest lease reply."""
 ROWS_PER_REPLY_MAX: Final = 10_000
 """Queues, limits or schedules in one page of a reply. Older clients accept no more."""
-FACTS_MAX: Final = 64
-"""Detail fields in one error on the wire."""
 PAYLOAD_BYTES_MAX: Final = 15 * MIB
 """The payload of one task, which holds its serialized arguments."""
 RESULT_BYTES_MAX: Final = 1 * MIB

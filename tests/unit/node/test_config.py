@@ -38,8 +38,6 @@ def test_the_three_needed_settings_are_enough() -> None:
     assert config.native == ("127.0.0.1", 7601)
     assert config.http == ("127.0.0.1", 7611)
     assert config.peer == ("127.0.0.1", 7621)
-    assert config.sources["native"] == "the default"
-    assert config.sources["node_id"] == "from --node-id"
 
 
 @pytest.mark.parametrize("key", NEEDED)
@@ -60,9 +58,6 @@ def test_flags_come_before_environment_before_file_before_defaults(tmp_path: Pat
     config = read(environment, native="127.0.0.1:3", config=str(file))
     assert (config.native[1], config.http[1], config.log_level) == (3, 2, "error")
     assert config.peer == ("127.0.0.1", 7621)
-    assert config.sources == {**config.sources,
-        "native": "from --native", "http": "from RAFTQ_HTTP", "log_level": f"from {file}",
-        "peer": "the default"}  # fmt: skip
 
 
 def test_everything_can_come_from_a_file_or_from_the_environment(tmp_path: Path) -> None:

@@ -92,7 +92,7 @@ def test_background_sync_takes_the_disks_latency() -> None:
 def test_a_snapshot_has_the_state_of_the_fork_and_takes_time() -> None:
     machine = Machine()
     store = ForkingStore(machine.files, Path("/n1/snapshots"))
-    child = SimBackground(machine.disk, machine.process, store, 0.05)
+    child = SimBackground(machine.disk, store, 0.05)
     state = [b"at the fork"]
     child.start(lambda: store.write(META, state), [])
     state[0] = b"later"
@@ -107,7 +107,7 @@ def test_stopped_child_leaves_a_partial_write() -> None:
     for seed in range(40):
         machine = Machine(f"child {seed}")
         store = ForkingStore(machine.files, Path("/n1/snapshots"))
-        child = SimBackground(machine.disk, machine.process, store, 0.05)
+        child = SimBackground(machine.disk, store, 0.05)
         child.start(partial(store.write, META, [bytes(3_000)]), [])
         child.stop()
         assert child.poll() is False
@@ -124,7 +124,7 @@ def test_an_orphan_may_finish_after_its_node_was_killed_but_not_without_power(
     for seed in range(20):
         machine = Machine(f"orphan {seed}")
         store = ForkingStore(machine.files, Path("/n1/snapshots"))
-        child = SimBackground(machine.disk, machine.process, store, 0.05)
+        child = SimBackground(machine.disk, store, 0.05)
         child.start(partial(store.write, META, [b"state"]), [])
         machine.process.kill()
         if has_power:

@@ -116,10 +116,6 @@ class Membership:
         return self.history.index <= self._engine.commit_index
 
     @property
-    def is_member(self) -> bool:
-        return self._me.node in self.current.members
-
-    @property
     def entry_version(self) -> int:
         """The entry version to write: the newest that all members read, or the applied one."""
         return max(self._applied_version(), self._versions.choose(self.quorum.others))
@@ -226,7 +222,7 @@ class Membership:
         Only the configured address is right after all nodes have moved.
         """
         configured = self._me.addresses.get(peer, "")
-        return [parse_address(each) for each in dict.fromkeys((address, configured)) if each]
+        return [parse_address(text) for text in dict.fromkeys((address, configured)) if text]
 
     # ------------------------------------------------------------ messages from peers
 
@@ -259,8 +255,8 @@ class Membership:
             case ProbationProven(term=term):
                 if term == self._engine.term and self._engine.leader == peer:
                     self.probation.end(term)
-                    for each in self._links.reachable():
-                        self._send(each, ProbationEnded())
+                    for member in self._links.reachable():
+                        self._send(member, ProbationEnded())
             case ProbationEnded():
                 self.trust.trust(peer)
                 self.refresh()

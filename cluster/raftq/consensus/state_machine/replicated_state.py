@@ -39,8 +39,6 @@ class ReplicatedState:
         """The index of the snapshot from which the state machine was loaded."""
         self.hashes = HashHistory()
         self._identity = identity
-        self.entries_rejected_total = 0
-        self.commands_failed_total = 0
 
     def apply(self, index: int, entry: bytes) -> Applied:
         """Apply one log entry.
@@ -60,10 +58,8 @@ class ReplicatedState:
             )
         self.hashes.record(index, self.machine.state_hash)
         if rejected is not None:
-            self.entries_rejected_total += 1
             _log.error("entry_refused", extra={"index": index, "reason": rejected.message})
         if applied.errors:
-            self.commands_failed_total += applied.errors
             _log.error("commands_failed", extra={"index": index, "commands": applied.errors})
         if self._identity.cluster_id is None:
             self.check_identity()
@@ -83,12 +79,12 @@ class ReplicatedState:
 
     def check_identity(self) -> None:
         """Record the cluster id, or raise `UnsupportedFormat` if the directory has another one."""
-        found, known = self.machine.cluster_id, self._identity.cluster_id
-        if found is None or found == known:
+        applied_id, known = self.machine.cluster_id, self._identity.cluster_id
+        if applied_id is None or applied_id == known:
             return
         if known is not None:
             raise UnsupportedFormat(
-                f"this data directory belongs to cluster {known}, its log to cluster {found}: "
+                f"this data directory belongs to cluster {known}, its log to cluster {applied_id}: "
                 "files of two clusters were mixed; restore the right ones"
             )
-        self._identity.record_cluster_id(found)
+        self._identity.record_cluster_id(applied_id)

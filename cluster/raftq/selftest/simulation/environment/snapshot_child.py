@@ -16,7 +16,7 @@ from pathlib import Path
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.versions import SNAPSHOT_FORMAT_VERSION
 from raftq.selftest.simulation.environment.disk import ProcessFiles, SimDisk
-from raftq.selftest.simulation.environment.event_loop import ProcessKilled, SimProcess
+from raftq.selftest.simulation.environment.event_loop import ProcessKilled
 from raftq.storage.record_chain import Chunk
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore
 
@@ -46,11 +46,8 @@ class ForkingStore(SnapshotStore):
 class SimBackground:
     """A `Background` that writes snapshots in a simulated child, in `seconds` on average."""
 
-    def __init__(
-        self, disk: SimDisk, process: SimProcess, store: ForkingStore, seconds: float
-    ) -> None:
+    def __init__(self, disk: SimDisk, store: ForkingStore, seconds: float) -> None:
         self._disk = disk
-        self._process = process
         self._store = store
         self._seconds = seconds
         self._child: _Child | None = None

@@ -300,7 +300,7 @@ class SimNode:
         marker.check()
         data_dir = self._open_data_dir(files, config.data_dir)
         store = ForkingStore(files, data_dir.snapshot_directory)
-        background = SimBackground(self.disk, process, store, self.settings.snapshot_seconds)
+        background = SimBackground(self.disk, store, self.settings.snapshot_seconds)
         self._background = background
         segment_bytes = self.settings.segment_bytes
         disk = Disk(
@@ -347,9 +347,9 @@ class SimNode:
         if IDENTITY_NAME not in files.names(path):
             directories = (path, path / JOURNAL_NAME, path / SNAPSHOTS_NAME)
             unfinished = temporary_path(path / IDENTITY_NAME).name
-            found = [name for directory in directories for name in files.names(directory)]
-            if set(found) - {unfinished}:
-                raise no_identity(path, found[0])
+            names = [name for directory in directories for name in files.names(directory)]
+            if set(names) - {unfinished}:
+                raise no_identity(path, names[0])
             identity = new_identity(self.node_id, self._addresses(), is_joining=self.is_joining)
             store_identity(files, path, identity)
         return DataDir(files, path, _NO_LOCK, open_identity(files, path, self.node_id))
