@@ -276,6 +276,19 @@ class Leadership:
         healthy = [peer for peer in peers if not self._membership.problems.get(peer)]
         return {peer: self._progress[peer].match_index for peer in healthy or peers}
 
+    def followers_passed(self, index: int) -> bool:
+        """Return whether the log can be compacted up to an index without stranding a follower.
+
+        A follower that is behind the whole log needs a snapshot anyway, and gets none while one is
+        being written. Waiting for that follower would block it forever.
+        """
+        reachable = self._links.reachable()
+        return not self._engine.is_leader or all(
+            not self._engine.log.first_index <= self._progress[peer].match_index < index
+            for peer in self._membership.quorum.others
+            if reachable.get(peer)
+        )
+
     def last_index(self) -> int:
         return self._engine.log.last_index
 

@@ -45,7 +45,14 @@ from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.consensus.state_machine.snapshotter import Snapshotter
 from raftq.consensus.steady_clock import SteadyClock
 from raftq.consensus.syncobj.engine import Engine
-from raftq.consensus.timers import CoalescedCall, Timer, due_seconds, schedule_is_due, time_is_due
+from raftq.consensus.timers import (
+    CoalescedCall,
+    DelayableCall,
+    Timer,
+    due_seconds,
+    schedule_is_due,
+    time_is_due,
+)
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
 from raftq.protocol import limits
@@ -78,10 +85,9 @@ class RaftReplica:
         self.failed: asyncio.Future[BaseException] = self._loop.create_future()
         """Resolves to the error that stopped this node."""
         self._disk = disk
-        self._divergence_marker = disk.divergence_marker
         self._now = environment.clock
         self._writing = CoalescedCall(self._loop, partial(self._run, self._on_proposals))
-        self._committing = CoalescedCall(self._loop, partial(self._run, self._commit_and_apply))
+        self._committing = DelayableCall(self._loop, partial(self._run, self._commit_and_apply))
         self._coordination = CoalescedCall(self._loop, self._coordinate)
 
         # The components depend on each other in cycles. The lambdas and `join` calls close those.
@@ -103,7 +109,7 @@ class RaftReplica:
             self.state,
             environment.background,
             environment.clock,
-            self._followers_passed,
+            lambda index: self.leadership.followers_passed(index),
         )
         self.engine = Engine(
             config.node,
@@ -228,7 +234,6 @@ class RaftReplica:
 
         self._listener: ReplicaListener | None = None
         self._timer = Timer(self._loop, self._on_timer)
-        self._apply_timer: asyncio.TimerHandle | None = None
         self._proposed_at = 0.0
         self._space_retry_at = 0.0
         self._steady_position: object = None
@@ -245,8 +250,8 @@ class RaftReplica:
         )
         self._loading: PausableJob[None] = PausableJob()
         """Loads the snapshot at startup."""
-        self._blocked_readers: list[asyncio.Future[None]] = []
-        """The readers that wait for a partly applied entry."""
+        self._readers_may_continue = asyncio.Event()
+        """Cleared by a reader that waits for a partly applied entry."""
 
     # ------------------------------------------------------------ lifecycle
 
@@ -306,10 +311,9 @@ class RaftReplica:
     def _halt(self) -> None:
         self._is_running = False
         self.leadership.stop()
-        self._wake_blocked_readers()
+        self._readers_may_continue.set()
         self._timer.cancel()
-        if self._apply_timer is not None:
-            self._apply_timer.cancel()
+        self._committing.cancel_delayed()
         self.proposer.lose_leadership()
 
     # ------------------------------------------------------------ contract.Replica
@@ -377,20 +381,12 @@ class RaftReplica:
         return self.engine.is_between_entries
 
     async def between_entries(self) -> None:
-        if self._apply_timer is not None:  # A reader must not wait for the next batch.
-            self._committing.run_unless_scheduled()
+        self._committing.run_if_delayed()  # A reader must not wait for the next batch.
         while self._is_running and not self.engine.is_between_entries:
-            waiting: asyncio.Future[None] = self._loop.create_future()
-            self._blocked_readers.append(waiting)
-            await waiting
+            self._readers_may_continue.clear()
+            await self._readers_may_continue.wait()
         if self.divergence.is_suspended:
             raise NotReady(_DISPUTED, node=self.config.node)
-
-    def _wake_blocked_readers(self) -> None:
-        waiting, self._blocked_readers = self._blocked_readers, []
-        for future in waiting:
-            if not future.done():
-                future.set_result(None)
 
     def forward(
         self, call: Call, deadline: float, idempotency_key: IdempotencyKey | None = None
@@ -488,7 +484,7 @@ class RaftReplica:
             if not proposer.is_idle:
                 self._committing.schedule()  # A single voter receives no acks.
         elif self.log.journal.needs_sync:
-            # A leader with several entries in flight has better things to do than to wait.
+            # A leader with several entries in flight must not block on the fsync.
             self.commit.start(may_wait=proposer.entries_in_flight <= 1)
 
     def on_messages(self) -> None:
@@ -525,19 +521,13 @@ class RaftReplica:
 
         A batch is cheaper than its entries one by one, and leaves the CPU to the next append.
         """
-        behind = self.engine.commit_index - self.engine.applied_index
-        if behind >= _APPLY_BATCH_ENTRIES or (behind and self._has_waiters()):
-            self._committing.schedule()
-        elif behind and self._apply_timer is None:
-            self._apply_timer = self._loop.call_later(_APPLY_BATCH_SECONDS, self._on_apply_timer)
+        if behind := self.engine.commit_index - self.engine.applied_index:
+            listener = self._listener
+            if behind >= _APPLY_BATCH_ENTRIES or listener is None or listener.has_waiters:
+                self._committing.schedule()
+            else:
+                self._committing.schedule_within(_APPLY_BATCH_SECONDS)
         self._readiness.tick()
-
-    def _has_waiters(self) -> bool:
-        return self._listener is None or self._listener.has_waiters
-
-    def _on_apply_timer(self) -> None:
-        self._apply_timer = None
-        self._committing.run_unless_scheduled()
 
     def _commit_and_apply(self) -> None:
         """Advance a leader's commit index, and apply what fits into this event-loop iteration."""
@@ -554,8 +544,8 @@ class RaftReplica:
 
     def _after_applying(self) -> None:
         engine = self.engine
-        if self._blocked_readers and engine.is_between_entries:
-            self._wake_blocked_readers()
+        if not self._readers_may_continue.is_set() and engine.is_between_entries:
+            self._readers_may_continue.set()
         if engine.applied_index < min(engine.commit_index, self.log.last_index):
             self._committing.schedule()
 
@@ -638,10 +628,11 @@ class RaftReplica:
         )
         if divergence is None:
             return
-        error = self._divergence_marker.error(str(divergence))
+        marker = self._disk.divergence_marker
+        error = marker.error(str(divergence))
         _log.critical("state_diverged", extra={"index": divergence.index, "reason": error.message})
         try:
-            self._divergence_marker.write(str(divergence))
+            marker.write(str(divergence))
         except OSError as write_error:
             # The comparison stops the node again after a restart.
             _log.error("divergence_marker_not_written", extra={"reason": str(write_error)})
@@ -740,16 +731,3 @@ class RaftReplica:
         if self.engine.is_leader:
             self.guard.on_leadership()
             self.membership.on_leadership()
-
-    def _followers_passed(self, index: int) -> bool:
-        """Return whether the log can be compacted up to an index without stranding a follower.
-
-        A follower that is behind the whole log needs a snapshot anyway, and gets none while one is
-        being written. Waiting for that follower would block it forever.
-        """
-        reachable = self.links.reachable()
-        return not self.engine.is_leader or all(
-            not self.log.first_index <= self.progress[peer].match_index < index
-            for peer in self.membership.quorum.others
-            if reachable.get(peer)
-        )

@@ -44,6 +44,29 @@ class CoalescedCall:
         self._callback()
 
 
+class DelayableCall(CoalescedCall):
+    """A coalesced call that can also wait for a while, so that its work is done in a batch."""
+
+    _timer: asyncio.TimerHandle | None = None
+
+    def schedule_within(self, seconds: float) -> None:
+        """Call the callback after a delay, unless a delayed call is pending already."""
+        if self._timer is None:
+            self._timer = self._loop.call_later(seconds, self._on_time)
+
+    def run_if_delayed(self) -> None:
+        if self._timer is not None:
+            self.run_unless_scheduled()
+
+    def cancel_delayed(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _on_time(self) -> None:
+        self._timer = None
+        self.run_unless_scheduled()
+
+
 class Timer:
     """A one-shot timer whose deadline can only move earlier."""
 
@@ -108,7 +131,7 @@ def due_seconds(machine: Machine, clock: LeaderClock) -> float:
     lease_due_ms = machine.next_lease_deadline_ms()
     lease_now_ms = machine.lease_now_ms + clock.pending_lease_ms
     in_ms = inf if lease_due_ms is None else lease_due_ms - lease_now_ms
-    at_ms = [machine.next_wall_due_at_ms(), machine.next_schedule_at_ms()]
-    if at_ms != [None, None]:
-        in_ms = min(in_ms, min(each for each in at_ms if each is not None) - clock.wall_ms)
+    times_ms = [machine.next_wall_due_at_ms(), machine.next_schedule_at_ms()]
+    if times_ms != [None, None]:
+        in_ms = min(in_ms, min(at_ms for at_ms in times_ms if at_ms is not None) - clock.wall_ms)
     return in_ms / 1_000
