@@ -18,7 +18,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.core.cache import caches
 from django.db import close_old_connections
 
-from raftq.app.tasks.durable.step_calls import step_thread_scope
+from raftq.app.tasks.durable.step_threads import step_thread_scope
 
 _idle: Final[deque[ThreadSensitiveContext]] = deque()
 """Each context stands for one thread, which asgiref starts on first use. There are at most as many

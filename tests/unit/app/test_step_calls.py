@@ -17,7 +17,7 @@ from raftq.app.errors import LimitReached
 from raftq.app.execution.thread_interrupts import Limited, interrupt_run
 from raftq.app.jobs.run_control import current_run
 from raftq.app.tasks.durable import step_threads
-from raftq.app.tasks.durable.step_calls import ATTEMPT_THREADS_MAX, acall, call, step_thread_scope
+from raftq.app.tasks.durable.step_calls import ATTEMPT_THREADS_MAX, acall, call
 
 DEADLINE = 20
 SHORT = 0.05
@@ -80,7 +80,7 @@ async def test_a_thread_gets_the_context_and_enters_the_scope(run):
         threads.append(threading.get_ident())
 
     variable.set("value")
-    step_thread_scope.set(scope)
+    step_threads.step_thread_scope.set(scope)
     value, thread = await run(lambda: (variable.get(), threading.get_ident()), DEADLINE)
     assert (value, [thread]) == ("value", threads)
 

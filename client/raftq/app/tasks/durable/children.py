@@ -14,10 +14,10 @@ from raftq.protocol.steps import ChildOutcome
 
 def as_jobs(jobs: Any) -> list[Job[Any]]:
     listed: list[Any] = list(jobs) if hasattr(jobs, "__iter__") else [jobs]
-    for each in listed:
-        if not isinstance(each, Job):
+    for job in listed:
+        if not isinstance(job, Job):
             raise InvalidStep(
-                f"join waits for jobs, but got {type(each).__qualname__}; pass what spawn returned"
+                f"join waits for jobs, but got {type(job).__qualname__}; pass what spawn returned"
             )
     return listed
 
@@ -85,10 +85,10 @@ def _cause_of(journal: StepJournal, job: Job[Any], outcome: ChildOutcome) -> Cau
     """Return the task whose failure cancelled the rest of a child workflow."""
     if outcome.state is TaskState.CANCELLED:
         # The other members may still change, and older nodes do not name the cause.
-        members = [outcome.cause_id] if outcome.cause_id else [x.bytes for x in job._flow_ids]
-        for each in map(journal.children.get, members):
-            if each and each.state and each.state in (TaskState.DEAD, TaskState.EXPIRED):
-                return Cause(id=each.id, queue="", state=each.state, error=each.error)
+        members = [outcome.cause_id] if outcome.cause_id else [id_.bytes for id_ in job._flow_ids]
+        for member in map(journal.children.get, members):
+            if member and member.state and member.state in (TaskState.DEAD, TaskState.EXPIRED):
+                return Cause(id=member.id, queue="", state=member.state, error=member.error)
     return None
 
 

@@ -68,7 +68,7 @@ def of_job(drafts: Sequence[Draft[Any]]) -> bytes:
         )
         arguments = [*enumerate(call.args), *sorted(call.kwargs.items())]
         exact.append([call.name, draft.queue, keys, arguments])
-        values = [(place, _unordered(each)) for place, each in arguments]
+        values = [(place, _unordered(value)) for place, value in arguments]
         unordered.append([call.name, draft.queue, keys, values])
     return _digest(_encode(exact)) + _digest(_encode(unordered))
 
@@ -83,7 +83,7 @@ def _unordered(stored: msgspec.Raw) -> bytes:
 def _sorted_encoding(value: object) -> bytes:
     if isinstance(value, dict):
         items = cast("dict[object, object]", value).items()
-        value = sorted([_sorted_encoding(key) + _sorted_encoding(each) for key, each in items])
+        value = sorted([_sorted_encoding(key) + _sorted_encoding(item) for key, item in items])
     elif isinstance(value, list | tuple):
         value = sorted(map(_sorted_encoding, cast("Sequence[object]", value)))
     return _encode(value)

@@ -1,6 +1,7 @@
 """What happens to the journal when the function of a durable task returns or raises."""
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from raftq.app.errors import InvalidStep, Suspended
@@ -31,7 +32,7 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
     assert journal is not None
     driver = journal.callers_driver()
     try:
-        if error is None and not journal.is_over and journal.replay.unreached:
+        if error is None and not journal.has_ended and journal.replay.unreached:
             await _check_nothing_is_skipped(journal, driver)
         await _close(journal, driver, error)
         if not (journal.is_unwanted or (journal.stop and journal.stop.is_abandoned)):
@@ -51,17 +52,15 @@ async def end_run(run: DurableRun, error: BaseException | None) -> bool:
 async def _check_nothing_is_skipped(journal: StepJournal, driver: StepDriver) -> None:
     journal.check_may_continue()
     if journal.is_strict and driver.turns is not None:
-        # Coroutines that the function has left behind may still be on their way to their records.
+        # Coroutines that the function has left behind may not have reached their records yet.
         end = DurableOperation("", Note(), journal.token, None, None, [], 0)
         driver.turns.enter(end)
         try:
             await driver.wait(end, Turn.BEGIN)
         finally:
             driver.turns.leave(end)
-    try:
+    with suppress(InvalidStep):  # It is in `journal.fatal`.
         rules.check_skipped(journal, "returned")
-    except InvalidStep:
-        return  # It is in `journal.fatal`.
 
 
 async def _close(journal: StepJournal, driver: StepDriver, error: BaseException | None) -> None:
@@ -123,7 +122,7 @@ def _absorbs(journal: StepJournal, error: BaseException | None) -> bool:
     assert journal.stop is not None
     if _is_interrupt(error):
         return False
-    is_suspended = error is not None and all(isinstance(x, Suspended) for x in leaves(error))
+    is_suspended = error is not None and all(isinstance(leaf, Suspended) for leaf in leaves(error))
     if journal.stop.suspension is not None and not is_suspended:
         journal.warn(
             "suspension_swallowed",
@@ -137,5 +136,5 @@ def _absorbs(journal: StepJournal, error: BaseException | None) -> bool:
 def _is_interrupt(error: BaseException | None) -> bool:
     """Return whether the worker or the user stopped the function, for example at its time limit."""
     return error is not None and not all(
-        isinstance(each, Exception | Suspended) for each in leaves(error)
+        isinstance(leaf, Exception | Suspended) for leaf in leaves(error)
     )

@@ -5,6 +5,7 @@ import dis
 import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 from raftq.app.errors import DoNotRetry, InvalidStep, RetryLater, TaskFailed, WaitTimeout
@@ -18,11 +19,11 @@ _WAIT_ERRORS: Final = {StepKind.TIMEOUT: WaitTimeout, StepKind.TASKS: TaskFailed
 
 @dataclass(slots=True)
 class Verdict:
-    forgotten: list[StepFailure] = field(default_factory=lambda: [])
+    forgotten: list[StepFailure] = field(default_factory=list[StepFailure])
     """The failures whose steps run again in the next attempt."""
-    handled: list[StepFailure] = field(default_factory=lambda: [])
+    handled: list[StepFailure] = field(default_factory=list[StepFailure])
     """Those of them after which the task ran other steps without asking for a retry."""
-    settled: list[StepFailure] = field(default_factory=lambda: [])
+    settled: list[StepFailure] = field(default_factory=list[StepFailure])
     """The escaped failures that stay recorded, so that a retry would only raise them again."""
     is_final: bool = False
 
@@ -66,13 +67,15 @@ def _with_consequences(
     forgotten: Sequence[StepFailure], received: Sequence[StepFailure]
 ) -> list[StepFailure]:
     """Add the later calls of the same steps, and the cancellations that they may have caused."""
-    first = {x.stored.name: x.number for x in sorted(forgotten, key=lambda x: -x.number)}
-    earliest = min(first.values(), default=None)
+    first: dict[str, float] = {}
+    for failure in forgotten:
+        first[failure.stored.name] = min(failure.number, first.get(failure.stored.name, inf))
+    earliest = min(first.values(), default=inf)
     return [
-        each
-        for each in received
-        if each.number >= first.get(each.stored.name, each.number + 1)
-        or (_is_cancelled_by_outcome(each) and earliest is not None and each.number > earliest)
+        failure
+        for failure in received
+        if failure.number >= first.get(failure.stored.name, inf)
+        or (_is_cancelled_by_outcome(failure) and failure.number > earliest)
     ]
 
 
@@ -87,14 +90,14 @@ class _Search:
         self._received: Final = received
         self._by_error: dict[int, list[StepFailure]] = {}
         for failure in received:
-            for error in {id(x): x for path in paths(failure.error) for x in path}.values():
+            for error_id in {id(error) for path in paths(failure.error) for error in path}:
                 # One exception object is the failure of a step and of the steps around it.
-                earlier = self._by_error.get(id(error), [])
+                earlier = self._by_error.get(error_id, [])
                 is_outer = bool(earlier) and earlier[-1].operation.outer is failure.operation
-                self._by_error[id(error)] = [*earlier, failure] if is_outer else [failure]
+                self._by_error[error_id] = [*earlier, failure] if is_outer else [failure]
 
     def causes_of(self, error: BaseException) -> list[StepFailure]:
-        found: list[StepFailure] = []
+        causes: list[StepFailure] = []
         pending, visited = [error], set[int]()
         while pending:
             error = pending.pop()
@@ -103,12 +106,12 @@ class _Search:
             visited.add(id(error))
             known = self._by_error.get(id(error), [])
             if known and not known[0].is_cancellation:
-                found += known
+                causes += known
             elif isinstance(error, asyncio.CancelledError):
-                found += self._cancelled_together(known)
+                causes += self._cancelled_together(known)
             elif (cause := _replaced_by(error, self._context_of(error))) is not None:
                 pending += leaves(cause)
-        return found
+        return causes
 
     def _context_of(self, error: BaseException) -> BaseException | None:
         """Return the exception in whose handler `error` was raised.
@@ -127,10 +130,11 @@ class _Search:
             return max([depths.get(frame, -1) for frame, _ in frames], default=-1)
 
         is_timeout = isinstance(error, TimeoutError)
-        deepest = max(
-            self._received,
-            key=lambda x: (depth(x.error), x.is_cancellation == is_timeout, x.number),
-        )
+
+        def rank(failure: StepFailure) -> tuple[int, bool, int]:
+            return depth(failure.error), failure.is_cancellation == is_timeout, failure.number
+
+        deepest = max(self._received, key=rank)
         return deepest.error if depth(deepest.error) > depth(context) else context
 
     def _cancelled_together(self, known: Sequence[StepFailure]) -> list[StepFailure]:
@@ -139,15 +143,15 @@ class _Search:
         `gather` and task groups raise a CancelledError of their own, which is not `known`.
         """
         last = next(iter(known), None) or next(
-            (each for each in reversed(self._received) if _has_ended_its_task(each)), None
+            (failure for failure in reversed(self._received) if _has_ended_its_task(failure)), None
         )
         together: list[StepFailure] = []
-        for each in reversed(self._received[: self._received.index(last) + 1] if last else ()):
-            is_adjacent = not together or together[-1].stored.position == each.stored.position + 1
-            if not (each.is_cancellation and is_adjacent):
+        for failure in reversed(self._received[: self._received.index(last) + 1] if last else ()):
+            is_apart = together and together[-1].stored.position != failure.stored.position + 1
+            if is_apart or not failure.is_cancellation:
                 break
-            together.append(each)
-            if each.operation.has_ended_at_rest:
+            together.append(failure)
+            if failure.operation.has_ended_at_rest:
                 break  # The timer cancelled this one first.
         return together
 
@@ -186,4 +190,4 @@ def escaped_wait(last_step: RecordedStep | None, error: BaseException) -> str | 
     """Return the name of the task's last operation, if it is a wait whose error has escaped."""
     if last_step is None or (kind := _WAIT_ERRORS.get(last_step.kind)) is None:
         return None
-    return last_step.name if any(isinstance(each, kind) for each in leaves(error)) else None
+    return last_step.name if any(isinstance(leaf, kind) for leaf in leaves(error)) else None

@@ -5,10 +5,12 @@ operation may act on it. A failure that ends the attempt before then is never re
 retry runs its step again.
 """
 
+import asyncio
 import threading
 from collections.abc import Sequence
+from contextvars import Context
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -16,13 +18,12 @@ from raftq.app.errors import InvalidStep
 from raftq.app.errors.remote_error import headline, type_name
 from raftq.app.serialization.secrets import SecretMask
 from raftq.app.tasks.durable import exception_records, notes
-from raftq.app.tasks.durable.exception_contexts import ExceptionContexts
 from raftq.app.tasks.durable.notes import Note
 from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.protocol import limits
 from raftq.protocol.steps import FailedStep
 
-CANCELLED: Final = "cancelled by the task"
+_CANCELLED: Final = "cancelled by the task"
 _DETAILED_BYTES_MAX: Final = 1 * limits.MIB
 """Once the failures of a task take this much, further ones keep only their classes."""
 
@@ -54,13 +55,13 @@ class Failures:
         self.received: Final[list[StepFailure]] = []
         """The held and the recorded failures, in the order in which the task received them."""
         self.received_count = 0
-        self.contexts: Final = ExceptionContexts()
+        self.contexts: Final = _ExceptionContexts()
 
     def hold(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
-        """Note a new failure, or raise InvalidStep if the task has too many."""
+        """Hold a new failure, or raise InvalidStep if the task has too many."""
         with self._lock:
             if self._is_full:  # A loop that polls one step loses only its count of calls.
-                self._drop([x for x in self._held if x.stored.name == operation.name][-1:])
+                self._drop([held for held in self._held if held.stored.name == operation.name][-1:])
             stored = self.describe(operation, operation.position, error, note)
             self._held.append(self._receive(operation, error, stored, note, is_recorded=False))
 
@@ -103,7 +104,7 @@ class Failures:
                     f"{limits.STEP_FAILURES_MAX} failures: continue in a follow-up task"
                 ) from error
             is_brief = self._bytes > _DETAILED_BYTES_MAX
-            text = CANCELLED
+            text = _CANCELLED
             if note.cancelled_ms is None:
                 shown, message = headline(error)
                 text = type_name(type(shown)) + ("" if is_brief else f": {message}")
@@ -124,30 +125,65 @@ class Failures:
 
     def held_before(self, operation: DurableOperation) -> list[StepFailure]:
         """Return the held failures that the task may have acted on by calling an operation."""
-        return [each for each in self.held() if each.number < operation.seen_failures]
+        return [failure for failure in self.held() if failure.number < operation.seen_failures]
 
     def note_recorded(self, failures: Sequence[StepFailure]) -> None:
         with self._lock:
-            for each in failures:
-                each.is_recorded = True
-            self._held = [each for each in self._held if not each.is_recorded]
+            for failure in failures:
+                failure.is_recorded = True
+            self._held = [failure for failure in self._held if not failure.is_recorded]
 
     def drop_inner(self, outer: DurableOperation) -> None:
         """Drop the held failures inside a step that has ended. Its own outcome replaces them."""
         if self._held:
             with self._lock:
-                self._drop([each for each in self._held if each.operation.outer is outer])
+                self._drop([failure for failure in self._held if failure.operation.outer is outer])
 
     def _drop(self, failures: Sequence[StepFailure]) -> None:
-        for each in failures:
-            self._held.remove(each)
-            self.received.remove(each)
+        for failure in failures:
+            self._held.remove(failure)
+            self.received.remove(failure)
             self._count -= 1
-            self._bytes -= _bytes_of(each.stored)
+            self._bytes -= _bytes_of(failure.stored)
+
+
+class _ExceptionContexts:
+    """Keeps the `__context__` with which an exception left an asyncio task.
+
+    If the coroutine that awaits the task is handling another exception, Python overwrites that
+    attribute. It would then no longer show in which handler the exception was raised.
+    """
+
+    def __init__(self) -> None:
+        self._watched: Final[set[asyncio.Task[Any]]] = set()
+        self._contexts: Final[list[tuple[BaseException, BaseException]]] = []
+        """Exceptions with their contexts, in the order in which their tasks ended."""
+
+    def watch(self, task: "asyncio.Task[Any]") -> None:
+        if task not in self._watched:
+            self._watched.add(task)
+            # This callback must precede the one that wakes a coroutine which awaits the task.
+            earlier: list[tuple[Any, Context]] = [*(getattr(task, "_callbacks", None) or [])]
+            for callback, _ in earlier:
+                task.remove_done_callback(callback)
+            task.add_done_callback(self._keep, context=Context())
+            for callback, context in earlier:
+                task.add_done_callback(callback, context=context)
+
+    def _keep(self, task: "asyncio.Task[Any]") -> None:
+        # `task.exception()` would suppress asyncio's warning that nothing has retrieved it.
+        error: BaseException | None = getattr(task, "_exception", None)
+        if error is not None and error.__context__ is not None:
+            self._contexts.append((error, error.__context__))
+
+    def restore(self) -> None:
+        """Give each exception the context that it had in the first task that it left."""
+        for error, context in reversed(self._contexts):
+            error.__context__ = context
 
 
 def shortened(text: str) -> str:
-    """Return a text that the cluster accepts with a failure."""
+    """Truncate a string, so that the cluster accepts it with a failure."""
     return text[: limits.STEP_ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
 
 

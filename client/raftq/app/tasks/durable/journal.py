@@ -11,7 +11,7 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Final, NoReturn, Protocol, TypeVar
@@ -33,7 +33,7 @@ from raftq.protocol import limits
 from raftq.protocol.commands import SuspendItem
 from raftq.protocol.errors import Conflict, LeaseLost, RequestError, UnknownTask
 from raftq.protocol.fields import TASK_NAME_PATTERN
-from raftq.protocol.steps import ChildOutcome, FailedStep, RecordedStep, StepList
+from raftq.protocol.steps import FailedStep, RecordedStep, StepList
 
 T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
@@ -116,17 +116,17 @@ class StepJournal:
         self.has_failed = False
         self._unsent: list[FailedStep] = []
         self._divergence: str | None = None
-        """How this run has diverged first."""
+        """The first divergence of this run."""
         self._warnings: set[str] = set()
 
-    def _fill(self, found: StepList) -> None:
-        self.replay = Replay(found, self.version)
-        self.failures = Failures(found.failures, self.secrets)
-        self.children: Mapping[bytes, ChildOutcome] = {each.id: each for each in found.children}
-        self.step_count = len(found.steps)
-        self._restarts = found.restarts
+    def _fill(self, recorded: StepList) -> None:
+        self.replay = Replay(recorded, self.version)
+        self.failures = Failures(recorded.failures, self.secrets)
+        self.children = {child.id: child for child in recorded.children}
+        self.step_count = len(recorded.steps)
+        self._restarts = recorded.restarts
         self._positions = count(self.replay.last_position + 1)
-        self._reported_divergence = found.divergence
+        self._reported_divergence = recorded.divergence
 
     async def start(self, run: DurableRun, version: int) -> None:
         """Read what earlier runs have recorded. `version` is 0 unless the task is strict."""
@@ -136,12 +136,12 @@ class StepJournal:
         if not run.has_steps:
             return
         try:
-            found = await self.callers_driver().send(lambda client: client.steps(self.task_id))
+            recorded = await self.callers_driver().send(lambda client: client.steps(self.task_id))
         except (LeaseLost, UnknownTask) as error:
             self.abandon(error.message)
-        if not (found.steps or found.failures or found.restarts):
+        if not (recorded.steps or recorded.failures or recorded.restarts):
             self.abandon("the task has finished since it was leased")  # Its steps are dropped.
-        self._fill(found)
+        self._fill(recorded)
         self._async_drivers.clear()  # Their turns are for an empty journal.
         self._started_at = time.monotonic()
 
@@ -167,7 +167,7 @@ class StepJournal:
         return self.version > 0
 
     @property
-    def is_over(self) -> bool:
+    def has_ended(self) -> bool:
         return self.is_closed or self.stop is not None or self.fatal is not None
 
     @property
@@ -203,7 +203,7 @@ class StepJournal:
         return step if step is not None and step.token == self.token else None
 
     def running_step_name(self) -> str | None:
-        return next((each.name for each in list(self.open_operations) if each.is_running), None)
+        return next((step.name for step in list(self.open_operations) if step.is_running), None)
 
     def next_position(self) -> int:
         return next(self._positions)
@@ -264,7 +264,7 @@ class StepJournal:
         self.warn("replay_diverged", divergence=how)
 
     def discard(self, record: StepRecord, why: str) -> NoReturn:
-        """Give up a failure that cannot be replayed: end a strict task, or run the step again."""
+        """Discard a failure that cannot be replayed: end a strict task, or run the step again."""
         assert isinstance(record.stored, FailedStep)
         self.check_may_continue()
         if self.is_strict:
@@ -299,7 +299,7 @@ class StepJournal:
                 children=children,
                 position=step.position if self.keeps_failures else 0,
                 note=notes.encode(step.note) if self.keeps_failures else b"",
-                failures=[each.stored for each in held] if held else (),
+                failures=[failure.stored for failure in held] if held else (),
             ),
         )
         if held:
@@ -332,7 +332,7 @@ class StepJournal:
                 self.warn("failure_not_recorded", step=held[0].stored.name, advice=advice)
             return False
         unsent = list(self._unsent)
-        failures = [*unsent, *[each.stored for each in held]]
+        failures = [*unsent, *[failure.stored for failure in held]]
         await self._send(
             driver,
             "the failure of a step",
@@ -341,9 +341,9 @@ class StepJournal:
             ),
         )
         self.failures.note_recorded(held)
-        for each in unsent:
-            if each in self._unsent:
-                self._unsent.remove(each)
+        for failure in unsent:
+            if failure in self._unsent:
+                self._unsent.remove(failure)
         self._reported_divergence = divergence or self._reported_divergence
         return True
 

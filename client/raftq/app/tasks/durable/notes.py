@@ -36,12 +36,8 @@ class Note(Struct, omit_defaults=True, gc=False):
     """For a failure that is no longer replayed, the last position that may have depended on it."""
 
 
-_encoder: Final = msgspec.msgpack.Encoder()
+encode: Final = msgspec.msgpack.Encoder().encode
 _decoder: Final = msgspec.msgpack.Decoder(Note)
-
-
-def encode(note: Note) -> bytes:
-    return _encoder.encode(note)
 
 
 def decode(stored: bytes) -> Note:

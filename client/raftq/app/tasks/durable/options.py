@@ -35,12 +35,12 @@ class StepPolicy:
         """Validate the options, or raise InvalidStep."""
         if max_attempts is None and (backoff is not None or retry_for is not None or fail_on):
             raise InvalidStep("the retries of a step need max_attempts, such as max_attempts=5")
-        most = limits.STEP_FAILURES_MAX
+        limit = limits.STEP_FAILURES_MAX
         if max_attempts is not None and (
-            type(max_attempts) is not int or not 1 <= max_attempts <= most
+            type(max_attempts) is not int or not 1 <= max_attempts <= limit
         ):
             raise InvalidStep(
-                f"max_attempts is {max_attempts!r}; it must be a whole number, 1 to {most}"
+                f"max_attempts is {max_attempts!r}; it must be a whole number, 1 to {limit}"
             )
         try:
             return cls(

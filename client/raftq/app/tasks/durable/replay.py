@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import compress
 from typing import Final
 
 from raftq.app.tasks.durable import notes
@@ -36,18 +37,15 @@ class StepRecord:
 class Replay:
     """The records of a task. A name has one for each call: its failures, and then its value."""
 
-    def __init__(self, found: StepList, version: int) -> None:
+    def __init__(self, recorded: StepList, version: int) -> None:
         self._version: Final = version
         self._pending: dict[str, deque[StepRecord]] = {}
         """By name, the records that this run has not received yet."""
-        failures = [StepRecord(each, notes.decode(each.note)) for each in found.failures]
-        values = [StepRecord(each, notes.decode(each.note)) for each in found.steps]
-        forgotten = [
-            (each.position, each.note.forgotten_at) for each in failures if each.note.forgotten_at
-        ]
-        replayed = [
-            x for x, stored in zip(failures, found.failures, strict=True) if stored.is_replayed
-        ]
+        failures = [StepRecord(step, notes.decode(step.note)) for step in recorded.failures]
+        values = [StepRecord(step, notes.decode(step.note)) for step in recorded.steps]
+        ranges = [(failure.position, failure.note.forgotten_at) for failure in failures]
+        forgotten = [(start, end) for start, end in ranges if end]
+        replayed = list(compress(failures, [failure.is_replayed for failure in recorded.failures]))
         for record in replayed + values:
             calls = self._pending.setdefault(record.name, deque())
             # A call can be interrupted while its value is being recorded. The task never saw it.
@@ -56,12 +54,12 @@ class Replay:
                 start < record.position <= end for start, end in forgotten
             )
             calls.append(record)
-        ordered = sorted(replayed + values, key=lambda each: each.position)
+        ordered = sorted(replayed + values, key=lambda record: record.position)
         self.unreached: Final = dict.fromkeys(filter(self.is_binding, ordered))
         """The binding records whose operations this run has not called yet, in order."""
-        self.received_until: Final = max([each.note.after for each in ordered], default=0)
+        self.received_until: Final = max([record.note.after for record in ordered], default=0)
         """The task is known to have received the outcomes up to this position."""
-        positions = [max(each.position, each.note.forgotten_at) for each in failures + values]
+        positions = [max(record.position, record.note.forgotten_at) for record in failures + values]
         self.last_position: Final = max(positions, default=0)
 
     def is_binding(self, record: StepRecord) -> bool:

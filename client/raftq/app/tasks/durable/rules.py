@@ -229,7 +229,7 @@ def _check_may_begin(journal: StepJournal) -> None:
 def check_skipped(journal: StepJournal, event: str) -> None:
     """Report the records that the replay has passed without calling their operations."""
     if unreached := journal.replay.unreached:
-        names = list(dict.fromkeys([each.name for each in list(unreached)]))
+        names = list(dict.fromkeys([record.name for record in list(unreached)]))
         unreached.clear()
         shown = ", ".join(map(repr, names[:_SKIPPED_SHOWN_MAX]))
         more = len(names) - _SKIPPED_SHOWN_MAX
@@ -242,7 +242,7 @@ async def record_seen_failures(
 ) -> None:
     """Record what a new operation may act on. Its own failures are recorded with its value."""
     held = journal.failures.held_before(operation)
-    if all(each.stored.name == operation.name for each in held):
+    if all(failure.stored.name == operation.name for failure in held):
         held = []
     if await journal.record_failures(driver, held):
         _check_may_begin(journal)
@@ -262,7 +262,7 @@ def _hold_interruption(
     if journal.is_unwanted:
         reason = "the worker has stopped the attempt"
         journal.stop = journal.stop or Stop(reason, is_abandoned=True)
-    if journal.is_over or any(isinstance(each, Suspended) for each in leaves(error)):
+    if journal.has_ended or any(isinstance(leaf, Suspended) for leaf in leaves(error)):
         return
     task, record, note = operation.task, operation.record, operation.note
     is_cancelled = (

@@ -32,9 +32,7 @@ async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: Draft
     jobs = cast("list[Job[Any]]", planned if isinstance(planned, list) else [planned])
     _check_plan(name, plan, jobs)
     drafts = {draft.id: draft for draft in plan.drafts}
-    children = [
-        digests.of_job([drafts[each] for each in job._flow_ids or [job.id]]) for job in jobs
-    ]
+    children = [digests.of_job([drafts[id_] for id_ in job._flow_ids or [job.id]]) for job in jobs]
 
     async def perform(step: DurableOperation) -> RecordedStep:
         """Record, for each job, its id and those of its workflow."""
@@ -49,7 +47,7 @@ async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: Draft
     )
     recorded = _recorded_ids(step, is_group=isinstance(planned, list))
     started: list[Job[Any]] = []
-    for at, index in enumerate(match_children(journal, step, children, len(recorded))):
+    for at, index in enumerate(_match_children(journal, step, children, len(recorded))):
         # A replay's plan has new ids, and only supplies the types of the results.
         job_id, *flow_ids = recorded[index]
         job = jobs[min(at, len(jobs) - 1)] if jobs else journal.app.job(job_id)
@@ -58,7 +56,7 @@ async def spawn(journal: StepJournal, driver: StepDriver, name: str, plan: Draft
     return cast(J, started if isinstance(planned, list) else started[0])
 
 
-def match_children(
+def _match_children(
     journal: StepJournal, step: RecordedStep, planned: Sequence[bytes], count: int
 ) -> Sequence[int]:
     """Return the recorded job for each planned one. A set has another order in every process."""
@@ -84,7 +82,7 @@ def _check_plan(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> Non
                 f"step {name!r} cannot start a debounced task, which another call may replace; "
                 "enqueue it in an ordinary step"
             )
-    if any(isinstance(each, list) for each in jobs):
+    if any(isinstance(job, list) for job in jobs):
         raise InvalidStep(
             f"step {name!r} cannot start a group of groups; put their members into one group, or "
             "start each group in a step of its own"

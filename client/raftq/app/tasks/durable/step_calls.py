@@ -11,10 +11,8 @@ from weakref import WeakValueDictionary
 
 from raftq.app.errors import LimitReached, StepTimeout
 from raftq.app.jobs.run_control import current_run
-from raftq.app.tasks.durable.step_threads import ThreadedCall, step_thread_scope
+from raftq.app.tasks.durable.step_threads import ThreadedCall
 from raftq.client.interrupts import acquire_within
-
-__all__ = ["acall", "call", "step_thread_scope"]
 
 ATTEMPT_THREADS_MAX: Final = 64
 """How many plain functions one attempt runs at a time. The bound is per attempt, so a task that

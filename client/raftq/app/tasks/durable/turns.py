@@ -53,7 +53,7 @@ class OrderedRun(Protocol):
     @property
     def is_strict(self) -> bool: ...
     @property
-    def is_over(self) -> bool: ...
+    def has_ended(self) -> bool: ...
     @property
     def is_interrupted(self) -> bool: ...
     @property
@@ -126,7 +126,7 @@ class Turns:
         self._is_at_rest = self._is_stalled = False
 
     def line_up(self, operation: DurableOperation) -> None:
-        """Let no later outcome return before that of an operation, which has got its position."""
+        """Queue an operation at its position, so that no later outcome returns before it."""
         ticket = self._tickets[operation]
         if ticket.position != operation.position:
             ticket.position = operation.position
@@ -153,7 +153,7 @@ class Turns:
         return True
 
     async def wait(self, operation: DurableOperation, turn: Turn) -> None:
-        """Wait for an operation's turn, or until the run is over.
+        """Wait for an operation's turn, or until the run has ended.
 
         The turn to return a recorded cancellation means that the cancellation is overdue.
         """
@@ -178,7 +178,7 @@ class Turns:
     def _is_early(self, operation: DurableOperation, error: BaseException) -> bool:
         """Return whether a slow replay has let a timer cancel an operation that was once in time.
 
-        The operation then returns its record all the same. The cancellation is deferred to the next
+        The operation then still returns its record. The cancellation is deferred to the next
         operation of that asyncio task that has no outcome, unless the task has withdrawn it by
         then, as `asyncio.timeout` does at its exit.
         """
@@ -207,7 +207,7 @@ class Turns:
             self._beginning.clear()
 
     def release_all(self) -> None:
-        """Let every operation continue, because the run is over."""
+        """Let every operation continue, because the run has ended."""
         self._cancel_callback()
         for ticket in self._tickets.values():
             if ticket.granted is not None and not ticket.granted.done():
@@ -231,7 +231,7 @@ class Turns:
     def _advance(self) -> None:
         """Grant the next turn, if there is one. An operation that leaves asks for another."""
         self._cancel_callback()
-        if self._run.is_over:
+        if self._run.has_ended:
             return self.release_all()
         if not self._is_at_rest:
             if not self._rest.check():
@@ -292,7 +292,7 @@ class Turns:
 
         One of the running steps may even be the request that a wait expects an answer to.
         """
-        if not all(each.is_waiting_for(Turn.SUSPEND) for each in self._tickets.values()):
+        if not all(ticket.is_waiting_for(Turn.SUSPEND) for ticket in self._tickets.values()):
             return
         if self._run.running_step_name() is not None:  # It runs in another thread.
             self._schedule(POLL_SECONDS)

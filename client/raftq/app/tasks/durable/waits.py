@@ -4,16 +4,18 @@ The cluster records whatever ends a wait as a step, so the run after it finds th
 journal and continues.
 """
 
+import hashlib
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Final, Generic, NoReturn, TypeVar
 
 from raftq.app.errors import InvalidStep, WaitTimeout
 from raftq.app.jobs.job import Job
 from raftq.app.serialization.step_values import signal_type
-from raftq.app.tasks.durable import children, rules, signal_names
+from raftq.app.tasks.durable import children, rules
 from raftq.app.tasks.durable.drivers import StepDriver
 from raftq.app.tasks.durable.journal import StepJournal
 from raftq.app.tasks.durable.notes import Note
@@ -25,11 +27,18 @@ from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.steps import RecordedStep, StepKind
 
 V = TypeVar("V")
+_NAMES_CHARACTERS_MAX: Final = 100
+"""The part of a generated step name that lists the signals. A longer list ends with its hash."""
+_GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
+_CONCURRENT_ADVICE: Final = (
+    "these waits are numbered in the order of their calls, which I/O outside of steps can change; "
+    "name each one with step="
+)
 
 
 @dataclass(frozen=True, slots=True)
 class ReceivedSignal(Generic[V]):
-    """The answer of `wait_signal`: the signal that arrived first, and its value."""
+    """The result of `wait_signal`: the signal that arrived first, and its value."""
 
     __module__ = "raftq.app.tasks.durable_waits"  # Stored values contain this module name.
 
@@ -55,9 +64,9 @@ async def for_signal(
     annotation: Any,
 ) -> ReceivedSignal[Any]:
     signals = _checked_signals(journal, names, 1)
-    name = signal_names.next_name(journal, signals) if step is None else journal.checked_name(step)
+    name = _signal_step_name(journal, signals) if step is None else journal.checked_name(step)
     item = WaitItem(journal.token, name, *_limit(timeout), signals=signals)
-    adopt = partial(signal_names.adopted_name, journal, signals) if step is None else None
+    adopt = partial(_adopted_name, journal, signals) if step is None else None
     ended = await _wait(journal, driver, item, (StepKind.SIGNAL, StepKind.TIMEOUT), adopt)
     return _received(journal, ended, annotation)
 
@@ -71,7 +80,8 @@ async def join(
 ) -> list[Any]:
     """Wait for the jobs that this run has not joined yet, and return the results of all."""
     name = journal.checked_name(name)
-    awaited = [x for x in children.awaited_ids(journal, name, jobs) if x not in journal.joined]
+    ids = children.awaited_ids(journal, name, jobs)
+    awaited = [id_ for id_ in ids if id_ not in journal.joined]
     item = WaitItem(journal.token, name, *_limit(timeout), tasks=awaited)
     if awaited or journal.replay.has_record(name):
         await _wait(journal, driver, item, (StepKind.TASKS, StepKind.TIMEOUT))
@@ -147,13 +157,45 @@ def _check_may_wait(journal: StepJournal) -> None:
 
 
 def _checked_signals(journal: StepJournal, names: Sequence[str], count_min: int) -> list[str]:
-    signals = sorted({journal.checked_name(each, "signal") for each in names})
+    signals = sorted({journal.checked_name(name, "signal") for name in names})
     if not count_min <= len(signals) <= limits.SIGNALS_PER_WAIT_MAX:
         raise InvalidStep(
             f"a wait names {len(signals)} signals; expected {count_min} to "
             f"{limits.SIGNALS_PER_WAIT_MAX}"
         )
     return signals
+
+
+def _signal_step_name(journal: StepJournal, signals: Sequence[str]) -> str:
+    """Name a wait after its signals, as in "signal:yes|no", and number its repeats in one run."""
+    listed = journal.secrets.text("|".join(signals))
+    if len(listed) > _NAMES_CHARACTERS_MAX:
+        digest = hashlib.sha256(listed.encode(errors="replace")).hexdigest()[:12]
+        listed = f"{listed[:_NAMES_CHARACTERS_MAX]}~{digest}"
+    number = journal.wait_numbers.get(listed, 1)
+    while (name := f"signal:{listed}" + f"#{number}" * (number > 1)) in journal.claims:
+        if isinstance(journal.claims.get(name), DurableOperation):
+            journal.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
+        number += 1
+    journal.wait_numbers[listed] = number
+    return name
+
+
+def _adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
+    """Return the oldest unclaimed wait that one of these signals ended, or that timed out on one.
+
+    New code that adds a signal to a wait also changes the wait's name, and must keep its outcome.
+    """
+    candidates = [
+        step
+        for step in journal.replay.unread_steps()
+        if step.name not in journal.claims
+        and (generated := _GENERATED.fullmatch(step.name))
+        and not set(signals).isdisjoint(
+            generated[1].split("|") if step.kind is StepKind.TIMEOUT else [step.signal]
+        )
+    ]
+    return min(candidates, key=lambda step: step.position).name if candidates else None
 
 
 def _received(journal: StepJournal, step: RecordedStep, annotation: Any) -> ReceivedSignal[Any]:

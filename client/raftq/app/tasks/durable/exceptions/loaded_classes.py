@@ -46,13 +46,13 @@ def find_classes(name: ClassName) -> list[type]:
     ]
     if aliases and name.is_global:
         return aliases
-    found = [kind for kind in _namesakes(name) if _names(kind) == (name.module, name.qualname)]
-    if len(found) <= 1:
-        return found or aliases
+    kinds = [kind for kind in _namesakes(name) if _names(kind) == (name.module, name.qualname)]
+    if len(kinds) <= 1:
+        return kinds or aliases
     if "<locals>" in name.qualname or name.is_global:
-        return [_in_callers(found) or found[0]]
+        return [_in_callers(kinds) or kinds[0]]
     # A factory has created them. For example, each session of boto3 has its own exceptions.
-    return [kind for kind in found if not any(kind in other.__mro__[1:] for other in found)]
+    return [kind for kind in kinds if not any(kind in other.__mro__[1:] for other in kinds)]
 
 
 def _in_callers(kinds: list[type]) -> type | None:
@@ -93,12 +93,12 @@ def _global_classes(module: str, qualname: str) -> list[type]:
     """A script that also imports itself has two copies of each class."""
     kinds: dict[type, None] = {}
     for loaded in (module, *(main for main in MAIN_MODULES if importable_name(main) == module)):
-        found: object = sys.modules.get(loaded)
+        member: object = sys.modules.get(loaded)
         for part in qualname.split("."):
             # `getattr` would call a module's `__getattr__`, which often imports.
-            found = getattr(found, "__dict__", {}).get(part)
-        if issubclass(type(found), type):
-            kinds[cast(type, found)] = None
+            member = getattr(member, "__dict__", {}).get(part)
+        if issubclass(type(member), type):
+            kinds[cast(type, member)] = None
     return list(kinds)
 
 

@@ -72,21 +72,21 @@ def _loaded_bases(
 ) -> tuple[list[type], bool, dict[str, Any]]:
     """Return the nearest loaded classes, whether the class itself is loaded, and the members of
     those that are not."""
-    if found := find_classes(classes[0].name):
-        return found, True, {}
+    if kinds := find_classes(classes[0].name):
+        return kinds, True, {}
     if may_have_moved(classes[0].name):
         raise NotStorable
     bases: list[type] = []
     members: dict[str, Value] = {}
     shadowed: set[str] = set()
     for recorded in classes:
-        found = find_classes(recorded.name)
-        if not found:
+        kinds = find_classes(recorded.name)
+        if not kinds:
             members |= {
                 key: value for key, value in recorded.members.items() if key not in shadowed
             }
         shadowed.update(recorded.members)
-        bases += [kind for kind in found if not any(kind in base.__mro__ for base in bases)]
+        bases += [kind for kind in kinds if not any(kind in base.__mro__ for base in bases)]
     return bases, False, _read_state(members, origin)
 
 
