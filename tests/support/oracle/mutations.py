@@ -3,8 +3,9 @@
 A mutation replaces one function of the journal.
 """
 
-from dataclasses import replace
 from unittest.mock import patch
+
+from msgspec import structs
 
 from raftq.app.tasks.durable import digests, escapes, rules, steps
 from raftq.app.tasks.durable.failures import Failures
@@ -115,7 +116,7 @@ def children_are_matched_by_position(_original, planned, _recorded):
 
 @_replacing(StepJournal, "idempotency_key")
 def each_run_has_its_own_idempotency_keys(original, journal, step):
-    return original(journal, replace(step, name=f"{step.name} {journal.token}"))
+    return original(journal, structs.replace(step, name=f"{step.name} {journal.token}"))
 
 
 # ---------------------------------------------------------------- concurrency
