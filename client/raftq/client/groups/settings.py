@@ -88,9 +88,12 @@ async def _set_queue(directory: Directory, call: SetQueue, timeout: float) -> ob
         if (wanted := (await directory.refresh(timeout)).spread(call.queue)) is not None:
             await from_all([copy(group, wanted) for group in _unretired(directory)])
     except UnavailableError as error:
-        text = f"not all groups have the change yet; repeat it ({error})"
-        raise CommitTimeout(text, **error.facts) from None
+        raise _partly_changed(error) from None
     return reply
+
+
+def _partly_changed(error: UnavailableError) -> CommitTimeout:
+    return CommitTimeout(f"not all groups have the change yet; repeat it ({error})", **error.facts)
 
 
 async def _delete_queue(directory: Directory, call: DeleteQueue, timeout: float) -> object:
@@ -102,6 +105,8 @@ async def _delete_queue(directory: Directory, call: DeleteQueue, timeout: float)
     try:
         await from_all([group.call(deletion, timeout) for group in _unretired(directory)])
         return await directory.home.call(deletion, timeout)
+    except UnavailableError as error:
+        raise _partly_changed(error) from None
     except Conflict:
         # A new task or a schedule keeps the queue in use, and a group without it rejects its tasks.
         with suppress(RaftqError):  # The queue's workers then copy the settings.
