@@ -13,8 +13,9 @@ from raftq.protocol import limits
 from raftq.protocol.fields import ClusterId, Consistency, Index, MemberId, PeerAddress, QueueName
 from raftq.protocol.options import QueueSettings
 
+ADDRESSES_MAX: Final = 16
 GroupNumber: TypeAlias = Annotated[int, Meta(ge=1, le=limits.GROUPS_MAX - 1)]
-Addresses: TypeAlias = Annotated[list[PeerAddress], Meta(min_length=1, max_length=16)]
+Addresses: TypeAlias = Annotated[list[PeerAddress], Meta(min_length=1, max_length=ADDRESSES_MAX)]
 
 # These texts are part of the protocol. A rejection in the log has only a code and a message, and
 # released clients would read a new code as an internal error.
@@ -40,7 +41,7 @@ class GroupEntry(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tru
     addresses: Addresses
     """The native addresses of its members."""
     state: GroupState
-    http_addresses: Annotated[list[PeerAddress], Meta(max_length=16)] = []
+    http_addresses: Annotated[list[PeerAddress], Meta(max_length=ADDRESSES_MAX)] = []
     """The HTTP addresses that its members advertised when it was last added."""
 
 
@@ -115,8 +116,8 @@ class GroupTable(Struct, array_like=True, frozen=True, tag=91):
 
     def entry(self, number: int) -> GroupEntry | None:
         """Return the entry of an extra group, if it is listed."""
-        return next((each for each in self.groups if each.number == number), None)
+        return next((entry for entry in self.groups if entry.number == number), None)
 
     def spread(self, queue: str) -> SpreadSettings | None:
         """Return the settings of a queue, if it is spread."""
-        return next((each for each in self.queues if each.queue == queue), None)
+        return next((spread for spread in self.queues if spread.queue == queue), None)

@@ -56,7 +56,7 @@ def names_extra_group(call: Any) -> bool:
     """Return whether a call has an id or a token of an extra group."""
     kind: type = call.__class__
     if kind in _BY_TOKENS:
-        return any([token_group(each.token) for each in call.items])
+        return any([token_group(item.token) for item in call.items])
     if kind in _BY_NEW_TASKS:
         return any([spread_group(task.id) for _, task in _new_tasks(call)])
     if kind in _BY_TASKS:
@@ -87,11 +87,11 @@ async def from_all(calls: Iterable[Awaitable[T]]) -> list[T]:
     An `UnavailableError` states that nothing happened, so an unknown outcome takes its place.
     """
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
-    for each in outcomes:
-        if isinstance(each, UnavailableError):
-            raise next((x for x in outcomes if isinstance(x, OutcomeUnknown)), each)
-        if isinstance(each, BaseException):
-            raise each
+    for outcome in outcomes:
+        if isinstance(outcome, UnavailableError):
+            raise next((other for other in outcomes if isinstance(other, OutcomeUnknown)), outcome)
+        if isinstance(outcome, BaseException):
+            raise outcome
     return cast(list[T], outcomes)
 
 
@@ -182,7 +182,7 @@ async def _split(
     By default the home group goes first, because it is the one that rejects calls for their keys.
     With `gone_code`, that error is the result of the items of a retired group that is not running.
     """
-    groups = {each: await group_of(directory, each, timeout) for each in sorted(set(numbers))}
+    groups = {number: await group_of(directory, number, timeout) for number in sorted(set(numbers))}
     places: dict[RaftGroup, list[int]] = {}
     for place, number in enumerate(numbers):
         places.setdefault(groups[number], []).append(place)
@@ -196,8 +196,8 @@ async def _split(
             return
         reply: Any = await group.call(part(places[group]), timeout)
         indexes[group.number] = reply.index
-        own = getattr(reply, "tasks", None) or getattr(reply, "items", ())
-        for place, result in zip(places[group], own, strict=False):
+        group_results = getattr(reply, "tasks", None) or getattr(reply, "items", ())
+        for place, result in zip(places[group], group_results, strict=False):
             results[place] = result
 
     others = [group for group in places if not (is_home_first and group is directory.home)]
@@ -221,7 +221,7 @@ async def _by_tokens(directory: Directory, call: Any, timeout: float) -> object:
     def part(places: list[int]) -> Call:
         return cast(Call, structs.replace(call, items=[call.items[at] for at in places]))
 
-    numbers = [token_group(each.token) for each in call.items]
+    numbers = [token_group(item.token) for item in call.items]
     items, index = await _split(
         directory, numbers, timeout, part, is_home_first=False, gone_code=LeaseLost.code
     )
@@ -232,7 +232,7 @@ async def _by_ids(directory: Directory, call: Cancel | Confirm, timeout: float) 
     def part(places: list[int]) -> Call:
         return type(call)([call.ids[at] for at in places])
 
-    numbers = [spread_group(each) or HOME for each in call.ids]
+    numbers = [spread_group(task_id) or HOME for task_id in call.ids]
     items, index = await _split(directory, numbers, timeout, part, gone_code=ForgottenTask.code)
     unknown = [at for at, item in enumerate(items) if item.error_code == UnknownTask.code]
     try:

@@ -145,7 +145,7 @@ class Directory:
     @property
     def live(self) -> list[RaftGroup]:
         """The known groups that may hold unfinished tasks."""
-        return [each for each in self.all if each.holds_tasks]
+        return [group for group in self.all if group.holds_tasks]
 
     def known(self, number: int) -> RaftGroup | None:
         return self._groups.get(number)
@@ -189,14 +189,14 @@ class Directory:
             self._end_borrowing(view.installation)
         if asked_at >= group.seen_at and (is_current or group.view is None):
             group.view = view
-            group.queues = () if view.is_retired else {each.queue for each in view.queues}
+            group.queues = () if view.is_retired else {spread.queue for spread in view.queues}
             if is_current:
                 group.seen_at, group.is_failing, group.health_at = asked_at, False, self._clock()
             if group is self.home and self._connect is not None:
                 self._learn_groups(view)
-            for each in self.all:
-                if not all(queue in each.queues for queue in self.home.queues):
-                    each.probe_at = min(each.probe_at, self._clock() + _RECHECK_SECONDS)
+            for other in self.all:
+                if not all(queue in other.queues for queue in self.home.queues):
+                    other.probe_at = min(other.probe_at, self._clock() + _RECHECK_SECONDS)
             self._publish()
         return view
 
@@ -229,7 +229,7 @@ class Directory:
         if not self._view_key or table is None:
             return
         if shared.read_at <= read_at if shared is not None else table.groups:
-            health = {each.number: Health(each.is_failing, each.health_at) for each in self.all}
+            health = {group.number: Health(group.is_failing, group.health_at) for group in self.all}
             self._shared = SharedView(table, read_at, health, self._clock())
             shared_views.publish(self._view_key, self._shared)
 
@@ -266,7 +266,7 @@ class Directory:
             self._borrowed = table.installation if table.groups else None
         if table.groups:
             self._learn_groups(table)
-            home.queues = {each.queue for each in table.queues}
+            home.queues = {spread.queue for spread in table.queues}
             home.view, home.seen_at = table, read_at
 
     async def confirm(self, timeout: float) -> None:
@@ -377,15 +377,15 @@ class Directory:
 
     def candidates(self, queues: Collection[str]) -> list[RaftGroup]:
         """Return the groups that are expected to take new tasks for all of these queues."""
-        return [each for each in list(self._groups.values()) if self._takes(each, queues)]
+        return [group for group in list(self._groups.values()) if self._takes(group, queues)]
 
     def _takes(self, group: RaftGroup, queues: Collection[str]) -> bool:
         if group.is_failing or group.state is not GroupState.OPEN:
             return False
         # A group that has not been read yet normally has every queue of the home group.
-        own = self.home.queues if group.view is None else group.queues
+        group_queues = self.home.queues if group.view is None else group.queues
         return group is self.home or all(
-            queue in own and queue in self.home.queues for queue in queues
+            queue in group_queues and queue in self.home.queues for queue in queues
         )
 
     def choose(self, queues: Collection[str], tasks: int = 1) -> RaftGroup:
@@ -396,16 +396,16 @@ class Directory:
             # Sending the tasks reads the table again. Until then, any extra group may be retired.
             self._chosen, self._stay_until, self._stay_tasks = self.home, now + _STAY_SECONDS, 0
         group = self._chosen
-        is_over = now >= self._stay_until or self._stay_tasks >= _STAY_TASKS
-        if is_over or not self._takes(group, queues):
+        has_stay_ended = now >= self._stay_until or self._stay_tasks >= _STAY_TASKS
+        if has_stay_ended or not self._takes(group, queues):
             groups = self.candidates(queues) or [self.home]
             # After an idle period, only the home group is certain to exist.
             if not self.home.is_failing:
-                recent = [each for each in groups if now - each.seen_at < _STALE_SECONDS]
+                recent = [group for group in groups if now - group.seen_at < _STALE_SECONDS]
                 groups = recent or [self.home]
-            loads = {each: len(each.calls) for each in groups}  # Other threads change them.
+            loads = {group: len(group.calls) for group in groups}  # Other threads change them.
             fewest = min(loads.values())
-            group = self._random.choice([each for each in groups if loads[each] == fewest])
+            group = self._random.choice([group for group in groups if loads[group] == fewest])
             self._chosen, self._stay_until, self._stay_tasks = group, now + _STAY_SECONDS, 0
         self._stay_tasks += tasks
         return group

@@ -14,7 +14,7 @@ from msgspec import structs
 from raftq.client.groups.by_task import Handler
 from raftq.client.groups.directory import Directory, RaftGroup
 from raftq.client.groups.totals import added, by_key
-from raftq.protocol.errors import NoLeader, OutcomeUnknown, RaftqError, UnavailableError
+from raftq.protocol.errors import OutcomeUnknown, UnavailableError
 from raftq.protocol.fields import Consistency
 from raftq.protocol.history import (
     Coverage,
@@ -58,22 +58,23 @@ async def _ask(
     """Return the replies by group and their combined coverage. Fail only if no group answers."""
     asking = [group.call(call, timeout) for group, call in calls.items()]
     outcomes = await asyncio.gather(*asking, return_exceptions=True)
-    errors = [each for each in outcomes if isinstance(each, BaseException)]
+    errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
     for error in errors:
         if not isinstance(error, _SILENCE) or len(errors) == len(outcomes):
             raise error
-    found: dict[int, Any] = dict.fromkeys(skipped, NoLeader(""))
-    found.update(zip((each.number for each in calls), outcomes, strict=True))
-    replies = {number: x for number, x in found.items() if not isinstance(x, RaftqError)}
+    asked: dict[int, Any] = dict(zip((group.number for group in calls), outcomes, strict=True))
+    replies = {number: reply for number, reply in asked.items() if reply not in errors}
     silent = Coverage(notice="it did not answer, so its tasks are missing", is_available=False)
-    parts = {x: replies[x].coverage if x in replies else silent for x in sorted(found)}
+    parts = dict.fromkeys(sorted([*asked, *skipped]), silent)
+    parts.update({number: reply.coverage for number, reply in replies.items()})
+    notices = [f"group {number}: {part.notice}" for number, part in parts.items() if part.notice]
     return replies, Coverage(
-        next((each.node for each in parts.values() if each.node), ""),
-        "; ".join(f"group {number}: {x.notice}" for number, x in parts.items() if x.notice),
-        all(each.is_available for each in parts.values()),
-        all(each.is_current for each in parts.values()),
-        [gap for each in parts.values() for gap in each.gaps],
-        max(each.trimmed_until_ms or 0 for each in parts.values()) or None,
+        next((part.node for part in parts.values() if part.node), ""),
+        "; ".join(notices),
+        all(part.is_available for part in parts.values()),
+        all(part.is_current for part in parts.values()),
+        [gap for part in parts.values() for gap in part.gaps],
+        max(part.trimmed_until_ms or 0 for part in parts.values()) or None,
     )
 
 
@@ -88,39 +89,40 @@ async def _page(directory: Directory, call: SearchCall | WorkflowsCall, timeout:
     is_search = isinstance(call, SearchCall)
     field, time = ("tasks", "enqueued_at_ms") if is_search else ("workflows", "created_at_ms")
     groups = await _groups(directory, call, timeout)
-    cursors = {x.number: call.before >> CURSOR_BITS * x.number & _SKIPPED for x in groups}
+    numbers = [group.number for group in groups]
+    cursors = {number: call.before >> CURSOR_BITS * number & _SKIPPED for number in numbers}
     skipped = [number for number, cursor in cursors.items() if cursor == _SKIPPED]
     calls = {
-        each: structs.replace(call, before=cursors[each.number])
-        for each in groups
-        if each.number not in skipped
+        group: structs.replace(call, before=cursors[group.number])
+        for group in groups
+        if group.number not in skipped
     }
     pages, coverage = await _ask(calls, timeout, skipped)
     left = {number: deque(getattr(page, field)) for number, page in pages.items()}
     rows: list[Any] = []
     # Once a group with further pages has no rows left, its next row may be the newest.
-    while len(rows) < call.count_max and all(left[x] or not pages[x].next_before for x in pages):
-        waiting = [each for each in left.values() if each]
-        if not waiting:
-            break
-        rows.append(max(waiting, key=lambda each: getattr(each[0], time)).popleft())
+    unfinished = [left[number] for number, page in pages.items() if page.next_before]
+    while len(rows) < call.count_max and all(unfinished) and any(left.values()):
+        waiting = [rest for rest in left.values() if rest]
+        rows.append(max(waiting, key=lambda rest: getattr(rest[0], time)).popleft())
     cursors = dict.fromkeys(cursors, _SKIPPED)
     for number, page in pages.items():
         rest = left[number]
         cursors[number] = rest[0].sequence + 1 if rest else page.next_before or _FINISHED
-    cursor = sum(each << CURSOR_BITS * number for number, each in cursors.items())
+    before = sum(cursor << CURSOR_BITS * number for number, cursor in cursors.items())
     has_more = any(cursors[number] != _FINISHED for number in pages)
-    return (SearchPage if is_search else WorkflowList)(rows, cursor if has_more else None, coverage)
+    return (SearchPage if is_search else WorkflowList)(rows, before if has_more else None, coverage)
 
 
 def _percentiles(rows: Sequence[Any], field: str) -> Percentiles | None:
     """Approximate the percentiles by the groups' mean, weighted by their runs."""
-    known = [(getattr(each, field), max(each.runs, 1)) for each in rows if getattr(each, field)]
+    known = [(getattr(row, field), max(row.runs, 1)) for row in rows if getattr(row, field)]
     if not known:
         return None
     runs = sum(weight for _, weight in known)
-    sums = (sum(getattr(x, name) * weight for x, weight in known) for name in ("p50", "p95", "p99"))
-    return Percentiles(*(round(each / runs) for each in sums))
+    names = ("p50", "p95", "p99")
+    sums = [sum(getattr(times, name) * weight for times, weight in known) for name in names]
+    return Percentiles(*(round(total / runs) for total in sums))
 
 
 def _attempts(rows: Sequence[Any]) -> Any:
@@ -131,37 +133,38 @@ def _attempts(rows: Sequence[Any]) -> Any:
 async def _statistics(directory: Directory, call: StatisticsCall, timeout: float) -> object:
     replies, coverage = await _ask_all(directory, call, timeout)
     parts = list(replies.values())
-    names = map(_attempts, by_key([each.names for each in parts], lambda each: each.name))
-    points = map(_attempts, by_key([each.points for each in parts], lambda each: each.at_ms))
+    names = map(_attempts, by_key([part.names for part in parts], lambda row: row.name))
+    points = map(_attempts, by_key([part.points for part in parts], lambda row: row.at_ms))
     return structs.replace(
         parts[0],
-        step_ms=min(each.step_ms for each in parts),
-        from_ms=min(each.from_ms for each in parts),
-        until_ms=max(each.until_ms for each in parts),
-        names=sorted(names, key=lambda each: (-each.failures, -each.runs, each.name or "")),
-        points=sorted(points, key=lambda each: each.at_ms),
+        step_ms=min(part.step_ms for part in parts),
+        from_ms=min(part.from_ms for part in parts),
+        until_ms=max(part.until_ms for part in parts),
+        names=sorted(names, key=lambda row: (-row.failures, -row.runs, row.name or "")),
+        points=sorted(points, key=lambda row: row.at_ms),
         coverage=coverage,
     )
 
 
 def _error_total(rows: list[ErrorGroup]) -> ErrorGroup:
-    rows.sort(key=lambda each: -each.last_at_ms)
-    return added(rows, "count", first_at_ms=min(each.first_at_ms for each in rows))
+    rows.sort(key=lambda row: -row.last_at_ms)
+    return added(rows, "count", first_at_ms=min(row.first_at_ms for row in rows))
 
 
 async def _errors(directory: Directory, call: ErrorsCall, timeout: float) -> object:
     replies, coverage = await _ask_all(directory, call, timeout)
-    same = by_key([each.groups for each in replies.values()], lambda x: (x.name, x.queue, x.group))
-    errors = sorted(map(_error_total, same), key=lambda each: (-each.count, -each.last_at_ms))
-    return ErrorList(errors, any(each.has_more for each in replies.values()), coverage)
+    lists = [reply.groups for reply in replies.values()]
+    same = by_key(lists, lambda row: (row.name, row.queue, row.group))
+    errors = sorted(map(_error_total, same), key=lambda row: (-row.count, -row.last_at_ms))
+    return ErrorList(errors, any(reply.has_more for reply in replies.values()), coverage)
 
 
 async def _findings(directory: Directory, call: FindingsCall, timeout: float) -> object:
     replies, coverage = await _ask_all(directory, call, timeout)
     findings = [
-        each if number == HOME else structs.replace(each, text=f"group {number}: {each.text}")
+        row if number == HOME else structs.replace(row, text=f"group {number}: {row.text}")
         for number, reply in replies.items()
-        for each in reply.findings
+        for row in reply.findings
     ]
     return TaskFindings(findings, coverage)
 

@@ -15,6 +15,7 @@ from raftq.protocol import limits
 from raftq.protocol.calls import ClusterCall, QueuesCall
 from raftq.protocol.errors import Conflict, InvalidRequest, RaftqError
 from raftq.protocol.groups import (
+    ADDRESSES_MAX,
     GroupEntry,
     GroupsCall,
     GroupState,
@@ -32,7 +33,6 @@ _CLOCK_MARGIN: Final = 1.1
 """Allows for a client whose clock runs more slowly than the operator's."""
 _SHORT_SECONDS: Final = 1.0
 """The time limit for asking a group that is probably gone."""
-_ADDRESSES_MAX: Final = 16
 
 
 async def add(
@@ -62,14 +62,14 @@ async def add(
         is_replacement = old is not None and old.cluster_id != status.cluster_id
         if old is not None and is_replacement:
             await _check_is_stopped(directory, old, timeout)
-        advertised = [each.native_address for each in status.nodes if each.native_address]
+        advertised = [node.native_address for node in status.nodes if node.native_address]
         was_live = old is not None and old.state in (GroupState.OPEN, GroupState.DRAINING)
         entry = GroupEntry(
             number,
             status.cluster_id,
-            list(dict.fromkeys([*advertised, *addresses]))[:_ADDRESSES_MAX],
+            list(dict.fromkeys([*advertised, *addresses]))[:ADDRESSES_MAX],
             old.state if old and was_live else GroupState.JOINING,
-            [each.http_address for each in status.nodes if each.http_address][:_ADDRESSES_MAX],
+            [node.http_address for node in status.nodes if node.http_address][:ADDRESSES_MAX],
         )
         installation = table.installation or view.installation or home.cluster_id
         await directory.home.call(PutGroup(installation, entry, old), timeout)
@@ -79,7 +79,7 @@ async def add(
     table = await directory.refresh(timeout)
     group = await directory.require(number, timeout)
     # The group may run tasks as soon as it has one copy, and their follow-ups need the others.
-    await from_all([copy_settings(directory, group, each, timeout) for each in table.queues])
+    await from_all([copy_settings(directory, group, spread, timeout) for spread in table.queues])
     if view.number:
         missed_deletions = old is not None and not was_live
         await delete_leftover_queues(directory, group, missed_deletions, timeout)
@@ -202,7 +202,7 @@ def _listed_entry(
     if table.number:
         raise Conflict(f"this client is connected to group {table.number}, not to the home group")
     if not view.number:
-        return next((each for each in table.groups if each.cluster_id == cluster_id), None)
+        return next((entry for entry in table.groups if entry.cluster_id == cluster_id), None)
     if table.installation not in ("", view.installation):
         raise Conflict(f"this cluster is group {view.number} of another installation")
     old = table.entry(view.number)
@@ -241,23 +241,19 @@ def _number_for(table: GroupTable, home: ClusterStatus, own: int, wanted: int | 
             raise Conflict(f"there is a group {wanted} already; a number is never used twice")
         return wanted
     if _may_lack_groups(table, home):
-        listed = ", ".join(str(each.number) for each in table.groups) or "none"
+        listed = ", ".join(str(entry.number) for entry in table.groups) or "none"
         raise Conflict(
             "the home group was restored from a backup, so it may not list every group (it lists "
             f"{listed}); first add the groups that are missing with --force, and then add this "
             "one with --number N, where N is a number that no group has ever had"
         )
-    return _next_number(table)
+    number = max([HOME, *(entry.number for entry in table.groups)]) + 1
+    if number >= limits.GROUPS_MAX:
+        raise Conflict(f"an installation has at most {limits.GROUPS_MAX} groups, retired or not")
+    return number
 
 
 def _may_lack_groups(table: GroupTable, home: ClusterStatus) -> bool:
     """Return whether groups may have been added to an earlier cluster of this home group."""
     is_successor = table.installation not in ("", home.cluster_id)
     return is_successor or home.applied_index >= limits.RESTORED_INDEX_MIN
-
-
-def _next_number(table: GroupTable) -> int:
-    number = max([HOME, *(each.number for each in table.groups)]) + 1
-    if number >= limits.GROUPS_MAX:
-        raise Conflict(f"an installation has at most {limits.GROUPS_MAX} groups, retired or not")
-    return number

@@ -45,7 +45,7 @@ async def _next_cursor(
     if after is not None:
         return group.number << SEQUENCE_BITS | after
     groups = await groups_with(directory, selection.queue, timeout, consistency)
-    later = [each.number for each in groups if each.number > group.number]
+    later = [other.number for other in groups if other.number > group.number]
     return later[0] << SEQUENCE_BITS if later else None
 
 
@@ -58,7 +58,7 @@ async def _tasks(directory: Directory, call: TasksCall | NewestTasksCall, timeou
         group = await directory.require(cursor >> SEQUENCE_BITS, timeout)
         changes = {field: cursor & _SEQUENCE_MASK, "count_max": call.count_max - len(tasks)}
         page = cast(TaskPage, await group.call(structs.replace(call, **changes), timeout))
-        tasks += [localized(each, group) for each in page.tasks]
+        tasks += [localized(task, group) for task in page.tasks]
         matched += page.matched
         cursor = await _next_cursor(
             directory, group, page.next_after, call.filter, timeout, call.consistency
@@ -72,8 +72,8 @@ async def _sweep(directory: Directory, call: Sweep, timeout: float) -> object:
     group = await directory.require(call.after >> SEQUENCE_BITS, timeout)
     after, until = call.after & _SEQUENCE_MASK, call.until & _SEQUENCE_MASK
     # A group receives the settings of a queue from its workers, and the target may have none yet.
-    is_first_move = call.to_queue is not None and group.number != HOME and not after
-    if is_first_move and (target := (await directory.refresh(timeout)).spread(call.to_queue or "")):
+    to_queue = call.to_queue if group.number != HOME and not after else None
+    if to_queue and (target := (await directory.refresh(timeout)).spread(to_queue)):
         await copy_settings(directory, group, target, timeout)
     sent = GroupSweep(call.action, call.filter, after, until, call.tasks_max, call.to_queue)
     reply = cast(Swept, await group.call(sent, timeout))

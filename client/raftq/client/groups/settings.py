@@ -49,14 +49,14 @@ async def delete_leftover_queues(
     """
     queues = cast(QueueList, await group.call(QueuesCall(), timeout)).queues
     held, table = await directory.read(group, timeout), await directory.refresh(timeout)
-    for name in [each.queue for each in queues if table.spread(each.queue) is None]:
+    for name in [status.queue for status in queues if table.spread(status.queue) is None]:
         if missed_deletions or held.spread(name) is None:
             with suppress(Conflict):  # It has tasks, which `raftq doctor` reports.
                 await group.call(GroupDeleteQueue(name), timeout)
 
 
 def _unretired(directory: Directory) -> list[RaftGroup]:
-    return [each for each in directory.all[1:] if each.state is not GroupState.RETIRED]
+    return [group for group in directory.all[1:] if group.state is not GroupState.RETIRED]
 
 
 async def _if_only_home(
@@ -112,7 +112,7 @@ async def _delete_queue(directory: Directory, call: DeleteQueue, timeout: float)
         with suppress(RaftqError):  # The queue's workers then copy the settings.
             if (kept := (await directory.refresh(timeout)).spread(call.queue)) is not None:
                 await from_all(
-                    [copy_settings(directory, each, kept, timeout) for each in directory.live[1:]]
+                    [copy_settings(directory, group, kept, timeout) for group in directory.live[1:]]
                 )
         raise
 

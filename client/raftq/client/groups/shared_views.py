@@ -71,7 +71,7 @@ def publish(key: str, view: SharedView) -> None:
 def _keep(key: str, view: SharedView) -> None:
     _views[key] = view
     if len(views := _views.copy()) > VIEWS_MAX:
-        _views.pop(min(views, key=lambda each: views[each].updated_at), None)
+        _views.pop(min(views, key=lambda other: views[other].updated_at), None)
 
 
 def descriptor() -> int | None:

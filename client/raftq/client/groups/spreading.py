@@ -36,7 +36,7 @@ async def send_to(
     `send` takes a timeout, or None for the caller's own. `may_skip` needs ids that nobody has seen.
     """
     directory.keep_fresh()
-    is_impatient = may_skip and any(each is not group for each in directory.candidates(queues))
+    is_impatient = may_skip and any(other is not group for other in directory.candidates(queues))
     call = object()
     group.calls[call] = None
     try:
@@ -74,4 +74,4 @@ async def _send_impatiently(
             tasks = await send(None)
         except (UnavailableError, Conflict):
             raise unknown from None
-    return [EnqueuedTask(each.id, each.state, True) for each in tasks]
+    return [EnqueuedTask(task.id, task.state, True) for task in tasks]

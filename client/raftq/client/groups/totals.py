@@ -25,17 +25,17 @@ S = TypeVar("S", bound=Struct)
 
 def added(rows: Sequence[S], *fields: str, **changes: object) -> S:
     """Return the first row with the sums of some fields of all rows, and with other changes."""
-    sums = {field: sum(getattr(each, field) for each in rows) for field in fields}
+    sums = {field: sum(getattr(row, field) for row in rows) for field in fields}
     return structs.replace(rows[0], **sums, **changes)
 
 
 def by_key(lists: Iterable[Iterable[S]], key: Callable[[S], Hashable]) -> list[list[S]]:
     """Collect the rows that have the same key, in order of their first appearance."""
-    found: dict[Hashable, list[S]] = {}
+    rows_by_key: dict[Hashable, list[S]] = {}
     for rows in lists:
         for row in rows:
-            found.setdefault(key(row), []).append(row)
-    return list(found.values())
+            rows_by_key.setdefault(key(row), []).append(row)
+    return list(rows_by_key.values())
 
 
 async def _whole_lists(
@@ -55,22 +55,22 @@ async def _whole_lists(
 
 def _queue_total(rows: Sequence[QueueStatus]) -> QueueStatus:
     """Add up a queue. Its settings are those of the first row, which is the home group's."""
-    counts = {state: sum(each.counts.get(state, 0) for each in rows) for state in rows[0].counts}
-    oldest = min((x.oldest_ready_at_ms for x in rows if x.oldest_ready_at_ms), default=None)
+    counts = {state: sum(row.counts.get(state, 0) for row in rows) for state in rows[0].counts}
+    oldest = min((row.oldest_ready_at_ms for row in rows if row.oldest_ready_at_ms), default=None)
     sums = ("enqueued", "payload_bytes", "retrying")
     return added(rows, *sums, counts=counts, oldest_ready_at_ms=oldest)
 
 
 async def _queue(directory: Directory, call: QueueCall, timeout: float) -> object:
     groups = await groups_with(directory, call.queue, timeout, call.consistency)
-    rows: list[Any] = await from_all([each.call(call, timeout) for each in groups])
+    rows: list[Any] = await from_all([group.call(call, timeout) for group in groups])
     return _queue_total(rows)
 
 
 async def _queues(directory: Directory, call: QueuesCall, timeout: float) -> object:
     lists = await _whole_lists(directory, call, "queues", timeout)
-    queues = [_queue_total(rows) for rows in by_key(lists, lambda each: each.queue)]
-    names = [None, *(each.queue for each in queues)]
+    queues = [_queue_total(rows) for rows in by_key(lists, lambda row: row.queue)]
+    names = [None, *(row.queue for row in queues)]
     if call.after not in names:
         raise InvalidRequest(f"invalid page cursor: there is no queue {call.after}")
     return QueueList(queues[names.index(call.after) :])
@@ -78,39 +78,40 @@ async def _queues(directory: Directory, call: QueuesCall, timeout: float) -> obj
 
 async def _names(directory: Directory, call: NamesCall, timeout: float) -> object:
     groups = await groups_with(directory, None, timeout, call.consistency)
-    replies: list[Any] = await from_all([each.call(call, timeout) for each in groups])
+    replies: list[Any] = await from_all([group.call(call, timeout) for group in groups])
     sums = ("enqueued", "unfinished", "dead", "runs", "failures", "wait_ms", "run_ms")
-    names = [added(rows, *sums) for rows in by_key([x.names for x in replies], lambda x: x.name)]
-    return NameList(sorted(names, key=lambda each: each.name))
+    lists = [reply.names for reply in replies]
+    names = [added(rows, *sums) for rows in by_key(lists, lambda row: row.name)]
+    return NameList(sorted(names, key=lambda row: row.name))
 
 
 def _worker_total(rows: Sequence[WorkerStatus]) -> WorkerStatus:
-    tasks = sorted((task for each in rows for task in each.tasks), key=lambda x: x.leased_at_ms)
+    tasks = sorted((task for row in rows for task in row.tasks), key=lambda task: task.leased_at_ms)
     return added(
         rows,
         "leased",
-        about=next((each.about for each in rows if each.about is not None), None),
-        silent_ms=min((x.silent_ms for x in rows if x.silent_ms is not None), default=None),
+        about=next((row.about for row in rows if row.about is not None), None),
+        silent_ms=min((row.silent_ms for row in rows if row.silent_ms is not None), default=None),
         tasks=tasks[: limits.TASKS_LISTED_PER_WORKER_MAX],
     )
 
 
 async def _workers(directory: Directory, call: WorkersCall, timeout: float) -> object:
     lists = await _whole_lists(directory, call, "workers", timeout)
-    workers = [_worker_total(rows) for rows in by_key(lists, lambda each: each.worker)]
-    remaining = [each for each in workers if each.worker > (call.after or "")]
-    return WorkerList(sorted(remaining, key=lambda each: each.worker))
+    workers = [_worker_total(rows) for rows in by_key(lists, lambda row: row.worker)]
+    remaining = [row for row in workers if row.worker > (call.after or "")]
+    return WorkerList(sorted(remaining, key=lambda row: row.worker))
 
 
 async def _resumes(directory: Directory, call: ResumesCall, timeout: float) -> object:
     if call.task_ids:  # Each group ignores the ids that it does not have.
-        numbers = sorted({spread_group(each) or HOME for each in call.task_ids})
-        named = dict.fromkeys([await group_of(directory, each, timeout) for each in numbers])
-        groups = [each for each in named if each.holds_tasks] or [directory.home]
+        numbers = sorted({spread_group(task_id) or HOME for task_id in call.task_ids})
+        named = dict.fromkeys([await group_of(directory, number, timeout) for number in numbers])
+        groups = [group for group in named if group.holds_tasks] or [directory.home]
     else:
         groups = await groups_with(directory, call.filter.queue, timeout, call.consistency)
-    replies: list[Any] = await from_all([each.call(call, timeout) for each in groups])
-    if directory.home not in groups and sum(each.dead for each in replies) < len(call.task_ids):
+    replies: list[Any] = await from_all([group.call(call, timeout) for group in groups])
+    if directory.home not in groups and sum(reply.dead for reply in replies) < len(call.task_ids):
         with suppress(UnavailableError):  # An id may only look like that of an extra group.
             replies.append(await directory.home.call(call, min(timeout, RECHECK_SECONDS)))
     return added(replies, "dead", "descendants", "resumable")
