@@ -10,10 +10,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.support.clusters import raftq_inside
 from tests.support.deployment import DEPLOY, installed, load_manifests, next_to_python, passes
 from tests.support.nodes import call, new_queue, wait_until
+from tests.support.secured import token_line
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.auth.credentials import token_line
 
 KEDA = DEPLOY / "kubernetes" / "keda"
 AUTHENTICATION, BY_HTTP = yaml.safe_load_all((KEDA / "scaled-object.yaml").read_text())

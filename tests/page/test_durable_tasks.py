@@ -22,10 +22,9 @@ from tests.support.durable_tasks import (
     waiting_for_first,
     with_failed_steps,
 )
-from tests.support.secured import SecuredCluster
+from tests.support.secured import SecuredCluster, token_line
 
 from raftq.client import Client
-from raftq.protocol.auth.credentials import token_line
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh chromium")
 

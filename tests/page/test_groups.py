@@ -22,10 +22,9 @@ from tests.page.actions import (
     signed_in,
 )
 from tests.page.browser import CHROMIUM, chromium
-from tests.support.secured import SecuredCluster
+from tests.support.secured import SecuredCluster, token_line
 
 from raftq.client import Client
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.commands import FailItem
 from raftq.protocol.placement import in_group
 from raftq.protocol.wire.envelope import call_payload

@@ -22,10 +22,9 @@ from tests.page.browser import CHROMIUM, chromium
 from tests.page.incidents import LONG_NAME, fail_all, populate_incidents
 from tests.support.clusters import wait_until
 from tests.support.history import finish, payload, traced
-from tests.support.secured import SecuredCluster
+from tests.support.secured import SecuredCluster, token_line
 
 from raftq.client import Client, UnknownTask
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.history import AttemptReport
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh chromium")

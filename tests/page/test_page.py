@@ -16,10 +16,9 @@ from tests.page.actions import (
 )
 from tests.page.browser import CHROMIUM, announce, chromium, populate_cluster
 from tests.support.clusters import raftq_inside, wait_until
-from tests.support.secured import SecuredCluster
+from tests.support.secured import SecuredCluster, token_line
 
 from raftq.client import Client
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.wire.envelope import call_payload
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh chromium")

@@ -33,7 +33,8 @@ def test_call_survives_a_round_trip(call: Call) -> None:
 
 @given(timeouts_ms, calls)
 def test_a_call_survives_the_native_protocol(timeout_ms: int, call: Call) -> None:
-    (raw,) = RequestReader().feed(codec.request_bytes(7, timeout_ms, call))
+    frame = codec.request_of(7, METHOD_OF[type(call)], timeout_ms, codec.encode(call))
+    (raw,) = RequestReader().feed(frame)
     request = read_request(raw)
     assert (request.kind, request.call_id) == (0, 7)
     name = METHOD_OF[type(call)]

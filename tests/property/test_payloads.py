@@ -15,10 +15,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from tests.support.examples import examples
 from tests.support.machines import LEASE_MS, entry, task_id
+from tests.support.raft_pieces import voter_list
 
 from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
 from raftq.consensus.raft.interfaces import SNAPSHOT_WRITTEN
-from raftq.consensus.raft.member_list import MemberHistory, MemberList
+from raftq.consensus.raft.member_list import MemberHistory
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
@@ -96,7 +97,7 @@ class Node:
         journal = Journal.open(files, DATA / "journal", segment_bytes=segment_bytes)
         vote = VoteFile.open(files, DATA / "vote")
         vote.store(TERM, None)
-        members = MemberHistory(MemberList.of_voters({"n1": "127.0.0.1:7621"}))
+        members = MemberHistory(voter_list({"n1": "127.0.0.1:7621"}))
         self.log = RaftLog(journal, vote, snapshots.read_meta(), sync_each=False, members=members)
         if not len(self.log):
             self.log.add(NO_OP, 1, TERM)

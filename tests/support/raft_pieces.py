@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from raftq.consensus.peers.messages import RaftMessage
+from raftq.consensus.raft.member_list import Member, MemberList
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.selftest.memory_files import MemoryFiles
 from raftq.storage.journal import Journal
@@ -20,6 +21,10 @@ def open_log(
     return RaftLog(
         Journal.open(files, JOURNAL), VoteFile.open(files, VOTE), snapshot, sync_each=sync_each
     )
+
+
+def voter_list(addresses: dict[str, str]) -> MemberList:
+    return MemberList({node: Member(address, True) for node, address in addresses.items()})
 
 
 def sync(log: RaftLog) -> None:

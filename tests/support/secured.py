@@ -9,6 +9,7 @@ from tests.support.clusters import raftq_inside
 
 from raftq.cli.readiness import http_connection
 from raftq.local_cluster import LocalCluster, NodeProcess
+from raftq.protocol.auth.credentials import token_hash
 
 NAME = "app"
 
@@ -18,6 +19,11 @@ def make_certificates(directory: Path, *nodes: str) -> None:
     words = [word for node in nodes for word in ("--node", node)]
     made = raftq_inside("certs", "new", "--out", str(directory), *words)
     assert made.code == 0, made.err
+
+
+def token_line(name: str, token: str) -> str:
+    """Return the line of a tokens file that authorizes a token."""
+    return f"{name}:{token_hash(token)}"
 
 
 def make_token(name: str = NAME, *options: str) -> tuple[str, str]:

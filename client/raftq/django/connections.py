@@ -6,7 +6,6 @@ Closing that thread's connection would interrupt the other attempts, for example
 reused, so that `CONN_MAX_AGE` applies to them as it does to the threads of `def` tasks.
 """
 
-import asyncio
 import os
 import threading
 from collections import deque
@@ -19,6 +18,7 @@ from django.core.cache import caches
 from django.db import close_old_connections
 
 from raftq.app.tasks.durable.step_threads import step_thread_scope
+from raftq.client.loop_thread import is_loop_running
 
 _idle: Final[deque[ThreadSensitiveContext]] = deque()
 """Each context stands for one thread, which asgiref starts on first use. There are at most as many
@@ -49,16 +49,8 @@ def _fresh_in_this_thread() -> Generator[None]:
 
 
 def _close_in_this_thread() -> None:
-    if not _is_on_event_loop():  # Django opens no connections on an event loop.
+    if not is_loop_running():  # Django opens no connections on an event loop.
         close_old_connections()
-
-
-def _is_on_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 @contextmanager
@@ -67,7 +59,7 @@ def _reused_caches() -> Generator[None]:
 
     Django keeps them in a context variable, so each attempt would otherwise connect again.
     """
-    if _is_on_event_loop():
+    if is_loop_running():
         yield
         return
     # No public method returns the aliases that are in use. `override_settings` replaces this.

@@ -19,10 +19,10 @@ from tests.support.durable_tasks import (
     with_steps,
 )
 from tests.support.nodes import call, new_queue
+from tests.support.secured import token_line
 
 from raftq.client import Client, Conflict, UnknownTask
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.commands import RecordStep, WaitItem
 from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep
 

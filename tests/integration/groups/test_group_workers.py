@@ -11,12 +11,11 @@ from tests.support.clusters import ENVIRONMENT, wait_until
 from tests.support.installations import installation, one_per_group
 from tests.support.manual import ROOT
 from tests.support.released import SECOND_COMMIT, UpgradableNode, unpack
-from tests.support.secured import SecuredNode, make_certificates
+from tests.support.secured import SecuredNode, make_certificates, token_line
 
 from raftq import App, Client, TaskFailed
 from raftq.app.tasks.spreading import placed
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.errors import Forbidden, UnknownTask
 from raftq.protocol.options import NewTask
 from raftq.protocol.placement import in_group, spread_group

@@ -7,10 +7,10 @@ import pytest
 from msgspec.structs import replace
 from tests.support.history import finish, found, history_pid, payload, traced
 from tests.support.nodes import new_queue
+from tests.support.secured import token_line
 
 from raftq.client import Client, Forbidden, UnknownTask
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.history import AttemptReport, RetryTask, SearchCall, SearchPage
 from raftq.protocol.replies import Done
 

@@ -6,10 +6,10 @@ import pytest
 from tests.support.clusters import raftq_inside
 from tests.support.history import payload
 from tests.support.nodes import call
+from tests.support.secured import token_line
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.auth.credentials import token_line
 
 GRANTS = {"admin": "", "mail": ":queue=mail", "view": ":role=view", "produce": ":role=produce"}
 

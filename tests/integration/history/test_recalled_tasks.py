@@ -9,12 +9,12 @@ import pytest
 from msgspec.structs import replace
 from tests.support.history import finish, history_pid, payload
 from tests.support.nodes import call, new_queue, wait_until
+from tests.support.secured import token_line
 
 from raftq.client import Client, RaftqError, UnknownTask
 from raftq.history.database import open_for_reading, read_status
 from raftq.history.messages import encode
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.commands import AckItem, EnqueuePart, SuspendItem
 from raftq.protocol.options import NewTask, TaskOptions
 

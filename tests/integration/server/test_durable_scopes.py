@@ -4,10 +4,10 @@ from uuid import uuid4
 
 import pytest
 from tests.support.nodes import call
+from tests.support.secured import token_line
 
 from raftq.client import Client, RaftqError
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.commands import EnqueuePart, SuspendItem, WaitItem
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.steps import FailedStep

@@ -9,10 +9,10 @@ import h11
 import pytest
 from tests.support.asyncs import asynchronous, now
 from tests.support.fake_node import run
+from tests.support.secured import token_line
 from tests.support.server_bench import serving
 from tests.support.skipped_waits import SkippingLoop
 
-from raftq.protocol.auth.credentials import token_line
 from raftq.server.authentication import Access, TokenFile
 
 MARKUP = b'{"tasks":[{"payload":"%b"}]}' % (b"<p>a &amp; b=c</p>" * 2_000)

@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 from tests.support.clusters import raftq_inside, start_raftq, wait_until
 from tests.support.nodes import call
-from tests.support.secured import replace
+from tests.support.secured import replace, token_line
 
 from raftq.client import Client, RaftqError
 from raftq.client.transport.connection import open_connection
@@ -17,7 +17,6 @@ from raftq.client.transport.credentials import ClientCredentials
 from raftq.common.addresses import parse_address
 from raftq.local_cluster import LocalCluster
 from raftq.protocol import calls, commands, groups, history, steps, topics, values
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.auth.grants import parse_grant
 from raftq.protocol.auth.roles import Role
 from raftq.protocol.errors import Forbidden

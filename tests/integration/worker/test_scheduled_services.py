@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 
 from tests.integration.worker.command import WorkerCommand
 from tests.support.clusters import wait_until
+from tests.support.secured import token_line
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
-from raftq.protocol.auth.credentials import token_line
 
 SERVICE = """
 from raftq import App, current

@@ -4,8 +4,9 @@ import json
 
 import pytest
 from tests.support.clusters import raftq_inside
+from tests.support.secured import token_line
 
-from raftq.protocol.auth.credentials import TOKEN_PREFIX, token_hash, token_line
+from raftq.protocol.auth.credentials import TOKEN_PREFIX, token_hash
 from raftq.server.authentication import parse_tokens
 
 

@@ -1,6 +1,7 @@
 """When two processes use one node id, only the listed data directory counts."""
 
 import pytest
+from tests.support.raft_pieces import voter_list
 
 from raftq.consensus.members.data_directories import DataDirectories, is_listed
 from raftq.consensus.members.removal_notices import RemovalNotices
@@ -14,7 +15,7 @@ from raftq.consensus.raft.member_list import (
 )
 from raftq.protocol import limits
 
-PLAIN = MemberList.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
+PLAIN = voter_list({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
 NAMED = PLAIN.with_directory("n1", "one").with_directory("n2", "two").with_directory("n3", "three")
 AWAY_SECONDS = limits.DIRECTORY_REPLACED_AFTER_MS / 1_000
 

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import cast
 
+from tests.support.raft_pieces import voter_list
+
 from raftq.consensus.members.handshake import Introduction
 from raftq.consensus.members.membership import Membership
 from raftq.consensus.peers.links import Links
@@ -23,7 +25,7 @@ from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol.versions import ENTRY_VERSION
 
 ADDRESSES = {"n1": "a:1", "n2": "b:1", "n3": "c:1"}
-THREE = MemberList.of_voters(ADDRESSES)
+THREE = voter_list(ADDRESSES)
 
 
 class Disk:
@@ -127,6 +129,6 @@ def test_guest_in_the_newer_list_stays_connected() -> None:
     ended: list[str] = []
     of_n3 = membership([], ended.append)
     of_n3.meet("n4", PeerHello(1, "n4", "n3", "c1", "boot", {}, members_index=4))
-    of_n3.history.added(6, entry(MemberList.of_voters({**ADDRESSES, "n4": "d:1"})))
+    of_n3.history.added(6, entry(voter_list({**ADDRESSES, "n4": "d:1"})))
     of_n3.follow()
     assert not ended

@@ -1,6 +1,7 @@
 """Which member list applies, who counts under it, and when probation ends."""
 
 import pytest
+from tests.support.raft_pieces import voter_list
 
 from raftq.consensus.members.probation import PeerProbations, Probation
 from raftq.consensus.peers.messages import Memory
@@ -15,7 +16,7 @@ from raftq.consensus.raft.member_list import (
 from raftq.consensus.raft.quorum import quorum_of
 from raftq.protocol.errors import StorageError
 
-THREE = MemberList.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
+THREE = voter_list({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
 FOUR = THREE.with_member("n4", Member("d:1", True))
 LEARNING = THREE.with_member("n4", Member("d:1", False))
 
@@ -92,7 +93,7 @@ def test_voter_on_probation_raises_the_majority_but_does_not_count_towards_it() 
     quorum = quorum_of("n1", THREE, ["n2"])
     assert quorum.majority == 2 and quorum.absent == ("n2",)
     assert not quorum.decides(["n2"]) and quorum.decides(["n3"])
-    assert not quorum_of("n1", MemberList.of_voters({"n1": "", "n2": ""}), ["n2"]).is_alone
+    assert not quorum_of("n1", voter_list({"n1": "", "n2": ""}), ["n2"]).is_alone
 
 
 def test_an_empty_node_that_meets_a_cluster_may_not_vote_until_its_probation_ended() -> None:

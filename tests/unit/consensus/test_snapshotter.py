@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.machines import LEASE_MS, entry, task_id
+from tests.support.raft_pieces import voter_list
 
 from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
 from raftq.consensus.raft.interfaces import (
@@ -14,7 +15,7 @@ from raftq.consensus.raft.interfaces import (
     SNAPSHOT_WRITING,
     SNAPSHOT_WRITTEN,
 )
-from raftq.consensus.raft.member_list import MemberHistory, MemberList
+from raftq.consensus.raft.member_list import MemberHistory
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.consensus.state_machine.snapshotter import Snapshotter
 from raftq.core.machine import Machine
@@ -82,7 +83,7 @@ class Bench:
         self.apply(5, Enqueue("q", [NewTask(task_id(number), b"payload") for number in (1, 2)]))
         self.snapshotter = Snapshotter(
             SnapshotStore(self.files, DIRECTORY),
-            MemberHistory(MemberList.of_voters({"n1": "127.0.0.1:7621"})),
+            MemberHistory(voter_list({"n1": "127.0.0.1:7621"})),
             self.state,
             self.job,
             lambda: self.now,

@@ -8,11 +8,12 @@ from tempfile import TemporaryDirectory
 import pytest
 from tests.support.asyncs import asynchronous, turns, within
 from tests.support.certified import Authority, expired
+from tests.support.secured import token_line
 
 from raftq.node.config import ConfigError
 from raftq.node.credentials import Certificates, NodeCredentials, load_certificates
 from raftq.node.settings import NodeConfig
-from raftq.protocol.auth.credentials import new_token, token_line
+from raftq.protocol.auth.credentials import new_token
 from raftq.protocol.errors import Forbidden
 
 

@@ -193,10 +193,10 @@ def test_deeply_nested_fields_are_rejected() -> None:
 # ---------------------------------------------------------------- the stream
 
 GOOD = [
-    codec.request_bytes(1, 1_000, Enqueue("q", [NewTask(ID, b"payload" * 50)])),
+    codec.request_of(1, "enqueue", 1_000, codec.encode(Enqueue("q", [NewTask(ID, b"load" * 90)]))),
     b"\xdc\x00\x04\x00\x02\xa7cluster\x91\x01",  # The same kinds of array, written longer.
     b"\xdd\x00\x00\x00\x04\x00\x03\xd9\x05queue\x92\x01\xa1q",
-    codec.request_bytes(2**64 - 1, 1, QueueCall("q")),
+    codec.request_of(2**64 - 1, "queue", 1, codec.encode(QueueCall("q"))),
 ]
 
 

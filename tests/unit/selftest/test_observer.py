@@ -3,6 +3,8 @@
 from types import SimpleNamespace
 from typing import cast
 
+from tests.support.raft_pieces import voter_list
+
 from raftq.consensus.leader_clock import GRACE_MS
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.raft.member_list import Member, MemberHistory, MemberList
@@ -12,7 +14,7 @@ from raftq.selftest.simulation.harness.node import ObservedReplica
 from raftq.selftest.simulation.harness.observer import RIGHT_CLOCKS_MS, NodeWatch, Observer
 from raftq.storage.snapshots import SnapshotMeta
 
-THREE = MemberList.of_voters({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
+THREE = voter_list({"n1": "a:1", "n2": "b:1", "n3": "c:1"})
 
 
 class FakeLog:

@@ -6,9 +6,10 @@ import os
 from pathlib import Path
 
 import pytest
+from tests.support.secured import token_line
 
 from raftq.protocol import limits
-from raftq.protocol.auth.credentials import token_hash, token_line
+from raftq.protocol.auth.credentials import token_hash
 from raftq.protocol.errors import Forbidden
 from raftq.server.authentication import BadTokensFile, Grant, TokenFile, parse_tokens
 

@@ -35,6 +35,7 @@ from raftq.client.arguments.error_messages import did_you_mean
 from raftq.client.arguments.times import Duration, milliseconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.blocking_client import Client
+from raftq.client.loop_thread import is_loop_running
 from raftq.protocol import limits
 from raftq.protocol.commands import RequeueItem
 from raftq.protocol.errors import InvalidRequest
@@ -328,7 +329,7 @@ class Testing:
         self, client: AsyncClient, queue: str | None, lease_seconds: float
     ) -> InlineAttempt | None:
         self._check_running()
-        ready = [each for each in self._cluster.ready_queues() if queue in (None, each)]
+        ready = [name for name in self._cluster.ready_queues() if queue in (None, name)]
         if not ready:
             return None
         leases = await client.lease(
@@ -350,7 +351,7 @@ class Testing:
         others = await client.lease(
             first.lease.queue, worker=_WORKER, count=task._batching.size - 1, lease=_ALIVE_SECONDS
         )
-        return [first, *[await self._attempt(client, each) for each in others]]
+        return [first, *[await self._attempt(client, other) for other in others]]
 
     async def _attempt(self, client: AsyncClient, lease: LeasedTask) -> InlineAttempt:
         attempt = InlineAttempt(self._app, self._cluster, lease)
@@ -464,14 +465,6 @@ def is_in_worker() -> bool:
     try:
         current()
     except NotRunning:
-        return False
-    return True
-
-
-def is_loop_running() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
         return False
     return True
 

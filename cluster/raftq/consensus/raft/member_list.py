@@ -52,21 +52,17 @@ class MemberList:
 
     members: Mapping[str, Member]
 
-    @classmethod
-    def of_voters(cls, addresses: Mapping[str, str]) -> "MemberList":
-        return cls({node: Member(address, True) for node, address in addresses.items()})
-
     @property
     def voters(self) -> tuple[str, ...]:
-        return tuple(sorted(node for node, each in self.members.items() if each.is_voter))
+        return tuple(sorted(node for node, member in self.members.items() if member.is_voter))
 
     @property
     def learners(self) -> tuple[str, ...]:
-        return tuple(sorted(node for node, each in self.members.items() if not each.is_voter))
+        return tuple(sorted(node for node, member in self.members.items() if not member.is_voter))
 
     @property
     def addresses(self) -> dict[str, str]:
-        return {node: each.address for node, each in self.members.items()}
+        return {node: member.address for node, member in self.members.items()}
 
     def with_member(self, node: str, member: Member) -> "MemberList":
         """Return the list with one member added or replaced."""
@@ -79,7 +75,7 @@ class MemberList:
         """
         member = self.members[node]
         known = dict.fromkeys((*member.replaced, *rivals, member.directory))
-        replaced = tuple(each for each in known if each not in ("", directory))[-REPLACED_MAX:]
+        replaced = tuple(old for old in known if old not in ("", directory))[-REPLACED_MAX:]
         return self.with_member(
             node, structs.replace(member, directory=directory, replaced=replaced)
         )
@@ -90,7 +86,7 @@ class MemberList:
         return member is not None and directory in member.replaced
 
     def without(self, node: str) -> "MemberList":
-        return MemberList({id_: each for id_, each in self.members.items() if id_ != node})
+        return MemberList({id_: member for id_, member in self.members.items() if id_ != node})
 
     def entry(self) -> bytes:
         """Return the log entry for this list, without its type byte."""
@@ -105,7 +101,9 @@ def encode_list(index: int, members: MemberList) -> bytes:
     in_order = dict(sorted(members.members.items()))
     if any(member.directory for member in in_order.values()):
         return msgspec.msgpack.encode(_Stored(_FORMAT, index, in_order))
-    plain = {node: _PlainMember(each.address, each.is_voter) for node, each in in_order.items()}
+    plain = {
+        node: _PlainMember(member.address, member.is_voter) for node, member in in_order.items()
+    }
     return msgspec.msgpack.encode((_WITHOUT_DIRECTORIES, index, plain))
 
 
@@ -160,11 +158,11 @@ class MemberHistory:
 
     def at(self, index: int) -> tuple[int, MemberList]:
         """Return the (index, list) that applied at a log index."""
-        found = self._base
-        for each in self._in_log:
-            if each[0] <= index:
-                found = each
-        return found
+        latest = self._base
+        for change in self._in_log:
+            if change[0] <= index:
+                latest = change
+        return latest
 
     def stored_at(self, index: int) -> bytes:
         """Return the encoded list that applied at a log index, for a snapshot."""
@@ -187,13 +185,13 @@ class MemberHistory:
     def cut_from(self, index: int) -> None:
         """Drop the lists from an index on, because the log was truncated."""
         if self._in_log and self._in_log[-1][0] >= index:
-            self._in_log = [each for each in self._in_log if each[0] < index]
+            self._in_log = [change for change in self._in_log if change[0] < index]
             self.on_change()
 
     def dropped_before(self, index: int) -> None:
         """Drop the lists before an index. The newest of them is now in the snapshot."""
         self._base = self.at(index - 1)
-        self._in_log = [each for each in self._in_log if each[0] >= index]
+        self._in_log = [change for change in self._in_log if change[0] >= index]
 
     def loaded(self, stored: bytes) -> None:
         """Record the list of a snapshot that is being loaded. `stored` is empty if it has none."""

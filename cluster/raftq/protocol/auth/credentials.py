@@ -27,8 +27,3 @@ def new_token() -> str:
 def token_hash(token: str) -> str:
     """Return the hash that a node stores. A fast hash suffices, because tokens are random."""
     return hashlib.sha256(token.encode(errors="replace")).hexdigest()
-
-
-def token_line(name: str, token: str) -> str:
-    """Return the line of a tokens file that authorizes a token."""
-    return f"{name}:{token_hash(token)}"

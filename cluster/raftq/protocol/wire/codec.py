@@ -52,7 +52,7 @@ def compact(reply: object) -> object:
     """Return a reply for encoding, in which a plain settlement is only `[state, error_code]`."""
     if type(reply) is not Settled:
         return reply
-    items = [_ACKED if each is ACKED else _compact_item(each) for each in reply.items]
+    items = [_ACKED if item is ACKED else _compact_item(item) for item in reply.items]
     return (_SETTLED_TAG, items, reply.index)
 
 
@@ -115,10 +115,6 @@ def request_of(
     begin = (head, encode(call_id), _METHOD_BYTES[method], raw[:1], encode(timeout_ms))
     end = b"" if idempotency_key is None else encode(idempotency_key)
     return b"".join((*begin, memoryview(raw)[2:], end))
-
-
-def request_bytes(call_id: int, timeout_ms: int, call: Call) -> bytes:
-    return request_of(call_id, METHOD_OF[type(call)], timeout_ms, encode(call))
 
 
 def error_to_wire(error: RaftqError) -> list[object]:

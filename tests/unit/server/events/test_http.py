@@ -12,11 +12,11 @@ from uuid import UUID
 import pytest
 from tests.support.applied import DONE, READY, applied, numbered, tell, until_left
 from tests.support.asyncs import asynchronous, within
+from tests.support.secured import token_line
 from tests.support.server_bench import ServerBench, serving
 from tornado.httpclient import HTTPClientError, HTTPRequest
 from tornado.websocket import WebSocketClientConnection, websocket_connect
 
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.errors import ShuttingDown
 from raftq.server.authentication import Access, TokenFile
 from raftq.server.events import hub as hub_module

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from tests.support.applied import DONE, READY, applied, numbered, tell, until_left
 from tests.support.asyncs import asynchronous, turns, within
+from tests.support.secured import token_line
 from tests.support.server_bench import NativeClient, error_of, serving
 
 from raftq.protocol import limits
-from raftq.protocol.auth.credentials import token_line
 from raftq.protocol.errors import EventsLost, NoLeader
 from raftq.server.authentication import Access, TokenFile
 from raftq.server.native import subscriptions as native_module
