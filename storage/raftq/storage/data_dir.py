@@ -395,3 +395,6 @@ def _mismatch(path: Path, what: str, found: str, expected: str) -> UnsupportedFo
         found=found,
         expected=expected,
     )
+
+
+filled_folder, locked_folder = filled_directory, locked_directory  # The released names.

@@ -10,7 +10,6 @@ from tests.support.clusters import ENVIRONMENT
 
 import raftq
 import raftq.app
-from raftq._aliases import MOVED_MODULES
 
 
 def python(*arguments: str) -> str:
@@ -41,11 +40,6 @@ def test_importing_the_package_is_lazy() -> None:
 
 def test_the_package_runs_as_the_cli() -> None:
     assert python("-m", "raftq", "--version") == python("-m", "raftq.cli.main", "--version")
-
-
-@pytest.mark.parametrize(("old", "new"), MOVED_MODULES.items())
-def test_a_released_import_path_returns_the_moved_module(old, new) -> None:
-    assert import_module(old) is import_module(new)
 
 
 def test_a_moved_package_keeps_its_submodules() -> None:

@@ -149,3 +149,6 @@ def _print(found: _Found, all_logs: bool) -> None:
     if report is not None:
         history_text.print_logs(report.attempts, all_logs=all_logs)
         history_text.report_coverage(report.coverage)
+
+
+status = show  # The released name, in `raftq.cli.control.status`.
