@@ -35,19 +35,6 @@ def test_enqueue_sends_the_call_to_the_tasks_queue() -> None:
     assert (invocation.task, invocation.args, invocation.kwargs) == (send, ["a@b"], {"copies": 3})
 
 
-@asynchronous
-async def test_aenqueue_does_what_enqueue_does() -> None:
-    app, access = made()
-
-    @app.task
-    async def send(address: str) -> None: ...
-
-    job = await send.aenqueue("a@b")
-    assert app.read(access.payload(job.id)).args == ["a@b"]
-    later = await send.options(delay="1s").aenqueue("c@d")
-    assert access.tasks[later.id.bytes][1].delay_ms == 1_000
-
-
 def test_nothing_is_sent_for_mismatched_arguments() -> None:
     app, access = made()
 

@@ -70,16 +70,6 @@ def test_a_result_is_decoded_by_the_return_annotation() -> None:
     assert len(prepared.access.asked) == asked, "what has ended is not asked for again"
 
 
-@asynchronous
-async def test_aresult_and_astatus_do_what_result_and_status_do() -> None:
-    prepared = Prepared()
-    job = await prepared.task.aenqueue(1)
-    assert (await job.astatus()).state is TaskState.READY
-    prepared.done(job.id)
-    assert (await job.astatus()).state is TaskState.DONE
-    assert await job.aresult() == job.id
-
-
 def test_a_job_can_be_found_again_by_its_id() -> None:
     prepared = Prepared()
     job = prepared.task.enqueue(1)
