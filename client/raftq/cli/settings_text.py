@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -11,6 +11,7 @@ from raftq.cli.output import printable
 from raftq.client import Backoff, BackoffKind, KeyLimit, QueueSettings, Quota, Rate
 from raftq.client import backoff as make_backoff
 from raftq.client.arguments.sizes import size_in_words
+from raftq.client.arguments.task_options import TASK_KEYWORDS
 from raftq.protocol.errors import InvalidRequest
 
 T = TypeVar("T", bound=msgspec.Struct)
@@ -27,15 +28,15 @@ def bounds(
     given: Mapping[str, tuple[str | None, Callable[[str], object]]],
 ) -> dict[str, object]:
     """Parse the limits that were given, mapping `none` to None. An error names its option."""
-    found: dict[str, object] = {}
+    values: dict[str, object] = {}
     for name, (text, read) in given.items():
         if text is not None:
             try:
-                found[name] = None if text.strip().lower() == NOTHING else read(text)
+                values[name] = None if text.strip().lower() == NOTHING else read(text)
             except InvalidRequest as error:
                 option = "--" + usage.spelling(name)
                 raise InvalidRequest(f"{option}: {error.message}") from None
-    return found
+    return values
 
 
 def changed(present: T, changes: Mapping[str, object]) -> T:
@@ -126,3 +127,9 @@ def rough_size(size: int) -> str:
     """Return a measured size with its unit: `900B`, `1.5MiB`."""
     power = min(max(size.bit_length() - 1, 0) // 10, 4)
     return f"{size / 1_024**power:.1f}{'KMGT'[power - 1]}iB" if power else f"{size}B"
+
+
+def task_keywords(flags: Mapping[str, object], except_for: tuple[str, ...]) -> dict[str, Any]:
+    """Return the task options that are set among the parameters of a command."""
+    wanted = TASK_KEYWORDS.difference(except_for)
+    return {name: value for name, value in flags.items() if name in wanted and value is not None}

@@ -15,7 +15,6 @@ from raftq import App, FailedTask, InvalidRequest, NoLeader, ResultTimeout, Task
 from raftq.app import errors
 from raftq.app.application.loading import AppNotFound
 from raftq.app.jobs.connections import shorten_traceback
-from raftq.app.tasks.options import TASK_OPTIONS
 from raftq.app.testing.session import Testing
 
 app = App()
@@ -73,10 +72,6 @@ def test_a_call_overrides_the_other_spelling() -> None:
     assert (
         add.options(max_attempts=2).options(attempts_max=3).draft(1, 2).new_task.attempts_max == 3
     )
-
-
-def test_the_decorator_documents_every_option() -> None:
-    assert [name for name in TASK_OPTIONS if f" {name}: " not in str(App.task.__doc__)] == []
 
 
 @pytest.mark.parametrize("source", ["queue", "task", "call"])

@@ -10,7 +10,7 @@ import pytest
 from raftq.client import backoff
 from raftq.client.arguments.filters import FilterKeywords, task_filter
 from raftq.client.arguments.rates import backoff_of, rate_of
-from raftq.client.arguments.task_options import TASK_KEYWORDS, TaskKeywords, make_task
+from raftq.client.arguments.task_options import TaskKeywords, make_task
 from raftq.client.arguments.times import timestamp_ms
 from raftq.client.methods.settings import QueueKeywords, queue_changes
 from raftq.protocol.commands import swept_states
@@ -73,7 +73,6 @@ def test_every_option_of_a_task_has_a_keyword() -> None:
     fields = set(TaskOptions.__struct_fields__)
     fields -= {"debounce_key", "debounce_max_ms"}  # They exclude others; see test_debounce.py.
     assert len(given) == len(fields), "each field of the options has a keyword"
-    assert TaskKeywords.__annotations__.keys() == TASK_KEYWORDS
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,6 @@ from raftq.client.arguments.debounce import DebounceTimes, debounce_times
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 
-DEBOUNCE_OPTIONS: Final = ("debounce", "debounce_key", "debounce_max")
 _NAME_CHARACTERS_MAX: Final = 200
 _DIGEST_BYTES: Final = 16
 

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import structs
 
 from raftq.app.serialization.serializer import Serializer
-from raftq.app.tasks.debounce import DEBOUNCE_OPTIONS, Debouncing
+from raftq.app.tasks.debounce import Debouncing
 from raftq.app.tasks.keys import KeyOption, KeyRule, Named
 from raftq.app.tasks.retry_rules import Exceptions
 from raftq.client.arguments.debounce import check_expiry
@@ -21,6 +21,7 @@ from raftq.client.arguments.ids import AnyId, task_ids
 from raftq.client.arguments.rates import RateText
 from raftq.client.arguments.spellings import one_spelling
 from raftq.client.arguments.task_options import (
+    DEBOUNCE_OPTIONS,
     TASK_KEYWORDS,
     CommonKeywords,
     above_zero,
@@ -78,7 +79,9 @@ class CallOptions(PolicyOptions, total=False):
     depends_on: AnyId | Sequence[AnyId]
 
 
-_KEYS: Final = ("unique_key", "order_key", "limit_key", "fair_key")
+_KEYS: Final = {
+    name for name, kind in PolicyOptions.__annotations__.items() if kind is KeyOption
+} - DEBOUNCE_OPTIONS
 _ALIASES: Final = {"attempts_max": "max_attempts", "crashes_max": "max_crashes"}
 """Maps the released spelling of an option to its documented one."""
 TASK_OPTIONS: Final = frozenset(DeclarationOptions.__annotations__) - _ALIASES.keys()
@@ -225,8 +228,8 @@ def _flag(value: object) -> bool:
 
 
 def _limit_ms(timeout: Duration | None) -> int | None:
-    found: int | None = None if timeout is None else above_zero(milliseconds(timeout))
-    return found
+    limit_ms: int | None = None if timeout is None else above_zero(milliseconds(timeout))
+    return limit_ms
 
 
 _POLICY_FIELDS: Final[Mapping[str, tuple[str, Callable[[Any], Any]]]] = {

@@ -1,6 +1,6 @@
 """`raftq enqueue`: enqueue tasks with raw payloads."""
 
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Final, cast
 from uuid import UUID
 
 import typer
@@ -9,7 +9,7 @@ from raftq.cli import output, times, usage
 from raftq.cli.bulk_enqueue import FirstLine, JsonLines, enqueue_lines, lines_to_enqueue
 from raftq.cli.json_lines import Line, looks_like_json_lines
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes, option
-from raftq.cli.settings_text import read_backoff
+from raftq.cli.settings_text import read_backoff, task_keywords
 from raftq.client import (
     AsyncClient,
     EnqueuedTask,
@@ -147,31 +147,12 @@ def enqueue(
 
     With --jsonl, each line is the payload of one task, and the options apply to all of them.
     """
+    options = task_keywords(locals(), except_for=("at", "depends_on"))
     if jsonl is not None and payload != "-":
         output.abort("pass either a payload or --jsonl, not both")
-    given: dict[str, object] = {
-        "id": id,
-        "name": name,
-        "expires": expires,
-        "attempts_max": attempts_max,
-        "crashes_max": crashes_max,
-        "unique_key": unique_key,
-        "on_conflict": on_conflict,
-        "unique_for": unique_for,
-        "order_key": order_key,
-        "limit_key": limit_key,
-        "fair_key": fair_key,
-        "debounce": debounce,
-        "debounce_key": debounce_key,
-        "debounce_max": debounce_max,
-        "depends_on": depends_on or None,
-        "on_parent_failure": on_parent_failure,
-        "result_ttl": result_ttl,
-        "confirm_within": confirm_within,
-        "check_queue": check_queue,
-    }
-    options: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
-    options |= {"priority": priority, "delay": None if delay == "0" else delay}
+    options["delay"] = None if delay == "0" else delay
+    if depends_on:
+        options["depends_on"] = depends_on
     with output.exit_on_error():
         if at is not None:
             options["not_before"] = times.read_timestamp(at)

@@ -10,7 +10,7 @@ import typer
 from raftq.cli import output, times
 from raftq.cli.history_text import ADVICE, report_coverage
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes
-from raftq.cli.settings_text import read_backoff
+from raftq.cli.settings_text import read_backoff, task_keywords
 from raftq.cli.task_text import call_fields, call_json, error_line, options_fields, toned
 from raftq.client import AsyncClient, MissedRuns, OnConflict, Overlap, Schedule, ScheduleStatus
 from raftq.client.arguments.error_messages import did_you_mean
@@ -82,16 +82,7 @@ def set_one(
     as_json: AsJson = False,
 ) -> None:
     """Create or replace a schedule. Setting an identical schedule again changes nothing."""
-    given: dict[str, object] = {
-        "expires": expires,
-        "attempts_max": attempts_max,
-        "unique_key": unique_key,
-        "on_conflict": on_conflict,
-        "order_key": order_key,
-        "limit_key": limit_key,
-        "fair_key": fair_key,
-    }
-    options: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
+    options = task_keywords(locals(), except_for=("name",))
     with output.exit_on_error():
         if backoff is not None:
             options["backoff"] = read_backoff(backoff)
@@ -101,12 +92,12 @@ def set_one(
 
     async def change(client: AsyncClient) -> tuple[bool, ScheduleStatus]:
         is_changed = await client.set_schedule(
-            name, queue, body, paused=paused, priority=priority, **times, **policies, **options
+            name, queue, body, paused=paused, **times, **policies, **options
         )
         return is_changed, await client.schedule(name)
 
-    is_changed, found = connected(address, timeout, change)
-    _print_changes([(is_changed, found)], "set", "unchanged", as_json)
+    is_changed, status = connected(address, timeout, change)
+    _print_changes([(is_changed, status)], "set", "unchanged", as_json)
 
 
 def _print_changes(
@@ -115,38 +106,40 @@ def _print_changes(
     """Print whether each schedule changed, and its next tick."""
     if as_json:
         rows = [
-            {"schedule": each.name, "is_changed": is_changed, "next_at_ms": each.next_at_ms}
-            for is_changed, each in changed
+            {"schedule": status.name, "is_changed": is_changed, "next_at_ms": status.next_at_ms}
+            for is_changed, status in changed
         ]
         output.print_json({"schedules": rows})
         return
-    for is_changed, each in changed:
+    for is_changed, status in changed:
         action = now if is_changed else before
         suffix = (
-            "" if each.schedule.paused and "paused" in action else f", {_describe_next_tick(each)}"
+            ""
+            if status.schedule.paused and "paused" in action
+            else f", {_describe_next_tick(status)}"
         )
-        print(f"{each.name} {action}{suffix}")
+        print(f"{status.name} {action}{suffix}")
 
 
-def _describe_next_tick(found: ScheduleStatus) -> str:
-    if found.schedule.paused:
+def _describe_next_tick(status: ScheduleStatus) -> str:
+    if status.schedule.paused:
         return "paused"
-    if found.next_at_ms is None:
+    if status.next_at_ms is None:
         return "has no further tick"
-    return f"next {times.timestamp(found.next_at_ms, times.now_ms())}"
+    return f"next {times.timestamp(status.next_at_ms, times.now_ms())}"
 
 
 @app.command("list")
 def list_all(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
     """List all schedules with their next tick."""
-    found = connected(address, timeout, lambda client: client.schedules())
+    statuses = connected(address, timeout, lambda client: client.schedules())
     if as_json:
-        output.print_json({"schedules": [_json(each) for each in found]})
-    elif found:
+        output.print_json({"schedules": [_json(status) for status in statuses]})
+    elif statuses:
         columns = ("schedule", "queue", "when", "next", "runs", "skipped", "last run")
         output.print_table(
             columns,
-            [_row(each) for each in found],
+            [_row(status) for status in statuses],
             drop=("skipped", "last run", "runs", "queue"),
             shorten=("schedule", "queue", "when"),
         )
@@ -161,44 +154,43 @@ def runs(
     """Show the last 20 runs of a schedule with their outcomes, newest first."""
 
     async def body(client: AsyncClient) -> ScheduleRuns:
-        found = await client.schedule_runs(name)
-        if not found.runs:
-            names = [each.name for each in await client.schedules()]
+        history = await client.schedule_runs(name)
+        if not history.runs:
+            names = [status.name for status in await client.schedules()]
             if name not in names:
                 raise UnknownSchedule(f"there is no schedule {name!r}{did_you_mean(name, names)}")
-        return found
+        return history
 
-    found = connected(address, timeout, body, advice=ADVICE)
+    history = connected(address, timeout, body, advice=ADVICE)
     if as_json:
-        output.print_json(output.json_of(found))
-    elif found.runs:
+        output.print_json(output.json_of(history))
+    elif history.runs:
         rows = [
             (
-                times.short_timestamp(each.tick_at_ms),
-                toned(each.state or "unknown"),
-                each.finished_at_ms
-                and f"{times.span(each.finished_at_ms - each.tick_at_ms)} later",
-                each.uuid,
-                error_line(each.error),
+                times.short_timestamp(run.tick_at_ms),
+                toned(run.state or "unknown"),
+                run.finished_at_ms and f"{times.span(run.finished_at_ms - run.tick_at_ms)} later",
+                run.uuid,
+                error_line(run.error),
             )
-            for each in found.runs
+            for run in history.runs
         ]
         columns = ("tick", "state", "finished", "task", "error")
         output.print_table(columns, rows, drop=("finished", "task"), cut_last=True)
     else:
         output.notify(f"no run of {name} is recorded")
-    report_coverage(found.coverage)
+    report_coverage(history.coverage)
 
 
-def _row(found: ScheduleStatus) -> tuple[object, ...]:
-    now, tick = times.now_ms(), found.last_tick_at_ms
-    following = "paused" if found.schedule.paused else "never"
-    if found.next_at_ms is not None:
-        late = found.next_at_ms <= now
-        following = "due" if late else f"in {times.span(found.next_at_ms - now)}"
+def _row(status: ScheduleStatus) -> tuple[object, ...]:
+    now, tick = times.now_ms(), status.last_tick_at_ms
+    following = "paused" if status.schedule.paused else "never"
+    if status.next_at_ms is not None:
+        late = status.next_at_ms <= now
+        following = "due" if late else f"in {times.span(status.next_at_ms - now)}"
     last = "" if tick is None else f"{times.span(now - tick)} ago"
-    ticks = when(found.schedule)
-    return (found.name, found.schedule.queue, ticks, following, found.runs, found.skipped, last)
+    ticks = when(status.schedule)
+    return (status.name, status.schedule.queue, ticks, following, status.runs, status.skipped, last)
 
 
 @app.command()
@@ -206,11 +198,11 @@ def show(
     name: Name, address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False
 ) -> None:
     """Show a schedule's task, timing and history."""
-    found = connected(address, timeout, lambda client: _require_schedule(client, name))
+    status = connected(address, timeout, lambda client: _require_schedule(client, name))
     if as_json:
-        output.print_json(_json(found))
+        output.print_json(_json(status))
     else:
-        output.print_fields(schedule_fields(found))
+        output.print_fields(schedule_fields(status))
 
 
 async def _require_schedule(client: AsyncClient, name: str) -> ScheduleStatus:
@@ -239,8 +231,8 @@ def show_next(
     if (name is None) == (cron is None):
         raise typer.BadParameter("pass either a schedule's name or --cron with an expression")
     if name is not None:
-        found = connected(address, timeout, lambda client: _require_schedule(client, name))
-        asked, following = found.schedule, found.next_at_ms or 0
+        status = connected(address, timeout, lambda client: _require_schedule(client, name))
+        asked, following = status.schedule, status.next_at_ms or 0
     else:
         asked = Schedule(queue="q", payload=b"", cron=portable_cron(cron or ""), timezone=timezone)
         with output.exit_on_error():
@@ -310,10 +302,10 @@ def delete(
             print(f"{name} deleted")
 
 
-def _json(found: ScheduleStatus) -> dict[str, Any]:
-    status = output.json_of(found)
+def _json(stored: ScheduleStatus) -> dict[str, Any]:
+    status = output.json_of(stored)
     del status["schedule"]
-    fields = output.json_of(found.schedule) | call_json(found.schedule.payload)
+    fields = output.json_of(stored.schedule) | call_json(stored.schedule.payload)
     if fields["payload_base64"] is None:  # The payload contains secrets.
         fields["payload"] = None
     return {"schedule": status.pop("name"), **fields, **status}
@@ -325,11 +317,11 @@ def when(schedule: Schedule) -> str:
     return f"{schedule.cron} ({schedule.timezone})"
 
 
-def schedule_fields(found: ScheduleStatus) -> dict[str, object]:
+def schedule_fields(status: ScheduleStatus) -> dict[str, object]:
     """Return the fields that `raftq schedule show` prints."""
-    schedule, now = found.schedule, times.now_ms()
+    schedule, now = status.schedule, times.now_ms()
     fields: dict[str, object] = {
-        "schedule": found.name,
+        "schedule": status.name,
         "queue": schedule.queue,
         **call_fields(schedule.payload),
         "when": when(schedule),
@@ -337,15 +329,15 @@ def schedule_fields(found: ScheduleStatus) -> dict[str, object]:
         "overlap": schedule.overlap,
         **_task_option_fields(schedule),
         "next": "paused" if schedule.paused else "never",
-        "runs": found.runs,
-        "skipped": found.skipped,
+        "runs": status.runs,
+        "skipped": status.skipped,
     }
-    if found.next_at_ms is not None:
-        fields["next"] = times.timestamp(found.next_at_ms, now)
-    if found.last_tick_at_ms is not None:
-        fields["last tick"] = times.timestamp(found.last_tick_at_ms, now)
-    if found.last_task is not None:
-        fields["last task"] = str(UUID(bytes=found.last_task))
+    if status.next_at_ms is not None:
+        fields["next"] = times.timestamp(status.next_at_ms, now)
+    if status.last_tick_at_ms is not None:
+        fields["last tick"] = times.timestamp(status.last_tick_at_ms, now)
+    if status.last_task is not None:
+        fields["last task"] = str(UUID(bytes=status.last_task))
     return fields
 
 

@@ -108,7 +108,9 @@ class TaskKeywords(PreparedKeywords, total=False):
 
 def given_options(keywords: Mapping[str, Any], keeps_none: Container[str] = ()) -> dict[str, Any]:
     """Resolve the alias `at`, and drop options that are None unless they are in `keeps_none`."""
-    given = {key: each for key, each in keywords.items() if each is not None or key in keeps_none}
+    given = {
+        key: value for key, value in keywords.items() if value is not None or key in keeps_none
+    }
     if "at" in given:
         given["not_before"] = either("not_before", given.get("not_before"), "at", given.pop("at"))
     return given
@@ -132,41 +134,37 @@ def attempts_max(keywords: Mapping[str, Any]) -> int:
         return 0
     keyword = "attempts_max" if documented is None else "max_attempts"
     value = one_spelling("max_attempts", documented, released)
-    found: int = read_option(keyword, value, above_zero)
-    return found
+    attempts: int = read_option(keyword, value, above_zero)
+    return attempts
 
 
 def _positive_ms(duration: Duration) -> int:
-    found: int = above_zero(milliseconds(duration))
-    return found
+    duration_ms: int = above_zero(milliseconds(duration))
+    return duration_ms
 
 
-_Option: TypeAlias = tuple[str, Callable[[Any], Any]]
-_OPTIONS: Final[Mapping[str, _Option]] = {
-    "name": ("name", _unchanged),
+TASK_KEYWORDS: Final = frozenset(TaskKeywords.__annotations__)
+DEBOUNCE_OPTIONS: Final = frozenset({"debounce", "debounce_key", "debounce_max"})
+_OPTIONS: Final[Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
+    **{
+        field: (field, _unchanged)
+        for field in TaskOptions.__struct_fields__
+        if field in TASK_KEYWORDS - DEBOUNCE_OPTIONS
+    },
     "max_crashes": ("crashes_max", above_zero),
     "crashes_max": ("crashes_max", above_zero),
     "backoff": ("backoff", backoff_of),
     "expires": ("expires_after_ms", _positive_ms),
     "expires_at": ("expires_at_ms", timestamp_ms),
-    "unique_key": ("unique_key", _unchanged),
     "on_conflict": ("on_conflict", partial(one_of, OnConflict)),
     "unique_for": ("unique_ms", _positive_ms),
-    "order_key": ("order_key", _unchanged),
-    "limit_key": ("limit_key", _unchanged),
-    "fair_key": ("fair_key", _unchanged),
     "depends_on": ("depends_on", task_ids),
     "on_parent_failure": ("on_parent_failure", partial(one_of, OnParentFailure)),
     "result_ttl": ("result_ttl_ms", _positive_ms),
     "confirm_within": ("confirm_within_ms", _positive_ms),
-    "check_queue": ("check_queue", _unchanged),
 }
-"""Maps a keyword to its field of `TaskOptions` and the parser of its value."""
-_PLAIN: Final = frozenset(
-    {"id", "priority", "delay", "not_before", "at", "max_attempts", "attempts_max"}
-)
-_DEBOUNCE: Final = frozenset({"debounce", "debounce_key", "debounce_max"})
-TASK_KEYWORDS: Final = _PLAIN | _DEBOUNCE | _OPTIONS.keys()
+"""Maps a keyword to its field of `TaskOptions` and the parser of its value. A keyword that has the
+name and the type of its field needs no row."""
 
 
 def make_task(id: bytes, payload: bytes, keywords: TaskKeywords) -> NewTask:
@@ -198,7 +196,7 @@ def task_options(keywords: Mapping[str, Any]) -> TaskOptions | None:
             fields[option[0]] = read_option(keyword, value, option[1])
     if "max_crashes" in keywords:
         one_spelling("max_crashes", keywords["max_crashes"], keywords.get("crashes_max"))
-    if not _DEBOUNCE.isdisjoint(keywords) and any(keywords.get(x) is not None for x in _DEBOUNCE):
+    if any(keywords[name] is not None for name in DEBOUNCE_OPTIONS.intersection(keywords)):
         times = debounce_times(keywords)
         check_expiry(times, fields.get("expires_after_ms", 0))
         if keywords.get("debounce_key") is None:
