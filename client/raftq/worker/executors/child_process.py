@@ -177,7 +177,7 @@ class ChildProcess:
         if self._log_fd is not None:
             os.close(self._log_fd)
             self._log_fd = None
-        tasks = [each for each in (self._reading, self._exiting) if each is not None]
+        tasks = [task for task in (self._reading, self._exiting) if task is not None]
         if tasks:
             await asyncio.wait(tasks)
 
@@ -185,7 +185,7 @@ class ChildProcess:
         if not self._was_signalled:
             started_programs.send_group(group, signal.SIGTERM)
         await started_programs.wait_or_kill(
-            started_programs.find_all(lambda each: each.group == group), grace_seconds
+            started_programs.find_all(lambda program: program.group == group), grace_seconds
         )
         started_programs.send_group(group, signal.SIGKILL)
 

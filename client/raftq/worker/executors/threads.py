@@ -206,13 +206,13 @@ class _ThreadRun:
 
     def _signal_programs(self, number: int) -> bool:
         """Signal the attempt's subprocesses, and return whether there were any."""
-        found = started_programs.started_by_thread(
+        programs = started_programs.started_by_thread(
             self._native_id, time.monotonic() - self._started_at
         )
-        found += started_programs.with_descendants(self.timed.started)
-        started_programs.send(found, number)
-        self.programs += found
-        return bool(found)
+        programs += started_programs.with_descendants(self.timed.started)
+        started_programs.send(programs, number)
+        self.programs += programs
+        return bool(programs)
 
 
 class _ThreadState(Enum):

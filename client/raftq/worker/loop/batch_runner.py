@@ -67,9 +67,9 @@ class _CallRun(Run):
         """Ignore the value that the constructor assigns."""
 
     def interrupt_if_unwanted(self) -> None:
-        if self.execution is not None and all(each.is_unwanted for each in self.members):
-            self.is_cancelled = all(each.run.is_cancelled for each in self.members)
-            if all(each.run.lost.is_set() for each in self.members):
+        if self.execution is not None and all(member.is_unwanted for member in self.members):
+            self.is_cancelled = all(member.run.is_cancelled for member in self.members)
+            if all(member.run.lost.is_set() for member in self.members):
                 self.lost.set()
             self.execution.cancel()
 
@@ -106,33 +106,37 @@ async def _run_group(group: LeaseGroup) -> None:
     try:
         await group.is_complete.wait()
         batches: dict[tuple[object, int | None], list[_Member]] = {}
-        for each in sorted(members, key=lambda each: each.run.token):
-            batches.setdefault((each.invocation.task, each.invocation.timeout_ms), []).append(each)
+        for member in sorted(members, key=lambda member: member.run.token):
+            batches.setdefault((member.invocation.task, member.invocation.timeout_ms), []).append(
+                member
+            )
         for batch in batches.values():
             await _run_batch(batch)
     except Exception as error:  # No handler may be left waiting.
         _log.exception("batch_failed")
-        for each in members:
-            each.finish(None, RunFailed(RemoteError.of(error).masked(each.run.secrets.text).text))
+        for member in members:
+            member.finish(
+                None, RunFailed(RemoteError.of(error).masked(member.run.secrets.text).text)
+            )
 
 
 async def _run_batch(batch: list[_Member]) -> None:
     search = Bisection(batch)
     for planned in search:
-        part = [each for each in planned if not each.done.is_set()]
+        part = [member for member in planned if not member.done.is_set()]
         if not part:
             continue
         try:
             await _call(part)
         except StillRunning as error:
             # Any item may be the cause. After a crash, the cluster grants them one at a time.
-            for each in part:
-                each.finish(None, StillRunning(error.text, is_crash=len(part) > 1))
+            for member in part:
+                member.finish(None, StillRunning(error.text, is_crash=len(part) > 1))
             _fail(batch, RequeueTask("the worker is about to exit", is_known=True))
         except (RunFailed, RunCrashed, UnreadablePayload) as error:
             _on_failure(search, part, error)
         except RequeueTask as error:
-            if any(each.is_unwanted for each in part):
+            if any(member.is_unwanted for member in part):
                 search.repeat(part)
             else:
                 _fail(part, error)
@@ -142,7 +146,7 @@ async def _run_batch(batch: list[_Member]) -> None:
                 raise
         else:
             search.succeeded()
-        _fail([each for each in part if each.is_unwanted], asyncio.CancelledError())
+        _fail([member for member in part if member.is_unwanted], asyncio.CancelledError())
 
 
 async def _call(part: Sequence[_Member]) -> None:
@@ -150,30 +154,30 @@ async def _call(part: Sequence[_Member]) -> None:
     first = part[0]
     task = cast("BatchTask[Any, Any]", first.invocation.task)
     items = [LeasedItem(x.run.payload, x.run.task_id, x.run.attempt, x.run.token) for x in part]
-    call = BatchCall(task, items, [each.fresh_invocation(task) for each in part])
+    call = BatchCall(task, items, [member.fresh_invocation(task) for member in part])
     payload = call.payload() if task.execution == "process" else b""
     run = _CallRun(first.run.task_id, first.run.queue, first.run.token, first.run.attempt, payload)
     run.members, run.name, run.secrets = part, task.name, call.secrets
 
     def report_progress(progress: bytes) -> None:
-        for each in part:
-            each.run.tell(progress)
+        for member in part:
+            member.run.tell(progress)
 
     run.tell = report_progress
     run.execution = asyncio.ensure_future(first.execute(run, call.invocation()))
-    for each in part:
-        each.call = run
+    for member in part:
+        member.call = run
     try:
         outcomes = decode_outcomes(await run.execution)
     finally:
         run.execution = None
         log = run.log.decode(errors="ignore")
-        for each in part:
-            each.call = None
+        for member in part:
+            member.call = None
             if log:
-                each.run.write_log(log)
-    for each, outcome in zip(part, outcomes, strict=True):
-        each.finish(outcome.result, outcome.failure())
+                member.run.write_log(log)
+    for member, outcome in zip(part, outcomes, strict=True):
+        member.finish(outcome.result, outcome.failure())
 
 
 def _on_failure(search: Bisection[_Member], part: list[_Member], error: Exception) -> None:
@@ -189,8 +193,8 @@ def _on_failure(search: Bisection[_Member], part: list[_Member], error: Exceptio
 
 
 def _fail(members: Sequence[_Member], error: BaseException) -> None:
-    for each in members:
+    for member in members:
         if type(error) is RunFailed:  # Each handler may modify its own.
-            each.finish(None, RunFailed(error.text, error.delay_ms, error.is_final))
+            member.finish(None, RunFailed(error.text, error.delay_ms, error.is_final))
         else:
-            each.finish(None, error)
+            member.finish(None, error)

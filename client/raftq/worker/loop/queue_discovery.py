@@ -100,7 +100,7 @@ class QueueDiscovery:
     async def _ready_counts(self) -> dict[str, int]:
         if self._may_list:
             try:
-                return {each.queue: each.counts["ready"] for each in await self._client.queues()}
+                return {info.queue: info.counts["ready"] for info in await self._client.queues()}
             except Forbidden:
                 self._may_list = False
         for queue, name in (await self._registry.read()).items():
@@ -119,7 +119,7 @@ class QueueDiscovery:
         page = await read()
         while not page.tasks and page.next_after is not None:  # A page scans only so many tasks.
             page = await read(after=page.next_after)
-        for name in {each.name for each in page.tasks if each.name}:
+        for name in {task.name for task in page.tasks if task.name}:
             if await asyncio.to_thread(self._app.claims, queue, name):
                 return True
         if page.tasks:

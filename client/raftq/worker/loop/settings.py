@@ -109,7 +109,7 @@ def plan_queues(app: App, settings: WorkerSettings) -> QueuePlan:
     if len(set(names)) < len(names):
         raise InvalidRequest(f"a queue is named twice: {', '.join(names)}")
     batches = _batches(app, names, kinds, settings)
-    plain = [name for name in names if all(name != each.name for each in batches)]
+    plain = [name for name in names if all(name != batch.name for batch in batches)]
     given = {name: limit for name, limit in wanted if limit is not None and name in plain}
     derived = _derived_limits(plain, kinds, settings)
     queue_limits = {**derived, **given}
@@ -122,11 +122,11 @@ def _batches(
     app: App, names: Sequence[str], kinds: Mapping[str, set[str]], settings: WorkerSettings
 ) -> list[BatchQueue]:
     """Return the batch queues among `names`. The limit of such a queue counts batches."""
-    found = _derived_limits(names, kinds, settings)
-    found |= {name: limit for name, limit in settings.queues if limit is not None}
+    caps = _derived_limits(names, kinds, settings)
+    caps |= {name: limit for name, limit in settings.queues if limit is not None}
     return [
         BatchQueue(
-            name, task._batching.size, task._batching.wait_ms, found.get(name, settings.concurrency)
+            name, task._batching.size, task._batching.wait_ms, caps.get(name, settings.concurrency)
         )
         for name, task in batch_queues(app.tasks).items()
         if name in names
@@ -136,7 +136,7 @@ def _batches(
 def _derived_limits(
     names: Sequence[str], kinds: Mapping[str, set[str]], settings: WorkerSettings
 ) -> dict[str, int]:
-    found: dict[str, int] = {}
+    caps: dict[str, int] = {}
     for name in names:
         limit = settings.concurrency
         if kinds.get(name) == {"thread"}:
@@ -144,8 +144,8 @@ def _derived_limits(
         elif kinds.get(name) == {"process"}:
             limit = settings.children_max
         if limit < settings.concurrency:
-            found[name] = limit
-    return found
+            caps[name] = limit
+    return caps
 
 
 def _warnings(names: Sequence[str], kinds: Mapping[str, object], target: str) -> list[str]:

@@ -102,7 +102,7 @@ class Slots:
 
     @property
     def asked(self) -> int:
-        return sum(each.asked for each in self.shares)
+        return sum(share.asked for share in self.shares)
 
     def follow(self, queues: Sequence[str]) -> None:
         """Replace the queues, and end a long poll that does not cover all of them."""
@@ -126,11 +126,11 @@ class Slots:
         share.wake.clear()
         if share.asked:
             return share.asked
-        free = self._concurrency - sum(each.used for each in self.shares)
+        free = self._concurrency - sum(share.used for share in self.shares)
         underserved = [
-            each
-            for each in self.shares
-            if each is not share and not each.asked and each.used < min(each.limit, share.used)
+            other
+            for other in self.shares
+            if other is not share and not other.asked and other.used < min(other.limit, share.used)
         ]
         extra = self._auto_prefetch() if share.has_backlog else 0
         count = min(free - len(underserved), share.limit - share.used) + extra
@@ -318,14 +318,14 @@ class SlotLender:
         self._timer = asyncio.get_running_loop().call_later(seconds, self._warn)
 
     def _warn(self) -> None:
-        waiting = [each for each in self._waiting.values() if WAITS_FOR_GROUP not in each[1]]
+        waiting = [wait for wait in self._waiting.values() if WAITS_FOR_GROUP not in wait[1]]
         if not waiting:
             self._warn_later(_WARN_SECONDS)
             return
         (run, ids), *others = waiting
         fields = {
             **run._log_fields,
-            "waits_for": [str(each) for each in ids],
+            "waits_for": [str(task_id) for task_id in ids],
             "waiting_runs": 1 + len(others),
             "advice": "a waiting task keeps its thread and its memory; use app.chain, a group's "
             "join or depends_on instead",

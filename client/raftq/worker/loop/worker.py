@@ -13,18 +13,13 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 from raftq._aliases import released_names
 from raftq.app.execution.context_variables import isolated_context
 from raftq.app.execution.lease_group import LeaseGroup
-from raftq.app.execution.outcomes import (
-    LeaseEnded,
-    RequeueTask,
-    RunCrashed,
-    StillRunning,
-)
+from raftq.app.execution.outcomes import LeaseEnded, RequeueTask, RunCrashed, StillRunning
 from raftq.app.execution.run import (
     Handler,
     Run,
@@ -48,22 +43,20 @@ from raftq.client.consuming.spread_queues import SpreadQueues
 from raftq.client.methods.leases import error_text
 from raftq.protocol import limits
 from raftq.protocol.commands import FailItem, RequeueItem, SuspendItem
-from raftq.protocol.errors import (
-    InvalidRequest,
-    TaskCancelled,
-)
+from raftq.protocol.errors import InvalidRequest, TaskCancelled
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import AttemptReport
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.placement import token_group
 from raftq.protocol.replies import LeasedTask, SettledTask
 from raftq.worker.loop.batch_polls import BatchQueue, poll_batches
+from raftq.worker.loop.outcome_wait import QUICK_SECONDS, OutcomeWait
 from raftq.worker.loop.prefetch import PREFETCH_HOLD_SECONDS, PrefetchBuffer, PrefetchEstimator
 from raftq.worker.loop.slots import AttemptLease, LeasePoller, Share, SlotLender, Slots
+from raftq.worker.loop.stop_state import StopState
 
 _log = logging.getLogger(__name__)
 
-_QUICK_SECONDS: Final = 0.002
 _CANCEL_SECONDS: Final = 2.0
 """How long cancelled handlers may clean up before their tasks are requeued anyway."""
 _SETTLE_SECONDS: Final = 5.0
@@ -156,12 +149,13 @@ class Worker:
         self._prefetched = PrefetchBuffer(self._requeue)
         if prefetch is None and not queue_limits:
             self._prefetched.estimator = PrefetchEstimator()
-        self._batch_queues = {each.name for each in batches}
+        self._batch_queues = {batch.name for batch in batches}
+        plain_queues = [name for name in names if name not in self._batch_queues]
         self._batch_items = 0
         """How many of the running handlers are items of batches."""
         self._slots = Slots(
             concurrency + (prefetch or 0),
-            [name for name in names if name not in self._batch_queues],
+            plain_queues,
             queue_limits or {},
             self._prefetched.wanted,
             prefetch or 0,
@@ -173,11 +167,7 @@ class Worker:
             client, lease_seconds, clock, self._on_lost, self._on_removed
         )
         self._waits = SlotLender(self._slots, self._leases, self._on_slot_free)
-        self._stopping = asyncio.Event()
-        self._draining = asyncio.Event()
-        """Set once the drain timeout applies. A retired worker stops leasing before that."""
-        self._abandoning = asyncio.Event()
-        self._is_retired = False
+        self._stop = StopState()
 
         terms = LeaseTerms(self.name, lease_seconds, takes_steps, clock, takes_failures)
         shared = [spread] if isinstance(spread, str) else spread
@@ -198,20 +188,18 @@ class Worker:
 
         self._poller = LeasePoller(
             self._slots,
-            partial(new_request, [name for name in names if name not in self._batch_queues]),
+            partial(new_request, plain_queues),
             self._on_leases,
-            self._stopping,
-            [partial(poll_batches, each, new_request, self._on_batch) for each in batches]
-            + ([partial(self._spread.run)] if self._spread else []),
+            self._stop.stopping,
+            [partial(poll_batches, batch, new_request, self._on_batch) for batch in batches]
+            + ([self._spread.run] if self._spread else []),
         )
         self._waiting = self._prefetched.leases
         self._running: set[asyncio.Task[None]] = set()
         self._deferred_failures: list[FailItem] = []
         """Failures of attempts that cannot be stopped. They are recorded last, at shutdown."""
         self._is_requeueing = False
-        self._is_quick = False
-        """Whether the last attempt finished within `_QUICK_SECONDS`."""
-        self._outcome: asyncio.Future[None] | None = None
+        self._outcome_wait = OutcomeWait()
         self._settlements = Settlements(client, self._on_settled, leases=self._leases)
         self._reports = defaultdict[int, AttemptReports](lambda: AttemptReports(client))
         """By Raft group."""
@@ -234,7 +222,7 @@ class Worker:
     @property
     def is_stopping(self) -> bool:
         """Whether the worker was asked to stop or has stopped by itself."""
-        return self._draining.is_set() if self._is_retired else self._stopping.is_set()
+        return (self._stop.draining if self._stop.is_retired else self._stop.stopping).is_set()
 
     def follow(self, queues: Sequence[str]) -> None:
         """Lease from these queues from now on. Tasks that are already leased still run.
@@ -255,31 +243,25 @@ class Worker:
         """Stop leasing and let running handlers finish. A second call acts like `abandon`."""
         if self.is_stopping:
             self.abandon()
-        self._stopping.set()
-        self._draining.set()
+        self._stop.drain()
 
     def retire(self) -> None:
         """Stop leasing and let running handlers finish, however long they take.
 
         The drain timeout only begins with a later call of `stop`.
         """
-        if not self._stopping.is_set():
-            self._is_retired = True
-            self._stopping.set()
+        self._stop.retire()
 
     def abandon(self) -> None:
         """Stop leasing, cancel running handlers and requeue their tasks immediately."""
-        self._stopping.set()
-        self._draining.set()
-        self._abandoning.set()
+        self._stop.abandon()
 
     def give_up(self, reason: str) -> None:
         """Stop because of a problem that only a new process can fix, and log `reason`."""
         if self.given_up is None:
             self.given_up = reason
             _log.error("worker_gives_up", extra={"reason": reason})
-        self._stopping.set()
-        self._draining.set()
+        self._stop.drain()
 
     async def run(self) -> None:
         """Run tasks until the worker is stopped and every lease is settled.
@@ -301,14 +283,13 @@ class Worker:
         extender = asyncio.create_task(self._leases.keep_alive())
         try:
             await asyncio.wait([leaser, extender], return_when=asyncio.FIRST_COMPLETED)
-            if self._is_retired:
+            if self._stop.is_retired:
                 await self._finish_all(extender)
         except asyncio.CancelledError:
             self.abandon()
             raise
         finally:
-            self._stopping.set()
-            self._draining.set()
+            self._stop.drain()
             await asyncio.wait([leaser])
             await self._shut_down()
             extender.cancel()
@@ -325,18 +306,18 @@ class Worker:
         """Start or buffer new leases, and return when the worker may lease again."""
         now = self._loop.time()
         # A retried request may return a lease that is already held.
-        leases = [each for each in leases if each.token not in self._leases]
+        leases = [lease for lease in leases if lease.token not in self._leases]
         new = self._hold(leases, requested_at, now)
         if estimator := self._prefetched.estimator:
-            if any(each.must_begin for each in leases):
+            if any(lease.must_begin for lease in leases):
                 estimator.reset(now)  # The next task probably cannot be prefetched either.
             elif not self._running and len(new) >= self._slots.asked:
                 estimator.record_starvation(now)
         self._slots.answered(share, len(new))
         if (suspect := self._isolation.add(leases)) is None:
             self._buffer(new)
-            if new and self._is_quick and len(self._running) == 1:
-                await self._wait_for_outcome()
+            if new and self._outcome_wait.is_worthwhile and len(self._running) == 1:
+                await self._outcome_wait.wait()
             return
         *others, held = new
         self._buffer(others)
@@ -348,8 +329,8 @@ class Worker:
         self, leases: Sequence[LeasedTask], requested_at: float, now: float
     ) -> list[AttemptLease]:
         new = [
-            AttemptLease(each.token, run=Run._of(each), must_begin=each.must_begin, received_at=now)
-            for each in leases
+            AttemptLease(task.token, run=Run._of(task), must_begin=task.must_begin, received_at=now)
+            for task in leases
         ]
         for held in new:
             self._leases.add(held, requested_at)
@@ -364,13 +345,13 @@ class Worker:
         self, leases: Sequence[LeasedTask], requested_at: float, free_slot: Callable[[], None]
     ) -> None:
         """Start the items of a batch. One whose previous attempt crashed runs on its own."""
-        leases = [each for each in leases if each.token not in self._leases]
+        leases = [lease for lease in leases if lease.token not in self._leases]
         if not leases:
             free_slot()
             return
         new = self._hold(leases, requested_at, self._loop.time())
         together = new[:-1] if leases[-1].needs_isolation and len(new) > 1 else new
-        group = LeaseGroup([each.token for each in together], free_slot)
+        group = LeaseGroup([held.token for held in together], free_slot)
         for held in together:
             held.run._group = group
         last = new[-1]
@@ -388,21 +369,6 @@ class Worker:
             self._slots.release(run.queue)
         else:
             run._group.finish(run.token)
-
-    async def _wait_for_outcome(self) -> None:
-        """Briefly hold back the next lease request, so that it shares a write with an ack."""
-        if self._outcome is not None and not self._outcome.done():
-            return  # The poll of another queue is waiting.
-        self._outcome = self._loop.create_future()
-        timer = self._loop.call_later(_QUICK_SECONDS, self._on_outcome)
-        try:
-            await self._outcome
-        finally:
-            timer.cancel()
-
-    def _on_outcome(self) -> None:
-        if self._outcome is not None and not self._outcome.done():
-            self._outcome.set_result(None)
 
     def _buffer(self, leases: Sequence[AttemptLease]) -> None:
         self._prefetched.add(leases, self._free_slots())
@@ -441,7 +407,7 @@ class Worker:
         self, held: AttemptLease, started_at: float, task: "asyncio.Task[None]"
     ) -> None:
         now = self._loop.time()
-        self._is_quick = now - started_at < _QUICK_SECONDS
+        self._outcome_wait.is_worthwhile = now - started_at < QUICK_SECONDS
         if held.run._group is not None:
             self._batch_items -= 1
         elif self._prefetched.estimator is not None:
@@ -456,7 +422,7 @@ class Worker:
         self._on_slot_free()
 
     def _on_slot_free(self) -> None:
-        if not self._stopping.is_set():
+        if not self._stop.stopping.is_set():
             self._start_next()
 
     async def _handle(self, held: AttemptLease) -> None:
@@ -519,7 +485,7 @@ class Worker:
             # If its group is down, a suspect from another group must not wait for the response.
             self._isolation.shorten(held.token, TURN_SECONDS)
         self._settlements.add(outcome)
-        self._on_outcome()
+        self._outcome_wait.end()
 
     def _report_log(self, run: Run) -> None:
         if log := run.log.decode(errors="ignore"):  # Its first character may be cut.
@@ -589,7 +555,7 @@ class Worker:
         """Wait until every attempt has finished and is recorded, or until the worker is stopped."""
         while self._waiting:
             self._requeue(self._waiting.pop())
-        draining = asyncio.create_task(self._draining.wait())
+        draining = asyncio.create_task(self._stop.draining.wait())
         try:
             while not (draining.done() or extender.done()):
                 if not (work := [*self._running, *self._settlements.senders]):
@@ -603,7 +569,10 @@ class Worker:
         give_up_at = asyncio.get_running_loop().time() + self._drain_seconds
         if tokens := self._prefetched.close():
             await self._leases.requeue(_SETTLE_SECONDS, tokens)
-        await self._let_handlers_finish()
+        if self._running:
+            finished = asyncio.create_task(asyncio.wait(set(self._running)))
+            await self._stop.wait_unless_abandoned(finished, self._drain_seconds)
+            finished.cancel()
         self._is_requeueing = True
         interrupted = [held for held in self._leases.all() if held.task is not None]
         for task in self._running:
@@ -630,7 +599,7 @@ class Worker:
         recording = asyncio.gather(*self._settlements.senders)
         await asyncio.wait([recording], timeout=_SETTLE_SECONDS)
         left = give_up_at - asyncio.get_running_loop().time()
-        await self._unless_abandoned(recording, left)
+        await self._stop.wait_unless_abandoned(recording, left)
         recording.cancel()
         await asyncio.gather(recording, return_exceptions=True)
         unrecorded = [held.run for held in self._leases.all() if held.is_settling]
@@ -638,30 +607,12 @@ class Worker:
         for run in unrecorded:
             _log.error("outcome_not_recorded", extra=run._log_fields)
 
-    async def _let_handlers_finish(self) -> None:
-        if self._running:
-            finished = asyncio.create_task(_wait_for(set(self._running)))
-            await self._unless_abandoned(finished, self._drain_seconds)
-            finished.cancel()
-
-    async def _unless_abandoned(self, work: "asyncio.Future[Any]", timeout: float) -> None:
-        """Wait for `work` until the timeout passes or `abandon` is called."""
-        if work.done() or timeout <= 0:
-            return
-        abandoning = asyncio.create_task(self._abandoning.wait())
-        await asyncio.wait([abandoning, work], timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-        abandoning.cancel()
-
 
 def _check_range(what: str, value: int, low: int) -> None:
     if not low <= value <= limits.SETTLEMENTS_PER_CALL_MAX:
         raise InvalidRequest(
             f"{what} is {value}; expected {low} to {limits.SETTLEMENTS_PER_CALL_MAX}"
         )
-
-
-async def _wait_for(tasks: "set[asyncio.Task[None]]") -> None:
-    await asyncio.wait(tasks)
 
 
 async def run_worker(

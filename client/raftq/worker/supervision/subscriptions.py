@@ -21,7 +21,7 @@ class Subscriptions:
     def __init__(self, client: AsyncClient, tasks: Tasks, queues: Collection[str]) -> None:
         self._client = client
         self._tasks = tasks
-        self._served = [each for each in declared_bindings(tasks) if each.queue in queues]
+        self._served = [binding for binding in declared_bindings(tasks) if binding.queue in queues]
         self._has_tried = asyncio.Event()
         self._is_bound = False
 
@@ -44,9 +44,9 @@ class Subscriptions:
             _log.warning("bindings_pending", extra={"error": str(error), "advice": advice})
         else:
             self._is_bound = True
-            for each in undeclared:
+            for binding in undeclared:
                 advice = "no task of the App declares it; if it is not needed: `raftq topic unbind "
-                advice += f"{each.queue} '{each.pattern}' --name {each.name}`"
+                advice += f"{binding.queue} '{binding.pattern}' --name {binding.name}`"
                 _log.warning("binding_left_over", extra={"advice": advice})
         self._has_tried.set()
 

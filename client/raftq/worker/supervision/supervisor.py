@@ -182,7 +182,7 @@ class Supervisor:
 
         A routine replacement must not stop the worker, even if it happens during a deployment.
         """
-        return any(each.is_ready or each.follows_retirement for each in self._processes)
+        return any(process.is_ready or process.follows_retirement for process in self._processes)
 
     def _on_permanent_exit(self, code: int) -> None:
         """Handle a configuration error, which every other process would also have."""
@@ -228,7 +228,7 @@ class Supervisor:
                 loop = asyncio.get_running_loop()
                 timer = loop.call_later(drain_seconds, self._abandon, process, process.pid)
                 self._timers = [
-                    *(each for each in self._timers if each.when() > loop.time()),
+                    *(timer for timer in self._timers if timer.when() > loop.time()),
                     timer,
                 ]
             elif process is self._processes[0] and process.number not in self._starts:
@@ -356,12 +356,12 @@ def _reap_orphans(ours: Sequence[int | None]) -> None:
         return
     while True:
         try:
-            found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             return
-        if found is None or found.si_pid in ours:
+        if exited is None or exited.si_pid in ours:
             return
-        os.waitpid(found.si_pid, 0)
+        os.waitpid(exited.si_pid, 0)
 
 
 async def supervise(settings: WorkerSettings, processes: int) -> int:

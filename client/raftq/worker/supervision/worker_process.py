@@ -158,7 +158,7 @@ class WorkerProcess:
         was_there = started_programs.send_group(group, signal.SIGKILL)
         # Child processes have their own groups, so search the whole session.
         for _ in range(_KILL_ROUNDS_MAX):
-            left = started_programs.find_all(lambda each: each.session == group)
+            left = started_programs.find_all(lambda program: program.session == group)
             if not left:
                 break
             started_programs.send(left, signal.SIGKILL)
