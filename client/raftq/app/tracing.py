@@ -115,7 +115,7 @@ _drafted: ContextVar[list[Outgoing] | None] = ContextVar("raftq_drafted", defaul
 def _shared_attributes(drafted: list[Outgoing], count: int) -> _Attributes:
     """Return the attributes that describe all `count` tasks of a request."""
     attributes: _Attributes = {}
-    if len({each.name for each in drafted}) == 1:
+    if len({outgoing.name for outgoing in drafted}) == 1:
         attributes["raftq.task.name"] = drafted[0].name
     # A task that moves to another group is drafted again. A published call has the nil id, because
     # each listener gets a task of its own.

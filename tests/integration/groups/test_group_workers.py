@@ -14,7 +14,7 @@ from tests.support.released import SECOND_COMMIT, UpgradableNode, unpack
 from tests.support.secured import SecuredNode, make_certificates, token_line
 
 from raftq import App, Client, TaskFailed
-from raftq.app.tasks.spreading import placed
+from raftq.app.tasks.placement import placed
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.errors import Forbidden, UnknownTask
 from raftq.protocol.options import NewTask
@@ -70,7 +70,7 @@ def working(addresses, *words, **access):
         subprocess.Popen(command, cwd=ROOT, env=environment) as process,
     ):
         patch.setattr(tasks.app, "access", app.access)
-        patch.setattr(tasks.app.spreading, "_directory", None)
+        patch.setattr(tasks.app._placement, "_directory", None)
         try:
             yield
         finally:

@@ -16,7 +16,7 @@ from tests.support.installations import clusters, installation
 from tests.support.manual import ROOT
 
 from raftq import App, AsyncClient, Client, OutcomeUnknown, UnavailableError
-from raftq.app.tasks.spreading import placed
+from raftq.app.tasks.placement import placed
 from raftq.client.groups import shared_views
 from raftq.protocol.placement import in_group, spread_group
 
@@ -50,7 +50,7 @@ def working(home, *words):
         subprocess.Popen(command, cwd=ROOT, env=environment) as process,
     ):
         patch.setattr(tasks.app, "access", app.access)
-        patch.setattr(tasks.app.spreading, "_directory", None)
+        patch.setattr(tasks.app._placement, "_directory", None)
         try:
             yield
         finally:

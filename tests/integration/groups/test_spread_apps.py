@@ -12,7 +12,7 @@ from tests.support.installations import clusters, installation, one_per_group
 from tests.support.manual import ROOT
 
 from raftq import App, Client, Conflict, TaskFailed
-from raftq.app.tasks.spreading import Spreading
+from raftq.app.tasks.placement import Spreading
 from raftq.protocol.errors import OutcomeUnknown
 from raftq.protocol.placement import spread_group
 
@@ -30,7 +30,7 @@ def working(home, *words):
         subprocess.Popen(command, cwd=ROOT, env=environment) as process,
     ):
         patch.setattr(tasks.app, "access", app.access)
-        patch.setattr(tasks.app.spreading, "_directory", None)
+        patch.setattr(tasks.app._placement, "_directory", None)
         try:
             yield
         finally:
@@ -153,7 +153,7 @@ def test_an_idle_producer_sends_no_drafts_to_a_group_that_was_retired_meanwhile(
         def task() -> None: ...
 
         one_per_group(lambda: app.enqueue_many([task.draft()])[0], {1})
-        directory = app.spreading._directory
+        directory = app._placement._directory
         monkeypatch.setattr(directory._random, "choice", lambda among: among[-1])
         wait_until(lambda: all(each.probe.done() for each in directory.all))
         operator.purge("q")
@@ -169,7 +169,7 @@ def test_an_enqueue_on_the_callers_thread_may_learn_of_groups_meanwhile(tmp_path
         @app.task(queue="q", name="nothing")
         def task() -> None: ...
 
-        threads, send = [], Spreading.send
+        threads, send = [], Spreading._send
 
         def announce_and_send(*args, **options):
             threads.append(threading.current_thread())
@@ -178,7 +178,7 @@ def test_an_enqueue_on_the_callers_thread_may_learn_of_groups_meanwhile(tmp_path
             return send(*args, **options)
 
         caller = threading.current_thread()
-        monkeypatch.setattr(Spreading, "send", announce_and_send)
+        monkeypatch.setattr(Spreading, "_send", announce_and_send)
         wait_until(lambda: task.enqueue() and threads[-1] is caller)
 
 

@@ -28,9 +28,9 @@ from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.serialization.stored_results import decode_untyped
 from raftq.app.tasks.backoff import pause_ms
-from raftq.app.tasks.drafts import Draft, around_sending, enqueue_drafts
+from raftq.app.tasks.drafts import Draft, around_sending
 from raftq.app.tasks.flows import JOIN, WHEN_FAILED, Chain, Flow, Group, Single
-from raftq.app.tasks.spreading import Spreading, spread_queues
+from raftq.app.tasks.placement import HOME_ONLY, Placement, Spreading, spread_queues
 from raftq.app.tasks.task import SyncTask, Task
 from raftq.app.testing.session import Testing
 from raftq.app.testing.without_cluster import WithoutCluster
@@ -111,7 +111,12 @@ class App(Declarations, ClusterConnection):
         version: str | None = None,
         spread: Iterable[str] = (),
     ) -> None:
-        Declarations.__init__(self, serializer or MsgpackSerializer())
+        self.spread: Final = spread_queues(spread)
+        """The names of the spread queues."""
+        placement: Placement = HOME_ONLY
+        if self.spread:
+            placement = Spreading(self.spread, lambda: self._access, self.new_async_client)
+        Declarations.__init__(self, serializer or MsgpackSerializer(), placement)
         ClusterConnection.__init__(self, addresses, token, tls_ca, timeout, connect_timeout)
         self.version: Final = str(version or "")
         self.hooks: Final = tuple(hooks)
@@ -124,14 +129,6 @@ class App(Declarations, ClusterConnection):
         self._schedules: dict[str, DeclaredSchedule] = {}
         self.schedules: Final[Mapping[str, DeclaredSchedule]] = MappingProxyType(self._schedules)
         self._discovery_rules: Final[list[TaskModules]] = []
-        self.spread: Final = spread_queues(spread)
-        """The names of the spread queues."""
-        self._spreading = (
-            Spreading(self.spread, lambda: self._access, self.new_async_client)
-            if self.spread
-            else None
-        )
-        self._registry.spreading = self._spreading
         shared.join(self, self._registry)
         for hook in self.hooks:
             if hasattr(hook, "attach"):  # A hook does not have to subclass `Hook`.
@@ -140,6 +137,11 @@ class App(Declarations, ClusterConnection):
     @property
     def _owner(self) -> "App":
         return self
+
+    @property
+    def _spreading(self) -> Placement | None:
+        """Only the released name `spreading` needs this."""
+        return self._placement if self.spread else None
 
     def autodiscover(self, packages: Iterable[str] | None = None, module: str = "tasks") -> None:
         """Make workers import the task module of each package that has one.
@@ -373,12 +375,12 @@ class App(Declarations, ClusterConnection):
             OutcomeUnknown: They may have been enqueued. It is safe to retry with the same drafts.
         """
         with around_sending(self, *(draft.queue for draft in drafts)):
-            return self._access.run(lambda client: enqueue_drafts(client, drafts, self._spreading))
+            return self._access.run(lambda client: self._placement.send_many(client, drafts))
 
     async def aenqueue_many(self, drafts: Sequence[Draft[R]]) -> list[Job[R]]:
         """Async version of `enqueue_many`."""
         with around_sending(self, *(draft.queue for draft in drafts)):
-            return await enqueue_drafts(await self._access.client(), drafts, self._spreading)
+            return await self._placement.send_many(await self._access.client(), drafts)
 
     def job(self, id: AnyId) -> Job[object]:
         """Return the job for a task id. Use `task.job(id)` to decode the result by its type."""

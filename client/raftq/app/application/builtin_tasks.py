@@ -18,7 +18,7 @@ from raftq.protocol.options import NewTask, TaskOptions
 
 def join(results: list[Any], is_of_joins: bool = False) -> list[Any]:
     """Return the results of up to 1,000 tasks, or flatten the results of up to 1,000 joins."""
-    return [each for part in results for each in part] if is_of_joins else results
+    return [result for part in results for result in part] if is_of_joins else results
 
 
 def when_failed(queue: str, follower: bytes, failure: dict[str, str] | None = None) -> None:

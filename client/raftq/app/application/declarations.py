@@ -12,7 +12,8 @@ from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
 from raftq.app.tasks.batch import AsyncBatchTask, Batching, SyncBatchTask
 from raftq.app.tasks.functions import without_staticmethod
 from raftq.app.tasks.options import TASK_OPTIONS, DeclarationOptions, checked_options
-from raftq.app.tasks.task import AsyncTask, Invocation, SyncTask, Task
+from raftq.app.tasks.placement import HOME_ONLY, Placement
+from raftq.app.tasks.task import AsyncTask, Invocation, SyncTask, Task, TaskOwner
 from raftq.client.arguments.times import Duration
 from raftq.protocol.errors import InvalidRequest
 
@@ -25,14 +26,15 @@ _VERSION_MAX: Final = 2**63 - 1
 class Declarations:
     """A set of declared tasks with a default serializer."""
 
-    def __init__(self, serializer: Serializer) -> None:
+    def __init__(self, serializer: Serializer, placement: Placement = HOME_ONLY) -> None:
         self.serializer: Final = serializer
-        self._registry: Final = Registry()
+        self._placement: Final = placement
+        self._registry: Final = Registry(placement)
         self.tasks: Final[Mapping[str, Task[..., Any]]] = self._registry
         """The tasks by name. Tasks that share a name are listed as `module.name`."""
 
     @property
-    def _owner(self) -> "Declarations":
+    def _owner(self) -> TaskOwner:
         """The App through which these tasks are enqueued."""
         raise NotImplementedError
 
@@ -308,11 +310,11 @@ class SharedTasks(Declarations):
 
     def __init__(self) -> None:
         super().__init__(MsgpackSerializer())
-        self._app: Callable[[], Declarations | None] = lambda: None
+        self._app: Callable[[], TaskOwner | None] = lambda: None
         self._registries: WeakValueDictionary[int, Registry] = WeakValueDictionary()
 
     @property
-    def _owner(self) -> "Declarations":
+    def _owner(self) -> TaskOwner:
         """The most recently created App."""
         app = self._app()
         if app is None:
@@ -329,11 +331,11 @@ class SharedTasks(Declarations):
         batching: Batching | None = None,
     ) -> Task[..., Any]:
         task = super()._declare(function, options, batching)
-        for each in list(self._registries.values()):
-            each.add(task)
+        for registry in list(self._registries.values()):
+            registry.add(task)
         return task
 
-    def join(self, app: Declarations, registry: Registry) -> None:
+    def join(self, app: TaskOwner, registry: Registry) -> None:
         """Add all current and future shared tasks to an App's registry."""
         self._app = ref(app)
         self._registries[id(registry)] = registry

@@ -28,4 +28,4 @@ def _installed_apps() -> list[str]:
 
     if not apps.ready:
         django.setup()
-    return [each.name for each in apps.get_app_configs()]
+    return [config.name for config in apps.get_app_configs()]

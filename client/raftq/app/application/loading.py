@@ -54,10 +54,10 @@ def _find(target: str) -> App:
     apps = {key: value for key, value in vars(module).items() if isinstance(value, App)}
     if not name and len(apps) == 1:
         return next(iter(apps.values()))
-    found = apps.get(name)
-    if found is None:
+    app = apps.get(name)
+    if app is None:
         raise AppNotFound(_missing_app_message(module, name, apps))
-    return found
+    return app
 
 
 def _missing_app_message(module: ModuleType, name: str, apps: Iterable[str]) -> str:
@@ -102,5 +102,5 @@ def _is_importing(path: str, ours: Sequence[str]) -> bool:
 
 
 def _modules_here() -> list[str]:
-    found = [path.stem for path in Path.cwd().glob("*.py")]
-    return found + [path.parent.name for path in Path.cwd().glob("*/__init__.py")]
+    modules = [path.stem for path in Path.cwd().glob("*.py")]
+    return modules + [path.parent.name for path in Path.cwd().glob("*/__init__.py")]

@@ -14,7 +14,7 @@ from typing import Any
 from raftq.app.errors import InvalidTask, UnknownTaskName
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.tasks.batch import BatchTask, check_own_queue
-from raftq.app.tasks.spreading import Spreading
+from raftq.app.tasks.placement import Placement
 from raftq.app.tasks.task import Task
 from raftq.client.arguments.error_messages import did_you_mean
 
@@ -22,20 +22,19 @@ from raftq.client.arguments.error_messages import did_you_mean
 class Registry(Mapping[str, Task[..., Any]]):
     """Tasks by name. Tasks that share a name are listed as `module.name`."""
 
-    def __init__(self) -> None:
+    def __init__(self, placement: Placement) -> None:
         self._named: dict[str, list[Task[..., Any]]] = {}
-        self.spreading: Spreading | None = None
+        self._placement = placement
         self._batch_queues: set[str] = set()
 
     def add(self, task: Task[..., Any]) -> None:
         """Add a task. In an interactive session, a redefinition replaces the earlier task."""
-        if self.spreading is not None:
-            self.spreading.check_task(task.name, task._policy, task._limit is not None)
+        self._placement.check_task(task.name, task._policy, task._limit is not None)
         is_batch = issubclass(type(task), BatchTask)
         if is_batch or task.queue in self._batch_queues:
-            for each in self.values():
-                if not is_interactive_redefinition(each, task):
-                    check_own_queue(task, each)
+            for declared in self.values():
+                if not is_interactive_redefinition(declared, task):
+                    check_own_queue(task, declared)
         if is_batch:
             self._batch_queues.add(task.queue)
         others = self._named.setdefault(task.name, [])
@@ -54,9 +53,9 @@ class Registry(Mapping[str, Task[..., Any]]):
     def resolve_task(self, packed: Envelope) -> Task[..., Any]:
         module = packed.extras.module
         if module is not None:
-            for each in self._named.get(packed.name, ()):
-                if each._module == module:
-                    return each
+            for task in self._named.get(packed.name, ()):
+                if task._module == module:
+                    return task
         return self.named(packed.name)
 
     def named(self, name: str) -> Task[..., Any]:
@@ -66,7 +65,7 @@ class Registry(Mapping[str, Task[..., Any]]):
             return task
         if name in self._named:
             raise UnknownTaskName(
-                f"{', '.join(each for each in self if each.endswith(f'.{name}'))} are named "
+                f"{', '.join(listed for listed in self if listed.endswith(f'.{name}'))} are named "
                 f"{name!r}, and the payload does not specify which; declare the intended one with "
                 f"@app.task(name={name!r})"
             )
@@ -77,20 +76,20 @@ class Registry(Mapping[str, Task[..., Any]]):
 
     def __getitem__(self, key: str) -> Task[..., Any]:
         same = self._named.get(key, [])
-        for each in same:
-            if len(same) == 1 or each._module is None:
-                return each
+        for task in same:
+            if len(same) == 1 or task._module is None:
+                return task
         module, _, name = key.rpartition(".")
-        for each in self._named.get(name, ()):
-            if each._module == module:
-                return each
+        for task in self._named.get(name, ()):
+            if task._module == module:
+                return task
         raise KeyError(key)
 
     def __iter__(self) -> Iterator[str]:
         for name, same in self._named.items():
-            for each in same:
-                is_short = len(same) == 1 or each._module is None
-                yield name if is_short else f"{each._module}.{name}"
+            for task in same:
+                is_short = len(same) == 1 or task._module is None
+                yield name if is_short else f"{task._module}.{name}"
 
     def __len__(self) -> int:
         return sum(map(len, self._named.values()))

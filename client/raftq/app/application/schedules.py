@@ -33,16 +33,16 @@ async def sync_schedules(client: AsyncClient, declared: Sequence[DeclaredSchedul
     """Register schedules with the cluster and return the stored names of those that changed."""
     if not declared:
         return []
-    names = {each.name for each in declared}
+    names = {schedule.name for schedule in declared}
     first = await _Registration.read(client, names)
-    changed = [name for each in declared for name in await first.register(each)]
+    changed = [name for schedule in declared for name in await first.register(schedule)]
     if not first.created or not declared[0].task.app._access.is_live:
         return changed
     await asyncio.sleep(_RECHECK_SECONDS)
     second = await _Registration.read(client, names)
-    for each in filter(second.is_displaced, first.created):
-        changed.remove(each.name)
-        changed += await second.register(each)
+    for displaced in filter(second.is_displaced, first.created):
+        changed.remove(displaced.name)
+        changed += await second.register(displaced)
     return changed
 
 
@@ -75,11 +75,11 @@ class _Registration:
         if declared.is_named:
             return await self._put(declared, declared.name)
         namesakes = self._namesakes.get(declared.name, {})
-        own = [name for name, each in namesakes.items() if each.queue == declared.task.queue]
-        own = own or [name for name, each in namesakes.items() if _has_moved(declared, each)][:1]
-        others = {name: each for name, each in namesakes.items() if name not in own}
+        own = [name for name, kept in namesakes.items() if kept.queue == declared.task.queue]
+        own = own or [name for name, kept in namesakes.items() if _has_moved(declared, kept)][:1]
+        others = {name: kept for name, kept in namesakes.items() if name not in own}
         if own:
-            changed = [each for name in own for each in await self._put(declared, name)]
+            changed = [written for name in own for written in await self._put(declared, name)]
         else:
             # The task may have moved, and a deployment must not resume what an operator paused.
             is_paused = any(x.paused and _has_same_module(declared, x) for x in others.values())
@@ -192,7 +192,7 @@ async def left_over(
     A stand-in is left over too if its queue also has the schedule with the declared name.
     """
     names = set(declared)
-    stored = {each.name: each.schedule for each in await client.schedules()}
+    stored = {entry.name: entry.schedule for entry in await client.schedules()}
 
     def is_needed(name: str, schedule: Schedule) -> bool:
         original = declared_name(name, schedule.payload)

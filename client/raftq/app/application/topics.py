@@ -6,7 +6,7 @@ annotations.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Protocol
+from typing import Any
 from uuid import UUID
 
 from msgspec import Raw, structs
@@ -16,11 +16,10 @@ from raftq.app.jobs.job import Job
 from raftq.app.serialization.records import is_record
 from raftq.app.serialization.serializer import MsgpackSerializer
 from raftq.app.serialization.typed_values import has_union_fields, with_class_tags
-from raftq.app.tasks.drafts import Producer, around_sending
+from raftq.app.tasks.drafts import around_sending
 from raftq.app.tasks.enqueue_hooks import Outgoing
-from raftq.app.tasks.task import Task
+from raftq.app.tasks.task import Task, TaskOwner
 from raftq.client import AsyncClient, Binding, TaskKeywords, TaskOptions
-from raftq.client.arguments.ids import AnyId
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.topics import matches
 from raftq.protocol.wire import envelope
@@ -29,19 +28,10 @@ from raftq.protocol.wire.marks import tag_name
 Tasks = Mapping[str, Task[..., Any]]
 
 
-class Publisher(Producer, Protocol):
-    """The part of an App that a topic needs."""
-
-    @property
-    def tasks(self) -> Tasks: ...
-
-    def job(self, id: AnyId) -> Job[object]: ...
-
-
 class Topic:
     """A topic together with the options for publishing on it. `App.topic` returns one."""
 
-    def __init__(self, app: Publisher, name: str, options: TaskKeywords) -> None:
+    def __init__(self, app: TaskOwner, name: str, options: TaskKeywords) -> None:
         self._app = app
         self._name = name
         self._options = options
@@ -61,7 +51,7 @@ class Topic:
         if type(self._app._access) is not Connections:  # In memory, no worker creates the bindings.
             await sync_bindings(client, self._app.tasks)
         copies = await client.publish(self._name, payload, **self._options)
-        return [self._app.job(each.id) for each in copies]
+        return [self._app.job(copy.id) for copy in copies]
 
     def _payload(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
         outgoing = Outgoing(UUID(int=0), self._name, self._name)
@@ -75,12 +65,12 @@ class Topic:
         serializer = MsgpackSerializer()
         encode, given = serializer.encode, envelope.by_place(args, kwargs)
         try:
-            stored = [Raw(encode(each)) for each in args]
-            named = {key: Raw(encode(each)) for key, each in kwargs.items()}
+            stored = [Raw(encode(value)) for value in args]
+            named = {key: Raw(encode(value)) for key, value in kwargs.items()}
             marked = {
-                place: encode(with_class_tags(serializer, each))
-                for place, each in given.items()
-                if has_union_fields(each)
+                place: encode(with_class_tags(serializer, value))
+                for place, value in given.items()
+                if has_union_fields(value)
             }
         except (TypeError, ValueError) as error:
             raise InvalidRequest(
@@ -92,9 +82,9 @@ class Topic:
             secret=list(secret),
             is_json=True,
             classes={
-                place: tag_name(type(each))
-                for place, each in given.items()
-                if is_record(type(each)) and place not in marked
+                place: tag_name(type(value))
+                for place, value in given.items()
+                if is_record(type(value)) and place not in marked
             },
             marked=marked,
         )
@@ -107,18 +97,18 @@ async def sync_bindings(
     client: AsyncClient, tasks: Tasks, timeout: float | None = None
 ) -> list[Binding]:
     """Bind the listening tasks, and return the bindings that they appear to have left behind."""
-    declared = {each.key: each for each in declared_bindings(tasks)}
+    declared = {binding.key: binding for binding in declared_bindings(tasks)}
     if not declared:
         return []
-    present = {each.key: each for each in await client.bindings(timeout=timeout)}
+    present = {binding.key: binding for binding in await client.bindings(timeout=timeout)}
     for key, binding in declared.items():
         if present.pop(key, None) != binding:
             await client.put_binding(binding, timeout=timeout)
     queues = {task.queue for task in tasks.values()}
     return [
-        each
-        for each in present.values()
-        if each.name and (each.queue in queues or each.name in tasks)
+        binding
+        for binding in present.values()
+        if binding.name and (binding.queue in queues or binding.name in tasks)
     ]
 
 

@@ -77,6 +77,6 @@ class Bisection(Generic[T]):
             self._parts += [part[:middle], part[middle:]]
         abandoned: list[T] = []
         if self._failures >= _FAILURES_MAX:
-            abandoned = [item for each in self._parts for item in each]
+            abandoned = [item for part in self._parts for item in part]
             self._parts.clear()
         return part if len(part) == 1 else [], abandoned

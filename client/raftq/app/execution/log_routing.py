@@ -200,7 +200,7 @@ class LogRouting:
 def _preserving_others(level: int) -> Generator[None]:
     """Protect what other tasks need from the configuration call in the block."""
     known = list(_ROOT.manager.loggerDict.values())
-    disabled = [each for each in known if isinstance(each, logging.Logger) and each.disabled]
+    disabled = [log for log in known if isinstance(log, logging.Logger) and log.disabled]
     # The call closes the handlers in this list and removes them from it. Some would never write
     # again, and none would be flushed at exit. No public function lists the handlers that are not
     # attached to a logger, such as those of a `QueueListener`.
@@ -227,7 +227,7 @@ def _would_lose_warning(record: logging.LogRecord, root_handlers: list[logging.H
     """
     if record.levelno < logging.WARNING or _WORKER.handlers:
         return False
-    return not _has_output([each for each in root_handlers if each.level <= record.levelno])
+    return not _has_output([sink for sink in root_handlers if sink.level <= record.levelno])
 
 
 def _ancestry(logger: logging.Logger) -> Iterator[logging.Logger]:

@@ -139,7 +139,7 @@ def _split(event: _Event) -> tuple[str, str, list[str]]:
 
 
 def _one_line(text: str) -> str:
-    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
 def _add_run(_logger: object, _method: str, event: _Event) -> _Event:

@@ -25,7 +25,7 @@ async def with_results(
     takes = packed.extras.takes or 0
     options = (await client.task(task_id)).options
     parents = [] if options is None else options.depends_on[: takes or 1]
-    results = await asyncio.gather(*(_result(client, each, serializer) for each in parents))
+    results = await asyncio.gather(*(_result(client, parent, serializer) for parent in parents))
     if takes:
         first = as_list(results, serializer)
     else:
@@ -46,4 +46,4 @@ def as_list(stored: Sequence[bytes], serializer: Serializer) -> bytes:
     if serializer.name == envelope.MSGPACK:
         return envelope.array(stored)
     decode = serializer.decoder(Any)
-    return serializer.encode([decode(each) for each in stored])
+    return serializer.encode([decode(result) for result in stored])

@@ -78,13 +78,13 @@ async def aperform(invocation: Invocation, context: Context) -> bytes | None:
 
 def _task_scope(invocation: Invocation, context: Context) -> AbstractContextManager[None]:
     """Make the context current and enter the hooks."""
-    hooks = (context.app or invocation.task.app).hooks
+    hooks: Any = (context.app or invocation.task.app).hooks
     return _with_hooks(hooks, context) if hooks else running_as(context)
 
 
 @contextmanager
 def _with_hooks(hooks: Sequence[Hook], context: Context) -> Generator[None]:
-    with running_as(context), entered(each.running(context) for each in hooks):
+    with running_as(context), entered(hook.running(context) for hook in hooks):
         yield
 
 

@@ -249,5 +249,5 @@ def log_failure(run: Run, failed: FailItem) -> None:
 def is_kind_of(kind: type[Exception], name: str) -> bool:
     """Return whether `name` is that of `kind` or a subclass. A child process only sends names."""
     return name in (type_name(kind), kind.__name__) or any(
-        is_kind_of(each, name) for each in kind.__subclasses__()
+        is_kind_of(subclass, name) for subclass in kind.__subclasses__()
     )

@@ -17,34 +17,34 @@ _CONCURRENT_REQUESTS: Final = 100
 
 async def ids_of_flow(client: AsyncClient, end: UUID) -> list[UUID]:
     """Return the ids of a task and all its known ancestors, in the order of their enqueue."""
-    found = {end: await client.task(end)}
-    wanted = _parents(found[end])
-    while wanted and len(found) < limits.TASKS_PER_ENQUEUE_MAX:
-        statuses = await _gather_in_batches(_status(client, each) for each in wanted)
-        found |= {UUID(bytes=each.id): each for each in statuses if each is not None}
-        parents = [parent for each in statuses if each is not None for parent in _parents(each)]
-        wanted = [each for each in dict.fromkeys(parents) if each not in found]
-    return sorted(found, key=lambda each: found[each].sequence)
+    known = {end: await client.task(end)}
+    wanted = _parents(known[end])
+    while wanted and len(known) < limits.TASKS_PER_ENQUEUE_MAX:
+        statuses = await _gather_in_batches(_status(client, task_id) for task_id in wanted)
+        known |= {UUID(bytes=task.id): task for task in statuses if task is not None}
+        parents = [parent for task in statuses if task is not None for parent in _parents(task)]
+        wanted = [parent for parent in dict.fromkeys(parents) if parent not in known]
+    return sorted(known, key=lambda task_id: known[task_id].sequence)
 
 
 async def cancel_all(client: AsyncClient, ids: Sequence[UUID]) -> None:
     """Cancel unfinished tasks in reverse order, so that no child starts when its parent is
     cancelled."""
 
-    async def cancel(each: UUID) -> None:
+    async def cancel(task_id: UUID) -> None:
         with suppress(Conflict, UnknownTask):
-            await client.cancel(each)
+            await client.cancel(task_id)
 
-    await _gather_in_batches(cancel(each) for each in reversed(ids))
+    await _gather_in_batches(cancel(task_id) for task_id in reversed(ids))
 
 
 async def statuses_of(client: AsyncClient, ids: Sequence[UUID]) -> list[TaskStatus]:
-    return await _gather_in_batches(client.task(each) for each in ids)
+    return await _gather_in_batches(client.task(task_id) for task_id in ids)
 
 
 def _parents(status: TaskStatus) -> list[UUID]:
     options = status.options
-    return [] if options is None else [UUID(bytes=each) for each in options.depends_on]
+    return [] if options is None else [UUID(bytes=parent) for parent in options.depends_on]
 
 
 async def _status(client: AsyncClient, id: UUID) -> TaskStatus | None:

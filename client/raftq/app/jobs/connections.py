@@ -133,9 +133,9 @@ class Connections:
 
     async def client(self) -> AsyncClient:
         loop = asyncio.get_running_loop()
-        found = self._by_loop.get(loop)
-        if found is not None:
-            return found.client
+        entry = self._by_loop.get(loop)
+        if entry is not None:
+            return entry.client
         self._drop_closed_loops()
         client = self._make_asynchronous()
         made = self._by_loop[loop] = _LoopClient(client)
@@ -162,9 +162,9 @@ class Connections:
             shared.client.close()
 
     async def aclose(self) -> None:
-        found = self._by_loop.pop(asyncio.get_running_loop(), None)
-        if found is not None:
-            await found.closing.aclose()
+        entry = self._by_loop.pop(asyncio.get_running_loop(), None)
+        if entry is not None:
+            await entry.closing.aclose()
         if self._shared:
             await asyncio.to_thread(self.leave)
 

@@ -14,6 +14,7 @@ from raftq.app.jobs.waiting import OutcomeWaiter, TaskOutcome, wait_seconds
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.serialization.step_values import encode_signal
 from raftq.app.serialization.stored_results import decode_untyped
+from raftq.client.arguments.ids import AnyId
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
 from raftq.client.direct_calls import Inline
@@ -52,7 +53,7 @@ class JobOwner(Protocol):
     @property
     def remote_exceptions(self) -> Iterable[type[Exception]]: ...
 
-    def job(self, id: UUID | str) -> "Job[object]": ...
+    def job(self, id: AnyId) -> "Job[object]": ...
 
 
 @released_names("access end flow_ids is_debounced with_id")
@@ -209,7 +210,7 @@ class Job(Generic[R_co]):
         return await self._cancel(await self._access.client())
 
     async def _cancel(self, client: AsyncClient) -> TaskState:
-        await cancel_all(client, [each for each in self._flow_ids if each != self.id])
+        await cancel_all(client, [task_id for task_id in self._flow_ids if task_id != self.id])
         return await client.cancel(self.id)
 
     def flow(self) -> "Jobs[Any]":
@@ -225,7 +226,7 @@ class Job(Generic[R_co]):
 
     async def _flow(self, client: AsyncClient) -> "Jobs[Any]":
         ids = self._flow_ids or await ids_of_flow(client, self.id)
-        return Jobs(self if each == self.id else self._app.job(each) for each in ids)
+        return Jobs(self if task_id == self.id else self._app.job(task_id) for task_id in ids)
 
     def confirm(self) -> TaskState:
         """Release a task that was enqueued with `confirm_within`. This is idempotent.
@@ -365,7 +366,7 @@ class Completing(Generic[R]):
             return await self._next(await self._access.client())
 
     def _shown(self) -> list[UUID]:
-        return [UUID(bytes=each) for each in islice(self._open, _SHOWN_MAX)]
+        return [UUID(bytes=task_id) for task_id in islice(self._open, _SHOWN_MAX)]
 
     async def _next(self, client: AsyncClient) -> list[Job[R]]:
         """Wait for at least one job to finish. Return an empty list once all have been returned."""

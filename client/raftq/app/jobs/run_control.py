@@ -50,11 +50,16 @@ class RunControl(Protocol):
 
 
 class Running(Protocol):
-    """The part of `Context` that a job needs."""
+    """The part of `Context` that jobs and placement need."""
 
     @property
     def _control(self) -> RunControl: ...
-
+    @property
+    def task_id(self) -> UUID: ...
+    @property
+    def name(self) -> str: ...
+    @property
+    def queue(self) -> str: ...
     @property
     def token(self) -> int: ...
 

@@ -21,7 +21,7 @@ from raftq.app.jobs.run_control import RunControl, Running, current_run
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.stored_results import pack_progress
 from raftq.app.tasks.batch_item import BatchItem
-from raftq.app.tasks.drafts import DraftBatch, Producer
+from raftq.app.tasks.drafts import DraftBatch
 from raftq.app.tasks.durable import children, spawns, waits
 from raftq.app.tasks.durable.drivers import StepDriver, run_blocking
 from raftq.app.tasks.durable.journal import DurableRun, StepJournal
@@ -29,14 +29,14 @@ from raftq.app.tasks.durable.operation import DurableOperation
 from raftq.app.tasks.durable.options import NO_OPTIONS, StepPolicy
 from raftq.app.tasks.durable.steps import StepCall, StepOptions
 from raftq.app.tasks.durable.waits import ReceivedSignal
+from raftq.app.tasks.placement import HOME_ONLY, Placement
 from raftq.app.tasks.retry_rules import Exceptions
-from raftq.app.tasks.spreading import NOT_SPREAD, Spreading, placed
+from raftq.app.tasks.task import AppView, TaskOwner
 from raftq.client.arguments.rates import BackoffText
 from raftq.client.arguments.times import Duration, seconds
 from raftq.client.async_client import AsyncClient
 from raftq.client.transport.fail_fast import full_timeout
 from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.placement import spread_group, token_group
 from raftq.protocol.wire.scheduled_calls import tick_time
 
 J = TypeVar("J")
@@ -72,8 +72,8 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         control: RunControl
     headers: Mapping[str, str] = {}
     """The metadata that the producer sent with the arguments, such as a trace context."""
-    app: Any = None
-    """The task's App. It is typed as Any because App is built on this module."""
+    app: AppView | Any = None  # With `| None`, every use in a task would need a check.
+    """The task's App. It is None only in a context that no App created."""
     secrets: SecretMask = NO_SECRETS
     """Masks the secret arguments. Pass a string to `secrets.text` before reporting it."""
     if TYPE_CHECKING:
@@ -186,33 +186,22 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
     def _plan(self, work: "FollowUp[J]") -> DraftBatch[J]:
         """Draft work that is enqueued in the same log entry as this task's ack or step."""
-        spreading: Spreading | None = getattr(self.app, "_spreading", None)
-        if spreading is None:
-            return work._plan()
-        group = token_group(self.token)
-        with placed(group if getattr(work, "_is_spread", False) else NOT_SPREAD):
-            plan = work._plan()
-        is_spread = spreading.is_spread(self.task_id.bytes, self.queue, self.token)
-        for draft in plan.drafts:
-            draft._place(group)
-            if is_spread:
-                spreading.check_follow_up(self.name, draft.queue, draft._new_task, group)
-        return plan
+        return self._placement.follow_up(self, work._plan, getattr(work, "_is_spread", False))
 
     def _joinable(self, name: str, jobs: object) -> list[Job[Any]]:
         """Return the jobs of a join, which must be in this task's Raft group."""
         wanted = children.as_jobs(jobs)
-        spreading: Spreading | None = getattr(self.app, "_spreading", None)
-        if spreading is not None:
-            is_spread = spreading.is_spread(self.task_id.bytes, self.queue, self.token)
-            for job in wanted:
-                may_be_elsewhere = is_spread or spread_group(job.id.bytes) is not None
-                if may_be_elsewhere and job.id not in self._journal.spawned:
-                    raise InvalidStep(
-                        f"step {name!r} waits for task {job.id}, which may be in another group, "
-                        "because one of the two is spread; start it with spawn"
-                    )
+        for job in wanted:
+            if self._placement.may_be_apart(self, job.id) and job.id not in self._journal.spawned:
+                raise InvalidStep(
+                    f"step {name!r} waits for task {job.id}, which may be in another group, "
+                    "because one of the two is spread; start it with spawn"
+                )
         return wanted
+
+    @property
+    def _placement(self) -> Placement:
+        return HOME_ONLY if self.app is None else self._app._placement
 
     # ------------------------------------------------------------ durable steps
 
@@ -304,7 +293,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         Raises:
             InvalidStep: A value is invalid, or an option about retries lacks `max_attempts`.
         """
-        journal, default = self._journal, getattr(self.app, "backoff", None)
+        journal, default = self._journal, self._app.backoff
         policy = StepPolicy.of(max_attempts, backoff, timeout, retry_for, fail_on, default)
         return StepOptions(journal, policy)
 
@@ -566,13 +555,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
 
     def _events(self, name: str, events: Sequence[object]) -> tuple[list[str], list[Job[Any]]]:
         """Split the events of `first` into signal names and jobs."""
-        for each in events:
-            if not isinstance(each, str | Job):
+        for event in events:
+            if not isinstance(event, str | Job):
                 raise InvalidStep(
                     f"step {name!r} waits for signal names and jobs, but got "
-                    f"{type(each).__qualname__}; unpack a list, as in first(name, *jobs)"
+                    f"{type(event).__qualname__}; unpack a list, as in first(name, *jobs)"
                 )
-        signals = [each for each in events if isinstance(each, str)]
+        signals = [event for event in events if isinstance(event, str)]
         return signals, self._joinable(name, [x for x in events if not isinstance(x, str)])
 
     @property
@@ -633,14 +622,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         with full_timeout():
             options = (await client.task(self.task_id)).options
         ids = [] if options is None else options.depends_on
-        return [self._app.job(UUID(bytes=each)) for each in ids]
+        return [self._app.job(UUID(bytes=parent)) for parent in ids]
 
     @property
-    def _app(self) -> Producer:
+    def _app(self) -> TaskOwner:
         if self.app is None:
             raise NotRunning("this task is not run by an App")
-        app: Producer = self.app
-        return app
+        return self.app
 
     @property
     def logger(self) -> "logging.LoggerAdapter[logging.Logger]":

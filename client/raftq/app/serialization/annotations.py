@@ -39,19 +39,19 @@ def is_open(annotation: Any, around: tuple[Any, ...] = ()) -> bool:
     `around` holds the enclosing classes, which guards against recursive types.
     """
     # Compare by identity, because `Annotated` metadata may not support `==`.
-    if isinstance(annotation, TypeVar) or any(annotation is each for each in _OPEN):
+    if isinstance(annotation, TypeVar) or any(annotation is open_type for open_type in _OPEN):
         return True
     if any(is_open(part, around) for part in get_args(annotation)):
         return True
     kind = get_origin(annotation) or annotation
-    if not isinstance(kind, type) or any(kind is each for each in around):
+    if not isinstance(kind, type) or any(kind is outer for outer in around):
         return False
     return any(is_open(field, (*around, kind)) for field in field_annotations(kind))
 
 
 def is_untyped(annotation: Any) -> bool:
     """Return whether an annotation is open, ignoring the fields of its classes."""
-    if isinstance(annotation, TypeVar) or any(annotation is each for each in _OPEN):
+    if isinstance(annotation, TypeVar) or any(annotation is open_type for open_type in _OPEN):
         return True
     return any(map(is_untyped, get_args(annotation)))
 
@@ -60,7 +60,7 @@ def field_annotations(kind: type[Any], include_extras: bool = False) -> list[Any
     """Return the annotations of a class's fields, or an empty list if they cannot be resolved."""
     if is_pydantic_model(kind):
         fields = kind.model_fields.values()
-        return [each.rebuild_annotation() if include_extras else each.annotation for each in fields]
+        return [info.rebuild_annotation() if include_extras else info.annotation for info in fields]
     names = field_names(kind)
     try:
         if {tuple, dict} & set(kind.__mro__):  # A NamedTuple or a TypedDict.
@@ -86,7 +86,7 @@ def field_names(kind: type[Any]) -> list[str]:
     if is_pydantic_model(kind):
         return list(kind.model_fields)
     if dataclasses.is_dataclass(kind):
-        return [each.name for each in dataclasses.fields(kind)]
+        return [field.name for field in dataclasses.fields(kind)]
     if hasattr(kind, "__attrs_attrs__"):
-        return [each.name for each in kind.__attrs_attrs__]
+        return [field.name for field in kind.__attrs_attrs__]
     return list(kind.__struct_fields__) if issubclass(kind, msgspec.Struct) else []

@@ -110,7 +110,7 @@ def _fields(given: Any, read: Any, names: list[str]) -> Iterator[_Part]:
         return
     derived: set[str] = set()
     if dataclasses.is_dataclass(kind):
-        derived = {each.name for each in dataclasses.fields(kind) if not each.init}
+        derived = {field.name for field in dataclasses.fields(kind) if not field.init}
     recomputed = _recomputed_fields(kind, names)
     for name in names:
         other = getattr(read, name, MISSING)

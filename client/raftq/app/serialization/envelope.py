@@ -21,8 +21,8 @@ _decoder: Final = msgspec.msgpack.Decoder(Envelope)
 def pack(name: str, args: Sequence[bytes], kwargs: Mapping[str, bytes], extras: Extras) -> bytes:
     """Build a payload from a task name and serialized arguments, or raise PayloadTooLarge."""
     plain = extras.serializer == MSGPACK
-    stored = [_stored(each, plain) for each in args]
-    named = {key: _stored(each, plain) for key, each in kwargs.items()}
+    stored = [_stored(value, plain) for value in args]
+    named = {key: _stored(value, plain) for key, value in kwargs.items()}
     return packed(Envelope(VERSION, name, stored, named, extras))
 
 
@@ -56,8 +56,8 @@ def with_details(envelope: Envelope) -> Envelope:
             return Raw(with_exact_text(bytes(stored), extras.exact[place]))
         return Raw(marked_argument(extras, place, bytes(stored)))
 
-    args = [detailed(at, each) for at, each in enumerate(envelope.args)]
-    kwargs = {key: detailed(key, each) for key, each in envelope.kwargs.items()}
+    args = [detailed(at, raw) for at, raw in enumerate(envelope.args)]
+    kwargs = {key: detailed(key, raw) for key, raw in envelope.kwargs.items()}
     return structs.replace(envelope, args=args, kwargs=kwargs)
 
 
@@ -70,7 +70,7 @@ def without_module(payload: bytes) -> bytes:
 
 def array(stored: Sequence[bytes]) -> bytes:
     """Join MessagePack values into one array."""
-    return _encoder.encode([Raw(each) for each in stored])
+    return _encoder.encode([Raw(encoded) for encoded in stored])
 
 
 def unpack(payload: bytes) -> Envelope:

@@ -70,7 +70,7 @@ def _is_for_decimal(slot: Slot) -> bool:
 
 
 def allows_int(slot: Slot) -> bool:
-    return any(type(each) is int for each in slot.literals) or any(
+    return any(type(literal) is int for literal in slot.literals) or any(
         kind is int or (isinstance(kind, type) and issubclass(kind, Enum) and int in kind.__mro__)
         for kind in slot.classes
     )

@@ -161,7 +161,7 @@ def _marked_fields(slot: Slot, kind: Any, value: Any, dumped: Any, form: ModelFo
             marked_key = _marked_key(field, field.paths[0])
             entries.setdefault(marked_key, part)
             unset.add(marked_key)
-    return {Unset(key) if key in unset else key: each for key, each in entries.items()}
+    return {Unset(key) if key in unset else key: item for key, item in entries.items()}
 
 
 def _marked_key(field: StoredField, path: KeyPath) -> str | int:
@@ -245,7 +245,7 @@ class _Preparation:
             return [self.value(slot.item(index), item, may_omit) for index, item in items]
         if isinstance(node, dict):
             entries = cast("dict[object, object]", node).items()
-            return {key: self.value(slot.entry, each, may_omit) for key, each in entries}
+            return {key: self.value(slot.entry, item, may_omit) for key, item in entries}
         return node
 
     def record(self, slot: Slot, kind: Any, node: Any, may_omit: bool) -> object:
@@ -259,8 +259,8 @@ class _Preparation:
             return self._container(slot, node, may_omit)
         entries = cast("dict[object, object]", node)
         located = _locate(slot.fields(kind), entries)
-        taken = {each.path[0] for each in located if len(each.path) == 1}
-        data = {key: unmarked(each) for key, each in entries.items() if key not in taken}
+        taken = {field.path[0] for field in located if len(field.path) == 1}
+        data = {key: unmarked(item) for key, item in entries.items() if key not in taken}
         for field, below, path, part, is_unset in located:
             key, *rest = path if path in field.paths else field.paths[0]
             if rest:
@@ -295,19 +295,19 @@ class _Located(NamedTuple):
 
 def _locate(fields: list[tuple[StoredField, Slot]], entries: Mapping[Any, Any]) -> list[_Located]:
     """Find each field in a map whose keys are either serialization or validation aliases."""
-    found = [
+    matches = [
         next((path for path in field.paths if _get(entries, path) is not MISSING), None)
         for field, _ in fields
     ]
     # One field's serialization alias can be another's validation alias, so all are decided at once.
     is_serialized = any(
         path is None and field.key in entries
-        for (field, _), path in zip(fields, found, strict=True)
+        for (field, _), path in zip(fields, matches, strict=True)
     )
-    heads = {path[0] for path in found if path}
+    heads = {path[0] for path in matches if path}
     unset = entries.unset if isinstance(entries, MarkedMap) else ()
     located: list[_Located] = []
-    for (field, slot), path in zip(fields, found, strict=True):
+    for (field, slot), path in zip(fields, matches, strict=True):
         is_copy = field.key in unset and field.key not in heads  # See `_marked_key`.
         if field.key in entries and (is_serialized or is_copy):
             path = (field.key,)
@@ -402,8 +402,8 @@ def _part(record: Any, name: str) -> object:
     if isinstance(record, dict):
         return cast("dict[str, object]", record).get(name)
     # Reading a deprecated field as an attribute would warn.
-    found = getattr(record, "__dict__", {}).get(name, MISSING)
-    return getattr(record, name, None) if found is MISSING else found
+    value = getattr(record, "__dict__", {}).get(name, MISSING)
+    return getattr(record, name, None) if value is MISSING else value
 
 
 def _get(data: Any, path: KeyPath) -> object:

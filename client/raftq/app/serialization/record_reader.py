@@ -70,9 +70,9 @@ def has_pydantic_dataclasses(slot: Slot) -> bool:
     """msgspec knows neither their aliases nor the defaults that `pydantic.Field` declares."""
     return any(
         is_pydantic_dataclass(class_of(record))
-        for each in slot.reachable
-        if each.owner is None
-        for record in each.records
+        for inner in slot.reachable
+        if inner.owner is None
+        for record in inner.records
     )
 
 
@@ -113,7 +113,7 @@ class RecordReader:
         if slot.records:
             return self._record(only)
         metadata = get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
-        return self._container(only, [each for each in metadata if isinstance(each, msgspec.Meta)])
+        return self._container(only, [note for note in metadata if isinstance(note, msgspec.Meta)])
 
     def _splitter(self, annotation: Any, constraints: Iterable[object] = ()) -> Decode:
         """Return a decoder for a container whose parts stay encoded."""
@@ -128,18 +128,18 @@ class RecordReader:
             split = self._splitter(_DICT[parts[0], Raw], constraints)
             decode = self._decoder(parts[1])
             return lambda stored: {
-                key: _read("a value", decode, each) for key, each in split(stored).items()
+                key: _read("a value", decode, raw) for key, raw in split(stored).items()
             }
         if kind is tuple and parts[-1] is not ...:
             split = self._splitter(_TUPLE[(Raw,) * len(parts)])
             decoders = [*map(self._decoder, parts)]
             return lambda stored: tuple(
-                _read(f"item {at}", decoders[at], each) for at, each in enumerate(split(stored))
+                _read(f"item {at}", decoders[at], raw) for at, raw in enumerate(split(stored))
             )
         if kind in _ARRAYS:
             split, decode = self._splitter(list[Raw], constraints), self._decoder(parts[0])
             return lambda stored: _ARRAYS[kind](
-                _read(f"item {at}", decode, each) for at, each in enumerate(split(stored))
+                _read(f"item {at}", decode, raw) for at, raw in enumerate(split(stored))
             )
         if is_standard(annotation):
             return lambda stored: load_standard(
@@ -170,12 +170,12 @@ class RecordReader:
         """Return whether a value with a class tag may be read as a class."""
         # This is what distinguishes `list[Cat]` from `list[Dog]` in a union.
         if tagged := named(self._records, name):
-            return any(kind in class_of(each).__mro__ for each in tagged)
+            return any(kind in class_of(record).__mro__ for record in tagged)
         if not name.startswith(MEMBER_PREFIX) or is_typed_dict(kind):
             return True
         family = [kind]
-        for each in family:
-            family += each.__subclasses__()
+        for relative in family:
+            family += relative.__subclasses__()
         return bool(named(family, name))
 
     def _fields(self, annotation: Any) -> Decode:
@@ -183,8 +183,8 @@ class RecordReader:
         type_hints(kind)  # An undefined name is an error, as it is for msgspec.
         # Fields without records come first. A discriminator then rejects the wrong member of a
         # recursive union at once, and not after its children, which would take exponential time.
-        fields = sorted(fields_of(annotation), key=lambda each: Slot(each.annotation).has_records)
-        decoders = {each.name: self._decoder(unqualified(each.annotation)) for each in fields}
+        fields = sorted(fields_of(annotation), key=lambda field: Slot(field.annotation).has_records)
+        decoders = {field.name: self._decoder(unqualified(field.annotation)) for field in fields}
         required = required_keys(kind) if is_typed_dict(kind) else set[str]()
         split = self._field_splitter(kind)
         plain = self._format.decoder(Any)
@@ -227,16 +227,16 @@ class RecordReader:
             return self._format.decoder(dict[str, Raw])
         decode = self._format.decoder(layout)
         return lambda stored: {
-            name: each for name, each in msgspec.structs.asdict(decode(stored)).items() if len(each)
+            name: raw for name, raw in msgspec.structs.asdict(decode(stored)).items() if len(raw)
         }
 
     # ------------------------------------------------------------ unions
 
     def _union(self, annotation: Any, slot: Slot) -> Decode:
         declared = _declared_members(annotation)
-        others = [each for each in declared if not Slot(each).has_records]
+        others = [member for member in declared if not Slot(member).has_records]
         members = [
-            (alternatives(each)[0], self._decoder(each)) for each in declared if each not in others
+            (alternatives(kind)[0], self._decoder(kind)) for kind in declared if kind not in others
         ]
         if len(members) == 1 and others == [type(None)]:
             null, (_, decode) = self._format.encode(None), members[0]
@@ -260,7 +260,7 @@ class RecordReader:
                 return self._named_member(slot, members, name, self._format.encode(entries))
             if discriminate is not None and entries:
                 chosen = discriminate(plain(stored))
-                return _best(slot, [each for each in members if each[0] in chosen], stored, entries)
+                return _best(slot, [pair for pair in members if pair[0] in chosen], stored, entries)
             return _best(slot, members, stored, entries)
 
         return read
@@ -271,25 +271,25 @@ class RecordReader:
         records = named(slot.records, name)
         if not records:
             raise not_a_member(name)
-        return _best(slot, [each for each in members if each[0] in records], fields, {})
+        return _best(slot, [pair for pair in members if pair[0] in records], fields, {})
 
 
 def _discriminator(annotation: Any) -> Callable[[object], list[Any]] | None:
     """Return a function that selects members as a callable `pydantic.Discriminator` does."""
-    parts = [each for each in get_args(annotation) if each is not type(None)]
+    parts = [part for part in get_args(annotation) if part is not type(None)]
     if get_origin(annotation) is not Annotated:
         return _discriminator(parts[0]) if len(parts) == 1 else None
     union, *metadata = parts
     # `Field(discriminator=Discriminator(function))` wraps the function twice.
-    found = [getattr(each, "discriminator", None) for each in metadata]
-    functions = [*filter(callable, (getattr(each, "discriminator", each) for each in found))]
+    declared = [getattr(note, "discriminator", None) for note in metadata]
+    functions = [*filter(callable, (getattr(rule, "discriminator", rule) for rule in declared))]
     if not functions:
         return None
     by_tag = {
-        each.tag: alternatives(member)
+        note.tag: alternatives(member)
         for member in get_args(union)
-        for each in getattr(member, "__metadata__", ())
-        if hasattr(each, "tag")
+        for note in getattr(member, "__metadata__", ())
+        if hasattr(note, "tag")
     }
 
     def select(data: object) -> list[Any]:
@@ -309,7 +309,7 @@ def _declared_members(annotation: Any) -> list[Any]:
         return _declared_members(parts[0])
     is_alias = hasattr(class_of(annotation), "__value__") or not parts
     return [
-        member for each in (members if is_alias else parts) for member in _declared_members(each)
+        member for part in (members if is_alias else parts) for member in _declared_members(part)
     ]
 
 

@@ -88,7 +88,7 @@ def type_hints(kind: Any) -> dict[str, Any]:
     """Evaluate the annotations of a class, which may name the parameters of `class Box[T]`."""
     if is_pydantic_model(kind):
         return {name: field.annotation for name, field in kind.model_fields.items()}
-    names = {each.__name__: each for each in getattr(kind, "__type_params__", ())}
+    names = {parameter.__name__: parameter for parameter in getattr(kind, "__type_params__", ())}
     return get_type_hints(kind, localns=names or None, include_extras=True)
 
 

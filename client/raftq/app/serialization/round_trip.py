@@ -62,7 +62,7 @@ class ValueChange(NamedTuple):
         return self._replace(place=re.sub(r"(?s)\[.*\]", "[…]", self.place))
 
     def __str__(self) -> str:
-        given, read = (type(each).__qualname__ for each in (self.given, self.read))
+        given, read = (type(value).__qualname__ for value in (self.given, self.read))
         if given == read:
             return (
                 f"would arrive with another {self.place or 'value'}, such as a masked "
@@ -91,7 +91,7 @@ def changed(given: object, read: object, is_open: bool) -> ValueChange | None:
             return changed(plain, read, is_open)
         if is_open or not _is_converted(given, read):
             return ValueChange("", given, read)
-        if not all(isinstance(each, list | tuple) for each in (given, read)):
+        if not all(isinstance(value, list | tuple) for value in (given, read)):
             return None
     if isinstance(given, float) and isinstance(read, float) and isnan(given) and isnan(read):
         return None

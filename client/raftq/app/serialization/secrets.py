@@ -40,7 +40,7 @@ def is_secret(annotation: Any, around: tuple[Any, ...] = ()) -> bool:
         return annotation == _MARKER
     parts = list(get_args(annotation))
     kind = get_origin(annotation) or annotation
-    if not any(kind is each for each in around):
+    if not any(kind is outer for outer in around):
         if isinstance(kind, type):
             parts += field_annotations(kind, include_extras=True)
         else:  # The target of a `type` statement or a NewType.
@@ -76,7 +76,7 @@ class SecretMask:
             return text
         # Masking a line number in a traceback would reveal the secret instead of hiding it.
         parts = _FRAME_LINE.split(text)
-        parts[::2] = [self._short_words.sub(HIDDEN, each) for each in parts[::2]]
+        parts[::2] = [self._short_words.sub(HIDDEN, part) for part in parts[::2]]
         return "".join(parts)
 
     def value(self, value: object) -> object:
@@ -90,9 +90,9 @@ class SecretMask:
             return value
         if isinstance(value, Mapping):
             entries = cast("Mapping[object, object]", value)
-            return {self.value(key): self.value(each) for key, each in entries.items()}
+            return {self.value(key): self.value(item) for key, item in entries.items()}
         if isinstance(value, _COLLECTIONS):
-            items = [self.value(each) for each in cast("Iterable[object]", value)]
+            items = [self.value(item) for item in cast("Iterable[object]", value)]
             return tuple(items) if isinstance(value, tuple | frozenset) else items
         if names := field_names(type(value)):
             return {name: self.value(getattr(value, name, None)) for name in names}
@@ -135,7 +135,7 @@ class SecretMask:
 
     @cached_property
     def _short_words(self) -> re.Pattern[str] | None:
-        short = [each for each in self._forms if len(each) <= _SHORT_CHARACTERS_MAX]
+        short = [form for form in self._forms if len(form) <= _SHORT_CHARACTERS_MAX]
         words = "|".join(map(re.escape, sorted(filter(str.strip, short), key=len, reverse=True)))
         return re.compile(rf"(?<![^\W_])(?:{words})(?![^\W_])") if words else None
 

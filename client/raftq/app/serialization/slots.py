@@ -56,7 +56,7 @@ def class_of(annotation: Any) -> Any:
 
 
 def _is_qualifier(kind: object) -> bool:
-    return any(kind is each for each in _QUALIFIERS) or repr(kind).endswith(".ReadOnly")
+    return any(kind is qualifier for qualifier in _QUALIFIERS) or repr(kind).endswith(".ReadOnly")
 
 
 def unqualified(annotation: Any) -> Any:
@@ -123,7 +123,7 @@ def _substitute(annotation: Any, given: Mapping[Any, Any]) -> Any:
     parameters = getattr(annotation, "__parameters__", ()) if get_origin(annotation) else ()
     if not given or not parameters:
         return annotation
-    return annotation[tuple(given.get(each, each) for each in parameters)]
+    return annotation[tuple(given.get(parameter, parameter) for parameter in parameters)]
 
 
 def short_name(name: str) -> str:
@@ -135,25 +135,25 @@ def named(records: Iterable[Any], name: str) -> list[Any]:
     """Return the records that a class tag names. The class may have moved to another module."""
     name = name.removeprefix(MEMBER_PREFIX)
     short = short_name(name)
-    similar = [each for each in records if class_of(each).__name__.rpartition(".")[2] == short]
-    return [each for each in similar if tag_name(class_of(each)) == name] or similar
+    similar = [kind for kind in records if class_of(kind).__name__.rpartition(".")[2] == short]
+    return [kind for kind in similar if tag_name(class_of(kind)) == name] or similar
 
 
 class Slot:
     """The types that are allowed at one place of a value, within the pydantic model `owner`."""
 
     def __init__(self, *annotations: Any, owner: Any = None) -> None:
-        self.types: Final = [each for part in annotations for each in alternatives(part)]
+        self.types: Final = [member for part in annotations for member in alternatives(part)]
         self.owner: Final = owner
         self.classes: Final = [*map(class_of, self.types)]
-        self.records: Final = [each for each in self.types if is_record(class_of(each))]
+        self.records: Final = [member for member in self.types if is_record(class_of(member))]
         self._record_classes: Final = {*map(class_of, self.records)}
         self.is_open: Final = Any in self.classes
         self.is_union: Final = bool(self.records) and len({*self.classes} - {NoneType}) > 1
         """Whether a record competes with another type."""
         self._containers: Final = [
-            each
-            for each, kind in zip(self.types, self.classes, strict=True)
+            member
+            for member, kind in zip(self.types, self.classes, strict=True)
             if not is_record(kind) and isinstance(kind, type) and issubclass(kind, Iterable)
         ]
         self._items: dict[int, Slot] = {}
@@ -169,7 +169,7 @@ class Slot:
     @cached_property
     def _positions(self) -> int:
         """The number of leading items that can differ in type."""
-        tuples = [each for each in self._containers if class_of(each) is tuple]
+        tuples = [kind for kind in self._containers if class_of(kind) is tuple]
         names = [getattr(kind, "_fields", ()) for kind in self.classes if is_record(kind)]
         return max(map(len, [*map(get_args, tuples), *names]), default=0)
 
@@ -188,8 +188,8 @@ class Slot:
     @cached_property
     def entry(self) -> "Slot":
         """The slot of a value of a mapping."""
-        mappings = [each for each in self._containers if issubclass(class_of(each), Mapping)]
-        return self._below((*get_args(each), Any, Any)[1] for each in mappings)
+        mappings = [kind for kind in self._containers if issubclass(class_of(kind), Mapping)]
+        return self._below((*get_args(mapping), Any, Any)[1] for mapping in mappings)
 
     def _below(self, annotations: Iterable[Any]) -> "Slot":
         if self.classes == [Any]:
@@ -200,10 +200,10 @@ class Slot:
         """Return the fields of a record class with their slots."""
         if kind not in self._fields:
             owner = kind if is_pydantic_model(kind) else self.owner
-            records = [each for each in self.records if class_of(each) is kind] or [kind]
+            records = [record for record in self.records if class_of(record) is kind] or [kind]
             self._fields[kind] = [
-                (versions[0], Slot(*(each.annotation for each in versions), owner=owner))
-                for versions in zip(*(fields_of(each, owner) for each in records), strict=True)
+                (versions[0], Slot(*(version.annotation for version in versions), owner=owner))
+                for versions in zip(*(fields_of(record, owner) for record in records), strict=True)
             ]
         return self._fields[kind]
 
@@ -229,7 +229,7 @@ class Slot:
 
     def _has_literals(self, kind: Any, entries: Mapping[Any, Any]) -> bool:
         return all(
-            any(entries[field.key] == getattr(each, "value", each) for each in slot.literals)
+            any(entries[field.key] == getattr(tag, "value", tag) for tag in slot.literals)
             for field, slot in self.fields(kind)
             if field.key in entries and slot.classes == [Literal]
         )
@@ -237,16 +237,16 @@ class Slot:
     @cached_property
     def literals(self) -> list[Any]:
         return [
-            value for each in self.types if class_of(each) is Literal for value in get_args(each)
+            value for kind in self.types if class_of(kind) is Literal for value in get_args(kind)
         ]
 
     def distance(self, kind: Any, keys: Collection[object]) -> tuple[int, int]:
         """Return how many keys a record class would ignore, and how many fields it would lack."""
-        accepted = [{each.key, *(path[0] for path in each.paths)} for each, _ in self.fields(kind)]
+        accepted = [{spec.key, *(path[0] for path in spec.paths)} for spec, _ in self.fields(kind)]
         if tag_field := getattr(getattr(kind, "__struct_config__", None), "tag_field", None):
             accepted.append({tag_field})
-        ignored = sum(not any(key in each for each in accepted) for key in keys)
-        return ignored, sum(each.isdisjoint(keys) for each in accepted)
+        ignored = sum(not any(key in names for names in accepted) for key in keys)
+        return ignored, sum(names.isdisjoint(keys) for names in accepted)
 
     def root(self, kind: Any) -> "Slot | None":
         """Return the slot of the value that a `RootModel` wraps, or None for any other class."""
@@ -263,7 +263,7 @@ class Slot:
                 seen.add(identity)
                 slots += [slot.entry, *map(slot.item, range(slot._positions + 1))]
                 for record in slot.records:
-                    slots += [each for _, each in slot.fields(class_of(record))]
+                    slots += [inner for _, inner in slot.fields(class_of(record))]
         return slots
 
     @cached_property
@@ -299,7 +299,7 @@ class Slot:
         if isinstance(value, Mapping):
             entries = cast("Mapping[object, object]", value)
             slots, other = self._entry_slots(entries)
-            converted = {key: convert(slots.get(key, other), each) for key, each in entries.items()}
+            converted = {key: convert(slots.get(key, other), item) for key, item in entries.items()}
             return entries if _are_same(entries.values(), converted.values()) else converted
         if is_record(kind) and not is_pydantic_model(kind):
             fields = self.fields(self.record_of(value) or kind)
@@ -311,7 +311,7 @@ class Slot:
         if isinstance(value, COLLECTIONS):
             items = cast("Collection[object]", value)
             root = self.unwrapped()
-            listed = [convert(root.item(index), each) for index, each in enumerate(items)]
+            listed = [convert(root.item(index), item) for index, item in enumerate(items)]
             return items if _are_same(items, listed) else tuple(listed) if kind is tuple else listed
         return value
 
@@ -326,9 +326,9 @@ class Slot:
         kind = slot.record_for(entries)
         kinds = [*map(class_of, slot.records)] if kind is None else [kind]
         if slot.is_open or slot.entry.types:
-            kinds = [each for each in kinds if is_typed_dict(each)]
+            kinds = [member for member in kinds if is_typed_dict(member)]
         by_key: dict[object, list[Slot]] = {}
-        for field, below in (pair for each in kinds for pair in slot.fields(each)):
+        for field, below in (pair for member in kinds for pair in slot.fields(member)):
             for key in {field.key, *(path[0] for path in field.paths if len(path) == 1)}:
                 by_key.setdefault(key, []).append(below)
         return {key: _merged(slots) for key, slots in by_key.items()}, slot.entry
@@ -337,7 +337,7 @@ class Slot:
 def _merged(slots: list[Slot]) -> Slot:
     if len(slots) == 1:
         return slots[0]
-    return Slot(*(each for slot in slots for each in slot.types), owner=slots[0].owner)
+    return Slot(*(member for slot in slots for member in slot.types), owner=slots[0].owner)
 
 
 def _identity(annotation: Any) -> object:

@@ -126,7 +126,7 @@ def with_readable_unions(annotation: Any) -> Any:
         inner = with_readable_unions(parts[0])
         return annotation if inner is parts[0] else inner
     is_union = origin in (Union, UnionType)
-    members = [each for each in parts if each is not type(None)]
+    members = [part for part in parts if part is not type(None)]
     if is_union and len(members) > 1 and any(map(is_standard, members)):
         # Native types come first, so that a string stays a string.
         return type("OneOf", (_OneOf,), {"members": tuple(sorted(parts, key=is_standard))})

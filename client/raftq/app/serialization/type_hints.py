@@ -51,12 +51,12 @@ def encode_with_hints(value: object, encode: Callable[[object], bytes]) -> bytes
     if kind is dict and not is_kept(value):
         entries = cast("dict[object, object]", value)
         hinted = partial(encode_with_hints, encode=encode)
-        return join_map([(hinted(key), hinted(each)) for key, each in entries.items()])
+        return join_map([(hinted(key), hinted(item)) for key, item in entries.items()])
     if kind in (list, tuple, set, frozenset) and not is_kept(value):
-        parts = [encode_with_hints(each, encode) for each in cast("Collection[object]", value)]
+        parts = [encode_with_hints(item, encode) for item in cast("Collection[object]", value)]
         if kind is tuple:
             return HEADER_32.pack(ARRAY_32, len(parts)) + b"".join(parts)
-        return encode([Raw(each) for each in parts])
+        return encode([Raw(part) for part in parts])
     return encode(value)
 
 
@@ -82,7 +82,7 @@ def decode_with_hints(stored: bytes) -> object:
         pairs = split_map(stored)
         if any(is_unset_key(key) for key, _ in pairs):
             return Raw(stored)
-        return {_hashable(decode_with_hints(key)): decode_with_hints(each) for key, each in pairs}
+        return {_hashable(decode_with_hints(key)): decode_with_hints(item) for key, item in pairs}
     value = msgspec.msgpack.decode(stored)
     return _parse(value) if is_hinted else value
 

@@ -44,14 +44,14 @@ def with_types(value: object, encode: Callable[[object], bytes]) -> object:
     kind = type(value)
     if kind is dict:
         entries = cast("dict[object, object]", value)
-        pairs = [(key, with_types(each, encode)) for key, each in entries.items()]
+        pairs = [(key, with_types(item, encode)) for key, item in entries.items()]
         if all(type(key) in _KEYS for key, _ in pairs):
             return dict(pairs)
         return Ext(
-            PAIRS_EXTENSION, encode([(with_types(key, encode), each) for key, each in pairs])
+            PAIRS_EXTENSION, encode([(with_types(key, encode), item) for key, item in pairs])
         )
     if kind in (list, tuple, set, frozenset):
-        value = [with_types(each, encode) for each in cast("Iterable[object]", value)]
+        value = [with_types(item, encode) for item in cast("Iterable[object]", value)]
     if _has_fields(kind):
         return Ext(OBJECT_EXTENSION, encode([kind.__module__, kind.__qualname__, value]))
     code = _CODES.get(kind)

@@ -123,8 +123,8 @@ class TypedValues:
 def _has_rival_tuples(slot: Slot) -> bool:
     """Named tuples of different classes can be equal, so a comparison would miss a wrong class."""
     return any(
-        sum(is_named_tuple(class_of(record)) for record in each.records) > 1
-        for each in slot.reachable
+        sum(is_named_tuple(class_of(record)) for record in inner.records) > 1
+        for inner in slot.reachable
     )
 
 

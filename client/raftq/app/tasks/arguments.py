@@ -78,12 +78,12 @@ class Arguments:
         kinds = inspect.Parameter
         named = self.signature.parameters.values()
         self._positional = [
-            each.name
-            for each in named
-            if each.kind in (kinds.POSITIONAL_ONLY, kinds.POSITIONAL_OR_KEYWORD)
+            parameter.name
+            for parameter in named
+            if parameter.kind in (kinds.POSITIONAL_ONLY, kinds.POSITIONAL_OR_KEYWORD)
         ]
-        self._variadic = {each.kind: each.name for each in named}
-        required = [each.name for each in named if _is_required(each)]
+        self._variadic = {parameter.kind: parameter.name for parameter in named}
+        required = [parameter.name for parameter in named if _is_required(parameter)]
         is_plain = set(required) <= set(self._positional)
         self._counts = range(len(required), len(self._positional) + 1) if is_plain else range(0)
         """The numbers of positional arguments that are valid without binding the signature."""
@@ -159,7 +159,7 @@ class Arguments:
 
     @cached_property
     def secret_names(self) -> Collection[str]:
-        return [name for name, each in self._parameters.items() if each.is_secret]
+        return [name for name, parameter in self._parameters.items() if parameter.is_secret]
 
     def secret_places(
         self, args: Sequence[object], kwargs: Mapping[str, object], skipped: int = 0
@@ -174,7 +174,7 @@ class Arguments:
 
     def secret_defaults(self) -> list[object]:
         defaults = [self.signature.parameters[name].default for name in self.secret_names]
-        return [each for each in defaults if each is not inspect.Parameter.empty]
+        return [default for default in defaults if default is not inspect.Parameter.empty]
 
     def encode_result(self, value: object) -> bytes | None:
         """Encode a result, or raise UnstorableResult. None stays None."""
@@ -237,10 +237,10 @@ class Arguments:
         except InvalidTask:  # The annotations may name classes that are not defined yet.
             secret = self.names
         parameters = [
-            each.replace(default=HIDDEN)
-            if each.default is not each.empty and each.name in secret
-            else each
-            for each in self.signature.parameters.values()
+            parameter.replace(default=HIDDEN)
+            if parameter.default is not parameter.empty and parameter.name in secret
+            else parameter
+            for parameter in self.signature.parameters.values()
         ]
         return self.signature.replace(parameters=parameters)
 
@@ -324,8 +324,8 @@ class Arguments:
         return self._parameters[self._variadic[inspect.Parameter.VAR_POSITIONAL]]
 
     def parameter_named(self, name: str) -> Parameter:
-        found = self.signature.parameters.get(name)
-        if found is not None and found.kind in (
+        parameter = self.signature.parameters.get(name)
+        if parameter is not None and parameter.kind in (
             inspect.Parameter.POSITIONAL_OR_KEYWORD,
             inspect.Parameter.KEYWORD_ONLY,
         ):

@@ -142,9 +142,9 @@ class BatchTask(Task[[T], R], Generic[T, R]):
         """Decode the call of one item or, in a child process, a batch call."""
         if packed.extras.serializer != _CALL_FORMAT:
             return super()._read(packed, queue)
-        items = [msgspec.msgpack.decode(each, type=LeasedItem) for each in packed.args]
+        items = [msgspec.msgpack.decode(raw, type=LeasedItem) for raw in packed.args]
         read = super()._read
-        invocations = [read(envelope.unpack(each.payload), queue) for each in items]
+        invocations = [read(envelope.unpack(item.payload), queue) for item in items]
         return BatchCall(self, items, invocations).invocation()
 
 
@@ -172,7 +172,7 @@ class BatchCall:
         self._task = task
         self._items = items
         self._invocations = invocations
-        self.secrets: Final = SecretMask.union(each.secrets for each in invocations)
+        self.secrets: Final = SecretMask.union(invocation.secrets for invocation in invocations)
         self.errors: Final[dict[int, BaseException]] = {}
         """The exceptions of single items by position, once the call has run in this process."""
 
@@ -182,7 +182,7 @@ class BatchCall:
         shared = {
             name: value
             for name, value in first.headers.items()
-            if all(each.headers.get(name) == value for each in others)
+            if all(other.headers.get(name) == value for other in others)
         }
         batch = [
             BatchItem(UUID(bytes=item.task_id), item.attempt, item.token, invocation.headers)
@@ -200,14 +200,14 @@ class BatchCall:
 
     def payload(self) -> bytes:
         """Encode this call for a child process. The size limit of a task does not apply."""
-        items = [Raw(msgspec.msgpack.encode(each)) for each in self._items]
+        items = [Raw(msgspec.msgpack.encode(item)) for item in self._items]
         extras = envelope.Extras(serializer=_CALL_FORMAT, module=self._task._module)
         call = envelope.Envelope(VERSION, self._task.name, items, {}, extras)
         return msgspec.msgpack.encode(call)
 
     def run(self) -> bytes | Coroutine[Any, Any, bytes]:
         """Call the function. If that returns a coroutine, so does this."""
-        values = [each.args[0] if each.args else each.kwargs[_ITEM] for each in self._invocations]
+        values = [call.args[0] if call.args else call.kwargs[_ITEM] for call in self._invocations]
         results = cast("Callable[[list[object]], object]", self._task.function)(values)
         return self.complete(results) if inspect.iscoroutine(results) else self._encode(results)
 
@@ -277,9 +277,9 @@ class _ItemArguments(Arguments):
         hints = self._type_hints()
         parameters = inspect.signature(self._function).parameters.values()
         required = [
-            each.name
-            for each in parameters
-            if each.default is each.empty and each.kind <= each.POSITIONAL_OR_KEYWORD
+            param.name
+            for param in parameters
+            if param.default is param.empty and param.kind <= param.POSITIONAL_OR_KEYWORD
         ]
         # A decorator may supply earlier parameters.
         items = hints.get(required[-1] if required else next(iter(parameters)).name, Any)
@@ -310,9 +310,9 @@ def _without(annotation: Any, unwanted: type) -> Any:
     """Remove a class and its subclasses from a union. Return None if nothing is left."""
     is_union = get_origin(annotation) in (Union, UnionType)
     kept = tuple(
-        each
-        for each in (get_args(annotation) if is_union else [annotation])
-        if not (isinstance(each, type) and issubclass(each, unwanted))
+        member
+        for member in (get_args(annotation) if is_union else [annotation])
+        if not (isinstance(member, type) and issubclass(member, unwanted))
     )
     return cast(Any, Union)[kept] if kept else None
 

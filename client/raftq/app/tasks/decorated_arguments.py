@@ -22,7 +22,7 @@ def arguments_of(function: Callable[..., object], task: str, serializer: Seriali
     if not hasattr(function, "__wrapped__") or hasattr(function, "__signature__"):
         return Arguments(function, task, serializer)
     own = signature_of(function, follow_wrapped=False)
-    if _VARIADIC & {each.kind for each in own.parameters.values()}:
+    if _VARIADIC & {param.kind for param in own.parameters.values()}:
         return DecoratedArguments(function, task, serializer)
     return Arguments(function, task, serializer, own)
 
@@ -72,10 +72,10 @@ class DecoratedArguments(Arguments):
     def _relaxed(self) -> Arguments:
         """The same parameters, with all keyword-only ones made optional."""
         given = [
-            each.replace(default=None)
-            if each.kind is inspect.Parameter.KEYWORD_ONLY and each.default is each.empty
-            else each
-            for each in self.signature.parameters.values()
+            param.replace(default=None)
+            if param.kind is inspect.Parameter.KEYWORD_ONLY and param.default is param.empty
+            else param
+            for param in self.signature.parameters.values()
         ]
         signature = self.signature.replace(parameters=given)
         return Arguments(self._function, self._task, self._serializer, signature)

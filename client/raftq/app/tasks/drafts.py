@@ -1,7 +1,7 @@
 """Drafts, which are encoded tasks that have not been sent yet, and the code that sends them."""
 
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from types import MappingProxyType
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -10,23 +10,28 @@ from uuid import UUID
 from msgspec import structs
 
 from raftq._aliases import released_names
+from raftq.app.jobs.connections import ClusterAccess
 from raftq.app.jobs.job import Job, JobOwner
 from raftq.app.serialization import envelope
 from raftq.app.tasks.enqueue_hooks import EnqueueHook, entered
-from raftq.app.tasks.spreading import Spreading
 from raftq.client.async_client import AsyncClient
-from raftq.client.direct_calls import Inline
 from raftq.client.transport.task_ids import moved_to, take_unsent
 from raftq.protocol.commands import EnqueuePart
 from raftq.protocol.errors import Conflict
 from raftq.protocol.options import NewTask, TaskOptions
-from raftq.protocol.placement import HOME, spread_group
 from raftq.protocol.replies import EnqueuedTask
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 _NO_HOOKS: Final = nullcontext()
 _placing: Final = threading.RLock()
+
+
+class DraftSender(Protocol):
+    """The part of `Placement` that a draft needs."""
+
+    def send(self, access: ClusterAccess, draft: "Draft[R]") -> Job[R]: ...
+    def asend(self, client: AsyncClient, draft: "Draft[R]") -> Awaitable[Job[R]]: ...
 
 
 class Producer(JobOwner, Protocol):
@@ -36,9 +41,7 @@ class Producer(JobOwner, Protocol):
     def hooks(self) -> Sequence[EnqueueHook]: ...
 
     @property
-    def _spreading(self) -> Spreading | None:
-        """None unless the App has spread queues."""
-        ...
+    def _placement(self) -> DraftSender: ...
 
 
 @released_names("asend is_far is_movable job new_task place plan send with_options")
@@ -106,22 +109,13 @@ class Draft(Generic[R_co]):
 
     def _send(self) -> Job[R_co]:
         """Enqueue the task without entering the `sending` hooks, which the caller has done."""
-        if self._app._spreading is not None and spread_group(self._new_task.id) is not None:
-            return self._app._access.run(self._enqueue_spread)
-        return self._app._access.run(Inline(self._enqueue))
+        return self._app._placement.send(self._app._access, self)
 
     async def _asend(self) -> Job[R_co]:
-        """Async version of `_send`."""
-        client = await self._app._access.client()
-        if self._app._spreading is not None:
-            return await self._enqueue_spread(client)
-        return await self._enqueue(client)
+        """Async version of `send`."""
+        return await self._app._placement.asend(await self._app._access.client(), self)
 
-    async def _enqueue_spread(self, client: AsyncClient) -> Job[R_co]:
-        (job,) = await enqueue_drafts(client, [self], self._app._spreading)
-        return job
-
-    async def _enqueue(self, client: AsyncClient) -> Job[R_co]:
+    async def _send_alone(self, client: AsyncClient) -> Job[R_co]:
         try:
             (made,) = await client.enqueue_many(self.queue, [self._new_task])
         except Conflict:
@@ -157,17 +151,6 @@ class DraftBatch(Generic[R_co]):
     async def send(self, client: AsyncClient) -> R_co:
         return self._outcome(await send_drafts(client, self.drafts))
 
-    async def send_tasks(
-        self, client: AsyncClient, timeout: float | None = None
-    ) -> list[EnqueuedTask]:
-        """Send the drafts, and return the response for each of them in order."""
-        made = await send_drafts(client, self.drafts, timeout)
-        return [made[draft._new_task.id] for draft in self.drafts]
-
-    def outcome_of(self, made: Sequence[EnqueuedTask]) -> R_co:
-        ids = [draft._new_task.id for draft in self.drafts]
-        return self._outcome(dict(zip(ids, made, strict=True)))
-
     def outcome(self, made: Mapping[bytes, EnqueuedTask] = MappingProxyType({})) -> R_co:
         """Return the jobs. Tasks without a reply in `made` are treated as enqueued."""
         return self._outcome(made)
@@ -179,32 +162,6 @@ def around_sending(app: Producer, *queues: str) -> AbstractContextManager[object
         return _NO_HOOKS
     queue = queues[0] if len(set(queues)) == 1 else None
     return entered(hook.sending(queue, len(queues)) for hook in app.hooks)
-
-
-async def enqueue_drafts(
-    client: AsyncClient, drafts: Sequence[Draft[R]], spreading: Spreading | None = None
-) -> list[Job[R]]:
-    batch = DraftBatch(drafts, lambda made: [each._job(made[each._new_task.id]) for each in drafts])
-    if spreading is None or not drafts:
-        return await batch.send(client)
-    # The drafts that can still move join the others, so that the call stays atomic if possible.
-    fixed = next((each for each in drafts if not each._is_movable), None)
-    queues = {each.queue for each in drafts}
-    if any(each._is_far and each._is_movable for each in drafts):
-        group = HOME
-    elif fixed is None:
-        group = spreading.group_for(client, queues, len(drafts))
-    else:
-        group = spread_group(fixed._new_task.id) or HOME
-        group = group if group == HOME or _takes(client, group, queues) else HOME
-    for each in drafts:
-        each._place(group)
-    (jobs,) = await spreading.send(batch, queues, group, False, client)
-    return jobs
-
-
-def _takes(client: AsyncClient, group: int, queues: set[str]) -> bool:
-    return any(each.number == group for each in client._directory.candidates(queues))
 
 
 async def send_drafts(
@@ -251,8 +208,8 @@ def in_parts(tasks: Iterable[tuple[str, NewTask]]) -> list[EnqueuePart]:
     parts: dict[tuple[int, str], list[NewTask]] = {}
     for queue, task in tasks:
         parents = task.options.depends_on if task.options is not None else ()
-        depth = max((depths[each] + 1 for each in parents if each in depths), default=0)
+        depth = max((depths[parent] + 1 for parent in parents if parent in depths), default=0)
         depths[task.id] = depth
         parts.setdefault((depth, queue), []).append(task)
-    ordered = sorted(parts.items(), key=lambda each: each[0][0])
+    ordered = sorted(parts.items(), key=lambda part: part[0][0])
     return [EnqueuePart(queue, together) for (_, queue), together in ordered]

@@ -28,8 +28,8 @@ def entered(contexts: Iterable[AbstractContextManager[object]]) -> Generator[Non
     """Enter contexts in order, without letting any of them suppress an exception."""
     failure: BaseException | None = None
     with ExitStack() as stack:
-        for each in contexts:
-            stack.enter_context(each)
+        for context in contexts:
+            stack.enter_context(context)
         try:
             yield
         except BaseException as error:

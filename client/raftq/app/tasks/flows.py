@@ -18,8 +18,8 @@ from raftq._aliases import released_names
 from raftq.app.jobs.job import Job
 from raftq.app.serialization import envelope
 from raftq.app.tasks.drafts import Draft, DraftBatch, Producer, around_sending
-from raftq.app.tasks.options import CallOptions, Chained, Policy
-from raftq.app.tasks.spreading import NOT_SPREAD, is_far, placed, placed_id
+from raftq.app.tasks.options import CallOptions, Chained
+from raftq.app.tasks.placement import Placeable, Placement, are_spread
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.replies import EnqueuedTask
@@ -40,10 +40,12 @@ class FlowProducer(Producer, Protocol):
     """The part of an App that a workflow needs."""
 
     @property
+    def _placement(self) -> Placement: ...
+    @property
     def _builtin_tasks(self) -> Mapping[str, "TaskSource[Any]"]: ...
 
 
-class TaskSource(Protocol[R_co]):
+class TaskSource(Placeable, Protocol[R_co]):
     """The part of a task that a signature needs."""
 
     @property
@@ -52,12 +54,6 @@ class TaskSource(Protocol[R_co]):
     def queue(self) -> str: ...
     @property
     def task_name(self) -> str: ...
-
-    @property
-    def _policy(self) -> Policy: ...
-
-    @property
-    def _is_spread(self) -> bool: ...
     def options(self, **options: Unpack[CallOptions]) -> "TaskSource[R_co]": ...
     def _make_draft(
         self, args: tuple[object, ...], kwargs: Mapping[str, object], chained: Chained | None
@@ -125,38 +121,25 @@ class Flow(ABC, Generic[J_co]):
             OutcomeUnknown: The workflow may have been enqueued. A retry would create new tasks.
         """
         with around_sending(self.app, *self._queues()):
-            if self.app._spreading is not None and self._is_spread:
-                return self.app._spreading.enqueue(self._queues(), self._plan, self._is_far)
-            with placed(NOT_SPREAD):
-                plan = self._plan()
-            return self.app._access.run(plan.send)
+            return self.app._placement.enqueue(self.app._access, self._sources(), self._plan)
 
     async def aenqueue(self) -> J_co:
         """Async version of `enqueue`."""
         with around_sending(self.app, *self._queues()):
-            if self.app._spreading is not None and self._is_spread:
-                return await self.app._spreading.aenqueue(self._queues(), self._plan, self._is_far)
-            with placed(NOT_SPREAD):
-                plan = self._plan()
-            return await plan.send(await self.app._access.client())
+            return await self.app._placement.aenqueue(self.app._access, self._sources(), self._plan)
 
     @property
     def _is_spread(self) -> bool:
         """Whether the workflow may go to any Raft group, because all of its tasks may."""
-        sources = self._sources()
-        return bool(sources) and all(each._is_spread for each in sources)
-
-    @property
-    def _is_far(self) -> bool:
-        return any(is_far(each._policy) for each in self._sources())
-
-    def _sources(self) -> "list[TaskSource[Any]]":
-        """Return each task of the workflow, with its options."""
-        return []
+        return are_spread(self._sources())
 
     @abstractmethod
+    def _sources(self) -> "list[TaskSource[Any]]":
+        """Return each task of the workflow, with its options."""
+
     def _queues(self) -> list[str]:
         """Return the queue of each task."""
+        return [source.queue for source in self._sources()]
 
     @overload
     def __or__(self, other: "Single[R]") -> "Chain[R]": ...
@@ -181,9 +164,9 @@ class Single(Flow[Job[R_co]]):
         (end,) = built.ends
 
         def job(made: Mapping[bytes, EnqueuedTask]) -> Job[R_co]:
-            found = end._job(made.get(end._new_task.id))
-            found._flow_ids = [draft.id for draft in built.drafts]
-            return found
+            end_job = end._job(made.get(end._new_task.id))
+            end_job._flow_ids = [draft.id for draft in built.drafts]
+            return end_job
 
         return DraftBatch(built.drafts, job)
 
@@ -239,7 +222,8 @@ class Signature(Single[R_co]):
             draft = self._draft(args, before.chained(self._takes_results))
             return BuiltFlow([draft], [draft])
         takes = 0 if self._takes_results else None
-        draft = self._draft(args, Chained([placed_id(self.app._access.new_id())], takes))
+        last_join_id = self.app._placement.id_in_workflow(self.app._access.new_id())
+        draft = self._draft(args, Chained([last_join_id], takes))
         return BuiltFlow([*_joins(self.app, draft, before.tasks), draft], [draft])
 
     def _draft(self, args: tuple[object, ...], chained: Chained | None) -> Draft[R_co]:
@@ -248,9 +232,6 @@ class Signature(Single[R_co]):
     def _draft_for_failure(self) -> Draft[R_co]:
         """Return a draft whose first argument, the failure, is filled in later."""
         return self._draft(self._args, Chained((), 0 if self._takes_results else None))
-
-    def _queues(self) -> list[str]:
-        return [self._source.queue]
 
     def _sources(self) -> list[TaskSource[Any]]:
         return [self._source]
@@ -282,9 +263,6 @@ class WithCallback(Single[R_co]):
             (last,) = self._callback._build(Predecessors([end._new_task.id])).drafts
         return BuiltFlow([*built.drafts, last], built.ends)
 
-    def _queues(self) -> list[str]:
-        return [*self._work._queues(), *self._callback._queues()]
-
     def _sources(self) -> list[TaskSource[Any]]:
         return [*self._work._sources(), *self._callback._sources()]
 
@@ -311,18 +289,15 @@ class Chain(Single[R_co]):
     def _build(self, before: Predecessors) -> BuiltFlow:
         drafts: list[Draft[Any]] = []
         built = BuiltFlow([], [])
-        for each in self._work:
-            built = each._build(before)
+        for part in self._work:
+            built = part._build(before)
             drafts += built.drafts
             ends = [end._new_task.id for end in built.ends]
-            before = Predecessors(ends or before.tasks, each._is_group, is_empty=not ends)
+            before = Predecessors(ends or before.tasks, part._is_group, is_empty=not ends)
         return BuiltFlow(drafts, built.ends)
 
-    def _queues(self) -> list[str]:
-        return [queue for each in self._work for queue in each._queues()]
-
     def _sources(self) -> list[TaskSource[Any]]:
-        return [source for each in self._work for source in each._sources()]
+        return [source for part in self._work for source in part._sources()]
 
 
 class OpenChain:
@@ -378,22 +353,19 @@ class Group(Flow[list[Job[R]]]):
         return True
 
     def _build(self, before: Predecessors) -> BuiltFlow:
-        built = [each._build(before) for each in self._members]
+        built = [member._build(before) for member in self._members]
         return BuiltFlow(
-            [draft for each in built for draft in each.drafts],
-            [end for each in built for end in each.ends],
+            [draft for member in built for draft in member.drafts],
+            [end for member in built for end in member.ends],
         )
 
     def _plan(self) -> DraftBatch[list[Job[R]]]:
-        plans = [each._plan() for each in self._members]
-        drafts = [draft for each in plans for draft in each.drafts]
-        return DraftBatch(drafts, lambda made: [each.outcome(made) for each in plans])
-
-    def _queues(self) -> list[str]:
-        return [queue for each in self._members for queue in each._queues()]
+        plans = [member._plan() for member in self._members]
+        drafts = [draft for plan in plans for draft in plan.drafts]
+        return DraftBatch(drafts, lambda made: [plan.outcome(made) for plan in plans])
 
     def _sources(self) -> list[TaskSource[Any]]:
-        return [source for each in self._members for source in each._sources()]
+        return [source for member in self._members for source in member._sources()]
 
 
 def _check_parts(parts: Iterable[object]) -> None:
@@ -407,14 +379,14 @@ def not_a_workflow(part: object) -> InvalidRequest:
     if isinstance(part, OpenChain):
         return InvalidRequest(_NO_FINAL_TASK)
     if name := getattr(part, "task_name", None):
-        found = f"the task {name!r}; write {name}.s(…)"
+        got = f"the task {name!r}; write {name}.s(…)"
     elif isinstance(part, Draft):
-        found = "a draft; write task.s(…) instead of task.draft(…)"
+        got = "a draft; write task.s(…) instead of task.draft(…)"
     elif isinstance(part, Job):
-        found = "a job; write task.s(…) instead of task.enqueue(…)"
+        got = "a job; write task.s(…) instead of task.enqueue(…)"
     else:
-        found = f"{type(part).__name__}; write task.s(…), or app.group(…) for parallel tasks"
-    return InvalidRequest(f"a workflow consists of signatures, chains and groups, but got {found}")
+        got = f"{type(part).__name__}; write task.s(…), or app.group(…) for parallel tasks"
+    return InvalidRequest(f"a workflow consists of signatures, chains and groups, but got {got}")
 
 
 def _joins(app: FlowProducer, end: Draft[Any], parents: Sequence[bytes]) -> list[Draft[Any]]:
@@ -433,7 +405,7 @@ def _joins(app: FlowProducer, end: Draft[Any], parents: Sequence[bytes]) -> list
     for at in range(0, len(parents), limits.PARENTS_MAX):
         members = parents[at : at + limits.PARENTS_MAX]
         parts.append(part._make_draft((), {}, Chained(members, len(members))))
-    ids = [each._new_task.id for each in parts]
+    ids = [join._new_task.id for join in parts]
     return [*parts, last._make_draft((), {"is_of_joins": True}, Chained(ids, len(ids)))]
 
 

@@ -43,17 +43,17 @@ def limit_of(options: Mapping[str, Any]) -> KeyLimit | None:
 
 def declared_limits(tasks: Iterable[LimitedTask]) -> dict[str, KeyLimit]:
     """Return the tasks' limits by key, or raise InvalidRequest if two tasks disagree."""
-    found: dict[str, KeyLimit] = {}
+    by_key: dict[str, KeyLimit] = {}
     for task in tasks:
         if task._limit is None:
             continue
         key = str(task._policy.forwarded["limit_key"])
-        if found.setdefault(key, task._limit) != task._limit:
+        if by_key.setdefault(key, task._limit) != task._limit:
             raise InvalidRequest(
                 f"two tasks set different limits for the key {key!r}; set it on only one, or "
                 "give them a limit_key each"
             )
-    return found
+    return by_key
 
 
 async def sync_limits(
@@ -66,7 +66,7 @@ async def sync_limits(
     """
     if not limits:
         return []
-    stored = {each.key: each.limit for each in await client.limits()}
+    stored = {entry.key: entry.limit for entry in await client.limits()}
     changed: list[str] = []
     for key, limit in limits.items():
         before = stored.get(key, KeyLimit())

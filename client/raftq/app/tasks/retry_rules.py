@@ -29,7 +29,7 @@ class RetryRules:
         """Classify one exception. A class that matches a group around it also matches it."""
 
         def matches(classes: Exceptions) -> bool:
-            return any(isinstance(each, classes) for each in path)
+            return any(isinstance(link, classes) for link in path)
 
         if matches(RetryLater):
             return False
@@ -43,10 +43,10 @@ ALWAYS: Final = RetryRules()
 
 def _classes(name: str, given: Exceptions) -> tuple[type[BaseException], ...]:
     classes = given if isinstance(given, tuple) else (given,)
-    for each in cast("tuple[object, ...]", classes):
-        if not (isinstance(each, type) and issubclass(each, BaseException)):
+    for kind in cast("tuple[object, ...]", classes):
+        if not (isinstance(kind, type) and issubclass(kind, BaseException)):
             raise InvalidTask(
-                f"{name} has {each!r}, which is not an exception class; write for example "
+                f"{name} has {kind!r}, which is not an exception class; write for example "
                 f"{name}=(ConnectionError, TimeoutError)"
             )
     return classes
@@ -59,6 +59,6 @@ def terms(error: BaseException, retrying: RetryRules = ALWAYS) -> tuple[int | No
     """
     if retrying.is_final(error):
         return None, True
-    requests = [each for path in paths(error) for each in path if isinstance(each, RetryLater)]
-    delays_ms = [each.delay_ms for each in requests if each.delay_ms is not None]
+    requests = [link for path in paths(error) for link in path if isinstance(link, RetryLater)]
+    delays_ms = [request.delay_ms for request in requests if request.delay_ms is not None]
     return max(delays_ms, default=None), False

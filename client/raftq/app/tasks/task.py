@@ -34,9 +34,9 @@ from raftq.app.tasks.arguments import Arguments
 from raftq.app.tasks.batch_item import BatchItem
 from raftq.app.tasks.debounce import Debouncing, default_key
 from raftq.app.tasks.decorated_arguments import arguments_of
-from raftq.app.tasks.drafts import Draft, DraftBatch, Producer, around_sending
+from raftq.app.tasks.drafts import Draft, DraftBatch, around_sending
 from raftq.app.tasks.enqueue_hooks import Outgoing
-from raftq.app.tasks.flows import Signature, not_a_workflow
+from raftq.app.tasks.flows import FlowProducer, Signature, not_a_workflow
 from raftq.app.tasks.functions import check_function, check_not_method, without_staticmethod
 from raftq.app.tasks.limits import limit_of
 from raftq.app.tasks.options import (
@@ -49,8 +49,8 @@ from raftq.app.tasks.options import (
     checked_options,
 )
 from raftq.app.tasks.patterns import patterns_of
+from raftq.app.tasks.placement import Placement
 from raftq.app.tasks.retry_rules import RetryRules
-from raftq.app.tasks.spreading import is_far
 from raftq.client.arguments import ids
 from raftq.client.arguments.error_messages import checked_name
 from raftq.client.arguments.ids import AnyId, task_uuid
@@ -58,7 +58,7 @@ from raftq.client.arguments.task_options import read_option
 from raftq.common.scripts import importable_name
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest, NoLeader
-from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.options import Backoff, NewTask, TaskOptions
 from raftq.protocol.wire.envelope import MSGPACK, PADDING, json_value
 from raftq.protocol.wire.scheduled_calls import SCHEDULE_HEADER
 
@@ -100,11 +100,31 @@ class Invocation(Struct, frozen=True):
     """The items, if this calls a batch function."""
 
 
+class TaskOwner(FlowProducer, Protocol):
+    """The part of an App that its tasks need. App itself is built on this module."""
+
+    @property
+    def addresses(self) -> str | Sequence[str] | None: ...
+    @property
+    def tasks(self) -> Mapping[str, "Task[..., Any]"]: ...
+    @property
+    def backoff(self) -> Backoff | None: ...
+    def _resolve_task(self, packed: envelope.Envelope) -> "Task[..., Any]": ...
+
+
+class AppView(TaskOwner, Protocol):
+    """The type of `task.app` and the like. Users may call any other method of App through it."""
+
+    def __getattr__(self, name: str) -> Any: ...
+
+
 class Declarer(Protocol):
     """An App, or the set of shared tasks."""
 
     @property
-    def _owner(self) -> Any: ...
+    def _owner(self) -> TaskOwner: ...
+    @property
+    def _placement(self) -> Placement: ...
 
 
 @released_names("is_spread make_draft policy")
@@ -117,9 +137,9 @@ class Enqueueable(Generic[P, R]):
         self._policy: Final = policy
 
     @property
-    def app(self) -> Any:
-        """The task's App. It is typed as Any because App is built on this module."""
-        return self._task._declarer._owner
+    def app(self) -> AppView:
+        """The task's App."""
+        return self._task._declarer._owner  # type: ignore[return-value]
 
     @property
     def queue(self) -> str:
@@ -155,16 +175,14 @@ class Enqueueable(Generic[P, R]):
         for rule in policy.rules:
             rule.check(task.name, task._arguments.names)
         # A shared task may have no App yet. `_make_draft` checks the options again.
-        if (spreading := getattr(task._declarer, "_spreading", None)) is not None:
-            spreading.check(task.name, policy)
+        task._declarer._placement.check(task.name, policy)
         return Enqueueable(task, policy, overrides)
 
     @property
     def _is_spread(self) -> bool:
         """Whether a call may go to any Raft group. See `App(spread=…)`."""
-        spreading = self.app._spreading
-        has_id = self._overrides.get("id") is not None
-        return spreading is not None and spreading.covers(self._policy) and not has_id
+        placement = self._task._declarer._owner._placement
+        return placement.covers(self._policy) and self._overrides.get("id") is None
 
     def _plan_call(
         self, args: tuple[object, ...], kwargs: Mapping[str, object]
@@ -184,36 +202,35 @@ class Enqueueable(Generic[P, R]):
             UnavailableError: The task was not enqueued, for example because no node is reachable.
             OutcomeUnknown: The task may have been enqueued. Use `draft` to retry safely.
         """
-        app: Producer = self.app
+        app = self._task._declarer._owner
         try:
             with around_sending(app, self.queue):
-                if app._spreading is not None and self._is_spread:
+                if self._is_spread:  # It is drafted again if its group takes no tasks.
                     plan = partial(self._plan_call, args, kwargs)
-                    return app._spreading.enqueue([self.queue], plan, is_far(self._policy))
+                    return app._placement.enqueue(app._access, [self], plan)
                 return self._make_draft(args, kwargs)._send()
         except NoLeader as error:
-            shorten_traceback(error, self.app.addresses)
+            shorten_traceback(error, app.addresses)
             raise
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Async version of `enqueue`."""
-        app: Producer = self.app
+        app = self._task._declarer._owner
         try:
             with around_sending(app, self.queue):
-                if app._spreading is not None and self._is_spread:
+                if self._is_spread:
                     plan = partial(self._plan_call, args, kwargs)
-                    return await app._spreading.aenqueue([self.queue], plan, is_far(self._policy))
+                    return await app._placement.aenqueue(app._access, [self], plan)
                 return await self._make_draft(args, kwargs)._asend()
         except NoLeader as error:
-            shorten_traceback(error, self.app.addresses)
+            shorten_traceback(error, app.addresses)
             raise
 
     def draft(self, *args: P.args, **kwargs: P.kwargs) -> Draft[R]:
         """Return a call to enqueue later, on its own or with `App.enqueue_many`."""
-        draft = self._make_draft(args, kwargs)
-        # Hooks have seen the id.
-        draft._is_movable = self._is_spread and not self.app.hooks
-        draft._is_far = draft._is_movable and is_far(self._policy)
+        app, draft = self._task._declarer._owner, self._make_draft(args, kwargs)
+        if not app.hooks:  # Hooks have seen the id.
+            app._placement.let_move(draft, self)
         return draft
 
     def s(self, *args: Any, **kwargs: Any) -> Signature[R]:
@@ -228,14 +245,13 @@ class Enqueueable(Generic[P, R]):
     ) -> Draft[R]:
         """Choose the id, call the `enqueuing` hooks, encode the arguments and apply the options."""
         task, policy, overrides = self._task, self._policy, self._overrides
-        app: Producer = task._declarer._owner
+        app = task._declarer._owner
         given = overrides.get("id")
         task_id = app._access.new_id() if given is None else read_option("id", given, ids.task_id)
-        if app._spreading is not None:
-            app._spreading.check(task.name, policy)
-            if self._is_spread:
-                task_id = app._spreading.new_id(task_id, policy)
-        headers = read_option("headers", overrides.get("headers", {}), dict)
+        task_id = app._placement.id_for(task_id, task.name, self)
+        headers: dict[str, str] = {}
+        if "headers" in overrides:
+            headers = read_option("headers", overrides["headers"], dict)
         if app.hooks:
             outgoing = Outgoing(UUID(bytes=task_id), task.name, policy.queue, headers)
             for hook in app.hooks:
@@ -243,7 +259,7 @@ class Enqueueable(Generic[P, R]):
             headers = outgoing.headers
         _check_headers(headers)
         if SCHEDULE_HEADER in headers:  # A task that forwards its headers does not enqueue a tick.
-            headers = {name: each for name, each in headers.items() if name != SCHEDULE_HEADER}
+            headers = {name: value for name, value in headers.items() if name != SCHEDULE_HEADER}
         task._check_keys(policy)
         payload = task._payload(
             args,
@@ -495,7 +511,7 @@ class Task(Enqueueable[P, R]):
         skipped = 0 if extras.takes is None else 1
         read = bytes if extras.serializer == MSGPACK else envelope.wrapped_argument
         call = envelope.with_details(packed)
-        named = {key: read(each) for key, each in call.kwargs.items()} if call.kwargs else {}
+        named = {key: read(raw) for key, raw in call.kwargs.items()} if call.kwargs else {}
         positional = [*map(read, call.args)]
         try:
             args, kwargs = self._arguments.decode(
@@ -503,7 +519,7 @@ class Task(Enqueueable[P, R]):
             )
         except InvalidArguments as error:
             # The decoder may quote an argument that only the producer declared as secret.
-            given = {key: read(each) for key, each in packed.kwargs.items()}
+            given = {key: read(raw) for key, raw in packed.kwargs.items()}
             stored = _values_at(extras.secret, [*map(read, packed.args)], given)
             texts = [extras.exact.get(place) for place in extras.secret]
             mask = SecretMask([*map(json_value, stored), *texts])

@@ -113,7 +113,7 @@ class InlineCall:
         secrets = self.invocation.secrets
         if isinstance(error, RunStopped):
             self.ending = error
-        elif all(isinstance(each, _FAILURES) for each in leaves(error)):
+        elif all(isinstance(leaf, _FAILURES) for leaf in leaves(error)):
             self.error, self.ending = error, failed(error, self.invocation.task._retrying, secrets)
         else:
             raise error

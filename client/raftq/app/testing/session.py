@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from datetime import datetime
 from functools import partial
 from time import time_ns
-from typing import Any, ClassVar, Final, Self, TypeAlias
+from typing import Any, ClassVar, Final, Self, TypeAlias, cast
 
 from msgspec import structs
 
@@ -19,7 +19,7 @@ from raftq.app.running.context import current
 from raftq.app.serialization import envelope
 from raftq.app.tasks.batch import batch_queues
 from raftq.app.tasks.limits import declared_limits, sync_limits
-from raftq.app.tasks.task import Task
+from raftq.app.tasks.task import AppView, Task
 from raftq.app.testing.attempt import InlineAttempt
 from raftq.app.testing.call import InlineCall
 from raftq.app.testing.memory_access import (
@@ -94,8 +94,8 @@ class Testing:
             raise InvalidRequest(f"start is {start}; it needs a time zone, such as tzinfo=UTC")
         start_ms = time_ns() // 1_000_000 if start is None else int(start.timestamp() * 1_000)
         self._app: Final = app
-        self.app: Final[Any] = app
-        """The App under test. It is typed as Any because App is built on this module."""
+        self.app: Final = cast(AppView, app)
+        """The App under test."""
         self._cluster: Final[MemoryCluster] = open_cluster(start_ms)
         self._access = MemoryAccess(self._cluster)
         self._live: ClusterAccess | None = None
