@@ -24,8 +24,8 @@ from raftq.client.arguments.times import seconds
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.client.consuming.outages import OUTAGE, until_done
 from raftq.client.methods.values import FoundValues
-from raftq.client.transport.dialling import is_cluster_unreachable
 from raftq.protocol import limits
+from raftq.protocol.errors import ErrorReason
 from raftq.protocol.result_keys import celery_key, pointer_key
 
 _log = logging.getLogger(__name__)
@@ -227,7 +227,7 @@ class Backend(KeyValueStoreBackend):
         return result
 
     def add_pending_results(self, results: Iterable[Any], weak: bool = False) -> list[Any]:
-        return [self.add_pending_result(each, weak) for each in results]
+        return [self.add_pending_result(result, weak) for result in results]
 
     def remove_pending_result(self, result: Any) -> Any:
         self._callbacks.remove(result)
@@ -256,7 +256,7 @@ class Backend(KeyValueStoreBackend):
         interval: float = 0.5,
         **options: Any,
     ) -> Iterator[tuple[str, Any]]:
-        left = {self._name(self.get_key_for_task(each)): each for each in task_ids}
+        left = {self._name(self.get_key_for_task(task_id)): task_id for task_id in task_ids}
         with_callbacks = {
             self._name(self.get_key_for_task(task_id)): results
             for task_id, results in by_task_id(self._callbacks.unwatched()).items()
@@ -266,12 +266,12 @@ class Backend(KeyValueStoreBackend):
         ready_states: Any = options.get("READY_STATES", states.READY_STATES)
         wait = None
         while left and (iterations := iterations - 1) >= 0:
-            found = self._written(list(left | with_callbacks), after, wait, ends_at)
-            after = found.index or after
+            written = self._written(list(left | with_callbacks), after, wait, ends_at)
+            after = written.index or after
             if options.get("on_interval"):  # This raises a parent's error, which takes precedence.
                 options["on_interval"]()
             finished: list[tuple[str, Any]] = []
-            for name, stored in found.items():
+            for name, stored in written.items():
                 meta: Any = self.decode_result(stored)
                 if name in left and options.get("on_message"):
                     options["on_message"](meta)
@@ -298,7 +298,7 @@ class Backend(KeyValueStoreBackend):
             return self.cluster.client.values(names, after=after, wait=wait or 0, timeout=timeout)
         except UnavailableError as error:
             may_fail = wait is None and ends_at == inf and not self.always_retry
-            if may_fail and is_cluster_unreachable(error):
+            if may_fail and error.has_reason(ErrorReason.UNREACHABLE):
                 raise
             return FoundValues()  # Keep waiting for the result during an outage.
 

@@ -22,6 +22,7 @@ from raftq.client.transport.credentials import (
     ClientCredentials,
     client_credentials,
     credentials,
+    read_token_file,
 )
 from raftq.client.transport.urls import SYSTEM_CA, UrlParts, is_url_file, parse_url
 from raftq.common.text_files import NotUtf8, decode_text, read_settings
@@ -71,14 +72,10 @@ class ClientSettings:
             return self.url_token, self.tls_ca.value
         if self.token_file.origin in (TOKEN_VARIABLE, TOKEN_FILE_VARIABLE):
             return client_credentials(environment)[0], self.tls_ca.value
-        if self.token_file.value is None:
+        if not self.token_file.value:
             return None, self.tls_ca.value
-        try:
-            token, _ = client_credentials({TOKEN_FILE_VARIABLE: self.token_file.value})
-        except InvalidRequest as error:
-            reason = error.message.removeprefix(f"{TOKEN_FILE_VARIABLE} is ")
-            raise InvalidRequest(f"{self.token_file.origin}: token_file is {reason}") from None
-        return token, self.tls_ca.value
+        setting = f"{self.token_file.origin}: token_file"
+        return read_token_file(Path(self.token_file.value), setting) or None, self.tls_ca.value
 
 
 def client_settings(option: str, environment: Mapping[str, str]) -> ClientSettings:

@@ -120,10 +120,9 @@ def fail(error: "RaftqError", advice: Advice = NO_ADVICE) -> NoReturn:
 
 def error_sentence(error: "RaftqError") -> str:
     """Return an error's message followed by its code."""
-    # The node's advice is meant for programs, which know the ids of their requests.
-    message = error.message.replace("; repeat with the same ids", "")
-    if error.code == "unknown_method":  # So is its list of all methods.
-        message = message.partition("; there are: ")[0]
+    from raftq.protocol.error_texts import for_people
+
+    message = for_people(error.code, error.message)
     return f"{usage.with_option_name(message)} [{error.code}]"
 
 

@@ -1,6 +1,5 @@
 """Format a durable task's steps and their failures, its unread signals and what it waits for."""
 
-import re
 from collections.abc import Iterator
 from itertools import groupby
 from typing import Final
@@ -9,6 +8,7 @@ from uuid import UUID
 from raftq.cli import output, times
 from raftq.cli.output import counted, safe
 from raftq.cli.terminal import Toned
+from raftq.protocol.error_texts import CANCELLED_STEP, was_retried
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.steps import (
     SECRET_VALUE_PREFIX,
@@ -22,9 +22,6 @@ from raftq.protocol.wire import envelope
 
 _FAILURES_AT_EACH_END: Final = 3
 """Of a long run of failures, only this many are shown at its start and at its end."""
-_CANCELLED: Final = "cancelled by the task"
-_RETRIED: Final = re.compile(r"try \d+ of \d+: ")
-"""How a worker words a cancelled step, and a failed try that is followed by another."""
 
 
 def signal_names(wait: Wait) -> str:
@@ -78,7 +75,7 @@ def print_steps(found: StepList, state: TaskState | None) -> None:
 
 
 def _reaches_task_again(failure: FailedStep) -> bool:
-    return failure.is_replayed and not _RETRIED.match(failure.error)
+    return failure.is_replayed and not was_retried(failure.error)
 
 
 def _in_order(found: StepList) -> list[RecordedStep | FailedStep]:
@@ -99,7 +96,7 @@ def _rows(found: StepList, may_replay: bool) -> Iterator[tuple[object, ...]]:
         name, at = safe(record.name), times.short_timestamp(record.at_ms)
         if isinstance(record, RecordedStep):
             return name, _outcome(record), at, _step_value(record)
-        outcome = "cancelled" if record.error == _CANCELLED else "failed"
+        outcome = "cancelled" if record.error == CANCELLED_STEP else "failed"
         if may_replay and record.is_replayed:
             outcome += " (replayed)" if _reaches_task_again(record) else " (retried)"
         elif may_replay and newest[record.name] is record:

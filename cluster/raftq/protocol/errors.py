@@ -8,6 +8,9 @@ message.
 from collections.abc import Mapping
 from typing import ClassVar, Final, TypeAlias
 
+from raftq.protocol.error_texts import ErrorReason as ErrorReason
+from raftq.protocol.error_texts import reason_in
+
 ErrorDetail: TypeAlias = int | str | None
 
 
@@ -25,6 +28,10 @@ class RaftqError(Exception):
         super().__init__(message)
         self.message: Final = message
         self.facts: Final[Mapping[str, ErrorDetail]] = facts
+
+    def has_reason(self, reason: ErrorReason) -> bool:
+        """Return whether the detail `reason`, which refines the code, has this value."""
+        return self.facts.get("reason") == reason
 
 
 class InternalError(RaftqError):
@@ -221,12 +228,11 @@ class RemovedFromCluster(StorageError):
 
 
 def _classes_by_code(base: type[RaftqError]) -> dict[str, type[RaftqError]]:
-    found = {base.code: base}
+    classes = {base.code: base}
     for subclass in base.__subclasses__():
-        found.update(
-            (code, cls) for code, cls in _classes_by_code(subclass).items() if code not in found
-        )
-    return found
+        for code, cls in _classes_by_code(subclass).items():
+            classes.setdefault(code, cls)
+    return classes
 
 
 ERRORS_BY_CODE: Final[Mapping[str, type[RaftqError]]] = {
@@ -239,7 +245,10 @@ def error_from_code(code: str, message: str, details: Mapping[str, ErrorDetail])
     """Return the typed error for a code from the wire.
 
     An unknown code from a newer server becomes `InternalError`, with the code in `unknown_code`.
+    An error from a released node or from the state machine gets the reason that it lacks.
     """
+    if "reason" not in details and (reason := reason_in(code, message)):
+        details = {**details, "reason": reason.value}
     cls = ERRORS_BY_CODE.get(code)
     if cls is None:
         return InternalError(message, **{**details, "unknown_code": code})

@@ -17,8 +17,7 @@ ADDRESSES_MAX: Final = 16
 GroupNumber: TypeAlias = Annotated[int, Meta(ge=1, le=limits.GROUPS_MAX - 1)]
 Addresses: TypeAlias = Annotated[list[PeerAddress], Meta(min_length=1, max_length=ADDRESSES_MAX)]
 
-# These texts are part of the protocol. A rejection in the log has only a code and a message, and
-# released clients would read a new code as an internal error.
+# These texts never change: they are replicated state, and released clients match them.
 OTHER_GROUP: Final = "belongs to another group"
 NEEDS_ALL_GROUPS: Final = "is spread over several groups"
 TAKES_NO_TASKS: Final = "this group takes no new tasks"

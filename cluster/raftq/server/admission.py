@@ -28,6 +28,7 @@ from raftq.protocol.cron_syntax import portable_cron
 from raftq.protocol.errors import (
     Conflict,
     DiskFull,
+    ErrorReason,
     InvalidRequest,
     NotReady,
     QueueFull,
@@ -152,7 +153,7 @@ def _for_version(command: ClientCommand, version: int) -> ClientCommand:
     gates = [*_gates_of_fields(command), *LOGGED[type(command)].gates]
     if closed := [gate for gate in gates if version < gate.version]:
         gate = min(closed, key=_precedence)
-        raise gate.error(f"{gate.feature} {NEEDS_ALL_NODES}")
+        raise gate.error(f"{gate.feature} {NEEDS_ALL_NODES}", reason=ErrorReason.NEEDS_UPGRADE)
     if type(command) is SetResult and version < ENTRY_VERSION_6:
         return SetValue(*structs.astuple(command))
     return command

@@ -32,6 +32,7 @@ from raftq.protocol.commands import (
 from raftq.protocol.errors import (
     CommitTimeout,
     Conflict,
+    ErrorReason,
     LeadershipLost,
     NotLeader,
     NotReady,
@@ -192,7 +193,8 @@ class EvictedTasks:
             if outcomes:
                 raise Conflict(
                     f"depending on task {outcomes[0].uuid}, which has left memory, "
-                    f"{NEEDS_ALL_NODES}"
+                    f"{NEEDS_ALL_NODES}",
+                    reason=ErrorReason.NEEDS_UPGRADE,
                 )
 
     def _evicted(self, task_ids: Sequence[bytes]) -> list[bytes]:

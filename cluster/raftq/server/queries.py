@@ -31,6 +31,7 @@ from raftq.protocol.calls import (
     WorkersCall,
 )
 from raftq.protocol.errors import (
+    ErrorReason,
     ForgottenTask,
     InvalidRequest,
     NotLeader,
@@ -290,7 +291,9 @@ def _not_found(machine: Machine, task_id: TaskId) -> RaftqError:
     if machine.was_forgotten(task_id):
         return ForgottenTask("the task finished, but its outcome has been evicted")
     if (group := machine.groups.other_group(task_id)) is not None:
-        return other_group_error(task_id, group)
+        return InvalidRequest(
+            other_group_error(task_id, group).message, reason=ErrorReason.OTHER_GROUP
+        )
     return UnknownTask(NO_SUCH_TASK)
 
 

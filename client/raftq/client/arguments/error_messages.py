@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from raftq.client.arguments.spellings import DOCUMENTED_SPELLINGS
 from raftq.client.arguments.times import in_words
-from raftq.protocol.errors import InvalidRequest, PayloadTooLarge
+from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import NAME_PATTERN
 from raftq.protocol.vocabulary import PATTERN_WORDS
 from raftq.protocol.vocabulary import translate_option_name as translate_option_name
@@ -49,24 +49,15 @@ _CONTAINER_FIELDS: Final = frozenset(
 """Fields that only contain other fields and are not keywords themselves."""
 
 
-def rephrase_for_caller(
-    error: InvalidRequest | PayloadTooLarge, call: Struct
-) -> InvalidRequest | PayloadTooLarge:
-    """Rephrase a codec error for the caller."""
-    if isinstance(error, PayloadTooLarge):
-        return PayloadTooLarge(error.message.partition(" (")[0], **error.facts)
-    return InvalidRequest(describe_invalid_value(error.message, call), **error.facts)
-
-
 def describe_invalid_value(text: str, sent: Struct) -> str:
     """Rephrase msgspec's error about `sent` with keyword names, if the error contains a path."""
-    found = _PROBLEM.search(text)
-    if found is None:
+    problem = _PROBLEM.search(text)
+    if problem is None:
         return text
-    names, value = _follow_path(sent, found["path"])
+    names, value = _follow_path(sent, problem["path"])
     is_time = bool(names) and names[-1].endswith("_ms")
     keywords = [_keyword(name) for name in names if name not in _CONTAINER_FIELDS]
-    what = _problem(found["what"].replace("\\\\", "\\"), value, is_time)
+    what = _problem(problem["what"].replace("\\\\", "\\"), value, is_time)
     return f"{': '.join(keywords[:2]) or 'the call'} {what}"
 
 

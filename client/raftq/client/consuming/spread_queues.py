@@ -17,7 +17,7 @@ from raftq.client.consuming.presence import announced
 from raftq.client.groups.by_task import from_all
 from raftq.client.groups.directory import RaftGroup
 from raftq.client.methods.base import is_unknown_call
-from raftq.protocol.errors import Forbidden, RaftqError, RequestError
+from raftq.protocol.errors import ErrorReason, Forbidden, RaftqError, RequestError
 from raftq.protocol.groups import SpreadQueue
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.placement import HOME
@@ -31,7 +31,6 @@ _RETRY_SECONDS: Final = 3.0
 _CALL_SECONDS: Final = 5.0
 _START_SECONDS: Final = 3 * TURN_SECONDS
 """How long a new worker with several queues waits for the groups before it leases from some."""
-_NOT_UPGRADED: Final = "needs every node"
 
 
 async def declare(client: AsyncClient, queues: Collection[str]) -> bool:
@@ -45,7 +44,7 @@ async def declare(client: AsyncClient, queues: Collection[str]) -> bool:
             with suppress(Forbidden):  # The workers whose token covers this queue declare it.
                 await client.spread_queue(queue, timeout=_CALL_SECONDS)
         except RequestError as error:
-            if is_unknown_call(error) or _NOT_UPGRADED in error.message:
+            if is_unknown_call(error) or error.has_reason(ErrorReason.NEEDS_UPGRADE):
                 return False
             raise
     return True
@@ -91,7 +90,7 @@ class SpreadQueues:
     def poller_of(self, queues: Sequence[str]) -> GroupLeases:
         """Return what leases from these queues in all groups that have them."""
         if (poller := self._pollers.get(key := tuple(queues))) is None:
-            spread = [each for each in key if each in self._queues]
+            spread = [queue for queue in key if queue in self._queues]
 
             def sources() -> dict[int, Sequence[str]]:
                 wanted: dict[int, Sequence[str]] = {HOME: key} if self.may_use_home() else {}
@@ -116,7 +115,7 @@ class SpreadQueues:
                 if not (directory.has_groups and directory.home.view):
                     await directory.refresh(_START_SECONDS)
                 self._has_news.set()
-                while any(each.number not in self._prepared for each in directory.live[1:]):
+                while any(group.number not in self._prepared for group in directory.live[1:]):
                     self._has_prepared.clear()
                     await self._has_prepared.wait()
         self._is_starting = False
@@ -131,7 +130,7 @@ class SpreadQueues:
                 try:
                     return await poll
                 finally:
-                    self._home_polls = [each for each in self._home_polls if each is not scope]
+                    self._home_polls = [poll for poll in self._home_polls if poll is not scope]
         return None
 
     async def run(self) -> None:
@@ -157,7 +156,7 @@ class SpreadQueues:
             tasks = [declaring, *followers.values()]
             for task in tasks:
                 task.cancel()
-            closing = [each.close() for each in self._pollers.values()]
+            closing = [poller.close() for poller in self._pollers.values()]
             await asyncio.gather(asyncio.wait(tasks), *closing)
 
     async def _keep_declared(self) -> None:
@@ -179,7 +178,7 @@ class SpreadQueues:
     async def _follow(self, group: RaftGroup) -> None:
         """Announce the worker to a group and give it the queues' settings, until it is retired."""
         about = self._about and structs.replace(
-            self._about, queues=[each for each in self._about.queues if each in self._queues]
+            self._about, queues=[queue for queue in self._about.queues if queue in self._queues]
         )
         try:
             async with announced(self._client.group(group.number), self._terms.worker, about):
@@ -214,8 +213,8 @@ class SpreadQueues:
         if missing and not (group.view and group.view.is_retired):
             # A restored group runs tasks once it has one copy, and their follow-ups need the rest.
             table = await directory.refresh(_CALL_SECONDS)
-            copies = [SpreadQueue(each) for each in table.queues if each.queue in missing]
-            await from_all([group.call(each, _CALL_SECONDS) for each in copies])
+            copies = [SpreadQueue(spread) for spread in table.queues if spread.queue in missing]
+            await from_all([group.call(copy, _CALL_SECONDS) for copy in copies])
             await directory.read(group, _CALL_SECONDS)
 
     def _find_missed_pauses(self, group: RaftGroup) -> bool:

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Ack, Checkpoint, Sweep
-from raftq.protocol.errors import CommitTimeout, Conflict, LeaseLost
+from raftq.protocol.errors import CommitTimeout, Conflict, ErrorReason, LeaseLost
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.groups import TAKES_NO_TASKS
 from raftq.protocol.operations import calls_with
@@ -55,5 +55,6 @@ async def call_unless_abandoned(
         )
     raise Conflict(
         f"{TAKES_NO_TASKS}: it is retired, or has not finished joining; enqueue a new task, which "
-        "goes to another group"
+        "goes to another group",
+        reason=ErrorReason.GROUP_CLOSED.value,
     )

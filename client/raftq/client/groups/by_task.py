@@ -20,6 +20,7 @@ from raftq.protocol.commands import (
 )
 from raftq.protocol.errors import (
     CommitTimeout,
+    ErrorReason,
     ForgottenTask,
     InvalidRequest,
     LeaseLost,
@@ -29,7 +30,7 @@ from raftq.protocol.errors import (
     UnknownTask,
 )
 from raftq.protocol.fields import Consistency
-from raftq.protocol.groups import OTHER_GROUP, GroupsCall, GroupState
+from raftq.protocol.groups import GroupsCall, GroupState
 from raftq.protocol.history import Erase, ReportAttempts
 from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD, calls_with
 from raftq.protocol.options import NewTask
@@ -278,7 +279,7 @@ async def _enqueue(directory: Directory, call: Enqueue | EnqueueParts, timeout: 
     try:
         return await send()
     except InvalidRequest as error:
-        if OTHER_GROUP not in error.message:
+        if not error.has_reason(ErrorReason.OTHER_GROUP):
             raise
     await directory.refresh(timeout)  # The queue was spread after this client read the table.
     return await send()

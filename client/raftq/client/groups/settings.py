@@ -13,9 +13,9 @@ from raftq.client.groups.by_task import Handler, from_all
 from raftq.client.groups.directory import Directory, RaftGroup
 from raftq.protocol.calls import QueueCall, QueuesCall
 from raftq.protocol.commands import DeleteQueue, GroupDeleteQueue, GroupSetQueue, SetQueue
-from raftq.protocol.errors import CommitTimeout, Conflict, RaftqError, UnavailableError
+from raftq.protocol.errors import CommitTimeout, Conflict, ErrorReason, RaftqError, UnavailableError
 from raftq.protocol.fields import TERMINAL_STATES
-from raftq.protocol.groups import NEEDS_ALL_GROUPS, CopySettings, GroupState, SpreadSettings
+from raftq.protocol.groups import CopySettings, GroupState, SpreadSettings
 from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import Done, QueueList, QueueStatus
 
@@ -66,7 +66,7 @@ async def _if_only_home(
     try:
         return await directory.home.call(call, timeout)
     except Conflict as error:
-        if NEEDS_ALL_GROUPS not in error.message:
+        if not error.has_reason(ErrorReason.NEEDS_ALL_GROUPS):
             raise
         return None
 

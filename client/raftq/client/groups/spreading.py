@@ -10,12 +10,12 @@ from typing import Final
 from raftq.client.groups.directory import Directory, RaftGroup
 from raftq.protocol.errors import (
     Conflict,
+    ErrorReason,
     OutcomeUnknown,
     QueueFull,
     RateLimited,
     UnavailableError,
 )
-from raftq.protocol.groups import TAKES_NO_TASKS
 from raftq.protocol.replies import EnqueuedTask
 
 ATTEMPTS_MAX: Final = 8
@@ -42,7 +42,7 @@ async def send_to(
     try:
         return await (_send_impatiently(directory, group, send) if is_impatient else send(None))
     except Conflict as error:
-        if TAKES_NO_TASKS not in error.message:
+        if not error.has_reason(ErrorReason.GROUP_CLOSED):
             raise
         directory.failed(group)
         if not may_skip:

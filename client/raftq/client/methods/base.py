@@ -21,6 +21,7 @@ from raftq.protocol.calls import Call, ClusterCall
 from raftq.protocol.commands import Cancel, Confirm
 from raftq.protocol.errors import (
     Conflict,
+    ErrorReason,
     OutcomeUnknown,
     RequestError,
     UnavailableError,
@@ -28,7 +29,6 @@ from raftq.protocol.errors import (
     error_from_code,
 )
 from raftq.protocol.fields import TaskState
-from raftq.protocol.groups import NEEDS_ALL_GROUPS, OTHER_GROUP
 from raftq.protocol.placement import HOME
 from raftq.protocol.replies import Done, Enqueued, Reply, Settled, SettledTask, Swept, TaskStatus
 from raftq.protocol.topics import Published
@@ -37,6 +37,7 @@ from raftq.protocol.values import Sum
 R = TypeVar("R", bound=Reply)
 Router = Callable[[Directory, Call, float, object | None], Coroutine[Any, Any, object]]
 _WRITE_REPLIES: Final = (Enqueued, Settled, Done, Swept, Published, Sum)
+_REDIRECTS: Final = (ErrorReason.OTHER_GROUP, ErrorReason.NEEDS_ALL_GROUPS)
 FALLBACK_SECONDS: Final = 30.0
 """How long an older kind of call is used after a node has rejected the newer one as unknown."""
 _ITEM_ERRORS = {
@@ -113,7 +114,7 @@ class ClientBase:
             try:
                 reply = await self._transport.call(call, limit)
             except RequestError as error:
-                if "unknown field `debounce_key`" in error.message:  # It comes from an older node.
+                if error.has_reason(ErrorReason.NO_DEBOUNCING):
                     raise Conflict("debouncing needs a newer cluster; upgrade all nodes") from None
                 if not self._may_need_groups(call, error):
                     raise
@@ -148,7 +149,7 @@ class ClientBase:
 
     def _may_need_groups(self, call: Call, error: RequestError) -> bool:
         """Return whether another group may be able to execute what the home group rejected."""
-        is_redirect = OTHER_GROUP in error.message or NEEDS_ALL_GROUPS in error.message
+        is_redirect = error.facts.get("reason") in _REDIRECTS
         if is_redirect and self._home.seeds:  # A client of a single group has no seeds.
             self._home.has_groups = True
         return self._home.has_groups and is_routed(call)
@@ -169,12 +170,8 @@ class ClientBase:
 
 
 def is_unknown_call(error: RequestError) -> bool:
-    """Return whether an older node rejected a call because it does not know that kind of call.
-
-    When a new follower forwards the call to an old leader, the leader fails to decode the call's
-    tag, which is its first element.
-    """
-    return isinstance(error, UnknownMethod) or error.message.endswith("at `$[0]`")
+    """Return whether the node, or the leader behind it, is too old to know this kind of call."""
+    return isinstance(error, UnknownMethod) or error.has_reason(ErrorReason.UNKNOWN_CALL)
 
 
 def single(items: Sequence[SettledTask]) -> TaskState:

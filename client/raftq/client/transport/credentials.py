@@ -78,7 +78,7 @@ def client_credentials(environment: Mapping[str, str]) -> tuple[str | None, str 
     token = environment.get(TOKEN_VARIABLE, "").removeprefix(BYTE_ORDER_MARK).strip()
     path = environment.get(TOKEN_FILE_VARIABLE, "")
     if not token and path:
-        token = _read(Path(path))
+        token = read_token_file(Path(path), TOKEN_FILE_VARIABLE)
     return token or None, environment.get(TLS_CA_VARIABLE) or None
 
 
@@ -88,12 +88,11 @@ def url_credentials(url: UrlParts, environment: Mapping[str, str]) -> tuple[str 
     return token, url.tls_ca or environment.get(TLS_CA_VARIABLE) or None
 
 
-def _read(path: Path) -> str:
+def read_token_file(path: Path, setting: str) -> str:
+    """Return the token in a file, or raise InvalidRequest that names `setting`."""
     try:
         with path.open("rb") as file:
             lines = content_lines(decode_text(file.read(_TOKEN_FILE_BYTES_MAX)))
         return "\n".join(line for _, line in lines)
     except (OSError, NotUtf8) as error:
-        raise InvalidRequest(
-            f"{TOKEN_FILE_VARIABLE} is {str(path)!r}, which cannot be read: {error}"
-        ) from None
+        raise InvalidRequest(f"{setting} is {str(path)!r}, which cannot be read: {error}") from None

@@ -13,10 +13,9 @@ from typing import TypeVar
 from raftq.client.transport.credentials import ClientCredentials
 from raftq.common.addresses import Address, address_text
 from raftq.common.connecting import connect, resolve, timeout_reason
-from raftq.protocol.errors import NoLeader
+from raftq.protocol.errors import ErrorReason, NoLeader, RaftqError
 
 T = TypeVar("T")
-_UNREACHABLE = "no node can be reached"
 
 
 class HttpPort(NoLeader):
@@ -81,24 +80,17 @@ async def _dial(
 
 def unreachable(address: Address, reason: str) -> NoLeader:
     """Return the error for an unreachable node, to which nothing was sent."""
-    return NoLeader(f"cannot reach {address_text(address)}: {reason}")
+    return NoLeader(f"cannot reach {address_text(address)}: {reason}", problem=reason)
 
 
-def is_cluster_unreachable(error: Exception) -> bool:
-    """Return whether no node was reachable, as opposed to the nodes having no leader."""
-    return isinstance(error, NoLeader) and _UNREACHABLE in error.message
-
-
-def cluster_unreachable(seeds: list[str], errors: Mapping[Address, str]) -> NoLeader:
-    """Summarize the last error of each node. A reason that all nodes share is stated once."""
-    reasons = {
-        error.removeprefix(f"cannot reach {address_text(address)}: ")
-        for address, error in errors.items()
-    }
-    details = "; ".join(reasons if len(reasons) == 1 else sorted(errors.values()))
+def cluster_unreachable(seeds: list[str], errors: Mapping[Address, RaftqError]) -> NoLeader:
+    """Summarize the last error of each node. A problem that all nodes share is stated once."""
+    problems = {str(error.facts.get("problem", error.message)) for error in errors.values()}
+    details = "; ".join(problems if len(problems) == 1 else sorted(map(str, errors.values())))
     return NoLeader(
-        f"{_UNREACHABLE} at {', '.join(seeds)} ({details}); "
-        "check the addresses and that the nodes are running"
+        f"no node can be reached at {', '.join(seeds)} ({details}); "
+        "check the addresses and that the nodes are running",
+        reason=ErrorReason.UNREACHABLE.value,
     )
 
 

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from raftq.client.arguments.error_messages import rephrase_for_caller
+from raftq.client.arguments.error_messages import describe_invalid_value
 from raftq.protocol import limits
 from raftq.protocol.calls import (
     Call,
@@ -22,8 +22,8 @@ def call_bytes(call: Call) -> bytes:
     """Encode a call as `[tag, …]`, or raise InvalidRequest or PayloadTooLarge."""
     try:
         return codec.checked_bytes(call)
-    except (InvalidRequest, PayloadTooLarge) as error:
-        raise rephrase_for_caller(error, call) from None
+    except InvalidRequest as error:
+        raise InvalidRequest(describe_invalid_value(error.message, call)) from None
     except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
         raise InvalidRequest(f"the call cannot be sent: {error}") from None
 

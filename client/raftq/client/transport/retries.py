@@ -180,7 +180,7 @@ class ClusterTransport:
             is_new, key_source = first.is_new, first.key_source
         attempts = given_up = 0
         last: RaftqError | None = None
-        reasons: dict[Address, str] = {}
+        errors: dict[Address, RaftqError] = {}
         ends_at = deadline
         while True:
             if self.is_closed and first is None:
@@ -200,7 +200,7 @@ class ClusterTransport:
             except UnavailableError as error:
                 if last is None or loop.time() < ends_at:
                     last = error  # A timeout caused by the deadline is less informative.
-                    reasons[address] = error.message
+                    errors[address] = error
                 self._learn_from(address, error)
                 if not may_have_happened:
                     self._endpoints.reject_http_ports(address, error)
@@ -217,7 +217,7 @@ class ClusterTransport:
                 given_up += 1
                 may_have_happened = may_have_happened or not isinstance(call, READS)
                 if may_have_happened or last is None or loop.time() + EARLY_SECONDS < ends_at:
-                    last, reasons[address] = error, error.message
+                    last = errors[address] = error
                 self._endpoints.failed(address)
                 self._attempt_failed(address, error)
             except (Forbidden, UnsupportedVersion, UnknownMethod, InternalError) as error:
@@ -238,7 +238,7 @@ class ClusterTransport:
                 stops_at = min(stops_at, dialling_since + self._connect_seconds)
             if loop.time() + pause >= stops_at and not self.is_closed:
                 if is_disconnected:
-                    raise cluster_unreachable(self._endpoints.seeds, reasons)
+                    raise cluster_unreachable(self._endpoints.seeds, errors)
                 raise _at_deadline(last, may_have_happened)
             await self._sleep(pause)
 

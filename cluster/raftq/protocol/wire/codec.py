@@ -95,7 +95,7 @@ def checked_bytes(call: Call) -> bytes:
     try:
         _decoders[type(call)].decode(raw)
     except MALFORMED as error:
-        raise invalid(f"{METHOD_OF[type(call)]}: {error}") from None
+        raise invalid(f"{METHOD_OF[type(call)]}: {error}", is_quoted=False) from None
     return raw
 
 
@@ -150,8 +150,11 @@ def new_reply_unpacker() -> msgpack.Unpacker:
     )
 
 
-def invalid(text: str) -> InvalidRequest | PayloadTooLarge:
-    """Convert msgspec's message about a malformed call into a raftq error."""
+def invalid(text: str, *, is_quoted: bool = True) -> InvalidRequest | PayloadTooLarge:
+    """Convert msgspec's message about a malformed call into a raftq error.
+
+    `is_quoted` appends that message, which locates the value, to an error about a size limit.
+    """
     for what, verb, bytes_max in (
         ("payload", "enqueue", limits.PAYLOAD_BYTES_MAX),
         ("result", "record", limits.RESULT_BYTES_MAX),
@@ -160,7 +163,7 @@ def invalid(text: str) -> InvalidRequest | PayloadTooLarge:
         if f"of length <= {bytes_max}" in text:
             return PayloadTooLarge(
                 f"a {what} is over {bytes_max} bytes; keep large data elsewhere and "
-                f"{verb} a reference to it ({text})",
+                f"{verb} a reference to it{f' ({text})' if is_quoted else ''}",
                 bytes_max=bytes_max,
             )
     return InvalidRequest(f"malformed request: {text}")

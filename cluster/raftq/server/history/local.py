@@ -23,7 +23,7 @@ from raftq.history.messages import (
     Request,
     encode,
 )
-from raftq.protocol.errors import Conflict, InvalidRequest, RaftqError
+from raftq.protocol.errors import Conflict, ErrorReason, InvalidRequest, RaftqError
 from raftq.protocol.history import Coverage, Gap, HistoryCall, HistoryContent, RecordCall
 from raftq.protocol.wire.codec import MALFORMED
 from raftq.server.history.link import HistoryConfig, HistoryLink, HistoryUnavailable
@@ -137,7 +137,8 @@ class History:
         except (RaftqError, msgspec.DecodeError) as error:
             # Every version that keeps a history knows all requests except that for a record.
             is_too_old = isinstance(error, InvalidRequest) and not isinstance(request, RecordCall)
-            if is_too_old or str(error).endswith(SWITCHED_OFF):
+            is_off = isinstance(error, RaftqError) and error.has_reason(ErrorReason.NO_HISTORY)
+            if is_too_old or is_off:
                 self.peers_with_history.discard(peer)
                 raise NoHistory(str(error)) from None
             raise HistoryUnavailable(str(error)) from None
@@ -146,7 +147,8 @@ class History:
         try:
             body, status = await self.read(request, Raw)
         except HistoryUnavailable as error:
-            raise Conflict(f"the history of this node is unavailable: {error}") from None
+            facts = {"reason": ErrorReason.NO_HISTORY} if isinstance(error, NoHistory) else {}
+            raise Conflict(f"the history of this node is unavailable: {error}", **facts) from None
         return HistoryContent(encode(Answer(0, status, body)))
 
     # ------------------------------------------------------------ what answers lack

@@ -160,6 +160,7 @@ _PROBLEM: Final[dict[str, Any]] = {
         "status": {"type": "integer"},
         "code": {"type": "string", "enum": CODES},
         "detail": {"type": "string"},
+        "reason": {"type": "string"},
         "retry_after_ms": {"type": "integer"},
     },
 }

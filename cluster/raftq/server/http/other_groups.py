@@ -5,7 +5,7 @@ which of them is up, and most HTTP clients drop their token when they follow a r
 """
 
 from raftq.core.machine import Machine
-from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.errors import ErrorReason, InvalidRequest
 from raftq.protocol.groups import OTHER_GROUP
 from raftq.protocol.placement import token_group
 
@@ -26,6 +26,7 @@ def _reject(machine: Machine, number: int, what: str) -> None:
     raise InvalidRequest(
         f"this {what} {OTHER_GROUP}: send the request to a node of group {number} "
         f"({addresses or 'see `raftq group list`'})",
+        reason=ErrorReason.OTHER_GROUP,
         group=number,
         http_addresses=addresses,
     )
