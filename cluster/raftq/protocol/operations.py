@@ -391,7 +391,7 @@ def _check_rows() -> None:
     """Fail if the rows disagree with the structs, or with the unions that decode and type them."""
     all_calls = set(get_args(Call))
     for name, members, declared in (
-        ("Call", all_calls, METHODS.values()),
+        ("Call", all_calls, METHOD_OF),
         ("Command", all_calls.intersection(get_args(commands.Command)), LOGGED),
         ("ReadCall", get_args(calls.ReadCall), calls_with(Execution.READ, Execution.LIST)),
         ("HistoryRead", get_args(history.HistoryRead), calls_with(Execution.HISTORY)),
@@ -403,7 +403,6 @@ def _check_rows() -> None:
             raise TypeError(f"{call} is about one task, so its first field must be id or task_id")
 
 
-METHODS: Final[Mapping[str, type[Call]]] = {row.name: row.call for row in OPERATIONS}
 METHOD_OF: Final[Mapping[type[Call], str]] = {row.call: row.name for row in OPERATIONS}
 REPLY_OF: Final[Mapping[type[Call], type[Reply]]] = {row.call: row.reply for row in OPERATIONS}
 LOGGED: Final[Mapping[type[Call], Logged]] = {
@@ -419,3 +418,5 @@ TASK_ID_FIELD: Final[Mapping[type[Call], str]] = {
 NEEDS_IDEMPOTENCY_KEY: Final = (commands.Extend, *get_args(commands.ControlCommand))
 """The calls that need an idempotency key, because their content does not identify a retry."""
 _check_rows()
+METHODS: Final[Mapping[str, type[Call]]] = {METHOD_OF[call]: call for call in get_args(Call)}
+"""The order is that of the union, in which released nodes list their methods in an error."""
