@@ -48,7 +48,7 @@ demo-compose: .venv/installed ## Run a job on three nodes in Docker, and kill th
 
 ## More tests
 
-check: setup ## Run the linters and the unit tests of the packages that you changed.
+check: setup ## Run the linters and the tests of the packages that you changed.
 	.ci/check
 
 test-variants: setup ## Run more seeds and cases of the slow tests.

@@ -1,4 +1,4 @@
-"""`make` creates .venv if it is missing, and never runs another Python over an existing one."""
+"""`make` never runs another Python over an existing .venv, and `make check` finds the tests."""
 
 import os
 import shutil
@@ -70,3 +70,24 @@ def test_without_a_suitable_python_the_error_says_what_to_install(clone):
     finished = make(clone, "demo", f"PYTHON={script(clone / 'python', 'exit 1')}")
     assert finished.returncode != 0 and "python3-venv" in finished.stderr
     assert not (clone / ".venv").exists()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("*/raftq/*/__init__.py")),
+        "client/raftq/_aliases.py",
+    ],
+)
+def test_the_quick_check_runs_existing_tests_for_every_package(tmp_path, source):
+    script(tmp_path / ".ci/check", (ROOT / ".ci/check").read_text())
+    (tmp_path / "tests").symlink_to(ROOT / "tests")
+    tools = tmp_path / ".venv/bin"
+    for linter in ("ruff", "lint-imports", "mypy", "pyright"):
+        script(tools / linter, "true")
+    script(tools / "git", f'[ "$1" != diff ] || echo {source}')
+    script(tools / "pytest", 'echo "$@"')
+    output = subprocess.check_output(["bash", ".ci/check"], cwd=tmp_path, text=True)
+    paths = [word for word in output.split() if word.startswith("tests/")]
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
