@@ -55,7 +55,7 @@ def exposition(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture(scope="module")
 def page(exposition: str) -> Page:
     # A healthy cluster has no samples of the findings.
-    found: Page = {f"raftq_{code}": {"queue", label} for code, (label, _) in _FINDINGS.items()}
+    found: Page = {f"raftq_{code}": {"queue", *labels} for code, (labels, _) in _FINDINGS.items()}
     for family in text_string_to_metric_families(exposition):
         for sample in family.samples:
             found.setdefault(sample.name, set()).update(sample.labels)

@@ -102,7 +102,7 @@ def test_work_keeps_its_timeout_in_a_group_that_is_down():
 
 
 def test_the_cancellation_of_a_prepared_task_keeps_its_timeout():
-    invocation = SimpleNamespace(task=SimpleNamespace(decode_result=bool))
+    invocation = SimpleNamespace(task=SimpleNamespace(_decode_result=bool))
 
     async def main():
         async with electing() as (client, script):

@@ -11,7 +11,7 @@ from raftq.client.transport.endpoints import Endpoints
 from raftq.core.machine import Machine
 from raftq.protocol.calls import QueueCall
 from raftq.protocol.commands import DeleteQueue, GroupDeleteQueue
-from raftq.protocol.errors import Conflict, NoLeader, OutcomeUnknown
+from raftq.protocol.errors import Conflict, NoLeader, OutcomeUnknown, error_from_code
 from raftq.protocol.groups import NEEDS_ALL_GROUPS, GroupEntry, GroupState, GroupTable
 from raftq.protocol.replies import Done
 
@@ -28,7 +28,7 @@ class Group:
         if type(call) is self.fails_at:
             raise NoLeader("there is an election")
         if type(call) is DeleteQueue:
-            raise Conflict(f"queue q {NEEDS_ALL_GROUPS}")
+            raise error_from_code(Conflict.code, f"queue q {NEEDS_ALL_GROUPS}", {})
         if type(call) is GroupDeleteQueue:
             self.has_deleted = True
             return Done(True, 1)
