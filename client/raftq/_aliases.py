@@ -16,7 +16,7 @@ C = TypeVar("C", bound=type)
 
 MOVED_MODULES = {
     "raftq.app.tasks.context": "raftq.app.running.context",
-    "raftq.app.tasks.durable_waits": "raftq.app.tasks.durable.waits",
+    "raftq.app.tasks.durable_waits": "raftq.app.running.durable.waits",
     "raftq.cli.bench": "raftq.selftest.bench",
     "raftq.cli.config_place": "raftq.cli.config_location",
     "raftq.cli.control": "raftq.cli.commands",
@@ -27,7 +27,7 @@ MOVED_MODULES = {
     "raftq.consensus.raft.followers": "raftq.consensus.syncobj.followers",
     "raftq.consensus.raft.pysyncobj_adapter": "raftq.consensus.syncobj.adapter",
     "raftq.consensus.raft.pysyncobj_messages": "raftq.consensus.syncobj.messages",
-    "raftq.consensus.replica_parts": "raftq.consensus.replica_config",
+    "raftq.consensus.replica_parts": "raftq.consensus.replica.config",
     "raftq.core.state.remembered_answers": "raftq.core.state.stored_responses",
     "raftq.node.data_folder": "raftq.node.data_directory",
     "raftq.protocol.addresses": "raftq.common.addresses",

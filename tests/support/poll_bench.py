@@ -13,7 +13,7 @@ from raftq.protocol.commands import Command, Enqueue, Lease
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Leased, Reply
-from raftq.server.lease_waiters import LeaseWaiters
+from raftq.server.waiting.lease_waiters import LeaseWaiters
 
 SOON: Final = 5.0
 

@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from raftq.consensus.contract import ReplicaView
-from raftq.consensus.open_replica import open_replica
 from raftq.consensus.raft.elector import ElectionTimes
-from raftq.consensus.replica import RaftReplica
-from raftq.consensus.replica_config import ReplicaConfig
+from raftq.consensus.replica.config import ReplicaConfig
+from raftq.consensus.replica.open_replica import open_replica
+from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.core.state.effects import Applied
 from raftq.local_cluster import free_ports
 from raftq.protocol.calls import Call

@@ -14,7 +14,7 @@ from tests.support.replicas import free_ports
 
 from raftq.node.listeners import Server
 from raftq.protocol.replies import ClusterStatus
-from raftq.server.authentication import Access
+from raftq.server.access.authentication import Access
 from raftq.server.http.listener import HttpTimeouts
 from raftq.server.native.connection import NativeTimeouts
 

@@ -42,11 +42,11 @@ if TYPE_CHECKING:
     from raftq.app.hooks import Failure, Hook, Outgoing
     from raftq.app.jobs.job import Job, Jobs
     from raftq.app.running.context import Context, current
+    from raftq.app.running.durable.waits import ReceivedSignal
     from raftq.app.serialization.secrets import Secret
     from raftq.app.tasks.batch import BatchTask
     from raftq.app.tasks.batch_item import BatchItem
     from raftq.app.tasks.drafts import Draft
-    from raftq.app.tasks.durable.waits import ReceivedSignal
     from raftq.app.tasks.flows import Chain, Flow, Group, Signature, Step
     from raftq.app.tasks.task import Task
     from raftq.client import AsyncClient, Client, TaskState, backoff
@@ -96,7 +96,7 @@ _EXPORTS = {
     "raftq.app.running.context": "Context current",
     "raftq.app.tasks.batch_item": "BatchItem",
     "raftq.app.tasks.drafts": "Draft",
-    "raftq.app.tasks.durable.waits": "ReceivedSignal",
+    "raftq.app.running.durable.waits": "ReceivedSignal",
     "raftq.app.tasks.flows": "Chain Flow Group Signature Step",
     "raftq.app.tasks.task": "Task",
     "raftq.client": "AsyncClient Client TaskState backoff",

@@ -16,10 +16,10 @@ from msgspec import structs
 from raftq.app.errors import UnstorableResult
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.outcomes import Interrupted
+from raftq.app.running.durable.ending import verdict_of
 from raftq.app.serialization.envelope import Envelope
 from raftq.app.tasks.arguments import Arguments
 from raftq.app.tasks.decorated_arguments import arguments_of
-from raftq.app.tasks.durable.ending import verdict_of
 from raftq.app.tasks.options import DeclarationOptions, Policy
 from raftq.app.tasks.retry_rules import terms
 from raftq.app.tasks.task import Task

@@ -18,7 +18,7 @@ from raftq.common.addresses import Address, address_text
 from raftq.common.masking import mask_url_tokens
 from raftq.common.text_files import decode_text, read_settings
 from raftq.node.settings import SETTINGS, BadSetting, NodeConfig, Setting
-from raftq.server.cross_site import CrossSitePolicy
+from raftq.server.access.cross_site import CrossSitePolicy
 
 _KEYS: Final = {setting.key: setting for setting in SETTINGS}
 _CONFIG_VARIABLE: Final = "RAFTQ_CONFIG"

@@ -19,7 +19,7 @@ from raftq.node.config import ConfigError
 from raftq.node.settings import NodeConfig
 from raftq.protocol import limits
 from raftq.protocol.auth.credentials import NODE_URI_PREFIX, node_uri
-from raftq.server.authentication import BadTokensFile, TokenFile
+from raftq.server.access.authentication import BadTokensFile, TokenFile
 
 _log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from raftq.consensus.contract import Replica
 from raftq.consensus.peers.network import listen_on
 from raftq.protocol.replies import ClusterStatus, HelloReply
 from raftq.protocol.versions import NATIVE_PROTOCOL_VERSION
-from raftq.server.authentication import Access, Authenticator
+from raftq.server.access.authentication import Access, Authenticator
 from raftq.server.backups import Backups
 from raftq.server.history.link import HistoryConfig
 from raftq.server.history.metrics import HistoryMetrics
@@ -22,7 +22,7 @@ from raftq.server.history.upkeep import Upkeep
 from raftq.server.http.application import application
 from raftq.server.http.handler import HttpContext
 from raftq.server.http.listener import HttpTimeouts, http_server
-from raftq.server.metrics import Metrics
+from raftq.server.monitoring.metrics import Metrics
 from raftq.server.native.connection import NativeTimeouts
 from raftq.server.native.listener import NativeServer
 from raftq.server.page.overview import Page

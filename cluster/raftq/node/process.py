@@ -22,11 +22,11 @@ from msgspec import structs
 
 from raftq.common.addresses import Address, address_text
 from raftq.common.uuid7 import Uuid7
-from raftq.consensus.open_replica import open_replica
 from raftq.consensus.peers.network import TornadoNetwork
 from raftq.consensus.peers.tls import proven_node
 from raftq.consensus.raft.elector import ElectionTimes
-from raftq.consensus.replica_config import ReplicaConfig
+from raftq.consensus.replica.config import ReplicaConfig
+from raftq.consensus.replica.open_replica import open_replica
 from raftq.node.config import cross_site_policy, exposures, sends_tokens_in_the_clear
 from raftq.node.credentials import Certificates, NodeCredentials
 from raftq.node.listeners import Server
@@ -36,7 +36,7 @@ from raftq.node.settings import NodeConfig
 from raftq.node.status import cluster_status, own_findings
 from raftq.protocol import limits
 from raftq.protocol.replies import ClusterStatus
-from raftq.server.authentication import Access
+from raftq.server.access.authentication import Access
 from raftq.server.history.findings import history_findings
 from raftq.server.history.link import HistoryConfig
 from raftq.storage.data_dir import HISTORY_NAME, DataDir

@@ -113,7 +113,7 @@ class DiskWatch:
 _SHARE_MAX: Final = 0.85
 """Enqueues are rejected above this share of the limit. The rest is for acks and snapshots."""
 _WORKERS_SHARE_MAX: Final = 0.92
-"""Above this share, the writes of workers are rejected too; see `raftq.server.reserve`."""
+"""Above this share, workers' writes are rejected too; see `raftq.server.admission.reserve`."""
 _CHILDREN_CHECK_SECONDS: Final = 1.0
 _PRIVATE_KIB: Final = re.compile(rb"^Private_Dirty: +(\d+) kB", re.MULTILINE)
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")

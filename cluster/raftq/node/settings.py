@@ -10,7 +10,7 @@ from raftq.common.addresses import Address, address_text, parse_address
 from raftq.protocol import limits
 from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import NAME_PATTERN
-from raftq.server.cross_site import ANY_HOST, authority_of
+from raftq.server.access.cross_site import ANY_HOST, authority_of
 
 _MEMBERS_MAX: Final = 7
 _EVERYWHERE: Final = ("0.0.0.0", "::")

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
-from raftq.consensus.divergence import DISPUTE_ADVICE
+from raftq.consensus.health.divergence import DISPUTE_ADVICE
 from raftq.consensus.peers.messages import Memory
-from raftq.consensus.replica import RaftReplica
+from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.protocol.replies import ClusterStatus, Finding, NodeStatus
 
 _DAY_SECONDS: Final = 86_400

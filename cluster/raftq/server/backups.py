@@ -10,8 +10,8 @@ from typing import Final
 
 from tornado.iostream import PipeIOStream, StreamClosedError
 
-from raftq.consensus.backup_child import BackupChild, backup_meta
 from raftq.consensus.contract import Replica
+from raftq.consensus.state_machine.backup_child import BackupChild, backup_meta
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord, NotReady, RateLimited
 from raftq.protocol.fields import Consistency

@@ -6,9 +6,9 @@ from typing import Final, TypeGuard, TypeVar, assert_never
 
 from msgspec import structs
 
+from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
-from raftq.consensus.long_reads import LongReads
 from raftq.core.commands.group_rules import other_group_error
 from raftq.core.machine import Machine
 from raftq.core.queries.why import finished_reason
@@ -67,9 +67,9 @@ from raftq.protocol.values import ValueList, ValuesCall
 from raftq.protocol.wire import codec
 from raftq.server.history.local import History
 from raftq.server.history.lookups import Lookups
-from raftq.server.result_waiters import ResultWaiters, is_finished
-from raftq.server.value_waiters import ValueWaiters, read_values
-from raftq.server.workers import Workers
+from raftq.server.presence.workers import Workers
+from raftq.server.waiting.result_waiters import ResultWaiters, is_finished
+from raftq.server.waiting.value_waiters import ValueWaiters, read_values
 
 T = TypeVar("T", QueueStatus, LimitStatus, ScheduleStatus, WorkerStatus, Binding)
 NO_SUCH_TASK: Final = "there is no such task, or it finished long ago and was evicted"

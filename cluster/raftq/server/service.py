@@ -57,24 +57,24 @@ from raftq.protocol.operations import NEEDS_IDEMPOTENCY_KEY, calls_with
 from raftq.protocol.replies import ClusterStatus, Leased, Reply, TaskStatus
 from raftq.protocol.treatment import Execution
 from raftq.protocol.values import ValuesCall
-from raftq.server.admission import ClientCommand, admit, is_command, shortage_error
-from raftq.server.audit import Audit
+from raftq.server.access.audit import Audit
+from raftq.server.admission.checks import ClientCommand, admit, is_command, shortage_error
+from raftq.server.admission.evicted_tasks import EvictedTasks
+from raftq.server.admission.first_responses import answer_retry
+from raftq.server.admission.reserve import Reserve
 from raftq.server.events.hub import EventHub
-from raftq.server.evicted_tasks import EvictedTasks
-from raftq.server.first_responses import answer_retry
 from raftq.server.history.answers import Answers
 from raftq.server.history.erasing import Erasing
 from raftq.server.history.findings import TaskProblems
 from raftq.server.history.link import HistoryConfig
 from raftq.server.history.local import History, peer_call_of
-from raftq.server.lease_waiters import LeaseWaiters
 from raftq.server.preferred_leader import PreferredLeader
+from raftq.server.presence.queue_expiry import QueueExpiry
 from raftq.server.queries import Queries, is_read
-from raftq.server.queue_expiry import QueueExpiry
-from raftq.server.reserve import Reserve
 from raftq.server.retries import Retries
 from raftq.server.schedules import Firing
 from raftq.server.schedules.time_back import time_back_command
+from raftq.server.waiting.lease_waiters import LeaseWaiters
 
 _log = logging.getLogger(__name__)
 

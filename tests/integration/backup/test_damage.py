@@ -11,7 +11,7 @@ import pytest
 from tests.support.asyncs import asynchronous
 from tests.support.machines import entry, task_id
 
-from raftq.consensus.backup_child import BackupChild
+from raftq.consensus.state_machine.backup_child import BackupChild
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
 from raftq.core.tasks.payloads import PayloadsInMemory

@@ -5,7 +5,7 @@ import threading
 
 from tests.support.replicas import run_group, until
 
-from raftq.consensus import group_commit, replica
+from raftq.consensus.replica import group_commit, raft_replica
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.options import NewTask
 from raftq.storage.sync_job import SyncJob
@@ -29,8 +29,8 @@ def test_entries_are_committed_and_applied_without_coordination(tmp_path, monkey
 
 
 def test_a_follower_applies_in_batches_unless_a_reader_needs_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(replica, "_APPLY_BATCH_SECONDS", 1_000)
-    monkeypatch.setattr(replica, "_APPLY_BATCH_ENTRIES", 1_000)
+    monkeypatch.setattr(raft_replica, "_APPLY_BATCH_SECONDS", 1_000)
+    monkeypatch.setattr(raft_replica, "_APPLY_BATCH_ENTRIES", 1_000)
 
     async def body(group):
         await group.propose(enqueue(0))

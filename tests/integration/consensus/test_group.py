@@ -12,7 +12,7 @@ from tests.support.machines import task_id
 from tests.support.replicas import WAIT_SECONDS, Group, Member, run_group, until
 
 from raftq.consensus.peers.messages import PeerMessage, encode_frame
-from raftq.consensus.replica import RaftReplica
+from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, Enqueue, Lease
 from raftq.protocol.errors import NotLeader, OutcomeUnknown, UnavailableError

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from tests.support.replicas import Group, run_group, until
 
-from raftq.consensus.replica import RaftReplica
+from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.options import NewTask
 

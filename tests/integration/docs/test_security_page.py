@@ -12,7 +12,7 @@ from tests.support.manual import ROOT, Page
 from raftq.node.config import exposures, read_config, sends_tokens_in_the_clear
 from raftq.node.credentials import NodeCredentials
 from raftq.protocol.auth.roles import Role
-from raftq.server.metrics import Metrics
+from raftq.server.monitoring.metrics import Metrics
 
 PAGE = Page("operating/security.md")
 

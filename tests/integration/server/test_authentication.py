@@ -15,7 +15,7 @@ from tests.support.secured import token_line
 from tests.support.server_bench import NativeClient, ServerBench, serving
 
 from raftq.protocol.auth.credentials import token_hash
-from raftq.server.authentication import Access, TokenFile
+from raftq.server.access.authentication import Access, TokenFile
 from raftq.server.http.application import ROUTES
 from raftq.server.native.connection import NativeTimeouts
 

@@ -8,7 +8,7 @@ from tests.support.asyncs import asynchronous
 from tests.support.server_bench import ANSWER_SECONDS, ServerBench, serving
 
 from raftq.node.config import ConfigError, cross_site_policy, read_config
-from raftq.server.authentication import Access
+from raftq.server.access.authentication import Access
 
 ENQUEUE = "POST /v1/queues/q/tasks"
 WEBSOCKET = {

@@ -13,7 +13,7 @@ from tests.support.secured import token_line
 from tests.support.server_bench import serving
 from tests.support.skipped_waits import SkippingLoop
 
-from raftq.server.authentication import Access, TokenFile
+from raftq.server.access.authentication import Access, TokenFile
 
 MARKUP = b'{"tasks":[{"payload":"%b"}]}' % (b"<p>a &amp; b=c</p>" * 2_000)
 

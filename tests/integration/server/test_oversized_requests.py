@@ -11,7 +11,7 @@ from tests.support.certified import Authority
 from tests.support.server_bench import serving
 
 from raftq.protocol.limits import HTTP_HEADER_BYTES_MAX, MIB
-from raftq.server.authentication import Access
+from raftq.server.access.authentication import Access
 
 SOON = 30.0
 

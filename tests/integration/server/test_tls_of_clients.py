@@ -12,7 +12,7 @@ from tests.support.certified import Authority
 from tests.support.handshakes import drip_until_cut_off
 from tests.support.server_bench import NativeClient, ServerBench, serving
 
-from raftq.server.authentication import Access
+from raftq.server.access.authentication import Access
 from raftq.server.http.listener import HttpTimeouts
 from raftq.server.native.connection import NativeTimeouts
 

@@ -16,7 +16,7 @@ from raftq.client import AsyncClient, Client
 from raftq.client.consuming.cluster_url import ClusterUrl
 from raftq.protocol.auth.credentials import token_hash
 from raftq.protocol.errors import Forbidden, InvalidRequest
-from raftq.server.authentication import Access, TokenFile
+from raftq.server.access.authentication import Access, TokenFile
 
 TOKEN = "hidden-0123456789"
 

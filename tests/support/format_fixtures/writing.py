@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 from tests.support.replicas import Group, until
 
-from raftq.consensus.backup_child import backup_meta
-from raftq.consensus.replica import RaftReplica
+from raftq.consensus.replica.raft_replica import RaftReplica
+from raftq.consensus.state_machine.backup_child import backup_meta
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -19,7 +19,7 @@ from tests.support.oracle.virtual_loop import VirtualLoop
 import raftq
 from raftq.protocol.commands import Fail
 from raftq.protocol.errors import RaftqError
-from raftq.server.admission import is_command
+from raftq.server.admission.checks import is_command
 from raftq.testing.memory.clients import MemoryCalls
 from raftq.worker.executors.timed_run import Interrupted
 

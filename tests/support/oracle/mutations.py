@@ -7,12 +7,12 @@ from unittest.mock import patch
 
 from msgspec import structs
 
-from raftq.app.tasks.durable import digests, escapes, rules, steps
-from raftq.app.tasks.durable.failures import Failures
-from raftq.app.tasks.durable.journal import StepJournal
-from raftq.app.tasks.durable.replay import Replay
-from raftq.app.tasks.durable.rest import RestDetector
-from raftq.app.tasks.durable.turns import Turn, Turns
+from raftq.app.running.durable import digests, escapes, rules, steps
+from raftq.app.running.durable.failures import Failures
+from raftq.app.running.durable.journal import StepJournal
+from raftq.app.running.durable.replay import Replay
+from raftq.app.running.durable.rest import RestDetector
+from raftq.app.running.durable.turns import Turn, Turns
 from raftq.app.testing.control import InlineControl
 
 

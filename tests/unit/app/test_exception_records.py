@@ -37,8 +37,8 @@ from hypothesis import strategies as st
 from raftq import DoNotRetry, KeyTaken, RetryLater, StepTimeout, TaskFailed, TimeLimitExceeded
 from raftq.app.errors import LimitReached
 from raftq.app.errors.remote_error import RemoteError
-from raftq.app.tasks.durable.exception_records import RECORD_BYTES_MAX, rebuild, record_of
-from raftq.app.tasks.durable.exceptions import loaded_classes
+from raftq.app.running.durable.exception_records import RECORD_BYTES_MAX, rebuild, record_of
+from raftq.app.running.durable.exceptions import loaded_classes
 from raftq.protocol.fields import TaskState
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.replays import Calls, Down, retry, run_out
 
 from raftq import App, InvalidStep, InvalidTask, RetryLater, WaitTimeout, current
-from raftq.app.tasks.durable import digests
+from raftq.app.running.durable import digests
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from tests.support.clusters import raftq_inside
 from tests.support.secured import token_line
 
 from raftq.protocol.auth.credentials import TOKEN_PREFIX, token_hash
-from raftq.server.authentication import parse_tokens
+from raftq.server.access.authentication import parse_tokens
 
 
 def test_line_matches_the_token_without_containing_it() -> None:

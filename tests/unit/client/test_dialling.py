@@ -19,7 +19,7 @@ from tests.support.server_bench import serving
 
 from raftq.client import AsyncClient, InvalidRequest, NoLeader
 from raftq.client.transport.connection import open_connection
-from raftq.server.authentication import Access
+from raftq.server.access.authentication import Access
 
 
 async def call(addresses, **settings):

@@ -1,7 +1,7 @@
 """A leader separates steps of the clocks from time that has passed."""
 
-from raftq.consensus.clock_steps import ClockStep
-from raftq.consensus.leader_clock import LeaderClock
+from raftq.consensus.clocks.clock_steps import ClockStep
+from raftq.consensus.clocks.leader_clock import LeaderClock
 
 START_MS = 1_700_000_000_000
 DAY_MS = 86_400_000

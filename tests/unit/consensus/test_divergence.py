@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftq.consensus.divergence import (
+from raftq.consensus.health.divergence import (
     DISPUTE_GRACE_SECONDS,
     REPORT_SECONDS,
     Divergence,

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 import pytest
 
-from raftq.consensus.forwarding import Forwarder
+from raftq.consensus.leader.forwarding import Forwarder
 from raftq.consensus.peers.messages import (
     ForwardedCall,
     ForwardedCancel,

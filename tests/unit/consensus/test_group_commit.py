@@ -6,7 +6,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from raftq.consensus.group_commit import GroupCommit
+from raftq.consensus.replica.group_commit import GroupCommit
 from raftq.protocol.errors import SyncFailed
 from raftq.selftest.memory_files import MemoryFiles
 from raftq.storage.journal import Journal

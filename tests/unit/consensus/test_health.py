@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.consensus.health import NodeHealth, ReplicaLag
+from raftq.consensus.health.node_health import NodeHealth, ReplicaLag
 
 TIMEOUT = 0.5
 

@@ -2,7 +2,7 @@
 
 from math import inf
 
-from raftq.consensus.leader_clock import FOUNDING_SECONDS, GRACE_MS, STEP_MAX_MS, LeaderClock
+from raftq.consensus.clocks.leader_clock import FOUNDING_SECONDS, GRACE_MS, STEP_MAX_MS, LeaderClock
 from raftq.protocol import limits
 
 

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
-from raftq.consensus.leadership import Leadership
-from raftq.consensus.leadership_transfer import transfer_leadership
+from raftq.consensus.leader.leadership import Leadership
+from raftq.consensus.leader.leadership_transfer import transfer_leadership
 from raftq.consensus.raft.progress import ProgressTracker
 from raftq.consensus.raft.quorum import quorum_of_voters
 

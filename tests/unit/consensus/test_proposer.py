@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from raftq.consensus.leader_clock import LeaderClock
-from raftq.consensus.proposer import Proposer
+from raftq.consensus.clocks.leader_clock import LeaderClock
+from raftq.consensus.leader.proposer import Proposer
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.state.effects import Applied, AppliedReply
 from raftq.protocol import limits

@@ -4,7 +4,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from raftq.consensus.snapshot_policy import snapshot_is_due
+from raftq.consensus.replica.snapshot_policy import snapshot_is_due
 from raftq.protocol.limits import MIB
 
 

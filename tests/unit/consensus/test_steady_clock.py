@@ -1,6 +1,6 @@
 """A running node distinguishes a clock jump from elapsed time."""
 
-from raftq.consensus.steady_clock import HOLD_MS, JUMP_MS, SteadyClock
+from raftq.consensus.clocks.steady_clock import HOLD_MS, JUMP_MS, SteadyClock
 
 START_MS = 1_700_000_000_000
 DAY_MS = 86_400_000

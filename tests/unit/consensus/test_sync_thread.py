@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from raftq.consensus.group_commit import SyncThread
+from raftq.consensus.replica.group_commit import SyncThread
 from raftq.protocol.errors import SyncFailed
 
 

@@ -5,8 +5,14 @@ from math import inf
 import pytest
 from tests.support.machines import Driver
 
-from raftq.consensus.leader_clock import GRACE_MS, LeaderClock
-from raftq.consensus.timers import BUSY_SECONDS, IDLE_SECONDS, Timer, due_seconds, time_is_due
+from raftq.consensus.clocks.leader_clock import GRACE_MS, LeaderClock
+from raftq.consensus.replica.timers import (
+    BUSY_SECONDS,
+    IDLE_SECONDS,
+    Timer,
+    due_seconds,
+    time_is_due,
+)
 from raftq.selftest.simulation.environment.event_loop import SimClock, new_process
 from raftq.selftest.simulation.environment.network import HostNetwork, SimNetwork
 from raftq.selftest.simulation.environment.world import World

@@ -14,7 +14,7 @@ from raftq.protocol.options import NewTask, QueueChanges, TaskFilter, TaskOption
 from raftq.protocol.topics import Bind, Publish, Unbind, matches
 from raftq.protocol.values import AddToValue, DeleteValues, SetValue
 from raftq.protocol.wire.entries import encode_entry
-from raftq.server.admission import admit
+from raftq.server.admission.checks import admit
 
 
 @given(st.text("ab*#", min_size=1, max_size=6), st.text("ab", min_size=1, max_size=6))

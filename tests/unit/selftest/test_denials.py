@@ -7,10 +7,10 @@ from typing import cast
 
 import pytest
 
-from raftq.consensus.forwarding import Forwarder
-from raftq.consensus.leader_clock import LeaderClock
+from raftq.consensus.clocks.leader_clock import LeaderClock
+from raftq.consensus.leader.forwarding import Forwarder
+from raftq.consensus.leader.proposer import Proposer
 from raftq.consensus.peers.messages import ForwardedCall, ForwardedError, ForwardMessage
-from raftq.consensus.proposer import Proposer
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.consensus.syncobj.engine import Engine
 from raftq.core.state.effects import AppliedReply

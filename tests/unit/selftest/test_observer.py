@@ -5,7 +5,7 @@ from typing import cast
 
 from tests.support.raft_pieces import voter_list
 
-from raftq.consensus.leader_clock import GRACE_MS
+from raftq.consensus.clocks.leader_clock import GRACE_MS
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.raft.member_list import Member, MemberHistory, MemberList
 from raftq.consensus.syncobj.engine import Engine

@@ -33,7 +33,7 @@ from raftq.protocol.options import NewTask, QueueChanges, Schedule, TaskFilter, 
 from raftq.protocol.topics import Bind, Publish
 from raftq.protocol.values import SetValue
 from raftq.protocol.wire.entries import encode_entry
-from raftq.server.admission import admit
+from raftq.server.admission.checks import admit
 
 
 def enqueues(queue, options=None):

@@ -11,7 +11,7 @@ from tests.support.secured import token_line
 from raftq.protocol import limits
 from raftq.protocol.auth.credentials import token_hash
 from raftq.protocol.errors import Forbidden
-from raftq.server.authentication import BadTokensFile, Grant, TokenFile, parse_tokens
+from raftq.server.access.authentication import BadTokensFile, Grant, TokenFile, parse_tokens
 
 TOKEN = "rq_aBcDeFgHiJkLmNoPqRsTuVwXyZ0123456789aBcDeFg"
 OTHER = "rq_" + "z" * 43

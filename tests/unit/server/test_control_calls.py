@@ -84,7 +84,7 @@ from raftq.protocol.replies import (
     Why,
 )
 from raftq.protocol.wire import codec
-from raftq.server.admission import ClientCommand, is_command
+from raftq.server.admission.checks import ClientCommand, is_command
 from raftq.server.queries import is_read
 from raftq.server.service import Service
 

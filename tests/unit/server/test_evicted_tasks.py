@@ -15,8 +15,8 @@ from raftq.protocol.history import Erase
 from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Rejected
-from raftq.server.evicted_tasks import EvictedTasks
-from raftq.server.first_responses import answer_retry
+from raftq.server.admission.evicted_tasks import EvictedTasks
+from raftq.server.admission.first_responses import answer_retry
 
 PARENT = task_id(1)
 CHILD = Enqueue("c", [NewTask(task_id(2), b"", options=TaskOptions(depends_on=[PARENT]))])

@@ -16,7 +16,7 @@ from raftq.protocol.errors import ConnectionLost, LeadershipLost, NoLeader
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import ClusterStatus, Reply, Settled
 from raftq.protocol.steps import Recorded
-from raftq.server.admission import ClientCommand
+from raftq.server.admission.checks import ClientCommand
 from raftq.server.service import Service
 
 SOON = 5.0

@@ -8,8 +8,8 @@ from tests.support.fake_replica import FakeReplica
 
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.options import NewTask
-from raftq.server import metrics as metrics_module
-from raftq.server.metrics import Metrics
+from raftq.server.monitoring import metrics as metrics_module
+from raftq.server.monitoring.metrics import Metrics
 
 
 def samples(metrics: Metrics) -> dict[str, float]:

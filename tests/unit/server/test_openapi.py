@@ -12,7 +12,7 @@ from jsonschema import Draft202012Validator
 
 from raftq.protocol import limits
 from raftq.protocol.options import TaskFilter
-from raftq.server.authentication import _OPEN_PATHS
+from raftq.server.access.authentication import _OPEN_PATHS
 from raftq.server.http.application import ROUTES
 from raftq.server.http.handler import Handler
 from raftq.server.http.openapi import document

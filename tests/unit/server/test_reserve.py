@@ -24,7 +24,7 @@ from raftq.protocol.options import NewTask, QueueChanges, Schedule
 from raftq.protocol.steps import FailedStep
 from raftq.protocol.topics import Bind
 from raftq.protocol.values import AddToValue, DeleteValues, SetValue
-from raftq.server.reserve import Reserve
+from raftq.server.admission.reserve import Reserve
 
 
 class Leader(Driver):

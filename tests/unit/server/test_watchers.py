@@ -9,7 +9,7 @@ from raftq.protocol.calls import WatchCall
 from raftq.protocol.commands import Ack, AckItem, SetQueue
 from raftq.protocol.errors import NotLeader, RateLimited
 from raftq.protocol.options import QueueChanges, Rate
-from raftq.server import watchers
+from raftq.server.waiting import watchers
 
 
 def watch(bench, count=1, queues=("q",), wait=60.0, linger_ms=0):

@@ -4,7 +4,7 @@ from tests.support.machines import Driver
 
 from raftq.protocol import limits
 from raftq.protocol.calls import AnnounceWorker
-from raftq.server.workers import Workers
+from raftq.server.presence.workers import Workers
 
 
 def test_a_silent_worker_is_listed_only_as_long_as_it_holds_leases():

@@ -15,8 +15,8 @@ from raftq.app.errors import UnstorableResult
 from raftq.app.execution.outcomes import RunStopped
 from raftq.app.hooks import Hook, entered
 from raftq.app.running.context import Context, running_as
-from raftq.app.tasks.durable.drivers import run_blocking
-from raftq.app.tasks.durable.ending import end_run
+from raftq.app.running.durable.drivers import run_blocking
+from raftq.app.running.durable.ending import end_run
 from raftq.app.tasks.task import Invocation
 from raftq.client.thread_bridge import wait_for_lock
 

@@ -19,9 +19,9 @@ from raftq.app.errors import (
 from raftq.app.errors.remote_error import RemoteError, headline, type_name
 from raftq.app.execution.lease_group import LeaseGroup
 from raftq.app.execution.outcomes import RequeueTask, StillRunning
+from raftq.app.running.durable.journal import StepJournal
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.tasks.drafts import in_parts
-from raftq.app.tasks.durable.journal import StepJournal
 from raftq.app.tasks.retry_rules import terms
 from raftq.client.methods.leases import error_text
 from raftq.protocol import limits

@@ -7,7 +7,7 @@ from raftq.app.errors import InvalidStep
 from raftq.app.errors.remote_error import RemoteError
 from raftq.app.execution.outcomes import RequeueTask, RunStopped
 from raftq.app.execution.run import Run, failure
-from raftq.app.tasks.durable.journal import OLD_NODES
+from raftq.app.running.durable.journal import OLD_NODES
 from raftq.client.arguments.times import milliseconds
 from raftq.client.consuming.leases import Settlement
 from raftq.protocol import limits

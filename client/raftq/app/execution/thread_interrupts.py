@@ -7,8 +7,8 @@ from typing import Any, Final, TypeVar
 
 from raftq.app.errors import LimitReached
 from raftq.app.execution.perform import aperform, perform
+from raftq.app.running.durable.step_calls import acall, call
 from raftq.app.tasks.batch import BatchCall
-from raftq.app.tasks.durable.step_calls import acall, call
 from raftq.client.interrupts import interrupt_thread
 
 R = TypeVar("R")

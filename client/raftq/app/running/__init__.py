@@ -1,1 +1,1 @@
-"""The interface that a task uses while it runs."""
+"""The interface that a task uses while it runs, and the durable steps behind it."""

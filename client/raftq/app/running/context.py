@@ -18,17 +18,17 @@ from raftq._aliases import released_names
 from raftq.app.errors import InvalidStep, NotRunning
 from raftq.app.jobs.job import Job, agather, gather
 from raftq.app.jobs.run_control import RunControl, Running, current_run
+from raftq.app.running.durable import children, spawns, waits
+from raftq.app.running.durable.drivers import StepDriver, run_blocking
+from raftq.app.running.durable.journal import DurableRun, StepJournal
+from raftq.app.running.durable.operation import DurableOperation
+from raftq.app.running.durable.options import NO_OPTIONS, StepPolicy
+from raftq.app.running.durable.steps import StepCall, StepOptions
+from raftq.app.running.durable.waits import ReceivedSignal
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
 from raftq.app.serialization.stored_results import pack_progress
 from raftq.app.tasks.batch_item import BatchItem
 from raftq.app.tasks.drafts import DraftBatch
-from raftq.app.tasks.durable import children, spawns, waits
-from raftq.app.tasks.durable.drivers import StepDriver, run_blocking
-from raftq.app.tasks.durable.journal import DurableRun, StepJournal
-from raftq.app.tasks.durable.operation import DurableOperation
-from raftq.app.tasks.durable.options import NO_OPTIONS, StepPolicy
-from raftq.app.tasks.durable.steps import StepCall, StepOptions
-from raftq.app.tasks.durable.waits import ReceivedSignal
 from raftq.app.tasks.placement import HOME_ONLY, Placement
 from raftq.app.tasks.retry_rules import Exceptions
 from raftq.app.tasks.task import AppView, TaskOwner

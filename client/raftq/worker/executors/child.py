@@ -32,8 +32,8 @@ from raftq.app.execution.outcomes import Interrupted, RequeueTask, RunStopped
 from raftq.app.execution.perform import perform
 from raftq.app.execution.run import Run
 from raftq.app.hooks.lifespan import open_in_child
+from raftq.app.running.durable.step_threads import stop_timed_steps
 from raftq.app.serialization.secrets import SecretMask
-from raftq.app.tasks.durable.step_threads import stop_timed_steps
 from raftq.app.tasks.retry_rules import ALWAYS, RetryRules
 from raftq.client.groups import shared_views
 from raftq.protocol.commands import WaitItem

@@ -11,9 +11,9 @@ from typing import Any, Final, assert_never
 
 from msgspec import structs
 
+from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
-from raftq.consensus.long_reads import LongReads
 from raftq.core.machine import Machine
 from raftq.core.queries.statuses import step_list
 from raftq.history.messages import StoredRecord, StoredWorkflows

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
-from raftq.consensus.long_reads import LongReads
 from raftq.core.machine import Machine
 from raftq.history.messages import GetFailures
 from raftq.protocol import limits

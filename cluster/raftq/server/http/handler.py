@@ -21,12 +21,12 @@ from raftq.protocol.fields import Consistency, TimeoutMs
 from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
 from raftq.protocol.operations import METHOD_OF
 from raftq.protocol.replies import Reply, TaskStatus
-from raftq.server.authentication import Authenticator
+from raftq.server.access.authentication import Authenticator
+from raftq.server.access.scopes.calls import execute_as
 from raftq.server.backups import Backups
 from raftq.server.http import problems
 from raftq.server.http.parameters import whole_number
-from raftq.server.metrics import Metrics
-from raftq.server.scopes.calls import execute_as
+from raftq.server.monitoring.metrics import Metrics
 from raftq.server.service import Service, wait_seconds
 
 _log = logging.getLogger(__name__)

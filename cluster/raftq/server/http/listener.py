@@ -25,7 +25,7 @@ from tornado.web import Application
 
 from raftq.protocol import limits
 from raftq.protocol.errors import Forbidden, PayloadTooLarge, RaftqError
-from raftq.server.authentication import Authenticator
+from raftq.server.access.authentication import Authenticator
 from raftq.server.http import problems
 from raftq.server.http.cookie import apply_session_cookie
 from raftq.server.http.request_head import check_next_request

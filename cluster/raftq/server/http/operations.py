@@ -55,13 +55,13 @@ from raftq.protocol.wire.json_form import (
     response_with,
     to_json,
 )
-from raftq.server.demand import demand, oldest_ready_age_ms
+from raftq.server.access.scopes.calls import execute_as
 from raftq.server.http import other_groups, parameters, single_item_answers
 from raftq.server.http.bodies import decode_body, in_words
 from raftq.server.http.handler import Handler, HttpContext
 from raftq.server.http.leased_calls import CONVERTER, LEASES_ANSWER, leases_answer
 from raftq.server.http.schedule_secrets import execute_masked
-from raftq.server.scopes.calls import execute_as
+from raftq.server.monitoring.demand import demand, oldest_ready_age_ms
 
 _TIMEOUT: Final = ("timeout_ms", TimeoutMs, limits.TIMEOUT_MS_DEFAULT)
 _EMPTY_BODY: Final = json_struct(

@@ -6,9 +6,9 @@ from msgspec import Struct
 
 from raftq.protocol.errors import InvalidRequest, NotReady
 from raftq.protocol.fields import QueueName
-from raftq.server import metrics
 from raftq.server.http.handler import Handler
 from raftq.server.http.parameters import reader_of
+from raftq.server.monitoring import metrics
 
 _REQUESTED_QUEUES_MAX: Final = 1_000
 _read_queue: Final = reader_of("queue", QueueName)

@@ -15,8 +15,8 @@ from raftq.protocol.commands import Enqueue, SetSchedule
 from raftq.protocol.errors import Conflict
 from raftq.protocol.replies import Reply, ScheduleList, ScheduleStatus
 from raftq.protocol.wire.envelope import call_of, call_text
+from raftq.server.access.scopes.calls import execute_as
 from raftq.server.http.handler import Handler
-from raftq.server.scopes.calls import execute_as
 
 _PREFIX: Final = b"raftq-masked-schedule "
 

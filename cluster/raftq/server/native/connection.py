@@ -35,14 +35,14 @@ from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.replies import Done, HelloReply, Reply
 from raftq.protocol.wire import codec
 from raftq.protocol.wire.requests import Request, RequestReader, call_of, read_request
-from raftq.server.authentication import Authenticator
+from raftq.server.access.authentication import Authenticator
+from raftq.server.access.scopes.calls import execute_as
 from raftq.server.http import problems
-from raftq.server.metrics import Metrics
+from raftq.server.monitoring.metrics import Metrics
 from raftq.server.native.handshake import parse_hello
 from raftq.server.native.subscriptions import METHODS as EVENT_METHODS
 from raftq.server.native.subscriptions import NativeSubscriptions
 from raftq.server.retries import RETRYABLE_ERRORS
-from raftq.server.scopes.calls import execute_as
 from raftq.server.service import Service, wait_seconds
 from raftq.server.tcp_server import close_with_message
 

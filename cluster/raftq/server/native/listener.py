@@ -11,8 +11,8 @@ from raftq.consensus.contract import ReplicaView
 from raftq.consensus.peers.network import Stream, direct
 from raftq.protocol import limits
 from raftq.protocol.replies import HelloReply
-from raftq.server.authentication import Authenticator
-from raftq.server.metrics import Metrics
+from raftq.server.access.authentication import Authenticator
+from raftq.server.monitoring.metrics import Metrics
 from raftq.server.native.connection import (
     NativeConnection,
     NativeContext,

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from raftq.consensus.contract import Replica
 from raftq.server.history.local import History
-from raftq.server.ranking import STATES, QueueCensus
+from raftq.server.monitoring.ranking import STATES, QueueCensus
 
 _GAUGES: Final = ("ready", "leased", "dead")
 _RATES: Final = ("done", "enqueued")

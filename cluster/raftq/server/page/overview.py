@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
-from raftq.consensus.long_reads import LongReads
 from raftq.core.machine import Machine
 from raftq.protocol.auth.grants import Grant
 from raftq.protocol.calls import MemberCall

@@ -28,6 +28,7 @@ from raftq.protocol.groups import CopySettings, GroupEntry, GroupState, SpreadSe
 from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import ScheduleList, Swept
 from raftq.protocol.wire.codec import MALFORMED
+from raftq.server.access.scopes.calls import execute_as
 from raftq.server.http.application import Route
 from raftq.server.http.cookie import COOKIE, PAGE_HEADER
 from raftq.server.http.handler import Handler, HttpContext
@@ -35,7 +36,6 @@ from raftq.server.page import search
 from raftq.server.page.bulk_actions import BulkActionRequest, plan_bulk_action, preview_bulk_action
 from raftq.server.page.overview import Page
 from raftq.server.schedules import upcoming
-from raftq.server.scopes.calls import execute_as
 
 T = TypeVar("T")
 _TYPES: Final = {"page.js": "text/javascript", "page.css": "text/css"}

@@ -53,17 +53,17 @@ from raftq.protocol.topics import Publish, copy_for, matches
 from raftq.protocol.values import ValuesCall
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire import codec
-from raftq.server.admission import ClientCommand, admit, is_command, target_queues
+from raftq.server.admission.checks import ClientCommand, admit, is_command, target_queues
 from raftq.server.events.recent_events import Cursor, EventFilter, EventRing
 from raftq.server.history.answers import answer_from_memory
 from raftq.server.history.in_memory import RetainedPayloads
-from raftq.server.lingering import linger_ends_at_ms, linger_ms_of
+from raftq.server.presence.queue_expiry import UnusedQueues, cancel_command
+from raftq.server.presence.workers import Workers
 from raftq.server.queries import is_read, read
-from raftq.server.queue_expiry import UnusedQueues, cancel_command
-from raftq.server.result_waiters import is_finished
 from raftq.server.schedules import fire_commands
-from raftq.server.value_waiters import read_values
-from raftq.server.workers import Workers
+from raftq.server.waiting.lingering import linger_ends_at_ms, linger_ms_of
+from raftq.server.waiting.result_waiters import is_finished
+from raftq.server.waiting.value_waiters import read_values
 from raftq.testing.memory.clock import VirtualClock
 from raftq.testing.memory.polls import Poll
 

@@ -17,7 +17,7 @@ from raftq.protocol.operations import REPLY_OF
 from raftq.protocol.replies import Reply
 from raftq.protocol.wire import codec
 from raftq.protocol.wire.requests import call_of, read_request
-from raftq.server.lingering import linger_ms_of
+from raftq.server.waiting.lingering import linger_ms_of
 from raftq.testing.memory.broker import MemoryBroker
 from raftq.testing.memory.subscriptions import MemoryFollower
 

@@ -18,7 +18,7 @@ from tornado.httpclient import HTTPClientError, HTTPRequest
 from tornado.websocket import WebSocketClientConnection, websocket_connect
 
 from raftq.protocol.errors import ShuttingDown
-from raftq.server.authentication import Access, TokenFile
+from raftq.server.access.authentication import Access, TokenFile
 from raftq.server.events import hub as hub_module
 from raftq.server.http.listener import HttpTimeouts
 

@@ -13,7 +13,7 @@ from tests.support.server_bench import NativeClient, error_of, serving
 
 from raftq.protocol import limits
 from raftq.protocol.errors import EventsLost, NoLeader
-from raftq.server.authentication import Access, TokenFile
+from raftq.server.access.authentication import Access, TokenFile
 from raftq.server.native import subscriptions as native_module
 
 SECONDS = 5.0

@@ -12,9 +12,9 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
-from raftq.consensus.forwarding import Forwarder
+from raftq.consensus.leader.forwarding import Forwarder
+from raftq.consensus.leader.proposer import Proposer
 from raftq.consensus.peers.messages import ForwardedCall
-from raftq.consensus.proposer import Proposer
 from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Ack, Command, Enqueue, Extend, Fail, Requeue

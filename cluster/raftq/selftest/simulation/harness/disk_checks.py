@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftq.consensus.raft.member_list import MemberHistory, encode_list
-from raftq.consensus.replica import RaftReplica
+from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.consensus.state_machine.offline import replay_directory
 from raftq.core.machine import Machine
 from raftq.protocol.errors import StorageError

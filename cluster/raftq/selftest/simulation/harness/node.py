@@ -9,8 +9,8 @@ from typing import Final, Protocol
 from raftq.common.uuid7 import Uuid7
 from raftq.consensus.peers.tcp_links import TcpLinks
 from raftq.consensus.raft.elector import ElectionTimes
-from raftq.consensus.replica import RaftReplica
-from raftq.consensus.replica_config import Disk, Environment, ReplicaConfig
+from raftq.consensus.replica.config import Disk, Environment, ReplicaConfig
+from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.core.state.effects import Applied
 from raftq.core.state.effects import Event as MovedTasks
 from raftq.node.listeners import Server
@@ -295,7 +295,7 @@ class SimNode:
     def _open(
         self, process: SimProcess, files: ProcessFiles, config: NodeConfig
     ) -> ObservedReplica:
-        """Open what `raftq.consensus.open_replica` opens, on the simulated disk."""
+        """Open what `raftq.consensus.replica.open_replica` opens, on the simulated disk."""
         marker = DivergenceMarker(files, config.data_dir)
         marker.check()
         data_dir = self._open_data_dir(files, config.data_dir)

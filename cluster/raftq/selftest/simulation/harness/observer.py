@@ -5,7 +5,7 @@ from typing import Any, Final, TypeAlias
 
 from google_crc32c import value as crc32c
 
-from raftq.consensus.leader_clock import GRACE_MS, LeaderClock
+from raftq.consensus.clocks.leader_clock import GRACE_MS, LeaderClock
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.consensus.syncobj.engine import Engine

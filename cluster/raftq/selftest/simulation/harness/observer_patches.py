@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import cast
 
-from raftq.consensus.leader_clock import LeaderClock
+from raftq.consensus.clocks.leader_clock import LeaderClock
 from raftq.consensus.raft.member_list import MemberList
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.consensus.syncobj.engine import Engine

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftq.consensus.leader_clock import LeaderClock
+from raftq.consensus.clocks.leader_clock import LeaderClock
 from raftq.selftest.patching import Patch
 from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftq.consensus.divergence import DivergenceDetector
+from raftq.consensus.health.divergence import DivergenceDetector
 from raftq.selftest.simulation.mutations.mutation import Mutation
 from raftq.storage.divergence_marker import DivergenceMarker
 

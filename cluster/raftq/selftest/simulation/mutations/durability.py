@@ -5,10 +5,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, cast
 
-from raftq.consensus.leadership import Leadership
+from raftq.consensus.leader.leadership import Leadership
 from raftq.consensus.raft import raft_log as raft_log_module
 from raftq.consensus.raft.raft_log import RaftLog
-from raftq.consensus.replica import RaftReplica
+from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.consensus.state_machine.snapshotter import Snapshotter
 from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol.errors import StorageError

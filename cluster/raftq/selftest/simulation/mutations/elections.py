@@ -4,10 +4,10 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, cast
 
-from raftq.consensus import leader_clock as leader_clock_module
-from raftq.consensus import steady_clock as steady_clock_module
-from raftq.consensus.health import NodeHealth
-from raftq.consensus.leader_clock import LeaderClock
+from raftq.consensus.clocks import leader_clock as leader_clock_module
+from raftq.consensus.clocks import steady_clock as steady_clock_module
+from raftq.consensus.clocks.leader_clock import LeaderClock
+from raftq.consensus.health.node_health import NodeHealth
 from raftq.consensus.peers.messages import RaftMessage, StaleTermResponse
 from raftq.consensus.raft.elector import Elector
 from raftq.consensus.raft.message_guard import Guard

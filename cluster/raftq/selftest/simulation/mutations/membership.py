@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, cast
 
-from raftq.consensus.leadership import Leadership
+from raftq.consensus.leader.leadership import Leadership
 from raftq.consensus.members import handshake as handshake_module
 from raftq.consensus.members import membership as membership_module
 from raftq.consensus.members.data_directories import DataDirectories

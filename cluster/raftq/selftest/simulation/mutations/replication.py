@@ -5,7 +5,6 @@ from typing import Final, cast
 
 from pysyncobj import SyncObjConf
 
-from raftq.consensus.message_router import MessageRouter
 from raftq.consensus.peers.messages import (
     AppendEntries,
     AppendEntriesResponse,
@@ -20,6 +19,7 @@ from raftq.consensus.raft.durable_acks import DurableAcks
 from raftq.consensus.raft.message_guard import Guard
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.consensus.raft.snapshot_stream import SnapshotReceiver, SnapshotSender
+from raftq.consensus.replica.message_router import MessageRouter
 from raftq.consensus.syncobj import engine as engine_module
 from raftq.consensus.syncobj.messages import to_pysyncobj
 from raftq.selftest.patching import Patch, original

@@ -5,8 +5,8 @@ from typing import Final, cast
 
 from raftq.client.transport import retries as calling_module
 from raftq.client.transport.retries import ClusterTransport
-from raftq.consensus.forwarding import Forwarder
-from raftq.consensus.proposer import Proposer
+from raftq.consensus.leader.forwarding import Forwarder
+from raftq.consensus.leader.proposer import Proposer
 from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.commands import enqueue as enqueue_module
 from raftq.core.commands import execute as execute_module

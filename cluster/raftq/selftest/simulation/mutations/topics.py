@@ -6,8 +6,8 @@ from raftq.consensus.state_machine import payload_store
 from raftq.core.state.bindings import Bindings
 from raftq.core.state.values import Values
 from raftq.selftest.simulation.mutations.mutation import Mutation
-from raftq.server.queue_expiry import QueueExpiry
-from raftq.server.queue_users import QueueUsers
+from raftq.server.presence.queue_expiry import QueueExpiry
+from raftq.server.presence.queue_users import QueueUsers
 
 
 def _without(summary: str, owner: object, name: str) -> Mutation:

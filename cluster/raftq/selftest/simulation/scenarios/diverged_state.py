@@ -7,8 +7,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raftq.consensus.divergence import DISPUTE_GRACE_SECONDS
-from raftq.consensus.replica import RaftReplica
+from raftq.consensus.health.divergence import DISPUTE_GRACE_SECONDS
+from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.harness.observer import Inside

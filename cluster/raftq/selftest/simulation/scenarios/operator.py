@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from raftq.consensus.peers.messages import Memory
-from raftq.consensus.replica import RaftReplica
+from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.protocol.errors import Conflict, RaftqError, RemovedFromCluster
 from raftq.selftest.simulation.environment.event_loop import SimProcess
 from raftq.selftest.simulation.harness.cluster import SimCluster

@@ -1,0 +1,193 @@
+"""Decides what happens to the failures of steps when an exception ends an attempt."""
+
+import asyncio
+import dis
+import traceback
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final
+
+from raftq.app.errors import DoNotRetry, InvalidStep, RetryLater, TaskFailed, WaitTimeout
+from raftq.app.errors.groups import leaves, paths
+from raftq.app.running.durable.failures import StepFailure
+from raftq.protocol.steps import FailedStep, RecordedStep, StepKind
+
+_RAISE: Final = dis.opmap["RAISE_VARARGS"]
+_WAIT_ERRORS: Final = {StepKind.TIMEOUT: WaitTimeout, StepKind.TASKS: TaskFailed}
+
+
+@dataclass(slots=True)
+class Verdict:
+    forgotten: list[StepFailure] = field(default_factory=list[StepFailure])
+    """The failures whose steps run again in the next attempt."""
+    handled: list[StepFailure] = field(default_factory=list[StepFailure])
+    """Those of them after which the task ran other steps without asking for a retry."""
+    settled: list[StepFailure] = field(default_factory=list[StepFailure])
+    """The escaped failures that stay recorded, so that a retry would only raise them again."""
+    is_final: bool = False
+
+    def forgotten_records(self) -> Iterator[tuple[FailedStep, bool]]:
+        """Yield each record that is no longer replayed, and whether steps may depend on it."""
+        for failure in self.forgotten:
+            for record in failure.operation.tries:
+                assert isinstance(record.stored, FailedStep)
+                yield record.stored, False
+            if failure.is_recorded or not failure.is_cancellation:
+                yield failure.stored, failure.is_recorded
+
+
+def decide(received: Sequence[StepFailure], error: BaseException, is_strict: bool) -> Verdict:
+    """Apply the rules for each failure that has escaped as `error`, or as a part of it."""
+    verdict = Verdict()
+    search = _Search(received)
+    for raised in leaves(error):
+        for failure in search.causes_of(raised):
+            is_replaced = raised not in leaves(failure.error)
+            if is_replaced and isinstance(raised, RetryLater):
+                verdict.forgotten.append(failure)
+            elif not failure.is_recorded:
+                verdict.forgotten.append(failure)
+                verdict.is_final |= failure.note.is_final
+            elif (
+                is_strict
+                or failure.note.is_final
+                or (is_replaced and isinstance(raised, DoNotRetry))
+            ):
+                verdict.settled.append(failure)
+                verdict.is_final = True
+            else:
+                verdict.forgotten.append(failure)
+                verdict.handled.append(failure)
+    verdict.forgotten = _with_consequences(verdict.forgotten, received)
+    return verdict
+
+
+def _with_consequences(
+    forgotten: Sequence[StepFailure], received: Sequence[StepFailure]
+) -> list[StepFailure]:
+    """Add the later calls of the same steps, and the cancellations that they may have caused."""
+    first: dict[str, float] = {}
+    for failure in forgotten:
+        first[failure.stored.name] = min(failure.number, first.get(failure.stored.name, inf))
+    earliest = min(first.values(), default=inf)
+    return [
+        failure
+        for failure in received
+        if failure.number >= first.get(failure.stored.name, inf)
+        or (_is_cancelled_by_outcome(failure) and failure.number > earliest)
+    ]
+
+
+def _is_cancelled_by_outcome(failure: StepFailure) -> bool:
+    return failure.is_cancellation and not failure.operation.has_ended_at_rest
+
+
+class _Search:
+    """Follows an exception back to the failures of steps that it stands for."""
+
+    def __init__(self, received: Sequence[StepFailure]) -> None:
+        self._received: Final = received
+        self._by_error: dict[int, list[StepFailure]] = {}
+        for failure in received:
+            for error_id in {id(error) for path in paths(failure.error) for error in path}:
+                # One exception object is the failure of a step and of the steps around it.
+                earlier = self._by_error.get(error_id, [])
+                is_outer = bool(earlier) and earlier[-1].operation.outer is failure.operation
+                self._by_error[error_id] = [*earlier, failure] if is_outer else [failure]
+
+    def causes_of(self, error: BaseException) -> list[StepFailure]:
+        causes: list[StepFailure] = []
+        pending, visited = [error], set[int]()
+        while pending:
+            error = pending.pop()
+            if id(error) in visited:
+                continue
+            visited.add(id(error))
+            known = self._by_error.get(id(error), [])
+            if known and not known[0].is_cancellation:
+                causes += known
+            elif isinstance(error, asyncio.CancelledError):
+                causes += self._cancelled_together(known)
+            elif (cause := _replaced_by(error, self._context_of(error))) is not None:
+                pending += leaves(cause)
+        return causes
+
+    def _context_of(self, error: BaseException) -> BaseException | None:
+        """Return the exception in whose handler `error` was raised.
+
+        A cancellation resumes nested coroutines with `throw`. If one of them then raises, Python
+        overwrites `__context__` with whatever an outer coroutine is handling. The real context is
+        then a failure that has passed through a deeper frame of the error's traceback.
+        """
+        context = error.__context__
+        if context is None or not (self._received and self._received[-1].is_cancellation):
+            return context
+        depths = {frame: at for at, (frame, _) in enumerate(traceback.walk_tb(error.__traceback__))}
+
+        def depth(other: BaseException) -> int:
+            frames = traceback.walk_tb(other.__traceback__)
+            return max([depths.get(frame, -1) for frame, _ in frames], default=-1)
+
+        is_timeout = isinstance(error, TimeoutError)
+
+        def rank(failure: StepFailure) -> tuple[int, bool, int]:
+            return depth(failure.error), failure.is_cancellation == is_timeout, failure.number
+
+        deepest = max(self._received, key=rank)
+        return deepest.error if depth(deepest.error) > depth(context) else context
+
+    def _cancelled_together(self, known: Sequence[StepFailure]) -> list[StepFailure]:
+        """Return the operations that one timeout cancelled, which are adjacent in the journal.
+
+        `gather` and task groups raise a CancelledError of their own, which is not `known`.
+        """
+        last = next(iter(known), None) or next(
+            (failure for failure in reversed(self._received) if _has_ended_its_task(failure)), None
+        )
+        together: list[StepFailure] = []
+        for failure in reversed(self._received[: self._received.index(last) + 1] if last else ()):
+            is_apart = together and together[-1].stored.position != failure.stored.position + 1
+            if is_apart or not failure.is_cancellation:
+                break
+            together.append(failure)
+            if failure.operation.has_ended_at_rest:
+                break  # The timer cancelled this one first.
+        return together
+
+
+def _has_ended_its_task(failure: StepFailure) -> bool:
+    task = failure.operation.task
+    return failure.is_cancellation and task is not None and task.cancelled()
+
+
+def _replaced_by(error: BaseException, context: BaseException | None) -> BaseException | None:
+    """Return the exception in whose place `error` was raised on purpose.
+
+    An exception that merely occurred in a handler replaces nothing: the task has caught the failure
+    and must see it again.
+    """
+    if isinstance(error, InvalidStep):
+        return None
+    if error.__cause__ is not None or context is None:
+        return error.__cause__
+    is_timeout = isinstance(error, TimeoutError) and isinstance(context, asyncio.CancelledError)
+    is_request = isinstance(error, RetryLater | DoNotRetry)
+    return context if is_timeout or is_request or _is_raised_by_handler(error, context) else None
+
+
+def _is_raised_by_handler(error: BaseException, caught: BaseException) -> bool:
+    """Return whether `error` comes from a `raise` statement of the function that has `caught`."""
+    origin = error.__traceback__
+    while origin is not None and origin.tb_next is not None:
+        origin = origin.tb_next
+    if origin is None or origin.tb_frame.f_code.co_code[origin.tb_lasti] != _RAISE:
+        return False
+    return any(frame is origin.tb_frame for frame, _ in traceback.walk_tb(caught.__traceback__))
+
+
+def escaped_wait(last_step: RecordedStep | None, error: BaseException) -> str | None:
+    """Return the name of the task's last operation, if it is a wait whose error has escaped."""
+    if last_step is None or (kind := _WAIT_ERRORS.get(last_step.kind)) is None:
+        return None
+    return last_step.name if any(isinstance(leaf, kind) for leaf in leaves(error)) else None

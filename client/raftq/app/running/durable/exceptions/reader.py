@@ -1,0 +1,226 @@
+"""Rebuilds an exception and the values that it refers to from their stored form."""
+
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from enum import Enum, Flag
+from typing import Any, Final, cast
+
+from raftq.app.running.durable.exceptions import format as stored
+from raftq.app.running.durable.exceptions.format import Value
+from raftq.app.running.durable.exceptions.loaded_classes import find_classes, may_have_moved
+from raftq.app.running.durable.exceptions.unstored import (
+    NotStorable,
+    Origin,
+    Unstored,
+    is_missing,
+    stand_in_class,
+)
+
+_JOINS: Final = {kind.__name__: conversion.join for kind, conversion in stored.BUILTINS.items()}
+
+
+def read_error(error: stored.Error, origin: Origin) -> BaseException:
+    """Rebuild an exception. It has its exact class, unless that would behave differently.
+
+    Raises:
+        Exception: It cannot be rebuilt.
+    """
+    name = error.classes[0].name
+    bases, is_exact, overrides = _loaded_bases(error.classes, origin)
+    state = _read_state(error.state, origin)
+    state.setdefault("__context__", state.get("__cause__"))
+    # Setting the cause also sets this flag, so it must come later.
+    state["__suppress_context__"] = state.pop("__suppress_context__", False)
+    overrides = {key: value for key, value in overrides.items() if key not in state}
+    texts = _read_state(error.texts, origin)
+    members = [
+        read_error(member, origin.at(f".exceptions[{index}]"))
+        for index, member in enumerate(error.members)
+    ]
+    line_errors = _read(error.line_errors, origin.at(".errors"))
+
+    def allocate(kind: Any) -> BaseException:
+        if members:
+            message = state.get("message")
+            message = message if type(message) is str else ""
+            return cast(BaseException, stored.native_base(kind).__new__(kind, message, members))
+        if stored.is_pydantic_error(kind):
+            return cast(BaseException, _validation_error(kind, state["title"], line_errors))
+        return cast(BaseException, stored.native_base(kind).__new__(kind))
+
+    def fill(rebuilt: BaseException) -> dict[str, Any]:
+        cyclic = {key: value for key, value in error.state.items() if _has_itself(value)}
+        return _fill(rebuilt, state | _read_state(cyclic, origin, rebuilt))
+
+    overrides |= _hidden_methods(bases[0], line_errors, origin)
+    # A finalizer would release resources that only the original had.
+    if is_exact and len(bases) == 1 and not overrides and not hasattr(bases[0], "__del__"):
+        rebuilt = allocate(bases[0])
+        with suppress(Exception):
+            if not fill(rebuilt) and texts == {"__str__": str(rebuilt), "__repr__": repr(rebuilt)}:
+                return rebuilt
+    body: dict[str, object] = {method: _returning(text) for method, text in texts.items()}
+    body |= {"__original__": bases[0] if is_exact else None, "__overrides__": overrides}
+    rebuilt = allocate(stand_in_class(name.module, name.qualname, bases, body))
+    overrides |= fill(rebuilt)
+    return rebuilt
+
+
+def _loaded_bases(
+    classes: list[stored.ErrorClass], origin: Origin
+) -> tuple[list[type], bool, dict[str, Any]]:
+    """Return the nearest loaded classes, whether the class itself is loaded, and the members of
+    those that are not."""
+    if kinds := find_classes(classes[0].name):
+        return kinds, True, {}
+    if may_have_moved(classes[0].name):
+        raise NotStorable
+    bases: list[type] = []
+    members: dict[str, Value] = {}
+    shadowed: set[str] = set()
+    for recorded in classes:
+        kinds = find_classes(recorded.name)
+        if not kinds:
+            members |= {
+                key: value for key, value in recorded.members.items() if key not in shadowed
+            }
+        shadowed.update(recorded.members)
+        bases += [kind for kind in kinds if not any(kind in base.__mro__ for base in bases)]
+    return bases, False, _read_state(members, origin)
+
+
+def _hidden_methods(kind: type, line_errors: Any, origin: Origin) -> dict[str, Any]:
+    """Return placeholders for the methods of an extension, which read state that is not stored."""
+    base: type = stored.native_base(kind)
+    if base.__module__ == "builtins":
+        return {}
+    if stored.is_pydantic_error(kind):
+        with suppress(Exception):
+            if _validation_error(base, "", line_errors).error_count() == len(line_errors):
+                return {}
+    return {
+        name: Unstored(origin.at(f".{name}"))
+        for name, member in vars(base).items()
+        if type(member) is type(str.join) and not name.startswith("_")
+    }
+
+
+def _validation_error(kind: Any, title: object, line_errors: Any) -> Any:
+    """Create pydantic's ValidationError, which keeps its errors in native code."""
+    custom = sys.modules["pydantic_core"].PydanticCustomError
+    title = title if type(title) is str else ""
+    with suppress(Exception):
+        lines = [
+            line
+            if "url" in line
+            else line | {"type": custom(line["type"], line["msg"], line.get("ctx"))}
+            for line in line_errors
+        ]
+        for input_type in ("python", "json"):  # Some messages depend on it.
+            error = kind.from_exception_data(title, lines, input_type)
+            if [line["msg"] for line in error.errors()] == [line["msg"] for line in line_errors]:
+                return error
+    return kind.from_exception_data(title, [])
+
+
+def _returning(text: object) -> Callable[[object], str]:
+    return lambda _: str(text)
+
+
+def _has_itself(value: Value) -> bool:
+    if isinstance(value, stored.Builtin):
+        return any(map(_has_itself, value.parts))
+    return isinstance(value, stored.Itself)
+
+
+def _read_state(state: Mapping[str, Value], origin: Origin, owner: object = None) -> dict[str, Any]:
+    return {name: _read(value, origin.at(f".{name}"), owner) for name, value in state.items()}
+
+
+def _read(value: Value, origin: Origin, owner: object = None) -> Any:
+    try:
+        match value:
+            case stored.Binary(data):
+                return data
+            case stored.Builtin(kind, parts):
+                return _JOINS[kind]([_read(part, origin.at("[…]"), owner) for part in parts])
+            case stored.Constant(kind, name):
+                return _constant(find_classes(kind)[0], name)
+            case stored.Instance():
+                return _instance(value, origin)
+            case stored.Opaque(state):
+                return Unstored(origin, _read_state(state, origin))
+            case stored.Error():
+                return read_error(value, origin)
+            case stored.Itself():
+                return Unstored(origin) if owner is None else owner
+            case _:
+                return value
+    except Exception:
+        return Unstored(origin)
+
+
+def _constant(kind: Any, name: str | int) -> object:
+    if issubclass(kind, Flag):
+        return kind(name)
+    if issubclass(kind, Enum):
+        return kind[str(name)]
+    members: dict[str, object] = {**vars(sys.modules[kind.__module__]), **vars(kind)}
+    value = members[str(name)]
+    if type(value) is not kind:
+        raise NotStorable
+    return value
+
+
+def _instance(instance: stored.Instance, origin: Origin) -> object:
+    state, content = _read_state(instance.state, origin), _read(instance.content, origin)
+    kinds = find_classes(instance.kind)[:1]
+    if kinds and stored.is_plain_struct(kinds[0]):
+        return kinds[0](**state)
+    if not kinds or not stored.is_copyable(kinds[0]) or type(content) is Unstored:
+        return Unstored(origin, {name: value for name, value in state.items() if name[:1] != "_"})
+    overrides = {name: value for name, value in state.items() if is_missing(value)}
+    kind = kinds[0]
+    if overrides:
+        body = {"__original__": kind, "__overrides__": overrides}
+        kind = stand_in_class(kind.__module__, kind.__qualname__, [kind], body)
+    rebuilt = _allocate(kind, content)
+    if _fill(rebuilt, state).keys() - overrides.keys():
+        raise NotStorable
+    return rebuilt
+
+
+def _allocate(kind: type, content: Any) -> object:
+    """Create an instance with the content of its built-in base, using only that base's code."""
+    base = stored.native_base(kind)
+    instance = base.__new__(kind) if content is None else base.__new__(kind, content)
+    if isinstance(content, dict):
+        for key, item in cast("dict[object, object]", content).items():
+            base.__setitem__(instance, key, item)
+    elif base.__name__ in ("list", "set"):
+        base.__init__(instance, content)
+    return instance
+
+
+def _fill(target: object, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Set attributes without running the class's code. Return those that it cannot supply."""
+    fields = stored.native_fields(type(target))
+    lacking = {name: value for name, value in state.items() if is_missing(value)}
+    for name, value in state.items():
+        try:
+            if name not in fields:
+                object.__getattribute__(target, "__dict__")[name] = value
+            elif not _has_value(fields[name], target, value):
+                fields[name].__set__(target, value)
+        except Exception:  # The field is read-only, or it rejects a placeholder.
+            lacking[name] = value
+    return lacking
+
+
+def _has_value(field: Any, target: object, value: object) -> bool:
+    """An OSError whose `filename` is set to None has another message than one without it."""
+    with suppress(AttributeError):
+        current = field.__get__(target)
+        return current is value or (type(value) is str and current == value)
+    return False

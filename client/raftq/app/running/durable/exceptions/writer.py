@@ -1,0 +1,243 @@
+"""Converts an exception and the values that it refers to into their stored form."""
+
+import re
+import sys
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from enum import Enum, Flag
+from types import FunctionType, MemberDescriptorType, ModuleType, UnionType
+from typing import Any, Final, NamedTuple, cast
+
+from raftq.app.running.durable.exceptions import format as stored
+from raftq.app.running.durable.exceptions.format import Opaque, Value
+from raftq.app.running.durable.exceptions.loaded_classes import name_of
+from raftq.app.running.durable.exceptions.unstored import (
+    NotStorable,
+    StandIn,
+    Unstored,
+    original_class,
+)
+
+_VALUES_MAX: Final = 30_000
+"""Bounds the work of one attempt at writing a record."""
+_NESTING_MAX: Final = 24
+_CREDENTIAL: Final = re.compile(
+    r"[\w-]{0,40}(auth|authorization|cookies?|credentials?|passw(or)?d|secret(_value)?|token"
+    r"|(api|access|private|secret)[_-]?key)",
+    re.IGNORECASE,
+)
+"""Values with such a name are left out of the objects that an exception refers to, which include
+requests and clients."""
+_QUOTED_CREDENTIAL: Final = re.compile(rf"'{_CREDENTIAL.pattern}': ", re.IGNORECASE)
+_CACHED_HASH: Final = re.compile(r"_(\w*cached_)?hash")
+"""A hash is different in another process."""
+_GROUP_MESSAGE_LENGTH_MAX: Final = 256
+"""`except*` copies a group's message in native code, so a short one is always kept."""
+
+
+class Detail(NamedTuple):
+    depth: int
+    """How many levels of objects are kept below an exception."""
+    length: int
+    """The greatest length of a string."""
+    items: int
+    """The greatest length of a collection."""
+
+
+class ErrorWriter:
+    """Writes one record. `depth` counts the objects between the exception and a value."""
+
+    def __init__(self, detail: Detail) -> None:
+        self._detail = detail
+        self._values = 0
+        self._ancestors: list[object] = []
+        self._classes: dict[type, list[stored.ErrorClass]] = {}
+
+    def error(self, error: BaseException, depth: int = 0) -> stored.Error:
+        self._ancestors.append(error)
+        try:
+            return self._error(error, depth)
+        finally:
+            self._ancestors.pop()
+
+    def _error(self, error: BaseException, depth: int) -> stored.Error:
+        kind, state = _type_of(error), _state_of(error)
+        members: tuple[BaseException, ...] = ()
+        if _is_a(kind, BaseExceptionGroup):
+            members = vars(BaseExceptionGroup)["exceptions"].__get__(error)
+            state.pop("exceptions", None)
+        if _is_a(kind, AttributeError) and state.get("obj") is not None:
+            state["obj"] = object()  # It is whatever the step was working with.
+        if state.get("__context__") is state.get("__cause__"):
+            state.pop("__context__", None)  # The reader restores it.
+        written = stored.Error(
+            self._classes_of(kind),
+            {name: self._value(value, depth) for name, value in state.items()},
+            {"__str__": self._result(str, error), "__repr__": self._result(_safe_repr, error)},
+            [self.error(member, depth) for member in members],
+        )
+        message = state.get("message")
+        if members and type(message) is str and len(message) <= _GROUP_MESSAGE_LENGTH_MAX:
+            written.state["message"] = _text(message)
+        if stored.is_pydantic_error(kind):
+            written.line_errors = self._result(lambda failure: failure.errors(), error)
+        return written
+
+    def _result(self, function: Callable[[Any], object], error: BaseException) -> Value:
+        try:
+            result = function(error)
+        except Exception:
+            return Opaque()
+        return self._value(result, 0)
+
+    def _classes_of(self, kind: type) -> list[stored.ErrorClass]:
+        if kind not in self._classes:
+            self._classes[kind] = [
+                stored.ErrorClass(name_of(base), self._members_of(base))
+                for base in original_class(kind).__mro__
+                if base not in (object, StandIn)
+            ]
+        return self._classes[kind]
+
+    def _members_of(self, kind: type) -> dict[str, Value]:
+        if kind.__module__ == "builtins":
+            return {}
+        return {
+            name: self._value(member, self._detail.depth)
+            for name, member in vars(kind).items()
+            if not name.startswith("_")
+        }
+
+    def _value(self, value: Any, depth: int) -> Value:
+        self._values += 1
+        if self._values > _VALUES_MAX:
+            raise NotStorable
+        kind = _type_of(value)
+        if value is None or kind in (bool, float) or (kind is int and -(2**63) <= value < 2**63):
+            return cast(Value, value)
+        owners = [owner for owner in self._ancestors if type(owner) not in stored.BUILTINS]
+        if owners and owners[-1] is value and _is_a(kind, BaseException):
+            return stored.Itself()
+        if id(value) in map(id, self._ancestors) or len(self._ancestors) > _NESTING_MAX:
+            return Opaque()
+        self._ancestors.append(value)
+        try:
+            if _is_a(kind, BaseException):
+                return self._error(value, depth)
+            return self._compound(value, kind, depth) if self._detail.length else Opaque()
+        except Exception:
+            if self._values > _VALUES_MAX:
+                raise
+            return Opaque()  # For example, another thread has changed a collection.
+        finally:
+            self._ancestors.pop()
+
+    def _compound(self, value: Any, kind: type, depth: int) -> Value:
+        if kind in (str, bytes) and len(value) > self._detail.length:
+            return Opaque()
+        if kind is bytes:
+            return stored.Binary(value)
+        if kind is str:
+            return _text(value)
+        if kind in stored.BUILTINS:
+            if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items:
+                return Opaque()
+            parts = stored.BUILTINS[kind].split(_without_credentials(value) if depth else value)
+            return stored.Builtin(kind.__name__, [self._value(part, depth) for part in parts])
+        if _is_a(kind, type | ModuleType | FunctionType | Unstored):
+            return Opaque()
+        return _constant(value, kind) or self._object(value, original_class(kind), depth)
+
+    def _object(self, value: Any, kind: type, depth: int) -> Value:
+        is_copyable = stored.is_copyable(kind)
+        content = stored.CONTENTS[stored.native_base(kind)](value) if is_copyable else None
+        is_copyable |= stored.is_plain_struct(kind)
+        if content is None and depth >= self._detail.depth - (not is_copyable):
+            return Opaque()
+        state = {
+            name: Opaque() if _is_left_out(name, field) else self._value(field, depth + 1)
+            for name, field in _state_of(value, has_fields=is_copyable).items()
+            if is_copyable or not name.startswith("_")
+        }
+        if not is_copyable:
+            return Opaque(state)
+        return stored.Instance(name_of(kind), state, self._value(content, depth))
+
+
+def _type_of(value: object) -> type:
+    return type(value)
+
+
+def _is_a(kind: type, base: type | UnionType) -> bool:
+    """`isinstance` would read `__class__`, which evaluates a lazy proxy."""
+    return issubclass(kind, base)
+
+
+def _state_of(value: Any, has_fields: bool = True) -> dict[str, Any]:
+    """Return an object's attributes without running its code.
+
+    Args:
+        has_fields: Whether to read computed native fields. Those of an unknown class may block.
+    """
+    kind = _type_of(value)
+    state: dict[str, Any] = {}
+    with suppress(AttributeError):
+        state.update(object.__getattribute__(value, "__dict__"))
+    for name, field in stored.native_fields(kind).items():
+        if has_fields or type(field) is MemberDescriptorType:
+            with suppress(AttributeError):  # A slot may be empty.
+                state[name] = field.__get__(value)
+    if _is_a(kind, StandIn):  # A replayed exception is the context of a new one.
+        state.update(vars(kind)["__overrides__"])
+    return state
+
+
+def _constant(value: Any, kind: type) -> stored.Constant | None:
+    if _is_a(kind, Enum):
+        return stored.Constant(name_of(kind), value.value if _is_a(kind, Flag) else value.name)
+    for owner in (kind, sys.modules.get(kind.__module__)):
+        for name, member in list(getattr(owner, "__dict__", {}).items()):
+            if member is value and name.isupper():
+                return stored.Constant(name_of(kind), name)
+    return None
+
+
+def _text(text: str) -> Value:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return stored.Builtin("str", [stored.Binary(text.encode(errors="surrogatepass"))])
+    return text
+
+
+def _safe_repr(error: BaseException) -> str:
+    """The `repr` of aiohttp's errors includes the headers of the request."""
+    text = repr(error)
+    if _QUOTED_CREDENTIAL.search(text) and not _QUOTED_CREDENTIAL.search(str(error)):
+        raise NotStorable
+    return text
+
+
+def _is_left_out(name: str, value: object) -> bool:
+    if value is None or type(value) is bool:
+        return False
+    return _names_credential(name) or _CACHED_HASH.fullmatch(name) is not None
+
+
+def _without_credentials(collection: Any) -> object:
+    """Replace a credential in a dict, or what follows its name in a sequence such as a header."""
+    kind = _type_of(collection)
+    create: Callable[[Iterable[object]], object] = cast(Any, kind)
+    if kind in (dict, OrderedDict):
+        return create(
+            (key, object() if _names_credential(key) else item) for key, item in collection.items()
+        )
+    if kind in (list, tuple) and collection and _names_credential(collection[0]):
+        return create(item if _names_credential(item) else object() for item in collection)
+    return collection
+
+
+def _names_credential(name: object) -> bool:
+    text = name.decode("latin-1") if type(name) is bytes else name
+    return type(text) is str and _CREDENTIAL.fullmatch(text) is not None

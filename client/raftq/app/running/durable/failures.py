@@ -1,0 +1,191 @@
+"""The failures of operations that a task has received in this run.
+
+A failure is *held* at first. It is recorded before any other operation begins, because that
+operation may act on it. A failure that ends the attempt before then is never replayed, so the
+retry runs its step again.
+"""
+
+import asyncio
+import threading
+from collections.abc import Sequence
+from contextvars import Context
+from dataclasses import dataclass
+from typing import Any, Final
+
+from msgspec import structs
+
+from raftq.app.errors import InvalidStep
+from raftq.app.errors.remote_error import headline, type_name
+from raftq.app.running.durable import exception_records, notes
+from raftq.app.running.durable.notes import Note
+from raftq.app.running.durable.operation import DurableOperation
+from raftq.app.serialization.secrets import SecretMask
+from raftq.protocol import limits
+from raftq.protocol.steps import FailedStep
+
+_CANCELLED: Final = "cancelled by the task"
+_DETAILED_BYTES_MAX: Final = 1 * limits.MIB
+"""Once the failures of a task take this much, further ones keep only their classes."""
+
+
+@dataclass(slots=True, eq=False)
+class StepFailure:
+    operation: DurableOperation
+    error: BaseException
+    stored: FailedStep
+    note: Note
+    is_recorded: bool
+    number: int
+    """How many failures the task had received before this one."""
+
+    @property
+    def is_cancellation(self) -> bool:
+        return self.note.cancelled_ms is not None
+
+
+class Failures:
+    """The threads of a task may share this."""
+
+    def __init__(self, recorded: Sequence[FailedStep], secrets: SecretMask) -> None:
+        self._secrets: Final = secrets
+        self._lock: Final = threading.RLock()
+        self._count = len(recorded)
+        self._bytes = sum(map(_bytes_of, recorded))
+        self._held: list[StepFailure] = []
+        self.received: Final[list[StepFailure]] = []
+        """The held and the recorded failures, in the order in which the task received them."""
+        self.received_count = 0
+        self.contexts: Final = _ExceptionContexts()
+
+    def hold(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
+        """Hold a new failure, or raise InvalidStep if the task has too many."""
+        with self._lock:
+            if self._is_full:  # A loop that polls one step loses only its count of calls.
+                self._drop([held for held in self._held if held.stored.name == operation.name][-1:])
+            stored = self.describe(operation, operation.position, error, note)
+            self._held.append(self._receive(operation, error, stored, note, is_recorded=False))
+
+    def note_replayed(self, operation: DurableOperation, error: BaseException) -> None:
+        record = operation.record
+        assert record is not None
+        assert isinstance(record.stored, FailedStep)
+        with self._lock:
+            self._receive(operation, error, record.stored, record.note, is_recorded=True)
+
+    def _receive(
+        self,
+        operation: DurableOperation,
+        error: BaseException,
+        stored: FailedStep,
+        note: Note,
+        *,
+        is_recorded: bool,
+    ) -> StepFailure:
+        failure = StepFailure(operation, error, stored, note, is_recorded, self.received_count)
+        self.received.append(failure)
+        self.received_count += 1
+        if operation.task is not None and operation.note.is_branch:
+            self.contexts.watch(operation.task)
+        return failure
+
+    def describe(
+        self,
+        operation: DurableOperation,
+        position: int,
+        error: BaseException,
+        note: Note,
+        prefix: str = "",
+    ) -> FailedStep:
+        """Return the record of a failure, and count it towards the task's limits."""
+        with self._lock:
+            if self._is_full:
+                raise InvalidStep(
+                    f"step {operation.name!r} failed, and a task can record "
+                    f"{limits.STEP_FAILURES_MAX} failures: continue in a follow-up task"
+                ) from error
+            is_brief = self._bytes > _DETAILED_BYTES_MAX
+            text = _CANCELLED
+            if note.cancelled_ms is None:
+                shown, message = headline(error)
+                text = type_name(type(shown)) + ("" if is_brief else f": {message}")
+                exception = exception_records.record_of(error, only_class=is_brief)
+                note = structs.replace(note, exception=exception, children=None)
+            text = shortened(prefix + self._secrets.text(text))
+            stored = FailedStep(operation.name, position, text, True, notes.encode(note))
+            self._count += 1
+            self._bytes += _bytes_of(stored)
+            return stored
+
+    @property
+    def _is_full(self) -> bool:
+        return self._count >= limits.STEP_FAILURES_MAX
+
+    def held(self) -> list[StepFailure]:
+        return list(self._held)
+
+    def held_before(self, operation: DurableOperation) -> list[StepFailure]:
+        """Return the held failures that the task may have acted on by calling an operation."""
+        return [failure for failure in self.held() if failure.number < operation.seen_failures]
+
+    def note_recorded(self, failures: Sequence[StepFailure]) -> None:
+        with self._lock:
+            for failure in failures:
+                failure.is_recorded = True
+            self._held = [failure for failure in self._held if not failure.is_recorded]
+
+    def drop_inner(self, outer: DurableOperation) -> None:
+        """Drop the held failures inside a step that has ended. Its own outcome replaces them."""
+        if self._held:
+            with self._lock:
+                self._drop([failure for failure in self._held if failure.operation.outer is outer])
+
+    def _drop(self, failures: Sequence[StepFailure]) -> None:
+        for failure in failures:
+            self._held.remove(failure)
+            self.received.remove(failure)
+            self._count -= 1
+            self._bytes -= _bytes_of(failure.stored)
+
+
+class _ExceptionContexts:
+    """Keeps the `__context__` with which an exception left an asyncio task.
+
+    If the coroutine that awaits the task is handling another exception, Python overwrites that
+    attribute. It would then no longer show in which handler the exception was raised.
+    """
+
+    def __init__(self) -> None:
+        self._watched: Final[set[asyncio.Task[Any]]] = set()
+        self._contexts: Final[list[tuple[BaseException, BaseException]]] = []
+        """Exceptions with their contexts, in the order in which their tasks ended."""
+
+    def watch(self, task: "asyncio.Task[Any]") -> None:
+        if task not in self._watched:
+            self._watched.add(task)
+            # This callback must precede the one that wakes a coroutine which awaits the task.
+            earlier: list[tuple[Any, Context]] = [*(getattr(task, "_callbacks", None) or [])]
+            for callback, _ in earlier:
+                task.remove_done_callback(callback)
+            task.add_done_callback(self._keep, context=Context())
+            for callback, context in earlier:
+                task.add_done_callback(callback, context=context)
+
+    def _keep(self, task: "asyncio.Task[Any]") -> None:
+        # `task.exception()` would suppress asyncio's warning that nothing has retrieved it.
+        error: BaseException | None = getattr(task, "_exception", None)
+        if error is not None and error.__context__ is not None:
+            self._contexts.append((error, error.__context__))
+
+    def restore(self) -> None:
+        """Give each exception the context that it had in the first task that it left."""
+        for error, context in reversed(self._contexts):
+            error.__context__ = context
+
+
+def shortened(text: str) -> str:
+    """Truncate a string, so that the cluster accepts it with a failure."""
+    return text[: limits.STEP_ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
+
+
+def _bytes_of(stored: FailedStep) -> int:
+    return len(stored.error) + len(stored.note)

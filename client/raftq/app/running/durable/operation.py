@@ -1,0 +1,46 @@
+"""One call of a step, a spawn or a wait, from the call until it returns or raises."""
+
+import asyncio
+from contextvars import ContextVar
+from typing import Any, Final
+
+from msgspec import Struct
+
+from raftq.app.running.durable.notes import Note
+from raftq.app.running.durable.replay import StepRecord
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.options import NewTask
+from raftq.protocol.steps import RecordedStep
+
+
+class DurableOperation(Struct, eq=False):
+    name: str
+    note: Note
+    token: int
+    """The fencing token of the run that called it."""
+    outer: "DurableOperation | None"
+    """The step whose function called it."""
+    record: StepRecord | None
+    """Its recorded outcome, or None if it is new."""
+    tries: list[StepRecord]
+    """The failed tries that its own options have used up in earlier runs."""
+    seen_failures: int
+    """How many failures the task had received when it made the call."""
+    position: int = 0
+    """The position of its outcome, or 0 while it has none."""
+    new_step: RecordedStep | None = None
+    """The value that it has recorded in this run."""
+    wait: WaitItem | None = None
+    """What it suspends the task for."""
+    task: "asyncio.Task[Any] | None" = None
+    """The asyncio task that awaits it, or None for a blocking call."""
+    has_ended_at_rest: bool = False
+    """If it was cancelled, whether a timer or I/O did that, rather than another outcome."""
+    is_running: bool = False
+    """Whether it is a step or a spawn that has begun."""
+    follow_ups: list[tuple[str, NewTask]] = []
+    """The tasks to enqueue when it is recorded."""
+
+
+running_step: Final[ContextVar[DurableOperation | None]] = ContextVar("raftq_step", default=None)
+"""The step whose function is running."""

@@ -1,0 +1,98 @@
+"""What earlier runs of a task have recorded, and how much of it this run has reached."""
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import compress
+from typing import Final
+
+from raftq.app.running.durable import notes
+from raftq.app.running.durable.notes import Note
+from raftq.protocol.steps import FailedStep, RecordedStep, StepList
+
+
+@dataclass(slots=True, eq=False)
+class StepRecord:
+    """The outcome of one call of an operation."""
+
+    stored: RecordedStep | FailedStep
+    note: Note
+    is_optional: bool = False
+    """Whether a correct replay may not reach it, for example because it belongs to the handler of
+    a failure that has since been forgotten."""
+
+    @property
+    def name(self) -> str:
+        return self.stored.name
+
+    @property
+    def position(self) -> int:
+        return self.stored.position
+
+    @property
+    def is_cancellation(self) -> bool:
+        return self.note.cancelled_ms is not None
+
+
+class Replay:
+    """The records of a task. A name has one for each call: its failures, and then its value."""
+
+    def __init__(self, recorded: StepList, version: int) -> None:
+        self._version: Final = version
+        self._pending: dict[str, deque[StepRecord]] = {}
+        """By name, the records that this run has not received yet."""
+        failures = [StepRecord(step, notes.decode(step.note)) for step in recorded.failures]
+        values = [StepRecord(step, notes.decode(step.note)) for step in recorded.steps]
+        ranges = [(failure.position, failure.note.forgotten_at) for failure in failures]
+        forgotten = [(start, end) for start, end in ranges if end]
+        replayed = list(compress(failures, [failure.is_replayed for failure in recorded.failures]))
+        for record in replayed + values:
+            calls = self._pending.setdefault(record.name, deque())
+            # A call can be interrupted while its value is being recorded. The task never saw it.
+            is_superseded = bool(calls) and calls[-1].position >= record.position
+            record.is_optional = is_superseded or any(
+                start < record.position <= end for start, end in forgotten
+            )
+            calls.append(record)
+        ordered = sorted(replayed + values, key=lambda record: record.position)
+        self.unreached: Final = dict.fromkeys(filter(self.is_binding, ordered))
+        """The binding records whose operations this run has not called yet, in order."""
+        self.received_until: Final = max([record.note.after for record in ordered], default=0)
+        """The task is known to have received the outcomes up to this position."""
+        positions = [max(record.position, record.note.forgotten_at) for record in failures + values]
+        self.last_position: Final = max(positions, default=0)
+
+    def is_binding(self, record: StepRecord) -> bool:
+        """Return whether every correct replay repeats the call that made a record."""
+        is_exempt = record.is_optional or record.note.is_loose or not record.position
+        return not is_exempt and record.note.version == self._version
+
+    def has_record(self, name: str) -> bool:
+        return bool(self._pending.get(name))
+
+    def look_up(self, name: str) -> tuple[StepRecord | None, list[StepRecord]]:
+        """Return the outcome of the next call of a name, if any, and that call's failed tries."""
+        tries: list[StepRecord] = []
+        for record in self._pending.get(name, ()):
+            self.unreached.pop(record, None)
+            if not record.note.is_try:
+                return record, tries
+            tries.append(record)
+        return None, tries
+
+    def finish_call(self, name: str) -> None:
+        """Drop the records that `look_up` returned, so that the next call gets the next ones."""
+        calls = self._pending.get(name)
+        while calls and calls.popleft().note.is_try:
+            pass
+
+    def keep_for_next_call(self, step: RecordedStep) -> None:
+        """Add a value whose call was interrupted before it could return."""
+        record = StepRecord(step, notes.decode(step.note), is_optional=True)
+        self._pending.setdefault(step.name, deque()).append(record)
+
+    def unread_steps(self) -> Iterator[RecordedStep]:
+        """Yield the values and ended waits that this run has not received and may still need."""
+        for calls in list(self._pending.values()):
+            if calls and not calls[0].is_optional and isinstance(calls[0].stored, RecordedStep):
+                yield calls[0].stored

@@ -1,0 +1,317 @@
+"""The rules of a replay, which every step, spawn and wait follows.
+
+Whatever a task has acted on is recorded, and every replay sees it again. `operate` replays the
+record of a call if there is one. Otherwise it checks that the replay has not diverged, records the
+failures that the task has seen, and only then lets the new operation begin.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import Final, NoReturn, TypeAlias, TypeVar
+
+from msgspec import structs
+
+from raftq.app.errors import InvalidStep, Suspended, TimeLimitExceeded
+from raftq.app.errors.groups import leaves
+from raftq.app.running.durable import exception_records, notes
+from raftq.app.running.durable.drivers import StepDriver
+from raftq.app.running.durable.journal import StepJournal, Stop
+from raftq.app.running.durable.notes import Note
+from raftq.app.running.durable.operation import DurableOperation
+from raftq.app.running.durable.replay import StepRecord
+from raftq.app.running.durable.turns import Turn
+from raftq.protocol import limits
+from raftq.protocol.commands import SuspendItem, WaitItem
+from raftq.protocol.steps import RecordedStep, StepKind
+from raftq.protocol.wire.envelope import HIDDEN
+
+T = TypeVar("T")
+Outcome: TypeAlias = RecordedStep | BaseException
+Perform: TypeAlias = Callable[[DurableOperation], Awaitable[Outcome]]
+_ENDED: Final = "the task's function has already ended"
+_SKIPPED_SHOWN_MAX: Final = 3
+
+
+async def operate(
+    journal: StepJournal,
+    driver: StepDriver,
+    name: str,
+    kinds: Collection[StepKind],
+    note: Note,
+    perform: Perform,
+    adopt: Callable[[], str | None] | None = None,
+) -> Outcome:
+    """Return the outcome of one call: its recorded step, or the exception to raise.
+
+    Args:
+        name: The checked name.
+        kinds: The kinds of step that the operation can end in.
+        perform: Carries out a new operation.
+        adopt: Returns the name of another record that a call without one takes instead.
+    """
+    operation = _open(journal, driver, name, kinds, note)
+    outcome: Outcome | None = None
+    try:
+        if operation.record is None:
+            await driver.wait(operation, Turn.BEGIN)
+            if adopt is not None and (other := adopt()) is not None:
+                claim(journal, other)
+                operation.record, _ = journal.replay.look_up(other)
+        if operation.record is None:
+            outcome = await _perform(journal, driver, operation, perform)
+        else:
+            outcome = await _replay(journal, driver, operation, operation.record)
+        return outcome
+    except GeneratorExit:
+        raise
+    except BaseException as error:
+        _hold_interruption(journal, operation, error)
+        raise
+    finally:
+        _close(journal, driver, operation, outcome)
+
+
+def _open(
+    journal: StepJournal, driver: StepDriver, name: str, kinds: Collection[StepKind], note: Note
+) -> DurableOperation:
+    """Reserve a name, and find the record of this call."""
+    _check_is_open(journal)
+    outer = journal.current_step
+    note.version = journal.version
+    note.is_loose = outer is not None or not (driver.turns or journal.is_callers_thread)
+    if note.is_loose and outer is None and journal.is_strict:
+        raise InvalidStep(
+            f"step {name!r} is a blocking call from a coroutine or another thread, whose order a "
+            "replay cannot repeat; use the async methods, such as `await run.astep(…)`"
+        )
+    record, tries = journal.replay.look_up(name)
+    seen_failures = journal.failures.received_count
+    operation = DurableOperation(name, note, journal.token, outer, record, tries, seen_failures)
+    _check_may_call(journal, operation, kinds)
+    claim(journal, name, operation)
+    journal.open_operations[operation] = None
+    if driver.turns is not None:
+        driver.turns.enter(operation)
+    return operation
+
+
+def _check_is_open(journal: StepJournal) -> None:
+    journal.check_may_continue()
+    if journal.is_closed:
+        raise Suspended(_ENDED)
+
+
+def claim(journal: StepJournal, name: str, operation: DurableOperation | None = None) -> None:
+    """Reserve a name for an operation, or for a call that needs none."""
+    if operation is None:
+        _check_is_open(journal)
+    owner = operation or object()
+    if journal.claims.setdefault(name, owner) is not owner:
+        masked = " after secrets are masked" if journal.secrets and HIDDEN in name else ""
+        raise InvalidStep(
+            f"the step name {name!r} is used twice in one run{masked}; give each step its own "
+            "name, for example with the loop's counter in it"
+        )
+
+
+def _check_may_call(
+    journal: StepJournal, operation: DurableOperation, kinds: Collection[StepKind]
+) -> None:
+    stored = operation.record and operation.record.stored
+    if isinstance(stored, RecordedStep) and stored.kind not in kinds:
+        raise InvalidStep(
+            f"step {operation.name!r} was recorded as another kind of step ({stored.kind}); give "
+            "the new step a new name"
+        )
+    if stored is None and journal.step_count >= limits.STEPS_MAX:
+        raise InvalidStep(
+            f"step {operation.name!r} was not run, because a task can have {limits.STEPS_MAX} "
+            "steps: continue in a follow-up task"
+        )
+
+
+def _close(
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation, outcome: Outcome | None
+) -> None:
+    """End a call. Unless it has returned a value, the task may call the same name again."""
+    journal.open_operations.pop(operation, None)
+    if isinstance(outcome, RecordedStep):
+        journal.claims[operation.name] = None
+        journal.last_step = outcome
+    else:
+        journal.claims.pop(operation.name, None)
+    if driver.turns is not None:
+        driver.turns.leave(operation)
+
+
+# ---------------------------------------------------------------- recorded operations
+
+
+async def _replay(
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation, record: StepRecord
+) -> Outcome:
+    await wait_for_order(driver, operation, record.position)
+    journal.check_may_continue()
+    if record.is_cancellation:
+        _check_is_open(journal)
+        journal.discard(
+            record, f"the task cancelled step {record.name!r} in an earlier run, but not this time"
+        )
+    check_arguments(journal, operation, record)
+    journal.replay.finish_call(record.name)
+    if isinstance(record.stored, RecordedStep):
+        return record.stored
+    error = exception_records.rebuild(record.note.exception, partial(_on_unstored, journal, record))
+    journal.failures.note_replayed(operation, error)
+    return error
+
+
+async def wait_for_order(driver: StepDriver, operation: DurableOperation, position: int) -> None:
+    """Wait until all earlier outcomes have returned. Records of older workers have no order."""
+    if position:
+        operation.position = position
+        await driver.wait(operation, Turn.RETURN)
+
+
+def check_arguments(journal: StepJournal, operation: DurableOperation, record: StepRecord) -> None:
+    digests = operation.note.arguments, record.note.arguments
+    if digests[0] != digests[1] and None not in digests and journal.replay.is_binding(record):
+        journal.diverge(f"step {operation.name!r} was recorded with other arguments")
+
+
+def _on_unstored(journal: StepJournal, record: StepRecord, attribute: str) -> NoReturn:
+    if journal.is_closed:
+        raise AttributeError(f"the attribute {attribute!r} was not recorded with the exception")
+    journal.discard(
+        record,
+        f"the exception of step {record.name!r} cannot be replayed, because `{attribute}` is "
+        "missing. If that is a class, import it or keep an alias under its old name; otherwise "
+        "catch the exception inside the step and return what the task needs",
+    )
+
+
+# ---------------------------------------------------------------- new operations
+
+
+async def _perform(
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation, perform: Perform
+) -> Outcome:
+    _check_may_begin(journal)
+    if journal.replay.unreached and not operation.note.is_loose:
+        check_skipped(journal, f"reached the new step {operation.name!r}")
+    if operation.seen_failures or journal.has_unsent:
+        await record_seen_failures(journal, driver, operation)
+    journal.last_step = None
+    try:
+        outcome = await perform(operation)
+    except Exception as error:
+        outcome = error
+    operation.is_running = False
+    if isinstance(outcome, RecordedStep):
+        operation.new_step = outcome
+    else:
+        journal.check_may_continue()  # The worker's interruption may have caused the failure.
+    await wait_for_order(driver, operation, operation.position or journal.next_position())
+    if not isinstance(outcome, RecordedStep):
+        hold_failure(journal, operation, outcome, operation.note)
+    journal.replay.finish_call(operation.name)
+    return outcome
+
+
+def _check_may_begin(journal: StepJournal) -> None:
+    """A call that the function made before it returned still begins, unless it has failed."""
+    journal.check_may_continue()
+    if journal.has_failed:
+        raise Suspended(_ENDED)
+
+
+def check_skipped(journal: StepJournal, event: str) -> None:
+    """Report the records that the replay has passed without calling their operations."""
+    if unreached := journal.replay.unreached:
+        names = list(dict.fromkeys([record.name for record in list(unreached)]))
+        unreached.clear()
+        shown = ", ".join(map(repr, names[:_SKIPPED_SHOWN_MAX]))
+        more = len(names) - _SKIPPED_SHOWN_MAX
+        shown += f" and {more} more" if more > 0 else ""
+        journal.diverge(f"the task {event} without calling the recorded {shown}")
+
+
+async def record_seen_failures(
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation
+) -> None:
+    """Record what a new operation may act on. Its own failures are recorded with its value."""
+    held = journal.failures.held_before(operation)
+    if all(failure.stored.name == operation.name for failure in held):
+        held = []
+    if await journal.record_failures(driver, held):
+        _check_may_begin(journal)
+
+
+def hold_failure(
+    journal: StepJournal, operation: DurableOperation, error: BaseException, note: Note
+) -> None:
+    journal.failures.drop_inner(operation)
+    journal.failures.hold(operation, error, note)
+
+
+def _hold_interruption(
+    journal: StepJournal, operation: DurableOperation, error: BaseException
+) -> None:
+    """Hold a cancellation or a time limit like a failure, because the task may catch it."""
+    if journal.is_unwanted:
+        reason = "the worker has stopped the attempt"
+        journal.stop = journal.stop or Stop(reason, is_abandoned=True)
+    if journal.has_ended or any(isinstance(leaf, Suspended) for leaf in leaves(error)):
+        return
+    task, record, note = operation.task, operation.record, operation.note
+    is_cancelled = (
+        isinstance(error, asyncio.CancelledError)
+        and not isinstance(error, TimeLimitExceeded)
+        and task is not None
+        and task.cancelling() > 0
+    )
+    if record is None or record.is_cancellation:
+        journal.replay.finish_call(operation.name)
+    if operation.new_step is not None:
+        journal.replay.keep_for_next_call(operation.new_step)
+    if is_cancelled and record is not None and record.is_cancellation:
+        journal.failures.note_replayed(operation, error)
+        return
+    if is_cancelled:
+        note = structs.replace(note, cancelled_ms=journal.elapsed_ms)
+    operation.position = journal.next_position()
+    hold_failure(journal, operation, error, note)
+
+
+async def suspend(
+    journal: StepJournal, driver: StepDriver, operation: DurableOperation, item: WaitItem
+) -> NoReturn:
+    """Stop the run until a wait has ended, once no step is running."""
+    operation.wait, operation.is_running = item, False
+    while True:
+        await driver.wait(operation, Turn.SUSPEND)
+        _check_is_open(journal)
+        if (running := journal.running_step_name()) is not None:
+            raise InvalidStep(
+                f"a task cannot sleep or wait while step {running!r} is running; let it finish "
+                "first, or use the async methods, which wait for it"
+            )
+        if not await journal.record_failures(driver, journal.failures.held()):
+            break
+    suspension = SuspendItem(*structs.astuple(item)[: len(SuspendItem.__struct_fields__)])
+    if journal.keeps_failures:
+        position, note = journal.next_position(), notes.encode(operation.note)
+        suspension = structs.replace(item, position=position, note=note)
+    journal.halt(Stop(f"the task is suspended at {item.name!r}", suspension))
+
+
+def returned(outcome: T | BaseException) -> T:
+    """Return a value, or raise an exception with the context in which it was first raised."""
+    if not isinstance(outcome, BaseException):
+        return outcome
+    context = outcome.__context__
+    try:
+        raise outcome
+    finally:
+        outcome.__context__ = context or outcome.__context__

@@ -1,0 +1,139 @@
+"""Steps that call a function and record its value."""
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, ParamSpec, TypeVar, cast, overload
+
+from msgspec import Struct, structs
+
+from raftq.app.errors import InvalidStep
+from raftq.app.running.durable import digests, rules
+from raftq.app.running.durable.drivers import Call, StepDriver, run_blocking
+from raftq.app.running.durable.journal import StepJournal
+from raftq.app.running.durable.notes import Note
+from raftq.app.running.durable.operation import DurableOperation, running_step
+from raftq.app.running.durable.options import StepPolicy
+from raftq.app.serialization.step_values import ValueType, step_type
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.steps import StepKind
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class StepCall(Struct):
+    """One call of `step` or `astep`. Creating it validates the arguments."""
+
+    journal: StepJournal
+    driver: StepDriver
+    name: str
+    call: Call
+    policy: StepPolicy
+    value_type: ValueType
+
+    @classmethod
+    def of(
+        cls, journal: StepJournal, driver: StepDriver, name: str, call: Call, policy: StepPolicy
+    ) -> "StepCall":
+        name = journal.checked_name(name)
+        kind = step_type(journal.app.serializer, name, _checked_function(name, call[0]))
+        if policy.attempts_max is not None:
+            journal.require_new_nodes("a step with max_attempts")
+        return cls(journal, driver, name, call, policy, kind)
+
+    def run(self) -> Coroutine[Any, Any, rules.Outcome]:
+        note = Note(arguments=digests.of_arguments(self.call[1], self.call[2]))
+        return rules.operate(
+            self.journal, self.driver, self.name, (StepKind.VALUE,), note, self._perform
+        )
+
+    def value(self, outcome: rules.Outcome) -> Any:
+        """Return the step's value, or raise its exception."""
+        return self.value_type.decode(rules.returned(outcome).value, "step", self.name)
+
+    async def _perform(self, step: DurableOperation) -> rules.Outcome:
+        journal, is_after_limit = self.journal, self.journal.is_past_limit
+        if step.note.is_loose and (self.policy.attempts_max or 1) > 1:
+            raise InvalidStep(
+                f"step {self.name!r} cannot have retries, because a task cannot wait for a backoff "
+                "inside another step or in another thread"
+            )
+        step.is_running = True
+        outer = running_step.set(step)
+        try:
+            value, error = await self.driver.call(self.name, self.call, self.policy.timeout_seconds)
+        finally:
+            running_step.reset(outer)
+        if error is not None:
+            await self._retry(step, error)
+            return error
+        if inspect.iscoroutine(value):
+            value.close()
+            raise InvalidStep(
+                f"the function of step {self.name!r} is async: write `await run.astep(…)` in an "
+                "`async def` task"
+            )
+        stored = self.value_type.encode(self.name, value, journal.task_name, journal.secrets)
+        recorded = await journal.record_value(self.driver, step, stored)
+        journal.has_stepped_after_limit |= is_after_limit
+        return recorded
+
+    async def _retry(self, step: DurableOperation, error: Exception) -> None:
+        """Suspend the task for the step's backoff, or return if the task receives the exception."""
+        journal, policy, tries = self.journal, self.policy, len(step.tries) + 1
+        if policy.attempts_max is None:
+            return
+        if (delay_ms := policy.delay_ms(error, tries)) is None:
+            step.note.is_final = True
+            return
+        journal.check_may_continue()
+        journal.failures.drop_inner(step)
+        note = structs.replace(step.note, is_try=True)
+        prefix = f"try {tries} of {policy.attempts_max}: "
+        journal.add_try(
+            journal.failures.describe(step, journal.next_position(), error, note, prefix)
+        )
+        await journal.record_failures(self.driver, journal.failures.held_before(step))
+        backoff = WaitItem(journal.token, self.name, delay_ms, is_backoff=True)
+        await rules.suspend(journal, self.driver, step, backoff)
+
+
+class StepOptions:
+    """Runs steps with the retries and the time limit that were given to `Context.options`."""
+
+    def __init__(self, journal: StepJournal, policy: StepPolicy) -> None:
+        self._journal: Final = journal
+        self._policy: Final = policy
+
+    def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Like `Context.step`, with these options."""
+        journal = self._journal
+        call = StepCall.of(journal, journal.blocking, name, (function, args, kwargs), self._policy)
+        return cast(R, call.value(run_blocking(call.run())))
+
+    @overload
+    async def astep(
+        self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    @overload
+    async def astep(
+        self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    async def astep(
+        self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Like `Context.astep`, with these options."""
+        driver = self._journal.async_driver()
+        call = StepCall.of(self._journal, driver, name, (function, args, kwargs), self._policy)
+        return call.value(await call.run())
+
+
+def _checked_function(name: str, function: object) -> Callable[..., object]:
+    if callable(function):
+        return function
+    if inspect.iscoroutine(function):
+        function.close()
+    raise InvalidStep(
+        f"step {name!r} needs a function, but got {type(function).__qualname__}; write "
+        "step(name, function, argument), not step(name, function(argument))"
+    )

@@ -1,0 +1,336 @@
+"""Decides when each async operation of a run may continue, so that a replay repeats every race.
+
+Operations return one at a time, in the order of their positions, and each one only after the
+task's coroutines have come to rest from the previous one. Between two returns the coroutines are
+deterministic, so a replay reaches the same calls in the same order. A new operation begins only
+when no record can be returned, and a wait suspends the task only when nothing else is left to do.
+
+Timers and I/O outside of steps are not recorded. If the next record depends on one, the replay
+*stalls* for a bounded time, until the task calls or cancels that record's operation.
+"""
+
+import asyncio
+import heapq
+import time
+from contextvars import Context
+from enum import Enum, auto
+from itertools import count
+from typing import Any, Final, Protocol
+
+from msgspec import Struct
+
+from raftq.app.errors import TimeLimitExceeded
+from raftq.app.jobs.run_control import RunControl
+from raftq.app.running.durable.failures import Failures
+from raftq.app.running.durable.operation import DurableOperation
+from raftq.app.running.durable.replay import Replay, StepRecord
+from raftq.app.running.durable.rest import RestDetector
+
+OVERDUE_SECONDS = 5.0
+"""How much later than in the original run a call or a cancellation may come."""
+_LENIENT_SECONDS: Final = 0.25
+"""The same for the calls of a task that is not strict, which may skip records."""
+_PROMPT_SECONDS: Final = 0.002
+"""A call this soon after another call or a return has not waited for a timer or for I/O."""
+POLL_SECONDS: Final = 0.005
+
+
+class Turn(Enum):
+    RETURN = auto()
+    BEGIN = auto()
+    SUSPEND = auto()
+
+
+class OrderedRun(Protocol):
+    """The part of a journal that its turns depend on."""
+
+    @property
+    def replay(self) -> Replay: ...
+    @property
+    def failures(self) -> Failures: ...
+    @property
+    def control(self) -> RunControl: ...
+    @property
+    def is_strict(self) -> bool: ...
+    @property
+    def has_ended(self) -> bool: ...
+    @property
+    def is_interrupted(self) -> bool: ...
+    @property
+    def elapsed_ms(self) -> int: ...
+    def running_step_name(self) -> str | None: ...
+
+
+class _Ticket(Struct, eq=False):
+    """The state of an operation between its call and its return."""
+
+    operation: DurableOperation
+    number: int
+    called_at: float
+    cancellations: int
+    """The count of its asyncio task's cancellations at the call."""
+    is_cancelled_by_outcome: bool = False
+    turn: Turn | None = None
+    granted: "asyncio.Future[None] | None" = None
+    position: int = 0
+    """Its place among the outcomes that have yet to return, or 0."""
+
+    def is_waiting_for(self, turn: Turn) -> bool:
+        return self.turn is turn and self.granted is not None and not self.granted.done()
+
+
+class Turns:
+    """The async operations of one run on one event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, run: OrderedRun, root: object) -> None:
+        self._loop: Final = loop
+        self._run: Final = run
+        self._root: Final = root
+        """The asyncio task that runs the task's function."""
+        self._rest: Final = RestDetector(loop, run.control)
+        self._numbers: Final = count()
+        self._tickets: dict[DurableOperation, _Ticket] = {}
+        self._outcomes: list[tuple[int, int, _Ticket]] = []
+        """A heap by position. An entry is stale if its ticket no longer has that position."""
+        self._beginning: list[_Ticket] = []
+        self._suspending: dict[_Ticket, None] = {}
+        self._root_operations = 0
+        self._expected: Final = list(reversed(run.replay.unreached))
+        """The records for whose calls the replay may still stall, with the next one last."""
+        self._deferred: set[asyncio.Task[Any] | None] = set()
+        """The asyncio tasks whose cancellation came early; see `_is_early`."""
+        self._is_at_rest = False
+        self._is_stalled = False
+        self._received_until = 0
+        self._returned_at = self._active_at = time.monotonic()
+        self._late_ms = run.elapsed_ms if run.elapsed_ms > _PROMPT_SECONDS * 1_000 else 0
+        """The `Note.late_ms` of the calls that are made before the next rest."""
+        self._callback: asyncio.Handle | None = None
+
+    # ------------------------------------------------------------ for the operations
+
+    def enter(self, operation: DurableOperation) -> None:
+        now = time.monotonic()
+        task = operation.task = asyncio.current_task(self._loop)
+        if operation.task is self._root:
+            self._root_operations += 1
+        else:
+            operation.note.is_branch = True
+        if self._is_at_rest or now - self._active_at > _PROMPT_SECONDS:
+            self._late_ms = max(self._run.elapsed_ms, 1)
+        operation.note.late_ms, operation.note.after = self._late_ms, self._received_until
+        self._active_at = now
+        self._tickets[operation] = _Ticket(
+            operation, next(self._numbers), now, task.cancelling() if task else 0
+        )
+        self._is_at_rest = self._is_stalled = False
+
+    def line_up(self, operation: DurableOperation) -> None:
+        """Queue an operation at its position, so that no later outcome returns before it."""
+        ticket = self._tickets[operation]
+        if ticket.position != operation.position:
+            ticket.position = operation.position
+            heapq.heappush(self._outcomes, (ticket.position, ticket.number, ticket))
+
+    def take(self, operation: DurableOperation, turn: Turn) -> bool:
+        """Take a turn at once and return True, if nothing else can come first.
+
+        This is the path of a sequential task, which therefore never yields to the event loop here.
+        """
+        if len(self._tickets) > 1 or self._deferred or turn is Turn.SUSPEND:
+            return False
+        expected, record = self._expected, operation.record
+        if record is not None:
+            if record.is_cancellation or (expected and expected[-1] is not record):
+                return False
+            del expected[-1:]
+        if (expected and record is None) or not (self._is_at_rest or self._rest.check()):
+            return False
+        self._is_at_rest = turn is Turn.BEGIN
+        if turn is Turn.RETURN:
+            self._rest.note_wake_up()
+            self._received_until = max(self._received_until, operation.position)
+        return True
+
+    async def wait(self, operation: DurableOperation, turn: Turn) -> None:
+        """Wait for an operation's turn, or until the run has ended.
+
+        The turn to return a recorded cancellation means that the cancellation is overdue.
+        """
+        ticket = self._tickets[operation]
+        ticket.turn = turn
+        if turn is Turn.RETURN:
+            self.line_up(operation)
+        elif turn is Turn.BEGIN:
+            self._beginning.append(ticket)
+        else:
+            self._suspending[ticket] = None
+        while True:
+            ticket.granted = self._loop.create_future()
+            self._schedule()
+            try:
+                return await ticket.granted
+            except asyncio.CancelledError as error:
+                if not self._is_early(operation, error):
+                    raise
+                self._deferred.add(operation.task)
+
+    def _is_early(self, operation: DurableOperation, error: BaseException) -> bool:
+        """Return whether a slow replay has let a timer cancel an operation that was once in time.
+
+        The operation then still returns its record. The cancellation is deferred to the next
+        operation of that asyncio task that has no outcome, unless the task has withdrawn it by
+        then, as `asyncio.timeout` does at its exit.
+        """
+        record, replay = operation.record, self._run.replay
+        if record is None or record.is_cancellation:
+            return False
+        if isinstance(error, TimeLimitExceeded) or self._run.is_interrupted:
+            return False
+        was_received = replay.is_binding(record) and record.position <= replay.received_until
+        return was_received or self._is_stalled
+
+    def leave(self, operation: DurableOperation) -> None:
+        ticket = self._tickets.pop(operation)
+        ticket.turn, ticket.position = None, 0
+        operation.has_ended_at_rest = self._is_at_rest and not ticket.is_cancelled_by_outcome
+        self._suspending.pop(ticket, None)
+        self._root_operations -= operation.task is self._root
+        self._is_at_rest = self._is_stalled = False
+        self._returned_at = self._active_at = time.monotonic()
+        self._late_ms = 0
+        if self._tickets and not self._loop.is_closed():
+            self._schedule()
+        else:
+            self._cancel_callback()
+            self._outcomes.clear()
+            self._beginning.clear()
+
+    def release_all(self) -> None:
+        """Let every operation continue, because the run has ended."""
+        self._cancel_callback()
+        for ticket in self._tickets.values():
+            if ticket.granted is not None and not ticket.granted.done():
+                ticket.granted.set_result(None)
+
+    # ------------------------------------------------------------ granting turns
+
+    def _schedule(self, seconds: float = 0.0) -> None:
+        self._cancel_callback()
+        # The empty context keeps this from counting as one of the run's own callbacks.
+        if seconds:
+            self._callback = self._loop.call_later(seconds, self._advance, context=Context())
+        else:
+            self._callback = self._loop.call_soon(self._advance, context=Context())
+
+    def _cancel_callback(self) -> None:
+        if self._callback is not None:
+            self._callback.cancel()
+            self._callback = None
+
+    def _advance(self) -> None:
+        """Grant the next turn, if there is one. An operation that leaves asks for another."""
+        self._cancel_callback()
+        if self._run.has_ended:
+            return self.release_all()
+        if not self._is_at_rest:
+            if not self._rest.check():
+                return self._schedule()
+            self._is_at_rest = True
+            if self._run.failures.received:
+                self._note_cancellations()
+        head = self._next_outcome()
+        seconds = self._stall_seconds(head)
+        self._is_stalled = seconds > 0
+        if self._is_stalled:
+            self._schedule(seconds)
+        elif head is not None and head.is_waiting_for(Turn.RETURN):
+            self._grant(head)
+        elif self._beginning:
+            beginning, self._beginning = self._beginning, []
+            for ticket in beginning:
+                if ticket.is_waiting_for(Turn.BEGIN):
+                    self._grant(ticket)
+            # The operations may have been cancelled, and then none of them asks for another turn.
+            if len(self._tickets) > 1 or self._suspending:
+                self._schedule()
+        elif self._suspending:
+            self._suspend_if_idle()
+        return None
+
+    def _note_cancellations(self) -> None:
+        """Flag the steps that the last outcome has cancelled, and that are still cleaning up."""
+        for ticket in self._tickets.values():
+            if (task := ticket.operation.task) and task.cancelling() > ticket.cancellations:
+                ticket.is_cancelled_by_outcome = True
+
+    def _next_outcome(self) -> _Ticket | None:
+        outcomes = self._outcomes
+        while outcomes and outcomes[0][0] != outcomes[0][2].position:
+            heapq.heappop(outcomes)
+        return outcomes[0][2] if outcomes else None
+
+    def _grant(self, ticket: _Ticket) -> None:
+        assert ticket.granted is not None
+        self._rest.note_wake_up()
+        if ticket.turn is Turn.RETURN:
+            self._is_at_rest = False
+            self._received_until = max(self._received_until, ticket.position)
+        if self._is_due_for_cancellation(ticket.operation):
+            self._deferred.remove(ticket.operation.task)
+            ticket.granted.cancel()
+        else:
+            ticket.granted.set_result(None)
+
+    def _is_due_for_cancellation(self, operation: DurableOperation) -> bool:
+        task, record = operation.task, operation.record
+        is_deferred = task is not None and task in self._deferred and task.cancelling() > 0
+        return is_deferred and (record is None or record.is_cancellation)
+
+    def _suspend_if_idle(self) -> None:
+        """Grant one wait. The cluster holds one at a time, and stopping would discard running work.
+
+        One of the running steps may even be the request that a wait expects an answer to.
+        """
+        if not all(ticket.is_waiting_for(Turn.SUSPEND) for ticket in self._tickets.values()):
+            return
+        if self._run.running_step_name() is not None:  # It runs in another thread.
+            self._schedule(POLL_SECONDS)
+            return
+        ticket = min(self._suspending, key=_suspension_order)
+        del self._suspending[ticket]
+        self._grant(ticket)
+
+    # ------------------------------------------------------------ stalling
+
+    def _stall_seconds(self, head: _Ticket | None) -> float:
+        """Return how much longer the next record may take to be called or cancelled."""
+        expected, now = self._expected, time.monotonic()
+        while expected and (head is None or expected[-1].position < head.position):
+            if expected[-1] in self._run.replay.unreached:
+                seconds = self._returned_at + self._call_timeout(expected[-1]) - now
+                if seconds > 0:
+                    return seconds
+            expected.pop()
+        if head is None or (record := head.operation.record) is None:
+            return 0.0
+        if record.note.cancelled_ms is None or self._is_due_for_cancellation(head.operation):
+            return 0.0
+        due_at = max(head.called_at + record.note.cancelled_ms / 1_000, self._returned_at)
+        return max(due_at + OVERDUE_SECONDS - now, 0.0)
+
+    def _call_timeout(self, record: StepRecord) -> float:
+        """Return how long the task may take to call the operation of a record."""
+        if not record.note.is_branch and self._root_operations:
+            return 0.0  # The coroutine that made the call is waiting for another operation.
+        late_seconds = record.note.late_ms / 1_000
+        if self._run.is_strict:
+            return late_seconds + OVERDUE_SECONDS
+        return late_seconds and min(late_seconds + _LENIENT_SECONDS, OVERDUE_SECONDS)
+
+
+def _suspension_order(ticket: _Ticket) -> tuple[int, int]:
+    """Put the longest backoff first, which serves all of them. Waits follow in call order."""
+    wait = ticket.operation.wait
+    assert wait is not None
+    return -(wait.timeout_ms or 0) if wait.is_backoff else 1, ticket.number

@@ -1,0 +1,218 @@
+"""Operations that suspend the task: a sleep, and waits for signals and for other tasks.
+
+The cluster records whatever ends a wait as a step, so the run after it finds the wait in the
+journal and continues.
+"""
+
+import hashlib
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from typing import Any, Final, Generic, NoReturn, TypeVar
+
+from raftq.app.errors import InvalidStep, WaitTimeout
+from raftq.app.jobs.job import Job
+from raftq.app.running.durable import children, rules
+from raftq.app.running.durable.drivers import StepDriver
+from raftq.app.running.durable.journal import StepJournal
+from raftq.app.running.durable.notes import Note
+from raftq.app.running.durable.operation import DurableOperation
+from raftq.app.serialization.step_values import signal_type
+from raftq.client.arguments.times import Duration, in_words, milliseconds, timestamp_ms
+from raftq.protocol import limits
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.errors import InvalidRequest
+from raftq.protocol.steps import RecordedStep, StepKind
+
+V = TypeVar("V")
+_NAMES_CHARACTERS_MAX: Final = 100
+"""The part of a generated step name that lists the signals. A longer list ends with its hash."""
+_GENERATED: Final = re.compile(r"signal:(.*?)(?:#\d+)?")
+_CONCURRENT_ADVICE: Final = (
+    "these waits are numbered in the order of their calls, which I/O outside of steps can change; "
+    "name each one with step="
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ReceivedSignal(Generic[V]):
+    """The result of `wait_signal`: the signal that arrived first, and its value."""
+
+    __module__ = "raftq.app.tasks.durable_waits"  # Stored values contain this module name.
+
+    name: str
+    value: V
+
+
+async def sleep(
+    journal: StepJournal, driver: StepDriver, name: str, duration: Duration | datetime | None
+) -> None:
+    if duration is None:
+        raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
+    item = WaitItem(journal.token, journal.checked_name(name), *_limit(duration))
+    await _wait(journal, driver, item, (StepKind.SLEEP,))
+
+
+async def for_signal(
+    journal: StepJournal,
+    driver: StepDriver,
+    names: Sequence[str],
+    step: str | None,
+    timeout: Duration | datetime | None,
+    annotation: Any,
+) -> ReceivedSignal[Any]:
+    signals = _checked_signals(journal, names, 1)
+    name = _signal_step_name(journal, signals) if step is None else journal.checked_name(step)
+    item = WaitItem(journal.token, name, *_limit(timeout), signals=signals)
+    adopt = partial(_adopted_name, journal, signals) if step is None else None
+    ended = await _wait(journal, driver, item, (StepKind.SIGNAL, StepKind.TIMEOUT), adopt)
+    return _received(journal, ended, annotation)
+
+
+async def join(
+    journal: StepJournal,
+    driver: StepDriver,
+    name: str,
+    jobs: Sequence[Job[Any]],
+    timeout: Duration | datetime | None,
+) -> list[Any]:
+    """Wait for the jobs that this run has not joined yet, and return the results of all."""
+    name = journal.checked_name(name)
+    ids = children.awaited_ids(journal, name, jobs)
+    awaited = [id_ for id_ in ids if id_ not in journal.joined]
+    item = WaitItem(journal.token, name, *_limit(timeout), tasks=awaited)
+    if awaited or journal.replay.has_record(name):
+        await _wait(journal, driver, item, (StepKind.TASKS, StepKind.TIMEOUT))
+    else:
+        _check_may_wait(journal)
+        rules.claim(journal, name)
+    children.fill_outcomes(journal, name, jobs)
+    return [await driver.result(job) for job in jobs]
+
+
+async def first(
+    journal: StepJournal,
+    driver: StepDriver,
+    name: str,
+    names: Sequence[str],
+    jobs: Sequence[Job[Any]],
+    timeout: Duration | datetime | None,
+    annotation: Any,
+) -> ReceivedSignal[Any] | Job[Any]:
+    name, signals = journal.checked_name(name), _checked_signals(journal, names, 0)
+    if not (signals or jobs):
+        raise InvalidStep(f"step {name!r} needs a signal's name or a job to wait for")
+    ids = children.awaited_ids(journal, name, jobs)
+    item = WaitItem(journal.token, name, *_limit(timeout), signals, ids, is_first=True)
+    journal.require_new_nodes("run.first")
+    ended = await _wait(journal, driver, item, (StepKind.SIGNAL, StepKind.TASKS, StepKind.TIMEOUT))
+    if ended.kind is StepKind.SIGNAL:
+        return _received(journal, ended, annotation)
+    winner = next((job for job in jobs if job.id.bytes == ended.value), None)
+    if winner is None:
+        raise InvalidStep(
+            f"step {name!r} was recorded for other tasks; start them with `spawn`, which does that "
+            "once, or give the step a new name"
+        )
+    children.fill_outcomes(journal, name, [winner])
+    return winner
+
+
+async def _wait(
+    journal: StepJournal,
+    driver: StepDriver,
+    item: WaitItem,
+    kinds: Sequence[StepKind],
+    adopt: Callable[[], str | None] | None = None,
+) -> RecordedStep:
+    """Return what ended a wait or raise WaitTimeout. If it has not ended, suspend the task."""
+
+    async def suspend(operation: DurableOperation) -> NoReturn:
+        await rules.suspend(journal, driver, operation, item)
+
+    _check_may_wait(journal)
+    ended = rules.returned(
+        await rules.operate(journal, driver, item.name, kinds, Note(), suspend, adopt)
+    )
+    if ended.kind is StepKind.TIMEOUT:
+        raise WaitTimeout(f"{_missing_event(item)} before the timeout of step {item.name!r}")
+    return ended
+
+
+def _missing_event(item: WaitItem) -> str:
+    events = [f"no signal {' or '.join(map(repr, item.signals))} arrived"] if item.signals else []
+    if item.tasks or not events:
+        events.append("no task finished" if item.is_first else "the tasks did not finish")
+    return " and ".join(events)
+
+
+def _check_may_wait(journal: StepJournal) -> None:
+    if (step := journal.current_step) is not None:
+        raise InvalidStep(
+            f"a task cannot sleep or wait inside step {step.name!r}, whose function would run "
+            "again; wait between two steps"
+        )
+
+
+def _checked_signals(journal: StepJournal, names: Sequence[str], count_min: int) -> list[str]:
+    signals = sorted({journal.checked_name(name, "signal") for name in names})
+    if not count_min <= len(signals) <= limits.SIGNALS_PER_WAIT_MAX:
+        raise InvalidStep(
+            f"a wait names {len(signals)} signals; expected {count_min} to "
+            f"{limits.SIGNALS_PER_WAIT_MAX}"
+        )
+    return signals
+
+
+def _signal_step_name(journal: StepJournal, signals: Sequence[str]) -> str:
+    """Name a wait after its signals, as in "signal:yes|no", and number its repeats in one run."""
+    listed = journal.secrets.text("|".join(signals))
+    if len(listed) > _NAMES_CHARACTERS_MAX:
+        digest = hashlib.sha256(listed.encode(errors="replace")).hexdigest()[:12]
+        listed = f"{listed[:_NAMES_CHARACTERS_MAX]}~{digest}"
+    number = journal.wait_numbers.get(listed, 1)
+    while (name := f"signal:{listed}" + f"#{number}" * (number > 1)) in journal.claims:
+        if isinstance(journal.claims.get(name), DurableOperation):
+            journal.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
+        number += 1
+    journal.wait_numbers[listed] = number
+    return name
+
+
+def _adopted_name(journal: StepJournal, signals: Sequence[str]) -> str | None:
+    """Return the oldest unclaimed wait that one of these signals ended, or that timed out on one.
+
+    New code that adds a signal to a wait also changes the wait's name, and must keep its outcome.
+    """
+    candidates = [
+        step
+        for step in journal.replay.unread_steps()
+        if step.name not in journal.claims
+        and (generated := _GENERATED.fullmatch(step.name))
+        and not set(signals).isdisjoint(
+            generated[1].split("|") if step.kind is StepKind.TIMEOUT else [step.signal]
+        )
+    ]
+    return min(candidates, key=lambda step: step.position).name if candidates else None
+
+
+def _received(journal: StepJournal, step: RecordedStep, annotation: Any) -> ReceivedSignal[Any]:
+    kind = signal_type(journal.app.serializer, annotation)
+    return ReceivedSignal(step.signal, kind.decode(step.value, "signal", step.signal))
+
+
+def _limit(limit: Duration | datetime | None) -> tuple[int | None, int]:
+    """Return the `timeout_ms` and `until_ms` of a wait."""
+    if limit is None:
+        return None, 0
+    try:
+        if isinstance(limit, datetime):
+            return None, timestamp_ms(limit)
+        timeout_ms = milliseconds(limit)
+    except InvalidRequest as error:
+        raise InvalidStep(error.message) from None
+    if timeout_ms > limits.DELAY_MS_MAX:
+        raise InvalidStep(f"a task can wait for {in_words(limits.DELAY_MS_MAX)}, not for {limit!r}")
+    return timeout_ms, 0

@@ -1,0 +1,225 @@
+"""Batches commands into log entries, and returns each command's reply to its caller.
+
+The commands of one event-loop iteration share an entry, in order, up to a size and count limit. If
+an entry is in flight when its deadline passes or leadership is lost, the outcome is reported as
+unknown, never as failed.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftq.consensus.clocks.leader_clock import LeaderClock
+from raftq.consensus.state_machine.replicated_state import ReplicatedState
+from raftq.core.state.effects import Applied
+from raftq.protocol import limits
+from raftq.protocol.commands import (
+    Command,
+    Enqueue,
+    EnqueueParts,
+    Lease,
+    Settlement,
+    StepCommand,
+    StepTime,
+)
+from raftq.protocol.errors import (
+    CommitTimeout,
+    InternalError,
+    LeadershipLost,
+    NotLeader,
+    RaftqError,
+    RateLimited,
+)
+from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.replies import Rejected, Reply
+from raftq.protocol.topics import Publish
+from raftq.protocol.values import SetValue
+from raftq.protocol.versions import ENTRY_VERSION_6
+from raftq.protocol.wire import codec
+from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
+
+_ENTRY_OVERHEAD_BYTES: Final = 64
+
+
+class _Waiting(NamedTuple):
+    future: "asyncio.Future[Reply]"
+    deadline: float
+    command: bytes
+    idempotency_key: IdempotencyKey | None
+
+
+class Proposer:
+    """The leader's queue of commands between the servers and the engine.
+
+    Args:
+        propose: See `Engine.propose`.
+        wake: Schedules a `flush`.
+        entry_version: Returns the version of the next entry.
+    """
+
+    def __init__(
+        self,
+        propose: Callable[[bytes, Callable[[object, bool], None]], None],
+        clock: LeaderClock,
+        wake: Callable[[], None],
+        state: ReplicatedState,
+        entry_version: Callable[[], int],
+    ) -> None:
+        self._entry_version = entry_version
+        self._state = state
+        self._propose = propose
+        self._clock = clock
+        self._wake = wake
+        self._waiting: deque[_Waiting] = deque()
+        self._waiting_bytes = 0
+        self._in_flight: dict[int, list[_Waiting]] = {}
+        self._number = 0
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._waiting and not self._in_flight
+
+    @property
+    def has_waiting(self) -> bool:
+        return bool(self._waiting)
+
+    @property
+    def entries_in_flight(self) -> int:
+        return len(self._in_flight)
+
+    def submit(
+        self, command: Command, deadline: float, idempotency_key: IdempotencyKey | None = None
+    ) -> "asyncio.Future[Reply]":
+        """Queue a command for the next entry, or raise `RateLimited` if the queue is full."""
+        if len(self._waiting) >= limits.PROPOSALS_WAITING_MAX:
+            # A flood of other commands must not cost workers their leases.
+            is_from_worker = isinstance(command, Lease | Settlement | StepCommand)
+            if not is_from_worker or len(self._waiting) >= 2 * limits.PROPOSALS_WAITING_MAX:
+                raise _rate_limited(f"{len(self._waiting)} commands")
+        is_full = self._waiting_bytes >= limits.PROPOSAL_BYTES_WAITING_MAX
+        if is_full and isinstance(command, Enqueue | EnqueueParts | Publish | SetValue):
+            raise _rate_limited(f"{limits.PROPOSAL_BYTES_WAITING_MAX} bytes")
+        future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        raw = codec.encode(command)
+        self._waiting.append(_Waiting(future, deadline, raw, idempotency_key))
+        self._waiting_bytes += len(raw)
+        self._wake()
+        return future
+
+    def flush(self) -> None:
+        """Propose the waiting commands, up to the limit on entries in flight."""
+        while self._waiting and len(self._in_flight) < limits.ENTRIES_IN_FLIGHT_MAX:
+            batch = self._take()
+            if batch:  # Skip the fsync if all callers have cancelled.
+                self._send(batch)
+
+    def send_time(self) -> None:
+        """Propose an empty entry to advance the time, unless another entry will do so."""
+        if self.is_idle:
+            self._send([])
+
+    def _take(self) -> list[_Waiting]:
+        batch: list[_Waiting] = []
+        size = _ENTRY_OVERHEAD_BYTES
+        while self._waiting and len(batch) < limits.ENTRY_COMMANDS_MAX:
+            size += len(self._waiting[0].command)
+            if batch and size > limits.ENTRY_BYTES_TARGET:
+                break
+            item = self._waiting.popleft()
+            self._waiting_bytes -= len(item.command)
+            if not item.future.done():  # Its caller may have cancelled.
+                batch.append(item)
+        return batch
+
+    def _send(self, batch: list[_Waiting]) -> None:
+        lease_advance_ms, wall_at_ms = self._clock.stamp()
+        commands = [msgspec.Raw(item.command) for item in batch]
+        idempotency_keys = [
+            EntryIdempotencyKey(
+                place,
+                item.idempotency_key.id,
+                item.idempotency_key.age_ms,
+                item.idempotency_key.is_caller_key,
+            )
+            for place, item in enumerate(batch)
+            if item.idempotency_key is not None
+        ]
+        version = self._entry_version()
+        if version >= ENTRY_VERSION_6:
+            self._send_step(version, wall_at_ms)
+        entry = encode_entry(version, lease_advance_ms, wall_at_ms, commands, idempotency_keys)
+        self._number += 1
+        number = self._number
+        self._in_flight[number] = batch
+        self._propose(entry, partial(self._resolve, number))
+
+    def _send_step(self, version: int, wall_at_ms: int) -> None:
+        """Log a step of the clocks, if there is one, in an entry that still has the old time."""
+        step = self._clock.steps.take(wall_at_ms, self._state.machine.expected_step_ms)
+        if step is not None:
+            command = StepTime(wall_at_ms, step.expected_ms)
+            entry = encode_entry(version, 0, wall_at_ms - step.by_ms, [command])
+            self._propose(entry, lambda _result, _is_committed: None)
+
+    def _resolve(self, number: int, result: object, is_committed: bool) -> None:
+        batch = self._in_flight.get(number)
+        if batch is None:
+            return
+        if not is_committed:
+            _fail(batch, lambda: NotLeader("another leader's entry took the place of this one"))
+        elif not isinstance(result, Applied):
+            # Committed, but this node could not apply it and stops; the others do apply it.
+            _fail(batch, lambda: LeadershipLost("the leader stopped while it applied the entry"))
+        elif result.rejected is not None:
+            _fail(batch, lambda: InternalError("the log entry was rejected; see the node's log"))
+        else:
+            answer = self._state.machine.answer
+            for item, reply in zip(batch, result.replies, strict=True):
+                if item.future.done():  # Its caller may have cancelled.
+                    continue
+                if isinstance(reply, Rejected):
+                    item.future.set_exception(reply.error())
+                else:
+                    item.future.set_result(answer(reply))
+        # Delete it last, so that the remaining callers get an error if reading a payload fails.
+        del self._in_flight[number]
+        if self._waiting:
+            self._wake()
+
+    def lose_leadership(self) -> None:
+        """Fail all commands. Those not yet sent did not happen, and the others are unknown."""
+        waiting, self._waiting = list(self._waiting), deque()
+        self._waiting_bytes = 0
+        _fail(waiting, lambda: NotLeader("this node lost leadership"))
+        in_flight, self._in_flight = self._in_flight, {}
+        for batch in in_flight.values():
+            _fail(
+                batch, lambda: LeadershipLost("leadership was lost while the entry was in flight")
+            )
+
+    def expire(self, now: float) -> None:
+        """Fail the commands whose deadline has passed."""
+        for batch in self._in_flight.values():
+            overdue = [item for item in batch if item.deadline <= now]
+            _fail(overdue, lambda: CommitTimeout("not committed before the deadline"))
+        if any(item.deadline <= now for item in self._waiting):
+            overdue = [item for item in self._waiting if item.deadline <= now]
+            self._waiting = deque(item for item in self._waiting if item.deadline > now)
+            self._waiting_bytes -= sum(len(item.command) for item in overdue)
+            _fail(
+                overdue, lambda: NotLeader("not replicated before the deadline; nothing happened")
+            )
+
+
+def _rate_limited(what: str) -> RateLimited:
+    return RateLimited(f"{what} are waiting to be replicated", retry_after_ms=limits.RETRY_AFTER_MS)
+
+
+def _fail(batch: list[_Waiting], error: Callable[[], RaftqError]) -> None:
+    for item in batch:
+        if not item.future.done():
+            item.future.set_exception(error())

@@ -1,0 +1,96 @@
+"""The inputs of a replica, which production and the simulator each provide."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from random import Random
+from typing import Protocol
+
+from raftq.consensus.members.probation import ProbationStore
+from raftq.consensus.peers.links import Links
+from raftq.consensus.raft.elector import ElectionTimes
+from raftq.consensus.raft.member_list import Member, MemberList
+from raftq.consensus.replica.group_commit import Offload
+from raftq.consensus.state_machine.replicated_state import ClusterIdStore
+from raftq.consensus.state_machine.snapshotter import Background
+from raftq.protocol import limits
+from raftq.storage.divergence_marker import DivergenceMarker
+from raftq.storage.journal import Journal
+from raftq.storage.snapshots import SnapshotStore
+from raftq.storage.vote import VoteFile
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaConfig:
+    """The identity and settings of one member.
+
+    `members` are the configured ids, including this node's, and `addresses` are their peer
+    addresses as `host:port`. A member list in the log overrides both. `metadata` is sent to all
+    members, and holds for example this node's client addresses.
+    """
+
+    node: str
+    members: tuple[str, ...]
+    times: ElectionTimes
+    metadata: Mapping[str, str]
+    snapshot_entries: int = limits.SNAPSHOT_AFTER_ENTRIES
+    snapshot_bytes: int = limits.SNAPSHOT_AFTER_BYTES
+    addresses: Mapping[str, str] = field(default_factory=dict[str, str])
+    founding_seconds: float = 0.0
+    """How long an empty node waits for all members before it founds a cluster with fewer."""
+
+
+class NodeIdentity(ClusterIdStore, ProbationStore, Protocol):
+    """The identity that is stored in this node's data directory."""
+
+    @property
+    def bootstrap(self) -> Mapping[str, str]: ...
+    @property
+    def is_joining(self) -> bool: ...
+    @property
+    def directory_id(self) -> str: ...
+    def record_directory_id(self, directory_id: str) -> None:
+        """Store the directory's id durably."""
+        ...
+
+    def store_deferred(self) -> None:
+        """Try again to store a change for which the disk had no space."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Disk:
+    """The open files of one member."""
+
+    journal: Journal
+    vote: VoteFile
+    snapshots: SnapshotStore
+    identity: NodeIdentity
+    divergence_marker: DivergenceMarker
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """Everything that the simulator replaces: network, clocks, randomness and background work."""
+
+    links: Links
+    clock: Callable[[], float]
+    """The event loop's clock, monotonic seconds."""
+    wall_ms: Callable[[], int]
+    random: Random
+    offload: Offload
+    background: Background
+    uptime: Callable[[], float] | None = None
+    """Seconds that keep counting while the host is suspended. Defaults to `clock`."""
+
+
+def bootstrap_list(config: ReplicaConfig, identity: NodeIdentity) -> MemberList:
+    """Return the members that apply until the log has a list. A joining node is not a voter."""
+    return MemberList(
+        {
+            node: Member(
+                config.addresses.get(node, address),
+                is_voter=node != config.node or not identity.is_joining,
+            )
+            for node, address in identity.bootstrap.items()
+        }
+    )

@@ -1,0 +1,254 @@
+"""Routes messages between this node's components and its peers.
+
+Incoming Raft messages pass link → elector → guard → engine, and outgoing ones engine → elector →
+guard → link. The router also does flow control. Replication to a peer is suspended while there is
+no link, while the link is congested, and while the snapshot that the peer needs is being written.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from raftq.consensus.background.pausable import PausableJob
+from raftq.consensus.health.divergence import DivergenceDetector
+from raftq.consensus.leader.forwarding import Forwarder
+from raftq.consensus.members.membership import Membership
+from raftq.consensus.peers.links import Links, Rejection
+from raftq.consensus.peers.messages import (
+    AppendEntries,
+    AppendEntriesResponse,
+    ForwardedCall,
+    ForwardedCancel,
+    ForwardedError,
+    ForwardedReply,
+    Heartbeat,
+    HeartbeatResponse,
+    NotMember,
+    PeerHello,
+    PeerMessage,
+    ProbationEnded,
+    ProbationProven,
+    ProblemReport,
+    RaftMessage,
+    RequestVote,
+    RequestVoteResponse,
+    SnapshotPart,
+    StateHashes,
+    TimeoutNow,
+)
+from raftq.consensus.raft.elector import Elector
+from raftq.consensus.raft.message_guard import Guard
+from raftq.consensus.raft.progress import ProgressTracker
+from raftq.consensus.raft.snapshot_stream import SnapshotSender
+from raftq.consensus.syncobj.engine import Engine
+from raftq.protocol import limits
+
+_PAUSE_SECONDS: Final = 0.1
+_REPLICATION_MESSAGES: Final = (AppendEntries, AppendEntriesResponse)
+_OTHER_RAFT_MESSAGES: Final = (SnapshotPart, RequestVote, RequestVoteResponse, TimeoutNow)
+_MEMBERSHIP_MESSAGES: Final = (NotMember, ProbationProven, ProbationEnded, ProblemReport)
+_HEARTBEAT_MESSAGES: Final = (Heartbeat, HeartbeatResponse)
+_FORWARD_MESSAGES: Final = (ForwardedCall, ForwardedReply, ForwardedError, ForwardedCancel)
+
+
+class MessageRouter:
+    """Implements `LinkReceiver` for the links, `Wire` for the guard and `Outbox` for the engine.
+
+    Those components need the router to be constructed, so they are passed later, to `join`.
+    """
+
+    def __init__(
+        self,
+        links: Links,
+        progress: ProgressTracker,
+        clock: Callable[[], float],
+        boot_id: str,
+        on_messages: Callable[[], None],
+        wake: Callable[[], None],
+        stop_with: Callable[[BaseException], None],
+    ) -> None:
+        self._links = links
+        self._clock = clock
+        self.on_messages = on_messages
+        self._wake = wake
+        self._stop_with = stop_with
+        self._snapshot_sender = SnapshotSender(boot_id)
+        self._paused: dict[str, float] = {}
+        """The end times of the pauses, in the order in which they started."""
+        self._progress = progress
+        self._installing: PausableJob[None] = PausableJob()
+        """Installs a snapshot. The engine is in the middle of a message meanwhile and cannot take
+        another, so this node appears stalled to its peers."""
+        self.is_installing = False
+        """Whether a snapshot is being installed. Call `resume_install` while it is."""
+        self.metadata: dict[str, Mapping[str, str]] = {}
+        """The metadata from each peer's latest hello."""
+        self.is_silent = False
+        """Set when this node has stopped. No message is sent or handled after that."""
+
+    def join(
+        self,
+        engine: Engine,
+        guard: Guard,
+        elector: Elector,
+        forwarder: Forwarder,
+        membership: Membership,
+        divergence: DivergenceDetector,
+        snapshot_identity: Callable[[], tuple[int, int]],
+    ) -> None:
+        self._engine = engine
+        self._guard = guard
+        self._elector = elector
+        self._forwarder = forwarder
+        self._membership = membership
+        self._divergence = divergence
+        self._snapshot_identity = snapshot_identity
+
+    # ------------------------------------------------------------ from the links
+
+    def hello_for(self, peer: str) -> PeerHello:
+        return self._membership.handshake.introduce(peer)
+
+    def check_hello(self, hello: PeerHello) -> Rejection | None:
+        return self._membership.handshake.check_hello(hello)
+
+    def on_link_up(self, peer: str, hello: PeerHello) -> None:
+        self.metadata[peer] = hello.metadata
+        self._reset_connection(peer)
+        self._paused.pop(peer, None)
+        self._progress[peer].is_congested = False
+        self._divergence.on_link_up(peer, hello)
+        try:
+            self._membership.meet(peer, hello)
+        except Exception as error:
+            self._stop_with(error)
+            return
+        self._resume_replication(peer)
+
+    def on_link_down(self, peer: str) -> None:
+        self._reset_connection(peer)
+        self._engine.set_sendable(peer, False)
+        self._forwarder.on_link_down(peer)
+        if self._engine.leader == peer and not self._engine.is_leader:
+            self._elector.on_leader_connection_lost()
+        self._wake()
+
+    def _reset_connection(self, peer: str) -> None:
+        self._guard.on_connection_changed(peer)
+        self._snapshot_sender.discard(peer)
+        self._progress[peer].snapshot_burst_bytes = 0
+        self._engine.reset_transfer(peer)
+
+    def on_message(self, peer: str, message: PeerMessage) -> None:
+        if self.is_silent:
+            return
+        try:
+            if self._route(peer, message):
+                self._wake()
+        except Exception as error:
+            self._stop_with(error)
+
+    def _route(self, peer: str, message: PeerMessage) -> bool:
+        """Pass a message to its component, and return whether coordination must follow."""
+        if isinstance(message, _REPLICATION_MESSAGES):
+            if not self.is_installing:
+                self._receive_raft_message(peer, message)
+            return type(message) is AppendEntriesResponse and (message.reset or not message.success)
+        if isinstance(message, _FORWARD_MESSAGES):
+            self._forwarder.on_message(peer, message)
+            return False
+        if isinstance(message, StateHashes):
+            self._divergence.on_report(peer, message)
+            return False  # The timer compares the hashes.
+        if self.is_installing:
+            return False
+        if isinstance(message, SnapshotPart) and message.is_last:
+            self._install(lambda: self._receive_raft_message(peer, message))
+        elif isinstance(message, _OTHER_RAFT_MESSAGES):
+            self._receive_raft_message(peer, message)
+        elif isinstance(message, _MEMBERSHIP_MESSAGES):
+            self._membership.on_message(peer, message)
+        elif not isinstance(message, PeerHello):
+            self._elector.on_message(peer, message)
+        return not isinstance(message, _HEARTBEAT_MESSAGES)
+
+    def _receive_raft_message(self, peer: str, message: RaftMessage) -> None:
+        if self._elector.admits(peer, message):
+            self._guard.incoming(peer, message)
+
+    def resume_install(self) -> None:
+        """Install as much of the snapshot as fits into one event-loop iteration."""
+        self._install(lambda: None)
+
+    def _install(self, start: Callable[[], None]) -> None:
+        self.is_installing = True
+        try:
+            self._installing.resume(start)
+        finally:
+            self.is_installing = not self._installing.is_idle
+
+    def on_congestion(self, peer: str, is_congested: bool) -> None:
+        """Suspend or resume replication to a peer that reads too slowly."""
+        try:
+            self._progress[peer].is_congested = is_congested
+            if is_congested:
+                self._engine.set_sendable(peer, False)
+            else:
+                self._resume_replication(peer)
+        except Exception as error:
+            self._stop_with(error)
+
+    # ------------------------------------------------------------ from the engine
+
+    def outgoing(self, peer: str, message: RaftMessage) -> None:
+        self._guard.outgoing(peer, self._elector.tag(message))
+
+    def snapshot_chunk(self, peer: str, term: int, chunk: tuple[bytes, bool, bool]) -> None:
+        if not self._divergence.may_send_snapshot():
+            self._snapshot_sender.discard(peer)
+            self._engine.reset_transfer(peer)
+            self.pause(peer)
+            return
+        part = self._snapshot_sender.part(peer, term, chunk, self._snapshot_identity())
+        self.send(peer, part)
+        progress = self._progress[peer]
+        progress.snapshot_burst_bytes += len(part.data)
+        if progress.snapshot_burst_bytes >= limits.SNAPSHOT_BYTES_PER_TURN:
+            # The engine would keep sending for a whole heartbeat interval and block the loop.
+            progress.snapshot_burst_bytes = 0
+            self._hold_back(peer, 0.0)
+
+    def pause(self, peer: str) -> None:
+        """Briefly suspend replication to a peer whose snapshot is still being written."""
+        self._hold_back(peer, _PAUSE_SECONDS)
+
+    def _hold_back(self, peer: str, seconds: float) -> None:
+        """Suspend replication to a peer until the first timer tick after a delay."""
+        self._paused[peer] = self._clock() + seconds
+        self._engine.set_sendable(peer, False)
+
+    @property
+    def is_sending_snapshot(self) -> bool:
+        """Whether a snapshot transfer is in progress, which a new snapshot would abort."""
+        return self._snapshot_sender.is_sending
+
+    # ------------------------------------------------------------ to the links
+
+    def send(self, peer: str, message: PeerMessage) -> bool:
+        """Send a message without further checks. Return False if there is no link."""
+        return not self.is_silent and self._links.send(peer, message)
+
+    @property
+    def has_paused(self) -> bool:
+        return bool(self._paused)
+
+    def resume(self, now: float) -> None:
+        for peer in [peer for peer, until in self._paused.items() if until <= now]:
+            del self._paused[peer]
+            self._resume_replication(peer)
+
+    def _resume_replication(self, peer: str) -> None:
+        """Resume replication to a peer, unless it is paused, congested or disconnected."""
+        is_held = peer in self._paused or self._progress[peer].is_congested
+        if not is_held and self._links.is_linked(peer):
+            self._engine.set_sendable(peer, True)
+        self._wake()

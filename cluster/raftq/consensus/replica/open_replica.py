@@ -1,0 +1,110 @@
+"""Builds a production replica, with real files, TCP links, a sync thread and forked snapshots."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from random import SystemRandom
+from typing import Final
+
+from raftq.common.addresses import address_text
+from raftq.consensus.background.delayed_child import DelayedChild, Precondition
+from raftq.consensus.peers.network import Network, Stream, TornadoNetwork
+from raftq.consensus.peers.tcp_links import TcpLinks
+from raftq.consensus.replica.config import Disk, Environment, ReplicaConfig
+from raftq.consensus.replica.group_commit import SyncThread
+from raftq.consensus.replica.raft_replica import RaftReplica
+from raftq.storage.data_dir import DataDir
+from raftq.storage.divergence_marker import DivergenceMarker
+from raftq.storage.files import Files
+from raftq.storage.journal import PADDING_BYTES, Journal
+from raftq.storage.snapshots import SnapshotStore
+from raftq.storage.vote import VoteFile
+
+_log = logging.getLogger(__name__)
+
+_UPTIME: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""A clock that keeps counting while the host is suspended. On macOS the monotonic clock does."""
+
+
+def open_replica(
+    config: ReplicaConfig,
+    data_dir: DataDir,
+    files: Files,
+    listen: tuple[str, int],
+    peers: Mapping[str, tuple[str, int]],
+    network: Network | None = None,
+    proven_node: Callable[[Stream], str] | None = None,
+    before_snapshot: Precondition = lambda then: then(),
+) -> tuple[RaftReplica, Callable[[], None]]:
+    """Open this node's files, and return its unstarted replica and a cleanup function.
+
+    Args:
+        listen: The (host, port) on which to accept peers.
+        peers: The configured (host, port) of every other member.
+        network: Opens and accepts connections. Defaults to plain TCP.
+        proven_node: See `TcpLinks`.
+        before_snapshot: What must complete before a snapshot replaces the log.
+
+    Raises:
+        CorruptRecord: The files are damaged. The message explains how to rebuild the node.
+        UnsupportedFormat: The data directory was created for different members.
+    """
+    configured = {node: address_text(address) for node, address in peers.items()}
+    addresses = {config.node: address_text(listen), **configured, **config.addresses}
+    config = replace(config, addresses=addresses)
+    sync_thread = SyncThread()
+    child = DelayedChild(before_snapshot)
+    random = SystemRandom()
+    disk = Disk(
+        Journal.open(files, data_dir.journal_directory, padding_bytes=PADDING_BYTES),
+        VoteFile.open(files, data_dir.vote_path),
+        SnapshotStore(files, data_dir.snapshot_directory),
+        data_dir,
+        DivergenceMarker(files, data_dir.path),
+    )
+    environment = Environment(
+        links=TcpLinks(
+            config.node, listen, peers, random, network or TornadoNetwork(), proven_node
+        ),
+        clock=asyncio.get_running_loop().time,
+        wall_ms=lambda: time.time_ns() // 1_000_000,
+        random=random,
+        offload=sync_thread,
+        background=child,
+        uptime=partial(time.clock_gettime, _UPTIME),
+    )
+
+    def close() -> None:
+        child.stop()
+        sync_thread.close()
+
+    replica = RaftReplica(config, disk, environment)
+    _compare_members(replica, config, data_dir)
+    return replica, close
+
+
+def _compare_members(replica: RaftReplica, config: ReplicaConfig, data_dir: DataDir) -> None:
+    """Compare the configured members with the current member list.
+
+    Raises:
+        UnsupportedFormat: The data directory was created for different members, and this node
+            cannot have missed a membership change, because it is new or was the only member.
+    """
+    membership = replica.membership
+    may_lack_changes = replica.log.stored_term > 0 and len(data_dir.bootstrap) > 1
+    # Every cluster logs a list to record its data directories, even if the members are unchanged.
+    was_changed = set(membership.current.members) != set(data_dir.bootstrap)
+    listed = {node: member.address for node, member in membership.current.members.items()}
+    if not (was_changed or data_dir.is_joining or may_lack_changes):
+        data_dir.check_members(config.members)
+    configured = {node: config.addresses.get(node, "") for node in config.members}
+    if configured != listed:
+        details = {"configured": _as_setting(configured), "members": _as_setting(listed)}
+        _log.warning("cluster_setting_differs", extra=details)
+
+
+def _as_setting(addresses: Mapping[str, str]) -> str:
+    return ",".join(f"{node}={address}" for node, address in sorted(addresses.items()))

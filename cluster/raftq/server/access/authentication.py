@@ -1,0 +1,250 @@
+"""Bearer-token authentication for both listeners. A node stores only the hashes of tokens.
+
+A tokens file has one `name:sha256-in-hex` line per token, as printed by `raftq token new`. Empty
+lines and lines that start with `#` are ignored. A name may appear on several lines, so a client's
+new token can be added before its old one is removed.
+
+Failures are counted by listener and reason. The client's address is only logged, at a limited rate,
+so unauthenticated clients cannot make any table grow.
+"""
+
+import hmac
+import logging
+import ssl
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from raftq.common.text_files import NotUtf8, content_lines, decode_text
+from raftq.protocol import limits
+from raftq.protocol.auth.credentials import token_hash
+from raftq.protocol.auth.grants import ANYBODY, Grant, parse_grant
+from raftq.protocol.errors import Forbidden
+from raftq.server.access.cross_site import CrossSitePolicy
+
+_log = logging.getLogger(__name__)
+
+_LOG_INTERVAL_SECONDS: Final = 10.0
+_OPEN_PATHS: Final = frozenset(
+    {"/livez", "/readyz", "/", "/page/page.js", "/page/page.css", "/page/session"}
+)
+_PROBE_PATHS: Final = frozenset({"/livez", "/readyz"})
+_STATIC_PATHS: Final = frozenset({"/", "/page/page.js", "/page/page.css"})
+"""Other sites may link to these, and a dashboard requests them from other nodes in a failover."""
+_METRICS_PATH: Final = "/metrics"
+_SCHEME: Final = "bearer "
+_FILE_BYTES_MAX: Final = 1 * limits.MIB
+MISSING: Final = "this node requires an API token, and none was given"
+UNKNOWN: Final = "the token is not known on this node"
+_ADVICE: Final = "; create one with `raftq token new` (see docs/operating/security.md)"
+
+
+class BadTokensFile(ValueError):
+    """A tokens file is unusable. The message has the line number, but never the line's content."""
+
+
+def parse_tokens(text: str) -> tuple[Grant, ...]:
+    grants: list[Grant] = []
+    for number, line in content_lines(text):
+        try:
+            grants.append(parse_grant(line))
+        except ValueError as error:
+            raise BadTokensFile(f"line {number} {error}") from None
+    if len(grants) > limits.TOKENS_MAX:
+        raise BadTokensFile(f"it has {len(grants)} tokens; at most {limits.TOKENS_MAX} are allowed")
+    return tuple(grants)
+
+
+def _has_expired(grant: Grant) -> bool:
+    return grant.expires is not None and grant.expires <= datetime.now(UTC)
+
+
+class TokenFile:
+    """A tokens file that is reloaded when it changes. It must be valid initially."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._seen = _stamp(path)
+        self._grants = _read(path)
+        self._expired = 0
+        self.on_change: list[Callable[[], None]] = []
+
+    def check(self, token: str | None) -> Grant:
+        """Return a token's grant, or raise `Forbidden` if it is missing, unknown or expired."""
+        if not token:
+            raise Forbidden(MISSING + _ADVICE)
+        found: Grant | None = None
+        offered = token_hash(token)
+        for grant in self._grants:
+            # Compare every line, so that the timing does not reveal which one matches.
+            if hmac.compare_digest(grant.hash, offered):
+                found = grant
+        if found is None:
+            raise Forbidden(UNKNOWN + _ADVICE)
+        if _has_expired(found):
+            raise Forbidden(f"the token expired on {found.expires:%Y-%m-%d %H:%M} UTC{_ADVICE}")
+        return found
+
+    def grants(self, grant: Grant) -> bool:
+        """Return whether a grant is still in the file and has not expired."""
+        return grant in self._grants and not _has_expired(grant)
+
+    def refresh(self, *, force: bool = False) -> None:
+        """Reload the file if it has changed, or unconditionally with `force`.
+
+        A missing or malformed file is only logged, so that an editing mistake does not lock out
+        every client.
+        """
+        if self._expired != sum(map(_has_expired, self._grants)):
+            self._notify_change()
+        stamp = _stamp(self._path)
+        if stamp == self._seen and not force:
+            return
+        self._seen = stamp
+        try:
+            self._grants = _read(self._path)
+        except BadTokensFile as error:
+            _log.error("tokens_file_refused", extra={"path": str(self._path), "error": str(error)})
+            return
+        _log.info("tokens_file_read", extra={"tokens": len(self._grants)})
+        self._notify_change()
+
+    def _notify_change(self) -> None:
+        self._expired = sum(map(_has_expired, self._grants))
+        for callback in self.on_change:
+            callback()
+
+
+def _stamp(path: Path) -> tuple[int, int, int] | None:
+    """Return a value that changes whenever the file is written or replaced."""
+    try:
+        found = path.stat()
+    except OSError:
+        return None
+    return found.st_mtime_ns, found.st_size, found.st_ino
+
+
+def _read(path: Path) -> tuple[Grant, ...]:
+    try:
+        with path.open("rb") as file:
+            content = file.read(_FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise BadTokensFile(f"{path} cannot be read: {error}") from None
+    if len(content) > _FILE_BYTES_MAX:
+        raise BadTokensFile(f"{path} is larger than {_FILE_BYTES_MAX} bytes")
+    try:
+        return parse_tokens(decode_text(content))
+    except (NotUtf8, BadTokensFile) as error:
+        raise BadTokensFile(f"{path}: {error}") from None
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """The access control of both listeners. Without `tokens`, every client is accepted."""
+
+    tokens: TokenFile | None = None
+    metrics_open: bool = False
+    tls: ssl.SSLContext | None = None
+    cross_site: CrossSitePolicy = field(default_factory=CrossSitePolicy)
+    ca: Path | None = None
+    """The CA by which the dashboard verifies the nodes of other groups."""
+
+
+class Authenticator:
+    """Authenticates clients.
+
+    Args:
+        count_rejection: Called with the listener and the reason.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        access: Access,
+        count_rejection: Callable[[str, str], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self.tokens: Final = access.tokens
+        self.cross_site: Final = access.cross_site
+        self._any_host_paths = (
+            _PROBE_PATHS | {_METRICS_PATH} if access.metrics_open else _PROBE_PATHS
+        )
+        open_paths = _OPEN_PATHS | {_METRICS_PATH} if access.metrics_open else _OPEN_PATHS
+        self._open_paths = open_paths
+        self._count_rejection = count_rejection
+        self._clock = clock
+        self._silent_until = 0.0
+        self._suppressed = 0
+
+    def authenticate(self, token: str | None, listener: str, host: str) -> Grant:
+        """Return a client's grant, or raise `Forbidden` if its token is missing or invalid."""
+        if self.tokens is None:
+            return ANYBODY
+        try:
+            return self.tokens.check(token)
+        except Forbidden:
+            reason = "unknown" if token else "missing"
+            self._count_rejection(listener, reason)
+            self.log_rejection(listener, f"token {reason}", host)
+            raise
+
+    def authenticate_request(self, path: str, authorization: str | None, host: str) -> None:
+        """Raise `Forbidden` unless an HTTP request has a valid token or is for a public path.
+
+        `path` is the raw path before routing, so that no route is public by accident.
+        """
+        if not self.is_open(path):
+            self.authenticate(_bearer(authorization), "http", host)
+
+    def reject_foreign_page(self, path: str, headers: Mapping[str, str], client: str) -> None:
+        """Reject an HTTP request that may come from a foreign web page.
+
+        A node with tokens needs no such check, because a foreign page has no token.
+
+        Raises:
+            Forbidden: The request's host or origin does not belong to this node.
+        """
+        path = path.partition("?")[0]
+        if self.tokens is not None or path in self._any_host_paths:
+            return
+        if self.cross_site.is_foreign_host(headers.get("Host")):
+            reason, what = "foreign_host", f"for the host {headers['Host']!r:.100}"
+        elif path not in _STATIC_PATHS and self.cross_site.is_foreign_page(headers):
+            origin = headers.get("Origin", "another site")
+            reason, what = "foreign_origin", f"from a web page of {origin:.100}"
+        else:
+            return
+        self._count_rejection("http", reason)
+        self.log_rejection("http", f"request {what}", client)
+        raise Forbidden(
+            f"a node without tokens rejects requests {what}; if that is your proxy or another "
+            "name of this node, add it to the node's setting http_allowed_hosts"
+        )
+
+    def is_open(self, path: str) -> bool:
+        return path.partition("?")[0] in self._open_paths
+
+    def grant_of(self, authorization: str | None) -> Grant:
+        """Return the grant of an authenticated request, or raise `Forbidden` if it was revoked."""
+        return ANYBODY if self.tokens is None else self.tokens.check(_bearer(authorization))
+
+    def is_valid(self, grant: Grant) -> bool:
+        return self.tokens is None or self.tokens.grants(grant)
+
+    def log_rejection(self, listener: str, reason: str, host: str) -> None:
+        """Log why a client was rejected, at most once per `_LOG_INTERVAL_SECONDS`."""
+        now = self._clock()
+        if now < self._silent_until:
+            self._suppressed += 1
+            return
+        details = {"listener": listener, "reason": reason, "client": host}
+        _log.warning("client_refused", extra={**details, "more_since_last": self._suppressed})
+        self._silent_until, self._suppressed = now + _LOG_INTERVAL_SECONDS, 0
+
+
+def _bearer(authorization: str | None) -> str | None:
+    if authorization is None or authorization[: len(_SCHEME)].lower() != _SCHEME:
+        return None
+    return authorization[len(_SCHEME) :].strip() or None

@@ -1,0 +1,240 @@
+"""Executes a call within the queues of its token.
+
+A queue that the call names is checked directly. A task, lease or schedule of another queue is
+replaced by one that cannot exist, so the response is the same as for any unknown one.
+"""
+
+import secrets
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+from uuid import UUID
+
+from msgspec import structs
+
+from raftq.core.machine import Machine
+from raftq.protocol import calls, commands, history, limits
+from raftq.protocol.auth.grants import Grant
+from raftq.protocol.calls import Call
+from raftq.protocol.errors import Forbidden, KeyTaken, RequestError
+from raftq.protocol.fields import Consistency
+from raftq.protocol.groups import GroupsCall, SpreadQueue
+from raftq.protocol.idempotency import IdempotencyKey
+from raftq.protocol.operations import OPERATIONS, TASK_ID_FIELD
+from raftq.protocol.options import TaskOptions
+from raftq.protocol.replies import Reply
+from raftq.protocol.treatment import Scoping
+from raftq.server.access.scopes.replies import visible_page, visible_reply
+from raftq.server.service import Service
+
+_NEVER_GRANTED: Final = 2**53 - 1
+_WITH_SCOPE: Final = history.HistoryRead | history.FindingsCall
+_CHECKED_ID: Final = {
+    row.call: TASK_ID_FIELD[row.call] for row in OPERATIONS if row.scoping is Scoping.TASK
+}
+_PAGED: Final = (calls.QueuesCall, calls.SettingsCall, calls.SchedulesCall, calls.WorkersCall)
+
+
+async def execute_as(
+    grant: Grant,
+    service: Service,
+    call: Call,
+    deadline: float,
+    idempotency_key: IdempotencyKey | None = None,
+) -> Reply:
+    """Run `Service.execute` for a token whose role allows the call.
+
+    Raises:
+        Forbidden: The call names a queue outside the token's scope.
+    """
+    if not grant.queues:
+        return await service.execute(call, deadline, idempotency_key)
+    check = _ScopeCheck(grant, service.machine)
+    scoped = check.call(call)
+    if check.may_be_outdated and getattr(call, "consistency", None) is not Consistency.STALE:
+        await service.catch_up(deadline)
+        check = _ScopeCheck(grant, service.machine)
+        scoped = check.call(call)
+    evicted: dict[bytes, str] = {}
+    if check.unknown and not isinstance(call, calls.TaskCall | calls.ResultCall):
+        # The grace period covers a leader whose clock has not reached the end of a TTL yet.
+        async for outcomes in service.queries.lookups.outcomes(check.unknown, limits.MINUTE_MS):
+            evicted.update({task.id: task.queue for task in outcomes})
+        evicted.update(check.queues)  # These may have left memory in the meantime.
+        check = _ScopeCheck(grant, service.machine, evicted)
+        scoped = check.call(call)
+    if check.rejection is not None:
+        raise check.rejection
+    try:
+        if isinstance(scoped, _PAGED):
+            return await visible_page(grant, scoped, lambda page: service.execute(page, deadline))
+        reply = await service.execute(scoped, deadline, idempotency_key)
+    except RequestError as error:
+        text = error.message
+        for stand_in, named in check.stand_ins.items():
+            text = text.replace(stand_in, named)
+        raise type(error)(text, **error.facts) from None
+    return visible_reply(grant, service.machine, reply, check.queues)
+
+
+class _ScopeCheck:
+    def __init__(
+        self, grant: Grant, machine: Machine, evicted: Mapping[bytes, str] | None = None
+    ) -> None:
+        self._grant = grant
+        self._machine = machine
+        self._evicted = evicted or {}
+        self.queues: dict[bytes, str] = {}
+        """The queues of the known tasks that the call names."""
+        self.unknown: dict[bytes, None] = {}
+        """An ordered set of the other tasks that it names, which may be in the history."""
+        self._new_ids: set[bytes] = set()
+        self.may_be_outdated = False
+        """Whether the result depends on entries that this node may lack."""
+        self.rejection: RequestError | None = None
+        self.stand_ins: dict[str, str] = {}
+
+    def call(self, call: Call) -> Call:
+        """Return the call with all out-of-scope references replaced."""
+        if field := _CHECKED_ID.get(type(call)):
+            return structs.replace(call, **{field: self._task(getattr(call, field))})
+        match call:
+            case commands.Enqueue():
+                return structs.replace(call, tasks=self._part(call).tasks)
+            case commands.EnqueueParts():
+                return structs.replace(call, parts=[self._part(part) for part in call.parts])
+            case (
+                commands.Ack()
+                | commands.Fail()
+                | commands.Requeue()
+                | commands.Extend()
+                | commands.Suspend()
+                | commands.StartWaits()
+            ):
+                return structs.replace(call, items=[self._item(item) for item in call.items])
+            case commands.Cancel() | commands.Confirm():
+                return structs.replace(call, ids=[self._task(id) for id in call.ids])
+            case commands.Checkpoint() | commands.RecordFailures():
+                scoped: Call = self._item(call)
+                return scoped
+            case calls.ResumesCall(task_ids=[_, *_]):
+                return structs.replace(call, task_ids=[self._task(x) for x in call.task_ids])
+            case commands.DeleteSchedule() | calls.SchedulesCall():
+                return structs.replace(call, name=call.name and self._schedule(call.name))
+            case commands.SetSchedule():
+                return self._set_schedule(call)
+            case history.ReportAttempts():
+                for item in call.items:  # The history ignores a report about another queue's task.
+                    self._grant.require_queue(item.queue)
+            case _ if isinstance(call, _WITH_SCOPE):
+                narrowed: Call = structs.replace(call, scope=list(self._grant.queues))
+                return narrowed
+            case commands.SetLimit():
+                self._set_limit(call)
+            case _:
+                for queue in _queues_of(call):
+                    self._grant.require_queue(queue)
+        return call
+
+    def _is_foreign(self, queue: str | None) -> bool:
+        return queue is not None and not self._grant.covers(queue)
+
+    def _task(self, id: bytes) -> bytes:
+        self.may_be_outdated = True  # Tasks can be moved.
+        queue = self._machine.queue_of_task(id) or self._evicted.get(id)
+        if queue is not None:
+            self.queues[id] = queue
+        elif id not in self._new_ids:
+            self.unknown[id] = None
+        if not self._is_foreign(queue):
+            return id
+        stand_in = secrets.token_bytes(16)
+        self.stand_ins[str(UUID(bytes=stand_in))] = str(UUID(bytes=id))
+        return stand_in
+
+    def _item(self, item: Any) -> Any:
+        machine = self._machine
+        self._new_ids.clear()  # An earlier item may be rejected, and then creates nothing.
+        # Fencing tokens can be guessed, including those that are about to be granted.
+        if item.token > machine.last_token or self._is_foreign(machine.queue_of_lease(item.token)):
+            self.may_be_outdated = True
+            item = structs.replace(item, token=_NEVER_GRANTED)
+        if isinstance(item, commands.AckItem | commands.Checkpoint) and item.follow_ups:
+            return structs.replace(item, follow_ups=[self._part(part) for part in item.follow_ups])
+        if isinstance(item, commands.SuspendItem) and item.tasks:
+            return structs.replace(item, tasks=[self._task(id) for id in item.tasks])
+        return item
+
+    def _part(self, part: commands.Enqueue | commands.EnqueuePart) -> commands.EnqueuePart:
+        self._grant.require_queue(part.queue)
+        self._new_ids.update([task.id for task in part.tasks])
+        tasks = [structs.replace(task, options=self._options(task.options)) for task in part.tasks]
+        return commands.EnqueuePart(part.queue, tasks)
+
+    def _options(self, options: TaskOptions | None) -> TaskOptions | None:
+        if options is None:
+            return None
+        if options.check_queue is not None:
+            self._grant.require_queue(options.check_queue)
+        if options.unique_key is not None:
+            self.may_be_outdated = True
+            if self._is_foreign(self._machine.queue_of_unique_key(options.unique_key)):
+                self.rejection = KeyTaken(f"the unique key {options.unique_key!r} is taken")
+        if options.debounce_key is not None:
+            self.may_be_outdated = True
+            if any(map(self._is_foreign, self._machine.debounced_queues(options.debounce_key))):
+                self.rejection = KeyTaken(f"the debounce key {options.debounce_key!r} is taken")
+        return structs.replace(options, depends_on=[self._task(x) for x in options.depends_on])
+
+    def _schedule(self, name: str) -> str:
+        self.may_be_outdated = True
+        schedules = self._machine.schedule_list(name).schedules
+        if not any(self._is_foreign(status.schedule.queue) for status in schedules):
+            return name
+        stand_in = secrets.token_hex(16)
+        self.stand_ins[stand_in] = name
+        return stand_in
+
+    def _set_schedule(self, call: commands.SetSchedule) -> Call:
+        self._grant.require_queue(call.schedule.queue)
+        options = self._options(call.schedule.options)
+        if self._schedule(call.name) != call.name:
+            self.rejection = Forbidden(f"this token may not use the schedule name {call.name}")
+        if options and options.unique_key and options.on_conflict == "replace":
+            self.rejection = Forbidden(
+                "a schedule that replaces tasks needs a token for all queues"
+            )
+        return structs.replace(call, schedule=structs.replace(call.schedule, options=options))
+
+    def _set_limit(self, call: commands.SetLimit) -> None:
+        self.may_be_outdated = True
+        existing = ((status.key, status.limit) for status in self._machine.settings().limits)
+        if not self._grant.covers(call.key) and (call.key, call.limit) not in existing:
+            self.rejection = Forbidden(
+                f"the limit key {call.key!r} may affect other queues: name it after "
+                f"{self._grant.queues[0]}, or have an operator set this limit with `raftq limit`"
+            )
+
+
+def _queues_of(call: Call) -> Iterable[str | None]:
+    """Return the queues that a call accesses, where None means all queues."""
+    match call:
+        case calls.LeaseCall():
+            return call.queues
+        case calls.AnnounceWorker():
+            return call.about.queues
+        case calls.QueueCall() | commands.SetQueue() | commands.DeleteQueue():
+            return [call.queue]
+        case calls.TasksCall() | calls.NewestTasksCall() | calls.ResumesCall():
+            return [call.filter.queue]
+        case commands.Sweep():
+            return [call.filter.queue, call.to_queue or call.filter.queue]
+        case SpreadQueue():
+            return [call.spread.queue]
+        case GroupsCall():
+            return []
+        case calls.QueuesCall():
+            return [call.after] if call.after else []
+        case calls.ClusterCall() | calls.MemberCall() | calls.SettingsCall() | calls.WorkersCall():
+            return []
+        case _:
+            return [None]

@@ -1,0 +1,1 @@
+"""Decides whether the leader proposes a command, and answers the commands that it does not."""

@@ -1,0 +1,319 @@
+"""Makes the commands that name a finished task work after that task has left memory.
+
+The state machine never reads the history, so the leader does it. A parent, or a task that another
+one waits for, is *recalled* into memory by a log entry. A command that could not change a finished
+task anyway only gets the answer that it would have got from memory.
+See docs/decisions/0042-recalled-tasks.md.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Final, TypeAlias
+
+from msgspec import structs
+
+from raftq.consensus.contract import Replica
+from raftq.core.tasks.task import is_final
+from raftq.protocol import limits
+from raftq.protocol.commands import (
+    Ack,
+    Cancel,
+    Checkpoint,
+    Confirm,
+    Edit,
+    Enqueue,
+    EnqueueParts,
+    RecordStep,
+    Signal,
+    StartWaits,
+    Suspend,
+    new_tasks,
+)
+from raftq.protocol.errors import (
+    CommitTimeout,
+    Conflict,
+    ErrorReason,
+    LeadershipLost,
+    NotLeader,
+    NotReady,
+    UnavailableError,
+    UnknownTask,
+)
+from raftq.protocol.fields import TaskState
+from raftq.protocol.history import Erase, RetryTask
+from raftq.protocol.idempotency import IdempotencyKey, key_from_caller
+from raftq.protocol.operations import TASK_ID_FIELD, calls_with
+from raftq.protocol.recall import RecalledTask, RecallTasks
+from raftq.protocol.replies import Reply, Settled, SettledTask, TaskStatus
+from raftq.protocol.topics import Publish
+from raftq.protocol.treatment import Routing
+from raftq.protocol.versions import ENTRY_VERSION_9
+from raftq.server.admission.checks import NEEDS_ALL_NODES, ClientCommand
+from raftq.server.history.lookups import Lookups
+
+Propose: TypeAlias = Callable[
+    [ClientCommand, float, IdempotencyKey | None], "asyncio.Future[Reply]"
+]
+
+_RECALL_SECONDS: Final = limits.RECALL_MS / 2_000
+"""A recall must end well before the first tasks that it holds are released."""
+_WITH_PARENTS: Final = frozenset({Enqueue, EnqueueParts, Publish, Checkpoint, RecordStep})
+_WITH_IDS: Final = (
+    calls_with(Routing.TASK, Routing.TASKS) | _WITH_PARENTS | {Ack, Suspend, StartWaits}
+)
+_ACTIONS: Final[dict[type, str]] = {Signal: "receive a signal", RetryTask: "be retried"}
+_NOT_READY: Final = SettledTask(None, NotReady.code)
+
+
+class EvictedTasks:
+    """Proposes the commands of clients.
+
+    Args:
+        propose: Admits and proposes a command.
+        shortage: Returns the error for a leader that has no capacity for more tasks, if any.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        lookups: Lookups,
+        propose: Propose,
+        shortage: Callable[[], UnavailableError | None],
+    ) -> None:
+        self._replica = replica
+        self._lookups = lookups
+        self._propose = propose
+        self._shortage = shortage
+        self._loop = asyncio.get_running_loop()
+        self._erased: dict[object, set[bytes]] = {}
+        """For each running recall, the tasks whose erasure has been proposed since it began."""
+
+    def propose(
+        self, command: ClientCommand, deadline: float, key: IdempotencyKey | None
+    ) -> "asyncio.Future[Reply]":
+        """Propose a command. Only one that meets an unknown task costs an asyncio task."""
+        if type(command) not in _WITH_IDS:
+            return self._propose(command, deadline, key)
+        if isinstance(command, Suspend | StartWaits):
+            return self._propose_waits(command, deadline, key)
+        proposed: asyncio.Future[Reply]
+        try:
+            proposed = self._propose(command, deadline, key)
+        except UnknownTask as error:
+            # A leader that rejects new work raises the stored response of the first proposal.
+            proposed = self._loop.create_future()
+            proposed.set_exception(error)
+        if isinstance(command, Erase):
+            for erased in self._erased.values():
+                erased.add(command.id)
+            return proposed
+        if not _may_meet_unknown_task(command):
+            return proposed
+        return _unless_unknown(proposed, lambda: self._correct(command, deadline, key, proposed))
+
+    def _propose_waits(
+        self, command: Suspend | StartWaits, deadline: float, key: IdempotencyKey | None
+    ) -> "asyncio.Future[Reply]":
+        """Recall first, because a wait is not rejected: it treats an unknown task as finished."""
+        machine = self._replica.machine
+        awaited = [x for y in command.items if y.tasks for x in machine.unwatched(y.token, y.tasks)]
+        can_recall = machine.has_evicted and machine.entry_version >= ENTRY_VERSION_9
+        # The entry of the wait could itself evict a finished task that is still in memory.
+        if not can_recall or all(x and not is_final(x) for x in map(machine.record_of, awaited)):
+            return self._propose(command, deadline, key)
+
+        async def recall_and_propose() -> Reply:
+            await self._recall(list(dict.fromkeys(awaited)), deadline)
+            return await self._propose(command, deadline, key)
+
+        return self._loop.create_task(recall_and_propose())
+
+    async def _correct(
+        self,
+        command: ClientCommand,
+        deadline: float,
+        key: IdempotencyKey | None,
+        first: "asyncio.Future[Reply]",
+    ) -> Reply:
+        """Return the true response to a command whose first response names an unknown task."""
+        if not self._replica.machine.has_evicted:
+            return first.result()
+        if isinstance(command, Cancel | Confirm | Edit):
+            return await self._correct_items(command, _settled(first.result()))
+        if field := TASK_ID_FIELD.get(type(command)):
+            if (task := await self._lookups.outcome(getattr(command, field))) is not None:
+                action = _ACTIONS.get(type(command), "be changed")
+                raise Conflict(f"the task is {task.state}, so it cannot {action}")
+            return first.result()
+        if self._replica.machine.entry_version < ENTRY_VERSION_9:
+            await self._explain_upgrade(command)
+            return first.result()
+        if isinstance(command, Ack):
+            return await self._ack_again(command, deadline, key, _settled(first.result()))
+        key = _second_key(key)
+        if key is None or self._replica.machine.stored_responses.recall(key.id) is None:
+            await self._recall(_parents(command), deadline)
+        return await self._propose(command, deadline, key)
+
+    async def _correct_items(self, command: Cancel | Confirm | Edit, reply: Settled) -> Settled:
+        ids = [command.id] if isinstance(command, Edit) else command.ids
+        pairs = list(zip(ids, reply.items, strict=True))
+        unknown = {task_id: item for task_id, item in pairs if _is_unknown(item)}
+        answers: dict[bytes, SettledTask] = {}
+        try:
+            async for outcomes in self._lookups.outcomes(unknown):
+                answers.update({task.id: _answer_for(command, task) for task in outcomes})
+        except NotReady:
+            if len(unknown) == len(ids):
+                raise
+            answers = dict.fromkeys(unknown, _NOT_READY) | answers  # The other items took effect.
+        return Settled([answers.get(task_id, item) for task_id, item in pairs], reply.index)
+
+    async def _ack_again(
+        self, command: Ack, deadline: float, key: IdempotencyKey | None, reply: Settled
+    ) -> Settled:
+        """Repeat the items whose follow-ups have unknown parents. The others have taken effect."""
+        positions = [at for at, item in enumerate(reply.items) if _is_unknown(item)]
+        rejected = Ack([command.items[at] for at in positions])
+        try:
+            await self._recall(_parents(rejected), deadline)
+            second = _settled(await self._propose(rejected, deadline, _second_key(key)))
+        except NotLeader:
+            raise LeadershipLost("this node no longer leads; repeat the ack") from None
+        except UnavailableError:  # A worker's other acks must not wait for the history.
+            second = Settled([_NOT_READY] * len(positions), reply.index)
+        items = dict(enumerate(reply.items)) | dict(zip(positions, second.items, strict=True))
+        return Settled(list(items.values()), second.index)
+
+    async def _explain_upgrade(self, command: ClientCommand) -> None:
+        """Reject an enqueue whose parent exists, but which an older member could not recall."""
+        if isinstance(command, Ack):
+            return
+        async for outcomes in self._lookups.outcomes(self._evicted(_parents(command))):
+            if outcomes:
+                raise Conflict(
+                    f"depending on task {outcomes[0].uuid}, which has left memory, "
+                    f"{NEEDS_ALL_NODES}",
+                    reason=ErrorReason.NEEDS_UPGRADE,
+                )
+
+    def _evicted(self, task_ids: Sequence[bytes]) -> list[bytes]:
+        return [task_id for task_id in task_ids if self._replica.machine.record_of(task_id) is None]
+
+    async def _recall(self, task_ids: list[bytes], deadline: float) -> None:
+        """Hold in memory those of some tasks whose results can be read.
+
+        Raises:
+            UnavailableError: A history is unavailable, or this node does not lead or is full.
+        """
+        deadline = min(deadline, self._loop.time() + _RECALL_SECONDS)
+        recall = object()
+        erased = self._erased[recall] = set[bytes]()
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._recall_unless(erased, task_ids, deadline)
+        except (TimeoutError, CommitTimeout):
+            text = "finished tasks were not read from the history in time; try again"
+            raise NotReady(text, retry_after_ms=limits.RETRY_AFTER_MS) from None
+        except LeadershipLost:  # A recall alone has no effect that a client could observe.
+            raise NotLeader("this node no longer leads") from None
+        finally:
+            del self._erased[recall]
+
+    async def _recall_unless(
+        self, erased: set[bytes], task_ids: list[bytes], deadline: float
+    ) -> None:
+        # An erased task must not come back. Earlier erasures are applied before the first lookup,
+        # later ones of this term are in `erased`, and another term ends the recall.
+        replica, term = self._replica, self._replica.view().term
+        for at in range(0, len(task_ids), limits.STEP_CHILDREN_MAX):
+            await replica.propose(
+                RecallTasks(task_ids[at : at + limits.STEP_CHILDREN_MAX]), deadline
+            )
+        await replica.between_entries()
+        async for outcomes in self._lookups.outcomes(self._evicted(task_ids)):
+            if replica.view().term != term:
+                raise NotLeader("the leader has changed")
+            if tasks := [RecalledTask.of(task) for task in outcomes if task.id not in erased]:
+                if error := self._shortage():
+                    raise error
+                await replica.propose(RecallTasks(evicted=tasks), deadline)
+
+
+def _may_meet_unknown_task(command: ClientCommand) -> bool:
+    if type(command) is Enqueue:  # This and the next are the most common commands.
+        return any([task.options and task.options.depends_on for task in command.tasks])
+    if type(command) is Ack and not any([item.follow_ups for item in command.items]):
+        return False
+    if type(command) is Ack or type(command) in _WITH_PARENTS:
+        return any(task.options and task.options.depends_on for task in new_tasks(command))
+    return True
+
+
+def _parents(command: ClientCommand) -> list[bytes]:
+    """Return the distinct parents of a command's tasks that it does not create itself."""
+    tasks = list(new_tasks(command))
+    new_ids = {task.id for task in tasks}
+    parents = (x for task in tasks if task.options for x in task.options.depends_on)
+    return [parent for parent in dict.fromkeys(parents) if parent not in new_ids]
+
+
+def _second_key(key: IdempotencyKey | None) -> IdempotencyKey | None:
+    """Return the key of the second proposal, because the rejection is stored under the first."""
+    return key and structs.replace(key, id=key_from_caller(b"recalled", key.id).id)
+
+
+def _settled(reply: Reply) -> Settled:
+    assert isinstance(reply, Settled)
+    return reply
+
+
+def _is_unknown(item: SettledTask) -> bool:
+    return item.error_code == UnknownTask.code
+
+
+def _answer_for(command: Cancel | Confirm | Edit, task: TaskStatus) -> SettledTask:
+    """Return what `core.commands.control` answers for a finished task."""
+    if isinstance(command, Confirm):
+        was_prepared = task.options is not None and task.options.confirm_within_ms > 0
+        is_accepted = was_prepared and task.state is TaskState.DONE
+    else:
+        is_accepted = isinstance(command, Cancel) and task.state is TaskState.CANCELLED
+    return SettledTask(task.state, "" if is_accepted else Conflict.code)
+
+
+def _unless_unknown(
+    first: "asyncio.Future[Reply]", correct: Callable[[], Coroutine[Any, Any, Reply]]
+) -> "asyncio.Future[Reply]":
+    """Return a future with the outcome of `first`, or of `correct` if that names an unknown task.
+
+    The returned future owns the asyncio task of `correct`.
+    """
+    answer: asyncio.Future[Reply] = first.get_loop().create_future()
+    _follow(answer, first, correct)
+    return answer
+
+
+def _follow(
+    answer: "asyncio.Future[Reply]",
+    source: "asyncio.Future[Reply]",
+    correct: Callable[[], Coroutine[Any, Any, Reply]] | None,
+) -> None:
+    def on_done(done: "asyncio.Future[Reply]") -> None:
+        if done.cancelled():
+            answer.cancel()
+            return
+        error = done.exception()
+        if answer.done():
+            return
+        reply = None if error else done.result()
+        has_unknown = isinstance(reply, Settled) and any(map(_is_unknown, reply.items))
+        if correct is not None and (has_unknown or isinstance(error, UnknownTask)):
+            _follow(answer, asyncio.ensure_future(correct()), None)
+        elif error is not None:
+            answer.set_exception(error)
+        else:
+            answer.set_result(done.result())
+
+    source.add_done_callback(on_done)
+    answer.add_done_callback(lambda _: source.cancel())

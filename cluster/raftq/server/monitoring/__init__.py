@@ -1,0 +1,1 @@
+"""The figures that a node reports to Prometheus, autoscalers and the dashboard."""

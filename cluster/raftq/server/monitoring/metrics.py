@@ -1,0 +1,261 @@
+"""The Prometheus metrics of a node, in a private registry.
+
+Request counts and durations are recorded as calls finish. Everything else is read from the replica
+on each scrape. Only the leader reports queues, task names and workers, so that a sum over all nodes
+counts them once.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from raftq.consensus.contract import Replica
+from raftq.protocol.replies import NameStatus
+from raftq.server.monitoring.demand import demand, oldest_ready_age_ms
+from raftq.server.monitoring.ranking import STATES, QueueCensus, interleave, largest
+from raftq.server.presence.workers import Workers
+
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+_QUEUES_SHOWN_MAX: Final = 200
+_NAMES_SHOWN_MAX: Final = 200
+_SECONDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10)
+
+
+class Metrics:
+    def __init__(self, replica: Replica, version: str, workers: Workers | None = None) -> None:
+        self._registry = CollectorRegistry()
+        self._calls = Counter(
+            "raftq_requests", "Requests completed.", ["op", "code"], registry=self._registry
+        )
+        self._durations = Histogram(
+            "raftq_request_duration_seconds",
+            "Time from receiving a request to its response, including long polls.",
+            ["op"],
+            buckets=_SECONDS,
+            registry=self._registry,
+        )
+        self.loop_lag = Gauge(
+            "raftq_event_loop_lag_seconds",
+            "How late the event loop ran its last timer.",
+            registry=self._registry,
+        )
+        self._rejections = Counter(
+            "raftq_authentication_failures",
+            "Clients rejected because of their token, host or origin.",
+            ["listener", "reason"],
+            registry=self._registry,
+        )
+        info = Gauge(
+            "raftq_build_info", "Always 1; see the label.", ["version"], registry=self._registry
+        )
+        info.labels(version).set(1)
+        self._expiry: Gauge | None = None
+        self._children: dict[tuple[str, str], Counter] = {}
+        self._timers: dict[str, Histogram] = {}
+        self._replica = replica
+        self._refreshes: list[Callable[[], Awaitable[None]]] = []
+        self._collector = _ReplicaCollector(replica, workers)
+        self._registry.register(self._collector)
+
+    def count_call(self, op: str, code: str, seconds: float) -> None:
+        child = self._children.get((op, code))
+        if child is None:
+            child = self._children[op, code] = self._calls.labels(op, code)
+        child.inc()
+        timer = self._timers.get(op)
+        if timer is None:
+            timer = self._timers[op] = self._durations.labels(op)
+        timer.observe(seconds)
+
+    def count_rejection(self, listener: str, reason: str) -> None:
+        """Count a rejected client. Both labels are fixed strings, so cardinality is bounded."""
+        self._rejections.labels(listener, reason).inc()
+
+    def add_certificate(self, which: str, read: Callable[[], float]) -> None:
+        if self._expiry is None:
+            self._expiry = Gauge(
+                "raftq_certificate_expiry_seconds",
+                "Seconds until a certificate of this node expires.",
+                ["certificate"],
+                registry=self._registry,
+            )
+        self._expiry.labels(which).set_function(read)
+
+    def add_gauge(self, name: str, text: str, read: Callable[[], float]) -> None:
+        gauge = Gauge(name, text, registry=self._registry)
+        gauge.set_function(read)
+
+    def add_counter(self, name: str, text: str, read: Callable[[], float]) -> None:
+        """Add a counter that is read at each scrape. Its exported name ends with `_total`."""
+        self._registry.register(_CallbackCounter(name, text, read))
+
+    def add_collector(self, collector: Collector, refresh: Callable[[], Awaitable[None]]) -> None:
+        """Add metrics that `refresh` updates before each scrape."""
+        self._registry.register(collector)
+        self._refreshes.append(refresh)
+
+    def page(self) -> bytes:
+        """Return the metrics in Prometheus' text format."""
+        census = self._new_census()
+        while census is not None and not census.step():
+            pass
+        return self._render(census)
+
+    async def scrape(self, queues: Sequence[str] = ()) -> bytes:
+        """Return the same as `page`, and let the event loop run while the queues are counted.
+
+        The numbers for autoscalers also cover `queues`, whether or not they are ranked or exist.
+        """
+        for refresh in self._refreshes:
+            await refresh()
+        census = self._new_census()
+        while census is not None and not census.step():
+            await asyncio.sleep(0)
+        if census is not None:
+            await self._replica.between_entries()
+        return self._render(census, queues)
+
+    def _new_census(self) -> QueueCensus | None:
+        is_leader = self._replica.view().is_leader
+        return QueueCensus(self._replica.machine, _QUEUES_SHOWN_MAX) if is_leader else None
+
+    def _render(self, census: QueueCensus | None, queues: Sequence[str] = ()) -> bytes:
+        self._collector.census, self._collector.requested_queues = census, queues
+        try:
+            return generate_latest(self._registry)
+        finally:
+            self._collector.census, self._collector.requested_queues = None, ()
+
+
+class _CallbackCounter(Collector):
+    def __init__(self, name: str, text: str, read: Callable[[], float]) -> None:
+        self._name = name
+        self._text = text
+        self._read = read
+
+    def collect(self) -> Iterable[Metric]:
+        yield CounterMetricFamily(self._name, self._text, self._read())
+
+
+class _ReplicaCollector(Collector):
+    def __init__(self, replica: Replica, workers: Workers | None) -> None:
+        self.census: QueueCensus | None = None
+        """The queues of the scrape that is being rendered."""
+        self.requested_queues: Sequence[str] = ()
+        self._workers = workers
+        self._replica = replica
+
+    def collect(self) -> Iterable[Metric]:
+        view = self._replica.view()
+        machine = self._replica.machine
+        gauges = {
+            "raftq_raft_is_leader": ("Whether this node is the leader.", view.is_leader),
+            "raftq_raft_has_quorum": ("Whether a quorum is reachable.", view.has_quorum),
+            "raftq_raft_term": ("The current term.", view.term),
+            "raftq_raft_commit_index": ("The highest committed index.", view.commit_index),
+            "raftq_raft_applied_index": ("The highest applied index.", view.applied_index),
+            "raftq_raft_log_entries": ("Entries since the last snapshot.", view.log_entries),
+            "raftq_ready": ("Whether /readyz reports success.", view.not_ready_reason is None),
+            "raftq_disk_unanswered_seconds": (
+                "How long the current fsync has been running.",
+                view.disk_waited_seconds,
+            ),
+            "raftq_values_fullness": (
+                "Fraction of the key-value store's capacity in use, from 0 to 1.",
+                machine.values.fullness,
+            ),
+            "raftq_tasks_live": ("Tasks that are not done.", machine.live_tasks),
+            "raftq_payload_bytes_live": (
+                "Payload bytes of tasks that are not done.",
+                machine.live_payload_bytes,
+            ),
+        }
+        for name, (text, value) in gauges.items():
+            yield GaugeMetricFamily(name, text, float(value))
+        if machine.groups.number or machine.groups.extra:
+            info = GaugeMetricFamily(
+                "raftq_group_info", "Always 1; see the label.", labels=["group"]
+            )
+            info.add_metric([str(machine.groups.number)], 1)
+            yield info
+        yield from _by_queue(self.census if view.is_leader else None)
+        queues = [*(self.census.selected if self.census else ()), *self.requested_queues]
+        yield from _for_autoscalers(self._replica, queues if view.is_leader else [])
+        yield from _by_name(machine.names() if view.is_leader else [])
+        if view.is_leader and self._workers is not None:
+            live_workers = self._workers.descriptions()
+            yield GaugeMetricFamily("raftq_workers", "Live workers.", len(live_workers))
+            slots = sum(each.slots for each in live_workers)
+            yield GaugeMetricFamily("raftq_worker_slots", "Total slots of live workers.", slots)
+
+
+def _by_queue(census: QueueCensus | None) -> Iterable[Metric]:
+    tasks = GaugeMetricFamily(
+        "raftq_queue_tasks", "Tasks by queue and state.", labels=["queue", "state"]
+    )
+    for queue, row in census.selected.items() if census else ():
+        for state, count in zip(STATES, row, strict=False):
+            tasks.add_metric([queue, state], count)
+    yield tasks
+    omitted = census.omitted_queues if census else 0
+    yield GaugeMetricFamily("raftq_omitted_queues", "Queues that raftq_queue_tasks omits.", omitted)
+    for state in ("ready", "dead"):
+        text = f"Tasks that are {state} in the queues that raftq_queue_tasks omits."
+        omitted = census.omitted_tasks(state) if census else 0
+        yield GaugeMetricFamily(f"raftq_omitted_{state}_tasks", text, omitted)
+
+
+def _for_autoscalers(replica: Replica, queues: list[str]) -> Iterable[Metric]:
+    demands = GaugeMetricFamily(
+        "raftq_queue_demand",
+        "Ready and leased tasks; only the leased ones while the queue is paused.",
+        labels=["queue"],
+    )
+    ages = GaugeMetricFamily(
+        "raftq_queue_oldest_ready_age_seconds",
+        "How long the oldest ready task has been due.",
+        labels=["queue"],
+    )
+    for queue in dict.fromkeys(queues):
+        demands.add_metric([queue], demand(replica.machine.queue(queue)))
+        ages.add_metric([queue], oldest_ready_age_ms(replica, queue) / 1_000)
+    return demands, ages
+
+
+def _by_name(names: list[NameStatus]) -> Iterable[Metric]:
+    """Return the counts of the names with the most unfinished, dead, failed or enqueued tasks."""
+    runs, failures, waits, times = (
+        CounterMetricFamily(name, text, labels=["name"])
+        for name, text in (
+            ("raftq_task_runs", "Finished attempts."),
+            ("raftq_task_failures", "Attempts that failed or crashed."),
+            ("raftq_task_wait_seconds", "Time that tasks were due before these attempts."),
+            ("raftq_task_run_seconds", "Time for which these attempts held their leases."),
+        )
+    )
+    shown = _most_important_names(names)
+    for each in shown:
+        runs.add_metric([each.name], each.runs)
+        failures.add_metric([each.name], each.failures)
+        waits.add_metric([each.name], each.wait_ms / 1_000)
+        times.add_metric([each.name], each.run_ms / 1_000)
+    text = "Task names that the metrics by name omit."
+    omitted = GaugeMetricFamily("raftq_omitted_task_names", text, len(names) - len(shown))
+    return runs, failures, waits, times, omitted
+
+
+def _most_important_names(names: list[NameStatus]) -> list[NameStatus]:
+    if len(names) <= _NAMES_SHOWN_MAX:
+        return names
+    sizes = (
+        {each.name: each.unfinished for each in names},
+        {each.name: each.dead for each in names},
+        {each.name: each.failures for each in names},
+        {each.name: each.enqueued for each in names},
+    )
+    chosen = set(interleave([largest(each, _NAMES_SHOWN_MAX) for each in sizes], _NAMES_SHOWN_MAX))
+    return [each for each in names if each.name in chosen]

@@ -1,0 +1,1 @@
+"""Which workers are alive and which queues are in use, as the leader sees them."""

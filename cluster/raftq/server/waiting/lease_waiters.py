@@ -1,0 +1,376 @@
+"""Long polling: lease calls that wait in the leader's memory for a task to become ready.
+
+Each queue serves its waiters in FIFO order. When tasks become ready, only as many waiters wake as
+can be served. Their leases are proposed in the same event-loop iteration and share a log entry. If
+a task is being enqueued, the waiter's lease joins the enqueue's own entry, which takes one round of
+replication instead of two. An empty poll never reaches the log.
+
+A call for a batch *lingers*: it stays in its place, and later waiters may pass it, until its batch
+is full or old enough.
+
+A retry is recognized by its worker and request id. It replaces the earlier call if that is still
+waiting, and it never waits for leases that were already granted.
+"""
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from raftq.consensus.contract import Replica
+from raftq.core.state.effects import Applied
+from raftq.protocol import limits
+from raftq.protocol.calls import (
+    LeaseCall,
+    ReplayLeaseCall,
+    WatchCall,
+    WorkerLeaseCall,
+    is_prefetch_only,
+)
+from raftq.protocol.commands import Enqueue, EnqueueParts, Requeue, RequeueItem
+from raftq.protocol.errors import NotLeader, RaftqError, RateLimited
+from raftq.protocol.fields import QueueName
+from raftq.protocol.options import NewTask
+from raftq.protocol.replies import Leased, Reply
+from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_8
+from raftq.server.waiting.lingering import linger_ends_at_ms, linger_ms_of
+from raftq.server.waiting.watchers import Watchers
+
+_TIMER_SLACK_SECONDS: Final = 0.002
+"""Wall time has whole milliseconds, which must not move a timer on every enqueue."""
+
+
+class _Waiter:
+    __slots__ = ("call", "deadline", "future", "linger_ms", "request", "timer", "wait_ends_at")
+
+    def __init__(
+        self,
+        call: LeaseCall,
+        deadline: float,
+        wait_ends_at: float,
+        future: "asyncio.Future[Reply]",
+        linger_ms: int,
+    ) -> None:
+        self.call = call
+        self.linger_ms = linger_ms
+        self.request = (call.worker, call.request_id)
+        self.deadline = deadline
+        self.wait_ends_at = wait_ends_at
+        self.future = future
+        self.timer: asyncio.TimerHandle | None = None
+
+
+class _Proposals:
+    """The proposals for one request id that have not been applied yet."""
+
+    __slots__ = ("in_flight", "undelivered")
+
+    def __init__(self) -> None:
+        self.in_flight = 0
+        self.undelivered: Leased | None = None
+        """Leases that were granted to one of the proposals but returned to no caller."""
+
+
+class LeaseWaiters:
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._loop = asyncio.get_running_loop()
+        self._waiters_by_queue: dict[QueueName, deque[_Waiter]] = {}
+        self._reserved: dict[QueueName, int] = {}
+        """The number of ready tasks per queue that proposed leases are going to take."""
+        self._proposed: dict[tuple[str, str], _Proposals] = {}
+        self._waiting: dict[tuple[str, str], _Waiter] = {}
+        self._linger_timers: dict[QueueName, asyncio.TimerHandle] = {}
+        self._watchers = Watchers(self._free, self._is_servable)
+        self.waiting = 0
+
+    def lease(
+        self, call: LeaseCall, deadline: float, wait_ends_at: float
+    ) -> "asyncio.Future[Reply]":
+        """Grant leases now, or wait for tasks until `wait_ends_at`.
+
+        The future resolves to a `Leased`, which is empty if no task arrived. Cancel it to stop
+        waiting.
+
+        Raises:
+            NotLeader: This node is not the leader.
+            RateLimited: Too many calls are waiting.
+        """
+        if not self._replica.is_leader:
+            raise NotLeader("this node is not the leader")
+        if type(call) is WatchCall:
+            return self._watchers.watch(call, wait_ends_at)
+        may_grant, linger_ms = True, linger_ms_of(call)
+        if is_prefetch_only(call):
+            wait_ends_at = self._loop.time()
+        is_upgrading = self._replica.machine.entry_version < ENTRY_VERSION_6
+        if is_upgrading and isinstance(call, WorkerLeaseCall):
+            # Some nodes cannot apply a `WorkerLease` yet, so nothing is prefetched.
+            may_grant = call.start_count > 0
+            call = call.without_prefetch()
+        waiter = _Waiter(call, deadline, wait_ends_at, self._loop.create_future(), linger_ms)
+        self._supersede(waiter)
+        if self._was_granted(waiter):
+            self._propose(waiter, [])
+        elif may_grant and self._can_serve(call) and not (linger_ms and self._lingers(waiter)):
+            self._propose(waiter, self._reserve(call))
+        elif self._loop.time() >= wait_ends_at:
+            waiter.future.set_result(Leased([]))
+        else:
+            self._wait(waiter, at_front=False)
+        return waiter.future
+
+    def is_polled(self, queue: QueueName) -> bool:
+        """Return whether a call is waiting on a queue or is being granted one of its tasks."""
+        polled = self._waiters_by_queue, self._reserved, self._watchers.by_queue
+        return any(queue in each for each in polled)
+
+    def _free(self, queue: QueueName, coming: int = 0) -> int:
+        return self._replica.machine.ready_count(queue, coming) - self._reserved.get(queue, 0)
+
+    def _was_granted(self, waiter: _Waiter) -> bool:
+        """Return whether this call is a retry whose leases are granted or proposed."""
+        machine = self._replica.machine
+        return waiter.request in self._proposed or machine.remembers_request(*waiter.request)
+
+    def _supersede(self, waiter: _Waiter) -> None:
+        """End the wait of the call that this one retries, whose response would not be read."""
+        earlier = self._waiting.get(waiter.request)
+        if earlier is not None:
+            self._remove(earlier)
+            if not earlier.future.done():
+                earlier.future.set_result(Leased([]))
+
+    def _can_serve(self, call: LeaseCall) -> bool:
+        return any(self._free(queue) > 0 for queue in call.queues)
+
+    def _is_servable(self, call: LeaseCall) -> bool:
+        linger_ms = linger_ms_of(call)
+        return self._can_serve(call) and not (linger_ms and self._call_lingers(call, linger_ms))
+
+    def _lingers(self, waiter: _Waiter) -> bool:
+        return self._call_lingers(waiter.call, waiter.linger_ms)
+
+    def _call_lingers(self, call: LeaseCall, linger_ms: int) -> bool:
+        """Return whether a call waits for more tasks, and if so, check again when its time ends."""
+        if sum(max(self._free(queue), 0) for queue in set(call.queues)) >= call.count:
+            return False
+        if any(queue in self._reserved for queue in call.queues):
+            return True  # The oldest tasks are about to be leased, and that triggers a new check.
+        ends_at_ms = linger_ends_at_ms(self._replica.machine, call, linger_ms)
+        left_ms = 0 if ends_at_ms is None else ends_at_ms - self._replica.wall_ms
+        if left_ms <= 0:
+            return False
+        check_at = self._loop.time() + min(left_ms, linger_ms) / 1_000
+        for queue in call.queues:
+            timer = self._linger_timers.get(queue)
+            if timer is None or check_at < timer.when() - _TIMER_SLACK_SECONDS:
+                if timer is not None:
+                    timer.cancel()
+                self._linger_timers[queue] = self._loop.call_at(check_at, self._end_linger, queue)
+        return True
+
+    def _end_linger(self, queue: QueueName) -> None:
+        del self._linger_timers[queue]
+        self.on_ready([queue])
+
+    def _first_not_lingering(self, waiters: Iterable[_Waiter]) -> _Waiter | None:
+        return next((x for x in waiters if not (x.linger_ms and self._lingers(x))), None)
+
+    def _wait(self, waiter: _Waiter, *, at_front: bool) -> None:
+        if self.waiting >= limits.WAITERS_MAX:
+            waiter.future.set_exception(
+                RateLimited(
+                    f"{limits.WAITERS_MAX} lease calls are already waiting on this node",
+                    retry_after_ms=limits.RETRY_AFTER_MS,
+                )
+            )
+            return
+        self._supersede(waiter)
+        self.waiting += 1
+        self._waiting[waiter.request] = waiter
+        for queue in dict.fromkeys(waiter.call.queues):
+            waiters = self._waiters_by_queue.setdefault(queue, deque())
+            if at_front:
+                waiters.appendleft(waiter)
+            else:
+                waiters.append(waiter)
+        waiter.timer = self._loop.call_at(waiter.wait_ends_at, self._end_wait, waiter)
+        waiter.future.add_done_callback(lambda _: self._remove(waiter))
+
+    def _remove(self, waiter: _Waiter) -> None:
+        if waiter.timer is None:
+            return
+        waiter.timer.cancel()
+        waiter.timer = None
+        self.waiting -= 1
+        del self._waiting[waiter.request]
+        for queue in dict.fromkeys(waiter.call.queues):
+            waiters = self._waiters_by_queue[queue]
+            waiters.remove(waiter)
+            if not waiters:
+                del self._waiters_by_queue[queue]
+
+    def _end_wait(self, waiter: _Waiter) -> None:
+        if not waiter.future.done():
+            waiter.future.set_result(Leased([]))
+
+    def on_applied(self, applied: Applied) -> None:
+        """Serve the waiters of queues with newly ready tasks, except unresponsive workers."""
+        if applied.lapsed:
+            self._drop_waiters_of(applied.lapsed)
+        self.on_ready(applied.ready)
+
+    def _drop_waiters_of(self, workers: Sequence[str]) -> None:
+        """End the waits of workers whose leases expired.
+
+        Such a worker is probably dead or frozen, so a new lease would expire too. If it is alive,
+        it polls again.
+        """
+        gone = set(workers)
+        for waiter in [each for each in self._waiting.values() if each.call.worker in gone]:
+            self._remove(waiter)
+            self._end_wait(waiter)
+
+    def on_ready(self, queues: Iterable[QueueName]) -> None:
+        for queue in queues:
+            while self._free(queue) > 0 and (waiters := self._waiters_by_queue.get(queue)):
+                waiter = self._first_not_lingering(waiters) if waiters[0].linger_ms else waiters[0]
+                if waiter is None:
+                    break
+                self._remove(waiter)
+                if not waiter.future.done():
+                    self._propose(waiter, self._reserve(waiter.call))
+            if queue in self._watchers.by_queue:
+                self._watchers.on_ready(queue)
+
+    def on_enqueue(self, command: Enqueue | EnqueueParts) -> None:
+        """Propose leases for tasks whose enqueue was proposed in this event-loop iteration.
+
+        Nothing is reserved. A waiter that gets no task returns to the front of its queues.
+        """
+        if not self.waiting:
+            return
+        for queue, tasks in _parts(command):
+            if queue not in self._waiters_by_queue:
+                continue
+            left = self._free(queue, coming=sum(map(_is_ready_immediately, tasks)))
+            while left > 0 and (waiters := self._waiters_by_queue.get(queue)):
+                waiter = waiters[0]
+                if waiter.linger_ms and left < waiter.call.count:
+                    break
+                self._remove(waiter)
+                if not waiter.future.done():
+                    left -= waiter.call.count
+                    self._propose(waiter, [])
+
+    def _propose(self, waiter: _Waiter, reservations: list[tuple[QueueName, int]]) -> None:
+        call = waiter.call
+        # This is decided as late as possible, because the upgrade may finish while a call waits.
+        if type(call) is ReplayLeaseCall and self._replica.machine.entry_version < ENTRY_VERSION_8:
+            call = call.without_failures()
+        try:
+            proposed = self._replica.propose(call.command(), waiter.deadline)
+        except RaftqError as error:
+            self._release(reservations)
+            waiter.future.set_exception(error)
+            return
+        self._proposed.setdefault(waiter.request, _Proposals()).in_flight += 1
+        proposed.add_done_callback(lambda done: self._on_granted(waiter, reservations, done))
+
+    def _reserve(self, call: LeaseCall) -> list[tuple[QueueName, int]]:
+        reservations: list[tuple[QueueName, int]] = []
+        missing = call.count
+        for queue in call.queues:
+            taken = min(max(self._free(queue), 0), missing)
+            if taken:
+                missing -= taken
+                reservations.append((queue, taken))
+                self._reserved[queue] = self._reserved.get(queue, 0) + taken
+        return reservations
+
+    def _release(self, reservations: list[tuple[QueueName, int]]) -> None:
+        for queue, taken in reservations:
+            self._reserved[queue] -= taken
+            if not self._reserved[queue]:
+                del self._reserved[queue]
+
+    def _on_granted(
+        self,
+        waiter: _Waiter,
+        reservations: list[tuple[QueueName, int]],
+        proposed: "asyncio.Future[Reply]",
+    ) -> None:
+        self._release(reservations)
+        proposals = self._proposed[waiter.request]
+        proposals.in_flight -= 1
+        if not proposals.in_flight:
+            del self._proposed[waiter.request]
+        error = proposed.exception()
+        if error is None:
+            self._on_reply(waiter, proposals, proposed.result())
+        elif not waiter.future.cancelled():
+            waiter.future.set_exception(error)
+        if not proposals.in_flight and proposals.undelivered is not None:
+            self._requeue(proposals.undelivered)
+        # The lease may have taken fewer tasks than were reserved, so serve the waiters again. They
+        # may include this caller, which was not waiting on any queue when a task arrived.
+        self.on_ready(waiter.call.queues)
+
+    def _on_reply(self, waiter: _Waiter, proposals: _Proposals, reply: Reply) -> None:
+        """Respond to the caller, or record the leases that a disconnected caller was granted.
+
+        Leases in the reply to a retry are never requeued, because the first reply may have arrived.
+        """
+        if not waiter.future.cancelled():
+            proposals.undelivered = None
+            self._answer(waiter, reply)
+        elif isinstance(reply, Leased) and reply.leases and not reply.is_repeat:
+            proposals.undelivered = reply
+
+    def _requeue(self, granted: Leased) -> None:
+        """Requeue the leases of a disconnected caller, instead of waiting for them to expire."""
+        if self._replica.is_leader:
+            items = [RequeueItem(lease.token) for lease in granted.leases]
+            deadline = self._loop.time() + limits.TIMEOUT_MS_DEFAULT / 1_000
+            with contextlib.suppress(RaftqError):
+                returned = self._replica.propose(Requeue(items), deadline)
+                returned.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+    def _answer(self, waiter: _Waiter, reply: Reply) -> None:
+        assert isinstance(reply, Leased)
+        if reply.leases or reply.is_repeat or self._loop.time() >= waiter.wait_ends_at:
+            isolates = isinstance(waiter.call, WorkerLeaseCall)
+            self._replica.machine.add_worker_hints(reply, isolates=isolates)
+            waiter.future.set_result(reply)
+        elif not self._replica.is_leader:
+            waiter.future.set_exception(NotLeader("this node lost leadership"))
+        else:
+            # A call that has passed over a task with steps must let the next one try, or it would
+            # pass over that task forever.
+            takes_all = type(waiter.call) is ReplayLeaseCall and waiter.call.takes_steps
+            self._wait(waiter, at_front=takes_all or not self._replica.machine.durable_bytes)
+
+    def fail_all(self) -> None:
+        """Fail every waiter with `NotLeader`, so that it is retried on the new leader."""
+        self._watchers.fail_all()
+        for waiters in list(self._waiters_by_queue.values()):
+            for waiter in list(waiters):
+                if not waiter.future.done():
+                    waiter.future.set_exception(NotLeader("this node lost leadership"))
+
+
+def _parts(command: Enqueue | EnqueueParts) -> list[tuple[QueueName, list[NewTask]]]:
+    if isinstance(command, Enqueue):
+        return [(command.queue, command.tasks)]
+    return [(part.queue, part.tasks) for part in command.parts]
+
+
+def _is_ready_immediately(task: NewTask) -> bool:
+    if task.delay_ms or task.not_before_at_ms:
+        return False
+    options = task.options
+    if options is None:
+        return True
+    return not (options.depends_on or options.order_key or options.confirm_within_ms)
