@@ -6,7 +6,7 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
-from tests.support import forked_nodes
+from tests.support.real_nodes import forked_nodes
 
 # A normal run uses fixed seeds, so that a change fails only for its own faults. The thorough
 # profile of `make test-properties` explores new examples. A failure prints how to reproduce it.

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-from tests.support.clusters import ENVIRONMENT, raftq, wait_until
+from tests.support.documentation.manual import Page
 from tests.support.examples import variants
-from tests.support.manual import Page
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq, wait_until
 
 from raftq.selftest.chaos.faults import FAULTS, SHORT
 from raftq.selftest.chaos.harness.isolation import why_not_isolated

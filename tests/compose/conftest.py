@@ -6,8 +6,8 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
-from tests.support.compose_project import ComposeProject
-from tests.support.docker_engine import CannotRun, DockerEngine
+from tests.support.deployment.compose_project import ComposeProject
+from tests.support.deployment.docker_engine import CannotRun, DockerEngine
 
 
 @pytest.fixture(scope="session")

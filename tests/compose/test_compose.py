@@ -7,7 +7,7 @@ can run.
 from collections.abc import Callable
 
 import pytest
-from tests.support.compose_project import NODES, ComposeProject, patiently
+from tests.support.deployment.compose_project import NODES, ComposeProject, patiently
 
 from raftq.protocol.auth.credentials import new_token
 

@@ -8,9 +8,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.support.compose_project import NODES, ComposeProject, patiently
-from tests.support.docker_engine import USER_ID
-from tests.support.manual import Page
+from tests.support.deployment.compose_project import NODES, ComposeProject, patiently
+from tests.support.deployment.docker_engine import USER_ID
+from tests.support.documentation.manual import Page
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(900)]
 REPORT = re.compile(r"^accepted (\d+), finished (\d+), lost (\d+), recorded twice (\d+)$", re.M)

@@ -3,8 +3,8 @@
 import subprocess
 
 import pytest
-from tests.support.compose_project import NODES, ROOT
-from tests.support.docker_engine import USER_ID
+from tests.support.deployment.compose_project import NODES, ROOT
+from tests.support.deployment.docker_engine import USER_ID
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(900)]
 RELEASE = "8a254926"

@@ -7,10 +7,10 @@ from urllib.parse import urlsplit
 import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
-from tests.support.clusters import raftq_inside
-from tests.support.deployment import DEPLOY, installed, load_manifests, next_to_python, passes
-from tests.support.nodes import call, new_queue, wait_until
-from tests.support.secured import token_line
+from tests.support.deployment.files import DEPLOY, installed, load_manifests, next_to_python, passes
+from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.nodes import call, new_queue, wait_until
+from tests.support.real_nodes.secured import token_line
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.deployment import DEPLOY, ROOT, installed, load_yaml, passes, started_with
+from tests.support.deployment.files import DEPLOY, ROOT, installed, load_yaml, passes, started_with
 
 from raftq.node.settings import SETTINGS
 

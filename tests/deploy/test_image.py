@@ -4,7 +4,14 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.support.deployment import DEPLOY, ROOT, installed, load_yaml, next_to_python, passes
+from tests.support.deployment.files import (
+    DEPLOY,
+    ROOT,
+    installed,
+    load_yaml,
+    next_to_python,
+    passes,
+)
 
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
 FINAL_STAGE = DOCKERFILE[DOCKERFILE.rindex("\nFROM ") :]

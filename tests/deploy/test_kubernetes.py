@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from tests.support.deployment import (
+from tests.support.deployment.files import (
     DEPLOY,
     ROOT,
     load_manifests,

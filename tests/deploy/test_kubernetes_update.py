@@ -1,6 +1,6 @@
 """The advice for an update names the pod that Kubernetes replaces last."""
 
-from tests.support.deployment import ROOT, load_manifests
+from tests.support.deployment.files import ROOT, load_manifests
 
 
 def test_leadership_is_handed_to_the_pod_that_goes_last():

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.deployment import DEPLOY, load_yaml
+from tests.support.deployment.files import DEPLOY, load_yaml
 
 from raftq.client.transport.urls import parse_url
 from raftq.common.addresses import parse_address

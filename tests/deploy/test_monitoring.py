@@ -8,10 +8,10 @@ from typing import Any, cast
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from tests.support import manual
-from tests.support.certified import Authority
-from tests.support.deployment import DEPLOY, installed, load_yaml, passes
-from tests.support.nodes import call, new_queue
+from tests.support.deployment.files import DEPLOY, installed, load_yaml, passes
+from tests.support.documentation import manual
+from tests.support.real_nodes.nodes import call, new_queue
+from tests.support.tls.certified import Authority
 
 from raftq import Client
 from raftq.local_cluster import LocalCluster

@@ -5,7 +5,7 @@ import shutil
 import tomllib
 from pathlib import Path
 
-from tests.support.deployment import DEPLOY, installed, passes
+from tests.support.deployment.files import DEPLOY, installed, passes
 
 from raftq.node.main import EXIT_REMOVED, EXIT_SETTING, EXIT_STORAGE
 from raftq.node.settings import SETTINGS

@@ -4,8 +4,8 @@ import re
 import shutil
 
 import pytest
-from tests.support.clusters import raftq_inside
-from tests.support.deployment import DEPLOY, installed, passes
+from tests.support.deployment.files import DEPLOY, installed, passes
+from tests.support.real_nodes.clusters import raftq_inside
 
 from raftq.worker.supervision import link
 

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from tests.support.history import finish, payload, traced
+from tests.support.real_nodes.history import finish, payload, traced
 
 from raftq.protocol.commands import AckItem, FailItem
 from raftq.protocol.history import AttemptReport

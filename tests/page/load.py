@@ -10,7 +10,7 @@ from pathlib import Path
 from statistics import median
 
 from tests.peers.brokers import rate
-from tests.support.nodes import call
+from tests.support.real_nodes.nodes import call
 
 from raftq.client import AsyncClient
 from raftq.local_cluster import LocalCluster

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.page.browser import announce, chromium, populate_cluster
 from tests.page.incidents import populate_incidents
-from tests.support.history import payload
+from tests.support.real_nodes.history import payload
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -13,7 +13,7 @@ from tests.page.actions import (
     signed_in,
 )
 from tests.page.browser import CHROMIUM, chromium
-from tests.support.durable_tasks import (
+from tests.support.real_nodes.durable_tasks import (
     dead_group,
     dead_with_steps,
     debounced,
@@ -22,7 +22,7 @@ from tests.support.durable_tasks import (
     waiting_for_first,
     with_failed_steps,
 )
-from tests.support.secured import SecuredCluster, token_line
+from tests.support.real_nodes.secured import SecuredCluster, token_line
 
 from raftq.client import Client
 

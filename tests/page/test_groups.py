@@ -22,7 +22,7 @@ from tests.page.actions import (
     signed_in,
 )
 from tests.page.browser import CHROMIUM, chromium
-from tests.support.secured import SecuredCluster, token_line
+from tests.support.real_nodes.secured import SecuredCluster, token_line
 
 from raftq.client import Client
 from raftq.protocol.commands import FailItem

@@ -20,9 +20,9 @@ from tests.page.actions import (
 )
 from tests.page.browser import CHROMIUM, chromium
 from tests.page.incidents import LONG_NAME, fail_all, populate_incidents
-from tests.support.clusters import wait_until
-from tests.support.history import finish, payload, traced
-from tests.support.secured import SecuredCluster, token_line
+from tests.support.real_nodes.clusters import wait_until
+from tests.support.real_nodes.history import finish, payload, traced
+from tests.support.real_nodes.secured import SecuredCluster, token_line
 
 from raftq.client import Client, UnknownTask
 from raftq.protocol.history import AttemptReport

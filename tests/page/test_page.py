@@ -15,8 +15,8 @@ from tests.page.actions import (
     signed_in,
 )
 from tests.page.browser import CHROMIUM, announce, chromium, populate_cluster
-from tests.support.clusters import raftq_inside, wait_until
-from tests.support.secured import SecuredCluster, token_line
+from tests.support.real_nodes.clusters import raftq_inside, wait_until
+from tests.support.real_nodes.secured import SecuredCluster, token_line
 
 from raftq.client import Client
 from raftq.protocol.wire.envelope import call_payload

@@ -7,9 +7,9 @@ from tempfile import TemporaryDirectory
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support import command_strategies as some
 from tests.support.examples import examples
-from tests.support.play import Play
+from tests.support.state_machine import command_strategies as some
+from tests.support.state_machine.play import Play
 
 from raftq.consensus.state_machine.payload_store import PayloadStore, dump_chunks
 from raftq.core.machine import Machine

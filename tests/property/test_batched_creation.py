@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
-from tests.support.machines import START_AT_MS, effects_of, entry, task_id
+from tests.support.state_machine.machines import START_AT_MS, effects_of, entry, task_id
 
 from raftq.core.commands import readiness
 from raftq.core.machine import Machine

@@ -1,7 +1,7 @@
 """The history checks accept every correct execution and detect a broken state machine.
 
 The executions are random. They use the real state machine behind a network that loses, duplicates
-and delays requests and replies (see `tests/support/executions.py`).
+and delays requests and replies (see `tests/support/state_machine/executions.py`).
 """
 
 from collections.abc import Callable, Sequence
@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
-from tests.support.executions import Execution, Settings
+from tests.support.state_machine.executions import Execution, Settings
 
 from raftq.core.commands import clock, enqueue, lease, settle, task_end
 from raftq.core.machine import Machine

@@ -9,10 +9,10 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.comparison import Pair, restore_layout
 from tests.support.examples import examples
-from tests.support.machines import task_id
-from tests.support.model import steps
+from tests.support.state_machine.comparison import Pair, restore_layout
+from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.model import steps
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -5,7 +5,7 @@ from typing import cast
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.message_strategies import messages_of
+from tests.support.values.message_strategies import messages_of
 
 from raftq.consensus.peers.messages import PeerMessage, decode_message, encode_frame
 from raftq.protocol.calls import Call

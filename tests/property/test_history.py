@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from tests.support import command_strategies as some
 from tests.support.examples import examples
-from tests.support.machines import task_id
-from tests.support.recorded_history import OpenStore, Recording
+from tests.support.fakes.recorded_history import OpenStore, Recording
+from tests.support.state_machine import command_strategies as some
+from tests.support.state_machine.machines import task_id
 
 from raftq.history import tasks
 from raftq.history.messages import GetResults

@@ -5,11 +5,11 @@ from contextlib import suppress
 import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support import command_strategies as some
 from tests.support.examples import examples
-from tests.support.machines import effects_of, entry, task_id
-from tests.support.message_strategies import messages_of
-from tests.support.play import Play
+from tests.support.state_machine import command_strategies as some
+from tests.support.state_machine.machines import effects_of, entry, task_id
+from tests.support.state_machine.play import Play
+from tests.support.values.message_strategies import messages_of
 
 from raftq.core.machine import Machine
 from raftq.protocol.commands import WAITING, Cancel, Command, Confirm, DeleteQueue, Edit, SetQueue

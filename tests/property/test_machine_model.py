@@ -14,11 +14,11 @@ from hypothesis.stateful import (
     run_state_machine_as_test,  # pyright: ignore[reportUnknownVariableType]
 )
 from msgspec.structs import replace
-from tests.support import command_strategies as some
-from tests.support.comparison import TIGHT, Pair, lay_out, restore_layout
 from tests.support.examples import examples
-from tests.support.machines import effects_of, entry, task_id
-from tests.support.model import steps, topics
+from tests.support.state_machine import command_strategies as some
+from tests.support.state_machine.comparison import TIGHT, Pair, lay_out, restore_layout
+from tests.support.state_machine.machines import effects_of, entry, task_id
+from tests.support.state_machine.model import steps, topics
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -2,10 +2,10 @@
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support import command_strategies as some
 from tests.support.examples import examples
-from tests.support.machines import task_id
-from tests.support.play import Play
+from tests.support.state_machine import command_strategies as some
+from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.play import Play
 
 from raftq.protocol.commands import (
     Ack,

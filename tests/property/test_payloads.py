@@ -14,8 +14,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from tests.support.examples import examples
-from tests.support.machines import LEASE_MS, entry, task_id
-from tests.support.raft_pieces import voter_list
+from tests.support.fakes.raft_pieces import voter_list
+from tests.support.state_machine.machines import LEASE_MS, entry, task_id
 
 from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
 from raftq.consensus.raft.interfaces import SNAPSHOT_WRITTEN

@@ -1,6 +1,7 @@
 """Entries of a released version keep their effect forever, so that old and new nodes agree.
 
-The recordings are random histories of every command; see `tests/support/recorded_entries`.
+The recordings are random histories of every command; see
+`tests/support/compatibility/recorded_entries.py`.
 """
 
 from pathlib import Path
@@ -8,13 +9,19 @@ from typing import Final, get_args
 
 import msgpack
 import pytest
-from tests.support.command_strategies import OF_FAILURES, OF_GROUPS, OF_HISTORY, OF_STEPS, OF_TOPICS
-from tests.support.recorded_entries import (
+from tests.support.compatibility.recorded_entries import (
     FIXTURES,
     History,
     make_bounds_small,
     outcome_of,
     read,
+)
+from tests.support.state_machine.command_strategies import (
+    OF_FAILURES,
+    OF_GROUPS,
+    OF_HISTORY,
+    OF_STEPS,
+    OF_TOPICS,
 )
 
 from raftq.core.commands import settle

@@ -5,9 +5,9 @@ from typing import Final, get_args
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support import command_strategies as some
 from tests.support.examples import examples
-from tests.support.play import Play
+from tests.support.state_machine import command_strategies as some
+from tests.support.state_machine.play import Play
 
 from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
 from raftq.consensus.state_machine.offline import replay_directory

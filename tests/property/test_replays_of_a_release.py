@@ -1,6 +1,7 @@
 """The replay oracle finds the wrong replays of 8a254926, and agrees with its right ones."""
 
 import pytest
+from tests.support.compatibility.released import THIRD_COMMIT, unpack
 from tests.support.oracle import on_release, strategies
 from tests.support.oracle.programs import (
     FOREVER,
@@ -13,7 +14,6 @@ from tests.support.oracle.programs import (
     Try,
     Wait,
 )
-from tests.support.released import THIRD_COMMIT, unpack
 
 WRONG_REPLAYS = {
     "caught failure": Program((Try((Step(FOREVER),), (Step(), Sleep())),)),

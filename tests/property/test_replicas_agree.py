@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Struct
-from tests.support import command_strategies as some
+from tests.support.compatibility.recorded_entries import make_bounds_small
 from tests.support.examples import examples
-from tests.support.machines import START_AT_MS, effects_of, entry, task_id
-from tests.support.play import Play
-from tests.support.recorded_entries import make_bounds_small
+from tests.support.state_machine import command_strategies as some
+from tests.support.state_machine.machines import START_AT_MS, effects_of, entry, task_id
+from tests.support.state_machine.play import Play
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

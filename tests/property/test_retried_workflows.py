@@ -3,8 +3,8 @@
 from random import Random
 
 import pytest
-from tests.support.comparison import Pair, restore_layout
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.comparison import Pair, restore_layout
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.protocol import commands, limits

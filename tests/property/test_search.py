@@ -5,8 +5,8 @@ import unicodedata
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
-from tests.support.history import payload
-from tests.support.searches import searched
+from tests.support.real_nodes.history import payload
+from tests.support.real_nodes.searches import searched
 
 from raftq.protocol.search.query import FOLDED_TO_ASCII
 

@@ -1,7 +1,7 @@
 """Generated models, dataclasses and unions arrive with their classes and their set fields."""
 
 import pytest
-from tests.support.generated_values import Generator, described
+from tests.support.values.generated_values import Generator, described
 
 from raftq import App, current
 

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.examples import examples
-from tests.support.machines import task_id
-from tests.support.play import Play
+from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.play import Play
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 from tests.support.examples import variants
-from tests.support.mutated import NAME_VARIABLE
+from tests.support.faults.mutated import NAME_VARIABLE
 
 from raftq.selftest.simulation.mutations import MUTATIONS, UNSEEN
 from raftq.selftest.simulation.runner import RunSpec, play
@@ -189,7 +189,7 @@ NOT_IN_RUNS = {name: known for name, known in MUTATIONS.items() if known.not_sho
 
 @pytest.mark.parametrize("mutation", NOT_IN_RUNS)
 def test_mutation_that_no_simulation_reveals_fails_a_unit_test(mutation: str) -> None:
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.support.mutated"]
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.support.faults.mutated"]
     run = subprocess.run(
         [*command, NOT_IN_RUNS[mutation].shown_by],
         env={**os.environ, NAME_VARIABLE: mutation},

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.soak import ledger, shop, short_limits
 from tests.support.processes import descendants, signal_all
-from tests.support.secured import SecuredNode, make_certificates, make_token
+from tests.support.real_nodes.secured import SecuredNode, make_certificates, make_token
 
 from raftq import Client, RaftqError
 from raftq.common.interpreter import module_command

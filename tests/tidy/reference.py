@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, get_args, get_origin
 
 import typer.main
-from tests.support.shell_conversation import example, shortened
+from tests.support.compatibility.shell_conversation import example, shortened
 from tests.tidy import http_reference
 
 from raftq.cli import config_file

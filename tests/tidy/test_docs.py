@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.support.manual import DOCS, DOCUMENTS, ROOT
+from tests.support.documentation.manual import DOCS, DOCUMENTS, ROOT
 
 import raftq
 

@@ -7,7 +7,7 @@ import sys
 import venv
 
 import pytest
-from tests.support.manual import ROOT
+from tests.support.documentation.manual import ROOT
 
 # A `make` that runs this suite passes its own flags and variables on through the environment.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}

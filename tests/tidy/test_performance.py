@@ -5,8 +5,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests.support.bench_program import bench_inside
-from tests.support.bench_records import record
+from tests.support.benchmarks.bench_program import bench_inside
+from tests.support.benchmarks.bench_records import record
 from tests.tidy import performance
 from tests.tidy.performance import PAGE, RUNS, main, page, saved_records
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from tests.support.released import COMMIT, SECOND_COMMIT, THIRD_COMMIT
+from tests.support.compatibility.released import COMMIT, SECOND_COMMIT, THIRD_COMMIT
 from tests.tidy.public_api import FIXTURES, PUBLIC_MODULES, ROOT, breaking_changes
 
 import raftq

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from tests.support.manual import Page
+from tests.support.documentation.manual import Page
 from tests.support.plugin import start_pytest
 
 from raftq import testing

@@ -1,7 +1,7 @@
 """The `Replica` interface, through which the upper layers use replication.
 
 The production implementation is `raftq.consensus.replica.raft_replica.RaftReplica`, and tests use
-`tests/support/fake_replica.py`. All deadlines are in seconds of the event loop's clock.
+`tests/support/fakes/fake_replica.py`. All deadlines are in seconds of the event loop's clock.
 """
 
 import asyncio

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.machines import entry, task_id
+from tests.support.state_machine.machines import entry, task_id
 
 from raftq.consensus.state_machine.backup_child import BackupChild
 from raftq.consensus.state_machine.payload_store import dump_chunks

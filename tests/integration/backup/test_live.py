@@ -5,9 +5,17 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
-from tests.support.clusters import raftq, start_raftq, wait_until
-from tests.support.nodes import state_hash
-from tests.support.old_and_new import Killer, back_up, content, holds, loaded, parsed, restored
+from tests.support.real_nodes.clusters import raftq, start_raftq, wait_until
+from tests.support.real_nodes.nodes import state_hash
+from tests.support.real_nodes.old_and_new import (
+    Killer,
+    back_up,
+    content,
+    holds,
+    loaded,
+    parsed,
+    restored,
+)
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

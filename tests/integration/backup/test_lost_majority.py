@@ -9,9 +9,9 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from tests.support.clusters import ENVIRONMENT, raftq, wait_until
-from tests.support.nodes import call, state_hash
-from tests.support.old_and_new import (
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq, wait_until
+from tests.support.real_nodes.nodes import call, state_hash
+from tests.support.real_nodes.old_and_new import (
     back_up,
     content,
     drain,

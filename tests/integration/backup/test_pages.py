@@ -10,10 +10,10 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
-from tests.support.clusters import ENVIRONMENT
-from tests.support.manual import Page
-from tests.support.nodes import state_hash
-from tests.support.old_and_new import content
+from tests.support.documentation.manual import Page
+from tests.support.real_nodes.clusters import ENVIRONMENT
+from tests.support.real_nodes.nodes import state_hash
+from tests.support.real_nodes.old_and_new import content
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -9,8 +9,8 @@ from typing import cast
 from uuid import UUID
 
 import pytest
-from tests.support.clusters import raftq, wait_until
-from tests.support.old_and_new import (
+from tests.support.real_nodes.clusters import raftq, wait_until
+from tests.support.real_nodes.old_and_new import (
     QUEUE,
     back_up,
     content,

@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import django
 import pytest
-from tests.support.clusters import ENVIRONMENT
-from tests.support.manual import Page
+from tests.support.documentation.manual import Page
+from tests.support.real_nodes.clusters import ENVIRONMENT
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

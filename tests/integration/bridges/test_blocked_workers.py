@@ -4,7 +4,7 @@ import os
 import signal
 
 import pytest
-from tests.support.clusters import wait_until
+from tests.support.real_nodes.clusters import wait_until
 
 BLOCK = """
 import ctypes, os

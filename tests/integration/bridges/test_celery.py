@@ -1,6 +1,6 @@
 """What Celery's own tests (`make test-celery`) omit: node and worker crashes, and our manual."""
 
-from tests.support.clusters import wait_until
+from tests.support.real_nodes.clusters import wait_until
 
 MORE = """
 import time

@@ -16,7 +16,7 @@ from celery.app.defaults import DEFAULTS
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.url import maybe_sanitize_url
-from tests.support.clusters import ENVIRONMENT, wait_until
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq.celery import backend_settings, url_masking
 from raftq.celery.backend import Backend

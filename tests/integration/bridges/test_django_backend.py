@@ -7,7 +7,7 @@ import sys
 
 import django
 import pytest
-from tests.support.clusters import ENVIRONMENT, raftq_inside
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq_inside
 
 from raftq.local_cluster import LocalCluster
 

@@ -1,8 +1,8 @@
 """The history finds Celery's and Dramatiq's tasks by their own ids, and shows their outcomes."""
 
 import pytest
-from tests.support.clusters import wait_until
-from tests.support.history import found
+from tests.support.real_nodes.clusters import wait_until
+from tests.support.real_nodes.history import found
 
 CELERY_TASKS = """
 import os, time

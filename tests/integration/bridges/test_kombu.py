@@ -18,7 +18,7 @@ from kombu.exceptions import ChannelError
 from kombu.pidbox import Mailbox
 from kombu.transport import virtual
 from kombu.transport.virtual.base import UndeliverableWarning
-from tests.support.clusters import ENVIRONMENT, wait_until
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq.celery import eta, options
 from raftq.celery.options import IgnoredOptionWarning

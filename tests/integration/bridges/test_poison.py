@@ -1,7 +1,7 @@
 """A task that kills its worker dies alone, on every kind of worker."""
 
 import pytest
-from tests.support.nodes import wait_until
+from tests.support.real_nodes.nodes import wait_until
 
 from raftq.protocol.wire.envelope import call_payload
 

@@ -8,7 +8,7 @@ from datetime import date
 from urllib.request import Request, urlopen
 
 import pytest
-from tests.support.clusters import raftq_inside, wait_until
+from tests.support.real_nodes.clusters import raftq_inside, wait_until
 
 from raftq import App, Secret
 from raftq.app.errors import InvalidTask

@@ -5,9 +5,9 @@ import shutil
 from contextlib import ExitStack
 
 import pytest
-from tests.support.clusters import raftq, raftq_inside
-from tests.support.installations import one_per_group
-from tests.support.secured import SecuredCluster
+from tests.support.real_nodes.clusters import raftq, raftq_inside
+from tests.support.real_nodes.installations import one_per_group
+from tests.support.real_nodes.secured import SecuredCluster
 
 from raftq import App, Client
 from raftq.client import NoLeader

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.bench_program import bench_inside
-from tests.support.clusters import raftq_inside, start_raftq, wait_until
+from tests.support.benchmarks.bench_program import bench_inside
 from tests.support.processes import children_of, exists
+from tests.support.real_nodes.clusters import raftq_inside, start_raftq, wait_until
 
 from raftq.client import AsyncClient, LeasedTask
 from raftq.local_cluster import LocalCluster, NodeProcess

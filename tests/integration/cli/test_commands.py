@@ -8,8 +8,8 @@ from pathlib import Path
 from uuid import UUID, uuid4
 
 import pytest
-from tests.support.clusters import raftq, start_raftq, wait_until
-from tests.support.shells import Shell
+from tests.support.real_nodes.clusters import raftq, start_raftq, wait_until
+from tests.support.real_nodes.shells import Shell
 
 from raftq.local_cluster import LocalCluster
 

@@ -4,8 +4,8 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
-from tests.support.clusters import raftq_inside
-from tests.support.secured import SecuredCluster
+from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.secured import SecuredCluster
 
 
 @pytest.fixture(scope="module")

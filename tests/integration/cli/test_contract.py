@@ -2,7 +2,7 @@
 
 from difflib import unified_diff
 
-from tests.support.shell_conversation import FILE, conversation
+from tests.support.compatibility.shell_conversation import FILE, conversation
 
 
 def test_json_output_matches_the_recorded_contract() -> None:

@@ -9,8 +9,8 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from tests.support.clusters import raftq_inside
-from tests.support.shells import Shell, Terminal
+from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.shells import Shell, Terminal
 
 from raftq.local_cluster import LocalCluster
 from raftq.worker import App

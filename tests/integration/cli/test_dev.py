@@ -11,8 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.clusters import free_base_port, raftq, raftq_inside, start_raftq, wait_until
 from tests.support.processes import children_of, exists
+from tests.support.real_nodes.clusters import (
+    free_base_port,
+    raftq,
+    raftq_inside,
+    start_raftq,
+    wait_until,
+)
 
 from raftq.cli.commands.dev import NodeRestarter
 from raftq.cli.readiness import ask

@@ -6,8 +6,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from tests.support.clusters import free_base_port, raftq, start_raftq, wait_until
 from tests.support.processes import exists
+from tests.support.real_nodes.clusters import free_base_port, raftq, start_raftq, wait_until
 
 from raftq import App
 

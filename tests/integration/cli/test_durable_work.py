@@ -7,8 +7,8 @@ from uuid import uuid4
 
 import msgspec
 import pytest
-from tests.support.clusters import raftq_inside
-from tests.support.durable_tasks import (
+from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.durable_tasks import (
     NOTE,
     dead_group,
     dead_with_steps,
@@ -18,8 +18,8 @@ from tests.support.durable_tasks import (
     with_failed_steps,
     with_steps,
 )
-from tests.support.nodes import call, new_queue
-from tests.support.secured import token_line
+from tests.support.real_nodes.nodes import call, new_queue
+from tests.support.real_nodes.secured import token_line
 
 from raftq.client import Client, Conflict, UnknownTask
 from raftq.local_cluster import LocalCluster

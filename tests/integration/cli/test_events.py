@@ -7,7 +7,7 @@ from collections.abc import Generator
 from uuid import UUID, uuid4
 
 import pytest
-from tests.support.clusters import ENVIRONMENT, Ended, raftq_inside, start_raftq
+from tests.support.real_nodes.clusters import ENVIRONMENT, Ended, raftq_inside, start_raftq
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -6,9 +6,9 @@ import signal
 from datetime import UTC, datetime
 
 import pytest
-from tests.support.clusters import raftq, raftq_inside, start_raftq, wait_until
 from tests.support.examples import variants
-from tests.support.shells import Terminal
+from tests.support.real_nodes.clusters import raftq, raftq_inside, start_raftq, wait_until
+from tests.support.real_nodes.shells import Terminal
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -6,7 +6,7 @@ from base64 import b64decode
 from uuid import uuid4
 
 import pytest
-from tests.support.shells import Shell, Terminal
+from tests.support.real_nodes.shells import Shell, Terminal
 
 from raftq.cli import bulk_enqueue
 from raftq.client import AsyncClient

@@ -4,8 +4,8 @@ from collections.abc import Generator
 from datetime import UTC, datetime
 
 import pytest
-from tests.support.clusters import raftq_inside, wait_until
-from tests.support.shells import Shell
+from tests.support.real_nodes.clusters import raftq_inside, wait_until
+from tests.support.real_nodes.shells import Shell
 
 from raftq.local_cluster import LocalCluster
 

@@ -5,8 +5,8 @@ import signal
 from collections.abc import Generator
 
 import pytest
-from tests.support.clusters import raftq, start_raftq
-from tests.support.shells import Shell, Terminal
+from tests.support.real_nodes.clusters import raftq, start_raftq
+from tests.support.real_nodes.shells import Shell, Terminal
 
 from raftq.local_cluster import LocalCluster
 

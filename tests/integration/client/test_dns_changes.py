@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.fake_node import FakeCluster
+from tests.support.fakes.fake_node import FakeCluster
 
 from raftq.client import AsyncClient
 from raftq.consensus.peers.network import TornadoNetwork

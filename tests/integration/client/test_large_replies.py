@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
-from tests.support.machines import task_id
-from tests.support.server_bench import ServerBench, serving
+from tests.support.fakes.server_bench import ServerBench, serving
+from tests.support.state_machine.machines import task_id
 
 from raftq.client import AsyncClient
 from raftq.protocol import limits

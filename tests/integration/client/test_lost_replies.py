@@ -9,7 +9,7 @@ from typing import cast
 from uuid import UUID, uuid4
 
 import pytest
-from tests.support.cut_line import CutLine
+from tests.support.faults.cut_line import CutLine
 
 from raftq.client import AckItem, AsyncClient, TaskState
 from raftq.local_cluster import LocalCluster

@@ -4,7 +4,7 @@ import asyncio
 import logging
 
 import pytest
-from tests.support.server_bench import serving
+from tests.support.fakes.server_bench import serving
 
 from raftq.client import AsyncClient
 from raftq.protocol import limits

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
 import pytest
-from tests.support.clusters import wait_until
+from tests.support.real_nodes.clusters import wait_until
 
 from raftq.client import (
     Client,

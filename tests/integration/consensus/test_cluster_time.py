@@ -5,8 +5,8 @@ import time
 from itertools import count
 
 import pytest
-from tests.support.machines import task_id
-from tests.support.replicas import run_group, until
+from tests.support.real_nodes.replicas import run_group, until
+from tests.support.state_machine.machines import task_id
 
 from raftq.protocol.commands import Enqueue, SetTimeBack
 from raftq.protocol.options import NewTask

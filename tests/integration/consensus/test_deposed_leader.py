@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support.replicas import Group, run_group, until
+from tests.support.real_nodes.replicas import Group, run_group, until
 
 
 def test_entry_proposed_after_contact_from_a_newer_leader_is_not_appended(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 
-from tests.support.replicas import run_group, until
+from tests.support.real_nodes.replicas import run_group, until
 
 from raftq.consensus.replica import group_commit, raft_replica
 from raftq.protocol.commands import Enqueue

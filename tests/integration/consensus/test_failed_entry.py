@@ -4,7 +4,7 @@ import errno
 from pathlib import Path
 
 import pytest
-from tests.support.raft_pieces import open_log
+from tests.support.fakes.raft_pieces import open_log
 
 from raftq.consensus.peers.messages import SnapshotPart
 from raftq.consensus.raft.interfaces import SNAPSHOT_IDLE

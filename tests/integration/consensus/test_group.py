@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from pysyncobj import SyncObjConf
 from tests.support.asyncs import turns
-from tests.support.machines import task_id
-from tests.support.replicas import WAIT_SECONDS, Group, Member, run_group, until
+from tests.support.real_nodes.replicas import WAIT_SECONDS, Group, Member, run_group, until
+from tests.support.state_machine.machines import task_id
 
 from raftq.consensus.peers.messages import PeerMessage, encode_frame
 from raftq.consensus.replica.raft_replica import RaftReplica

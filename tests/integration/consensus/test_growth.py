@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from tests.support.machines import LEASE_MS, task_id
-from tests.support.replicas import Group, run_group, until
+from tests.support.real_nodes.replicas import Group, run_group, until
+from tests.support.state_machine.machines import LEASE_MS, task_id
 
 from raftq.protocol.commands import Ack, AckItem, Enqueue, Lease
 from raftq.protocol.limits import MIB

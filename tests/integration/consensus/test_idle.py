@@ -4,7 +4,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from tests.support.replicas import Group, run_group, until
+from tests.support.real_nodes.replicas import Group, run_group, until
 
 from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.protocol.commands import Enqueue

@@ -4,8 +4,8 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.support.machines import task_id
-from tests.support.replicas import Group, run_group, until
+from tests.support.real_nodes.replicas import Group, run_group, until
+from tests.support.state_machine.machines import task_id
 
 from raftq.consensus.background.pausable import pause
 from raftq.protocol import limits

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from tests.support.replicas import Group, Member, free_ports, run_group, until
+from tests.support.real_nodes.replicas import Group, Member, free_ports, run_group, until
 
 from raftq.consensus.peers.messages import Memory
 from raftq.protocol import limits

@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.support.replicas import Group
+from tests.support.real_nodes.replicas import Group
 
 from raftq.consensus.raft.entry_versions import VersionsRead
 from raftq.core.machine import Machine

@@ -11,11 +11,16 @@ from random import Random
 
 import pytest
 from tests.support.asyncs import asynchronous, until
-from tests.support.certified import Authority, expired
-from tests.support.fake_node import run
-from tests.support.handshakes import drip_until_cut_off
-from tests.support.networks import SECOND_NAME_SERVER_SECONDS, NameServer, delay_connects, long_line
-from tests.support.replicas import free_ports
+from tests.support.fakes.fake_node import run
+from tests.support.faults.networks import (
+    SECOND_NAME_SERVER_SECONDS,
+    NameServer,
+    delay_connects,
+    long_line,
+)
+from tests.support.real_nodes.replicas import free_ports
+from tests.support.tls.certified import Authority, expired
+from tests.support.tls.handshakes import drip_until_cut_off
 
 from raftq.consensus.peers.links import Rejection
 from raftq.consensus.peers.messages import (

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 from tests.support.examples import variants
-from tests.support.replicas import Group, run_group
+from tests.support.real_nodes.replicas import Group, run_group
 
 from raftq.protocol.commands import Ack, AckItem, Enqueue, Lease
 from raftq.protocol.errors import OutcomeUnknown, UnavailableError

@@ -6,7 +6,7 @@ from time import monotonic
 import pysyncobj.syncobj as pysyncobj_module
 import pytest
 from tests.integration.consensus.test_failed_entry import Snapshots
-from tests.support.raft_pieces import open_log
+from tests.support.fakes.raft_pieces import open_log
 
 from raftq.consensus.peers.messages import AppendEntries, RaftMessage, RequestVoteResponse
 from raftq.consensus.raft.progress import ProgressTracker

@@ -5,8 +5,8 @@ from typing import cast
 
 import pytest
 from msgspec import structs
-from tests.support.machines import task_id
-from tests.support.replicas import Group, Member, run_group, until
+from tests.support.real_nodes.replicas import Group, Member, run_group, until
+from tests.support.state_machine.machines import task_id
 
 from raftq.consensus.members.handshake import Handshake
 from raftq.consensus.members.membership import Membership

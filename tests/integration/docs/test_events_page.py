@@ -9,8 +9,8 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from tests.support.clusters import ENVIRONMENT, raftq_inside
-from tests.support.manual import ROOT, Page, documented_output
+from tests.support.documentation.manual import ROOT, Page, documented_output
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq_inside
 from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.client import Client

@@ -2,7 +2,7 @@
 
 import re
 
-from tests.support.manual import DOCS, Page
+from tests.support.documentation.manual import DOCS, Page
 
 EXAMPLES = "\n".join(path.read_text() for path in (DOCS / "examples" / "mailing").glob("*.py"))
 

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import ENVIRONMENT
-from tests.support.manual import DOCS, ROOT, Page, documented_output
+from tests.support.documentation.manual import DOCS, ROOT, Page, documented_output
+from tests.support.real_nodes.clusters import ENVIRONMENT
 from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.local_cluster import LocalCluster

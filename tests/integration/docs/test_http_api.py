@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.http_examples import check_examples
+from tests.support.documentation.http_examples import check_examples
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 from raftq.server.http.openapi import document

@@ -4,7 +4,7 @@ import re
 import sys
 from types import ModuleType
 
-from tests.support.manual import Page, documented_output
+from tests.support.documentation.manual import Page, documented_output
 
 from raftq.app.tasks.flows import Single
 from raftq.app.tasks.options import CallOptions, DeclarationOptions

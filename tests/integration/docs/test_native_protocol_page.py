@@ -7,7 +7,7 @@ from typing import get_args
 import msgpack
 import msgspec
 from tests.support.asyncs import asynchronous, within
-from tests.support.server_bench import serving
+from tests.support.fakes.server_bench import serving
 
 from raftq.protocol import groups, history, limits
 from raftq.protocol.commands import (

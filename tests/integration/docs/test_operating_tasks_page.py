@@ -5,9 +5,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.clusters import ENVIRONMENT
-from tests.support.manual import Page
-from tests.support.nodes import call
+from tests.support.documentation.manual import Page
+from tests.support.real_nodes.clusters import ENVIRONMENT
+from tests.support.real_nodes.nodes import call
 
 from raftq.local_cluster import LocalCluster
 

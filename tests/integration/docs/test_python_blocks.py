@@ -8,7 +8,7 @@ import re
 import subprocess
 import sys
 
-from tests.support.manual import DOCS, DOCUMENTS, Page
+from tests.support.documentation.manual import DOCS, DOCUMENTS, Page
 
 CONFIGURATION = """
 [mypy]

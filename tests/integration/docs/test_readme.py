@@ -12,8 +12,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.support.clusters import ENVIRONMENT, free_base_port
-from tests.support.manual import ROOT, Page, documented_output
+from tests.support.documentation.manual import ROOT, Page, documented_output
+from tests.support.real_nodes.clusters import ENVIRONMENT, free_base_port
 
 README = Page("../README.md")
 WAIT_SECONDS = 60.0

@@ -9,8 +9,8 @@ from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import typer.main
-from tests.support.clusters import ENVIRONMENT
-from tests.support.manual import Page
+from tests.support.documentation.manual import Page
+from tests.support.real_nodes.clusters import ENVIRONMENT
 
 from raftq.cli.commands import build
 from raftq.local_cluster import LocalCluster

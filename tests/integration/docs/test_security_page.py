@@ -5,9 +5,9 @@ import shlex
 from pathlib import Path
 
 import pytest
-from tests.support.clusters import raftq_inside
-from tests.support.fake_replica import FakeReplica
-from tests.support.manual import ROOT, Page
+from tests.support.documentation.manual import ROOT, Page
+from tests.support.fakes.fake_replica import FakeReplica
+from tests.support.real_nodes.clusters import raftq_inside
 
 from raftq.node.config import exposures, read_config, sends_tokens_in_the_clear
 from raftq.node.credentials import NodeCredentials

@@ -2,7 +2,7 @@
 
 import re
 
-from tests.support.manual import Page
+from tests.support.documentation.manual import Page
 
 from raftq.app.tasks.options import CALL_OPTIONS, TASK_OPTIONS
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import ENVIRONMENT
-from tests.support.manual import Page
+from tests.support.documentation.manual import Page
+from tests.support.real_nodes.clusters import ENVIRONMENT
 from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.local_cluster import LocalCluster

@@ -14,8 +14,8 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from tests.support.clusters import ENVIRONMENT, free_base_port, raftq_inside, wait_until
-from tests.support.manual import Page
+from tests.support.documentation.manual import Page
+from tests.support.real_nodes.clusters import ENVIRONMENT, free_base_port, raftq_inside, wait_until
 
 from raftq.local_cluster import free_ports
 

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
-from tests.support.manual import Page
+from tests.support.documentation.manual import Page
 
 from raftq.local_cluster import LocalCluster
 

@@ -8,8 +8,8 @@ from uuid import uuid4
 
 import pytest
 from tests.support.asyncs import until
-from tests.support.fake_node import run_in_real_time as run
-from tests.support.nodes import heal
+from tests.support.fakes.fake_node import run_in_real_time as run
+from tests.support.real_nodes.nodes import heal
 
 from raftq.client import AsyncClient, Client, TaskEvent, TaskState
 from raftq.local_cluster import LocalCluster, NodeProcess

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from tests.support.asyncs import asynchronous
 from tests.support.examples import variants
-from tests.support.installations import clusters
+from tests.support.real_nodes.installations import clusters
 
 from raftq.client import AsyncClient
 

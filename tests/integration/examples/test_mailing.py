@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import ENVIRONMENT
 from tests.support.plugin import start_pytest
+from tests.support.real_nodes.clusters import ENVIRONMENT
 from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.local_cluster import LocalCluster

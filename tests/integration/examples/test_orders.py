@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from tests.support.manual import DOCS
+from tests.support.documentation.manual import DOCS
 
 
 def test_no_step_is_lost_or_recorded_twice():

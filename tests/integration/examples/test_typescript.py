@@ -7,8 +7,8 @@ import subprocess
 from contextlib import ExitStack
 
 import pytest
-from tests.support.clusters import wait_until
-from tests.support.deployment import ROOT, installed, next_to_python
+from tests.support.deployment.files import ROOT, installed, next_to_python
+from tests.support.real_nodes.clusters import wait_until
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -5,9 +5,9 @@ import signal
 from contextlib import ExitStack
 
 import pytest
-from tests.support.clusters import free_base_port, start_raftq, wait_until
-from tests.support.installations import clusters, installation, one_per_group
-from tests.support.shells import Shell
+from tests.support.real_nodes.clusters import free_base_port, start_raftq, wait_until
+from tests.support.real_nodes.installations import clusters, installation, one_per_group
+from tests.support.real_nodes.shells import Shell
 
 from raftq import Client
 from raftq.local_cluster import LocalCluster, is_free

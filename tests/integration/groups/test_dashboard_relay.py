@@ -6,7 +6,7 @@ import socket
 
 import pytest
 from msgspec import structs
-from tests.support.installations import installation
+from tests.support.real_nodes.installations import installation
 
 from raftq import Client
 from raftq.cli.readiness import http_connection

@@ -6,8 +6,8 @@ from itertools import count
 from uuid import UUID
 
 import pytest
-from tests.support.clusters import wait_until
-from tests.support.installations import clusters, installation
+from tests.support.real_nodes.clusters import wait_until
+from tests.support.real_nodes.installations import clusters, installation
 
 from raftq import AsyncClient, Client, Conflict, InvalidRequest, RaftqError
 from raftq.protocol.commands import AckItem, ExtendItem, WaitItem

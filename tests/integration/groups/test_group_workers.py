@@ -6,12 +6,12 @@ import sys
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from tests.support import spread_kinds as tasks
-from tests.support.clusters import ENVIRONMENT, wait_until
-from tests.support.installations import installation, one_per_group
-from tests.support.manual import ROOT
-from tests.support.released import SECOND_COMMIT, UpgradableNode, unpack
-from tests.support.secured import SecuredNode, make_certificates, token_line
+from tests.support.apps import spread_kinds as tasks
+from tests.support.compatibility.released import SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.documentation.manual import ROOT
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
+from tests.support.real_nodes.installations import installation, one_per_group
+from tests.support.real_nodes.secured import SecuredNode, make_certificates, token_line
 
 from raftq import App, Client, TaskFailed
 from raftq.app.tasks.placement import placed
@@ -61,7 +61,14 @@ if __name__ == "__main__":
 
 @contextmanager
 def working(addresses, *words, **access):
-    command = [sys.executable, "-m", "raftq", "worker", "tests.support.spread_kinds:app", *words]
+    command = [
+        sys.executable,
+        "-m",
+        "raftq",
+        "worker",
+        "tests.support.apps.spread_kinds:app",
+        *words,
+    ]
     variables = {f"RAFTQ_{name.upper()}": value for name, value in access.items()}
     environment = ENVIRONMENT | variables | {"RAFTQ_ADDRESSES": addresses}
     with (

@@ -10,10 +10,10 @@ from random import Random
 
 import pytest
 from msgspec import structs
-from tests.support import home_outage_tasks as tasks
-from tests.support.clusters import ENVIRONMENT, wait_until
-from tests.support.installations import clusters, installation
-from tests.support.manual import ROOT
+from tests.support.apps import home_outage_tasks as tasks
+from tests.support.documentation.manual import ROOT
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
+from tests.support.real_nodes.installations import clusters, installation
 
 from raftq import App, AsyncClient, Client, OutcomeUnknown, UnavailableError
 from raftq.app.tasks.placement import placed
@@ -41,7 +41,7 @@ os.wait()
 
 @contextmanager
 def working(home, *words):
-    target = "tests.support.home_outage_tasks:app"
+    target = "tests.support.apps.home_outage_tasks:app"
     command = [sys.executable, "-m", "raftq", "worker", target, "--drain", "1s", *words]
     environment = ENVIRONMENT | {"RAFTQ_ADDRESSES": home.addresses}
     with (

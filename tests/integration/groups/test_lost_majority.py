@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from tests.support.clusters import wait_until
-from tests.support.installations import clusters
+from tests.support.real_nodes.clusters import wait_until
+from tests.support.real_nodes.installations import clusters
 
 from raftq import Client, UnavailableError
 

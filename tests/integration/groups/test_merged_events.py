@@ -6,9 +6,9 @@ import json
 from itertools import islice
 
 import pytest
-from tests.support.clusters import raftq_inside, wait_until
-from tests.support.group_reads import guarded, put
-from tests.support.installations import clusters
+from tests.support.real_nodes.clusters import raftq_inside, wait_until
+from tests.support.real_nodes.group_reads import guarded, put
+from tests.support.real_nodes.installations import clusters
 
 from raftq import AsyncClient, Client, InvalidRequest, UnavailableError
 

@@ -5,9 +5,9 @@ import time
 from uuid import UUID
 
 import pytest
-from tests.support.clusters import raftq_inside
-from tests.support.group_reads import guarded, put
-from tests.support.nodes import call
+from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.group_reads import guarded, put
+from tests.support.real_nodes.nodes import call
 
 from raftq import UnavailableError
 from raftq.protocol.calls import QueuesCall, WorkersCall

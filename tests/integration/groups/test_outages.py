@@ -20,9 +20,9 @@ from uuid import UUID
 
 import pytest
 import typer
-from tests.support.clusters import ENVIRONMENT
-from tests.support.installations import clusters
-from tests.support.outage_table import COMMANDS, METHODS, OTHER_COMMANDS, Needs
+from tests.support.real_nodes.clusters import ENVIRONMENT
+from tests.support.real_nodes.installations import clusters
+from tests.support.real_nodes.outage_table import COMMANDS, METHODS, OTHER_COMMANDS, Needs
 
 from raftq import App, AsyncClient, Client, Jobs, OutcomeUnknown, RaftqError, UnavailableError
 from raftq.cli.commands import build, run

@@ -6,8 +6,8 @@ from uuid import UUID
 
 import pytest
 from celery import Celery
-from tests.support.installations import installation
-from tests.support.shells import Shell
+from tests.support.real_nodes.installations import installation
+from tests.support.real_nodes.shells import Shell
 
 from raftq import AsyncClient, Client, NoLeader
 from raftq.dramatiq import RaftqBroker

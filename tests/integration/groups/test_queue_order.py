@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.installations import installation
+from tests.support.real_nodes.installations import installation
 
 from raftq import AsyncClient
 from raftq.client.consuming import group_leases, spread_queues

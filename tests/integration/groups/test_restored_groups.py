@@ -6,8 +6,8 @@ import shutil
 from contextlib import ExitStack
 
 import pytest
-from tests.support.installations import clusters, installation
-from tests.support.shells import Shell
+from tests.support.real_nodes.installations import clusters, installation
+from tests.support.real_nodes.shells import Shell
 
 from raftq import AsyncClient, Client, Conflict, InvalidRequest
 from raftq.local_cluster import LocalCluster

@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from tests.support.clusters import wait_until
-from tests.support.installations import installation
-from tests.support.shells import Shell
+from tests.support.real_nodes.clusters import wait_until
+from tests.support.real_nodes.installations import installation
+from tests.support.real_nodes.shells import Shell
 
 from raftq import Client, Conflict, RaftqError
 from raftq.client.groups import abandoned

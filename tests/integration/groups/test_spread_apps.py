@@ -6,10 +6,10 @@ import threading
 from contextlib import contextmanager, suppress
 
 import pytest
-from tests.support import spread_tasks as tasks
-from tests.support.clusters import ENVIRONMENT, wait_until
-from tests.support.installations import clusters, installation, one_per_group
-from tests.support.manual import ROOT
+from tests.support.apps import spread_tasks as tasks
+from tests.support.documentation.manual import ROOT
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
+from tests.support.real_nodes.installations import clusters, installation, one_per_group
 
 from raftq import App, Client, Conflict, TaskFailed
 from raftq.app.tasks.placement import Spreading
@@ -22,7 +22,14 @@ ALL = {0, 1, 2}
 @contextmanager
 def working(home, *words):
     """Run a worker, and let the tasks of the support module enqueue on its installation."""
-    command = [sys.executable, "-m", "raftq", "worker", "tests.support.spread_tasks:app", *words]
+    command = [
+        sys.executable,
+        "-m",
+        "raftq",
+        "worker",
+        "tests.support.apps.spread_tasks:app",
+        *words,
+    ]
     environment = ENVIRONMENT | {"RAFTQ_ADDRESSES": home.addresses}
     with (
         App(home.addresses) as app,

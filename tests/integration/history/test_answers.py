@@ -3,8 +3,8 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from tests.support.history import finish, found, payload, traced
-from tests.support.nodes import call, new_queue, wait_until
+from tests.support.real_nodes.history import finish, found, payload, traced
+from tests.support.real_nodes.nodes import call, new_queue, wait_until
 
 from raftq.client import Client, Conflict, InvalidRequest, UnknownTask
 from raftq.local_cluster import LocalCluster

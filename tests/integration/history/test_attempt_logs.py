@@ -6,8 +6,8 @@ import subprocess
 import sys
 
 import pytest
-from tests.support.history import payload
-from tests.support.nodes import wait_until
+from tests.support.real_nodes.history import payload
+from tests.support.real_nodes.nodes import wait_until
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
@@ -24,7 +24,7 @@ def attempts(tmp_path_factory):
         (kind, end) for kind in KINDS for end in ("raise", "silent", "return", "flood", "hang")
     ]
     cases += [("process", "crash"), *((f"kept_{kind}", "return") for kind in KINDS)]
-    command = [sys.executable, "-m", "raftq", "worker", "tests.support.logging_tasks:app"]
+    command = [sys.executable, "-m", "raftq", "worker", "tests.support.apps.logging_tasks:app"]
     with (
         LocalCluster(tmp_path_factory.mktemp("nodes"), 1) as cluster,
         Client(cluster.addresses) as client,

@@ -3,10 +3,10 @@
 import shutil
 
 import pytest
-from tests.support.clusters import raftq, raftq_inside
-from tests.support.history import finish, found, node_search, payload, traced
-from tests.support.nodes import call, wait_until
-from tests.support.old_and_new import back_up, content, members_option, parsed
+from tests.support.real_nodes.clusters import raftq, raftq_inside
+from tests.support.real_nodes.history import finish, found, node_search, payload, traced
+from tests.support.real_nodes.nodes import call, wait_until
+from tests.support.real_nodes.old_and_new import back_up, content, members_option, parsed
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

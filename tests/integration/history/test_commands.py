@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from tests.support.history import finish, payload, traced
-from tests.support.shells import Shell, Terminal
+from tests.support.real_nodes.history import finish, payload, traced
+from tests.support.real_nodes.shells import Shell, Terminal
 
 from raftq.client import AsyncClient, Client, ForgottenTask
 from raftq.local_cluster import LocalCluster

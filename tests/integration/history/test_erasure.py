@@ -12,12 +12,12 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.support.clusters import ENVIRONMENT
-from tests.support.history import found, history_pid, node_search, payload
-from tests.support.installations import installation, one_per_group
-from tests.support.markers import mark, markers_in, markers_in_files
-from tests.support.nodes import call, raw_socket, wait_until
-from tests.support.old_and_new import back_up, content
+from tests.support.real_nodes.clusters import ENVIRONMENT
+from tests.support.real_nodes.history import found, history_pid, node_search, payload
+from tests.support.real_nodes.installations import installation, one_per_group
+from tests.support.real_nodes.markers import mark, markers_in, markers_in_files
+from tests.support.real_nodes.nodes import call, raw_socket, wait_until
+from tests.support.real_nodes.old_and_new import back_up, content
 
 from raftq.client import Client, Conflict, OutcomeUnknown, RaftqError, UnavailableError
 from raftq.client.consuming.foreign import wrap
@@ -72,7 +72,7 @@ main()
 def run_marked_tasks(cluster, function):
     environment = ENVIRONMENT | {"RAFTQ_ADDRESSES": cluster.addresses}
     environment["PYTHONPATH"] = str(Path(__file__).parents[3])
-    command = [sys.executable, "-c", f"from tests.support.marked_tasks import *; {function}()"]
+    command = [sys.executable, "-c", f"from tests.support.apps.marked_tasks import *; {function}()"]
     ended = subprocess.run(
         command, cwd=cluster.directory, env=environment, capture_output=True, timeout=300
     )

@@ -5,9 +5,9 @@ import signal
 
 import pytest
 from msgspec.structs import replace
-from tests.support.history import finish, found, history_pid, payload, traced
-from tests.support.nodes import new_queue
-from tests.support.secured import token_line
+from tests.support.real_nodes.history import finish, found, history_pid, payload, traced
+from tests.support.real_nodes.nodes import new_queue
+from tests.support.real_nodes.secured import token_line
 
 from raftq.client import Client, Forbidden, UnknownTask
 from raftq.local_cluster import LocalCluster

@@ -10,10 +10,10 @@ import sqlite3
 from contextlib import ExitStack, closing
 
 import pytest
-from tests.support.history import finish, history_pid, node_search, payload, traced
-from tests.support.nodes import call, follower_of, wait_until
+from tests.support.compatibility.released import SECOND_COMMIT, UpgradableNode, unpack
 from tests.support.processes import children_of, is_running
-from tests.support.released import SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.real_nodes.history import finish, history_pid, node_search, payload, traced
+from tests.support.real_nodes.nodes import call, follower_of, wait_until
 
 from raftq.client import Client
 from raftq.history.database import FILE_NAME

@@ -5,9 +5,9 @@ from datetime import UTC, datetime
 from importlib import import_module
 
 import pytest
-from tests.support.clusters import start_raftq
-from tests.support.history import finish, payload
-from tests.support.nodes import call, new_queue, raw_socket, wait_until
+from tests.support.real_nodes.clusters import start_raftq
+from tests.support.real_nodes.history import finish, payload
+from tests.support.real_nodes.nodes import call, new_queue, raw_socket, wait_until
 
 from raftq.client import Client, Conflict
 from raftq.local_cluster import LocalCluster

@@ -3,10 +3,10 @@
 import json
 
 import pytest
-from tests.support.clusters import raftq_inside
-from tests.support.history import payload
-from tests.support.nodes import call
-from tests.support.secured import token_line
+from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.history import payload
+from tests.support.real_nodes.nodes import call
+from tests.support.real_nodes.secured import token_line
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -1,8 +1,8 @@
 """The command line works against a node of a release that keeps no history."""
 
-from tests.support.history import payload
-from tests.support.released import SECOND_COMMIT, UpgradableNode, unpack
-from tests.support.shells import Shell
+from tests.support.compatibility.released import SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.real_nodes.history import payload
+from tests.support.real_nodes.shells import Shell
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -7,9 +7,9 @@ from contextlib import closing, contextmanager
 
 import pytest
 from msgspec.structs import replace
-from tests.support.history import finish, history_pid, payload
-from tests.support.nodes import call, new_queue, wait_until
-from tests.support.secured import token_line
+from tests.support.real_nodes.history import finish, history_pid, payload
+from tests.support.real_nodes.nodes import call, new_queue, wait_until
+from tests.support.real_nodes.secured import token_line
 
 from raftq.client import Client, RaftqError, UnknownTask
 from raftq.history.database import open_for_reading, read_status

@@ -10,9 +10,10 @@ from contextlib import contextmanager, suppress
 import celery
 import pytest
 from celery.app.task import Context
-from tests.support import released, releasing_node
-from tests.support.history import history_pid
-from tests.support.nodes import wait_until
+from tests.support.compatibility import released
+from tests.support.faults import releasing_node
+from tests.support.real_nodes.history import history_pid
+from tests.support.real_nodes.nodes import wait_until
 
 from raftq.celery.backend import Backend
 from raftq.client import Client, Conflict

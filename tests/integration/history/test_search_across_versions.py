@@ -5,9 +5,9 @@ import subprocess
 import sys
 from uuid import uuid4
 
-from tests.support import released
-from tests.support.history import found
-from tests.support.nodes import call
+from tests.support.compatibility import released
+from tests.support.real_nodes.history import found
+from tests.support.real_nodes.nodes import call
 
 from raftq import App
 from raftq.local_cluster import LocalCluster

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous, within
-from tests.support.nodes import wait_until
-from tests.support.secured import make_certificates
+from tests.support.real_nodes.nodes import wait_until
+from tests.support.real_nodes.secured import make_certificates
 
 from raftq.client import AsyncClient
 from raftq.local_cluster import LocalCluster, NodeProcess, free_ports

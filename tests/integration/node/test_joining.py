@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.support.replicas import free_ports
+from tests.support.real_nodes.replicas import free_ports
 
 from raftq.node.main import EXIT_REMOVED
 

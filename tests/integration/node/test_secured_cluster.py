@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.clusters import ENVIRONMENT, raftq
-from tests.support.nodes import new_queue, raw_socket, read_to_end, wait_until
-from tests.support.secured import (
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq
+from tests.support.real_nodes.nodes import new_queue, raw_socket, read_to_end, wait_until
+from tests.support.real_nodes.secured import (
     SecuredCluster,
     make_certificates,
     make_token,

@@ -11,7 +11,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from tests.support.nodes import call, raw_socket, wait_until
+from tests.support.real_nodes.nodes import call, raw_socket, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess, free_ports
 

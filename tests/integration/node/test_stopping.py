@@ -6,8 +6,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.load import Caller, HttpCaller, NativeCaller, check_enqueued, load, progress
-from tests.support.nodes import call, follower_of, new_queue
+from tests.support.real_nodes.load import (
+    Caller,
+    HttpCaller,
+    NativeCaller,
+    check_enqueued,
+    load,
+    progress,
+)
+from tests.support.real_nodes.nodes import call, follower_of, new_queue
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 

@@ -12,8 +12,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from tests.support import diverging_node
-from tests.support.nodes import call, follower_of, gauge, state_hash, wait_until
+from tests.support.faults import diverging_node
+from tests.support.real_nodes.nodes import call, follower_of, gauge, state_hash, wait_until
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster, NodeProcess

@@ -9,7 +9,7 @@ from pathlib import Path
 from uuid import UUID, uuid4
 
 import pytest
-from tests.support import released
+from tests.support.compatibility import released
 
 from raftq.cli.output import error_sentence
 from raftq.client import AsyncClient

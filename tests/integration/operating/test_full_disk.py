@@ -3,8 +3,8 @@
 import time
 from uuid import UUID
 
-from tests.support import full_disk_node
-from tests.support.nodes import call
+from tests.support.faults import full_disk_node
+from tests.support.real_nodes.nodes import call
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from tests.support.nodes import wait_until
-from tests.support.released import COMMIT, SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.compatibility.released import COMMIT, SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.real_nodes.nodes import wait_until
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster, NodeProcess

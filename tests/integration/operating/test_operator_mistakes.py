@@ -16,11 +16,11 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from tests.support.certified import Authority
-from tests.support.clusters import raftq, raftq_inside, wait_until
-from tests.support.nodes import follower_of, state_hash
-from tests.support.secured import SecuredCluster
-from tests.support.shells import Terminal
+from tests.support.real_nodes.clusters import raftq, raftq_inside, wait_until
+from tests.support.real_nodes.nodes import follower_of, state_hash
+from tests.support.real_nodes.secured import SecuredCluster
+from tests.support.real_nodes.shells import Terminal
+from tests.support.tls.certified import Authority
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster, NodeProcess, free_ports

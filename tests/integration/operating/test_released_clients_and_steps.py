@@ -2,8 +2,8 @@
 
 import json
 
-from tests.support.durable_tasks import in_backoff, with_failed_steps
-from tests.support.released import SECOND_COMMIT, THIRD_COMMIT, unpack
+from tests.support.compatibility.released import SECOND_COMMIT, THIRD_COMMIT, unpack
+from tests.support.real_nodes.durable_tasks import in_backoff, with_failed_steps
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

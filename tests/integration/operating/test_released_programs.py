@@ -10,11 +10,11 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from tests.support.released import COMMIT, SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.compatibility.released import COMMIT, SECOND_COMMIT, UpgradableNode, unpack
 
 from raftq.local_cluster import LocalCluster
 
-PROGRAMS = Path(__file__).parents[2] / "support" / "released_programs"
+PROGRAMS = Path(__file__).parents[2] / "support" / "compatibility" / "released_programs"
 CLI = "from raftq.cli.main import main; main()"
 FIRST, SECOND, PRESENT = VERSIONS = (COMMIT, SECOND_COMMIT, "present")
 

@@ -7,10 +7,15 @@ from pathlib import Path
 import pytest
 from tests.fixtures.released_32d3526 import app
 from tests.integration.worker.command import WorkerCommand
-from tests.support import released_state
-from tests.support.clusters import raftq
-from tests.support.old_and_new import content, restored
-from tests.support.released_state import NODES, RECORDED_AT_MS, STATES, at_recorded_time
+from tests.support.compatibility import released_state
+from tests.support.compatibility.released_state import (
+    NODES,
+    RECORDED_AT_MS,
+    STATES,
+    at_recorded_time,
+)
+from tests.support.real_nodes.clusters import raftq
+from tests.support.real_nodes.old_and_new import content, restored
 
 from raftq.app.errors import TaskFailed
 from raftq.client import Client, TaskState

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support import released
+from tests.support.compatibility import released
 
 from raftq.cli.call_arguments import json_or_text
 from raftq.cli.commands.task import _signal_data

@@ -9,8 +9,8 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.load import check_enqueued, load, progress
-from tests.support.nodes import call, new_queue, wait_until
+from tests.support.real_nodes.load import check_enqueued, load, progress
+from tests.support.real_nodes.nodes import call, new_queue, wait_until
 
 from raftq.client import AsyncClient
 from raftq.local_cluster import LocalCluster, NodeProcess

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from tests.support.clusters import ENVIRONMENT, wait_until
-from tests.support.nodes import call
-from tests.support.released import THIRD_COMMIT, UpgradableNode, unpack
+from tests.support.compatibility.released import THIRD_COMMIT, UpgradableNode, unpack
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
+from tests.support.real_nodes.nodes import call
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

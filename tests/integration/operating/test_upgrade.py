@@ -10,9 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from tests.support import upgrade_load
-from tests.support.nodes import call, gauge, wait_until
-from tests.support.released import (
+from tests.support.compatibility import upgrade_load
+from tests.support.compatibility.released import (
     COMMIT,
     SECOND_COMMIT,
     THIRD_COMMIT,
@@ -20,6 +19,7 @@ from tests.support.released import (
     UpgradableNode,
     unpack,
 )
+from tests.support.real_nodes.nodes import call, gauge, wait_until
 
 from raftq.consensus.state_machine.offline import replay_directory
 from raftq.local_cluster import LocalCluster, NodeProcess

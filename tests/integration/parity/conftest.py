@@ -5,7 +5,7 @@ import pytest
 from tests.integration.parity import application, durable_tasks, saga_tasks, tasks
 from tests.integration.parity.sites import MemorySite, RealSite
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import ENVIRONMENT
+from tests.support.real_nodes.clusters import ENVIRONMENT
 
 from raftq import Client
 from raftq.local_cluster import LocalCluster

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.support.clusters import wait_until
+from tests.support.real_nodes.clusters import wait_until
 
 from raftq import TaskFailed
 

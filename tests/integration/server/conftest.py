@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
-from tests.support.nodes import follower_of
+from tests.support.real_nodes.nodes import follower_of
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 from tests.support.asyncs import asynchronous, within
-from tests.support.secured import token_line
-from tests.support.server_bench import NativeClient, ServerBench, serving
+from tests.support.fakes.server_bench import NativeClient, ServerBench, serving
+from tests.support.real_nodes.secured import token_line
 
 from raftq.protocol.auth.credentials import token_hash
 from raftq.server.access.authentication import Access, TokenFile

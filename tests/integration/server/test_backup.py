@@ -12,9 +12,9 @@ from typing import cast
 
 import pytest
 from tests.support.asyncs import asynchronous, within
-from tests.support.machines import Driver, task_id
+from tests.support.fakes.server_bench import ServerBench, serving
 from tests.support.processes import children_of
-from tests.support.server_bench import ServerBench, serving
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.node.verify import load_backup
 from raftq.protocol.calls import Call

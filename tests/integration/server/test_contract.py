@@ -2,7 +2,7 @@
 
 from difflib import unified_diff
 
-from tests.support.conversations import DIRECTORY, conversations
+from tests.support.compatibility.conversations import DIRECTORY, conversations
 
 
 def test_responses_match_the_recorded_contract() -> None:

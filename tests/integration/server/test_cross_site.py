@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.server_bench import ANSWER_SECONDS, ServerBench, serving
+from tests.support.fakes.server_bench import ANSWER_SECONDS, ServerBench, serving
 
 from raftq.node.config import ConfigError, cross_site_policy, read_config
 from raftq.server.access.authentication import Access

@@ -3,8 +3,8 @@
 from uuid import uuid4
 
 import pytest
-from tests.support.nodes import call
-from tests.support.secured import token_line
+from tests.support.real_nodes.nodes import call
+from tests.support.real_nodes.secured import token_line
 
 from raftq.client import Client, RaftqError
 from raftq.local_cluster import LocalCluster

@@ -6,7 +6,14 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from tests.support.nodes import Answer, call, new_queue, raw_socket, read_to_end, state_hash
+from tests.support.real_nodes.nodes import (
+    Answer,
+    call,
+    new_queue,
+    raw_socket,
+    read_to_end,
+    state_hash,
+)
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 from raftq.protocol import limits

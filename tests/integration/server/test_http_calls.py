@@ -10,7 +10,7 @@ from uuid import UUID
 
 import pytest
 from msgspec import Raw, msgpack
-from tests.support.http_api import Api
+from tests.support.real_nodes.http_api import Api
 
 from raftq import App
 from raftq.app.errors import UnreadableResult

@@ -10,8 +10,8 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from tests.support.json_schema import check
-from tests.support.nodes import Answer, call, new_queue, state_hash, wait_until
+from tests.support.real_nodes.json_schema import check
+from tests.support.real_nodes.nodes import Answer, call, new_queue, state_hash, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 

@@ -7,8 +7,8 @@ from urllib.parse import quote
 from uuid import uuid4
 
 import pytest
-from tests.support.http_api import HOUR_MS, Api
-from tests.support.nodes import call, new_queue, wait_until
+from tests.support.real_nodes.http_api import HOUR_MS, Api
+from tests.support.real_nodes.nodes import call, new_queue, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from tests.support.nodes import Answer, call, new_queue, wait_until
+from tests.support.real_nodes.nodes import Answer, call, new_queue, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 

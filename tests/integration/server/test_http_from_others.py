@@ -8,10 +8,10 @@ from contextlib import suppress
 import h11
 import pytest
 from tests.support.asyncs import asynchronous, now
-from tests.support.fake_node import run
-from tests.support.secured import token_line
-from tests.support.server_bench import serving
-from tests.support.skipped_waits import SkippingLoop
+from tests.support.fakes.fake_node import run
+from tests.support.fakes.server_bench import serving
+from tests.support.fakes.skipped_waits import SkippingLoop
+from tests.support.real_nodes.secured import token_line
 
 from raftq.server.access.authentication import Access, TokenFile
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 import pytest
-from tests.support.nodes import Answer, call, new_queue
+from tests.support.real_nodes.nodes import Answer, call, new_queue
 
 from raftq.local_cluster import LocalCluster
 

@@ -4,8 +4,8 @@ from base64 import b64encode
 
 import msgpack
 import pytest
-from tests.support.http_api import Api
-from tests.support.nodes import call
+from tests.support.real_nodes.http_api import Api
+from tests.support.real_nodes.nodes import call
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import json
 from uuid import UUID
 
 from tests.support.asyncs import asynchronous, until, within
-from tests.support.server_bench import serving
+from tests.support.fakes.server_bench import serving
 
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.options import NewTask

@@ -10,9 +10,9 @@ from contextlib import suppress
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.networks import disable_ipv6
-from tests.support.replicas import free_ports
-from tests.support.server_bench import ServerBench
+from tests.support.fakes.server_bench import ServerBench
+from tests.support.faults.networks import disable_ipv6
+from tests.support.real_nodes.replicas import free_ports
 
 from raftq.consensus.peers.network import TornadoNetwork
 

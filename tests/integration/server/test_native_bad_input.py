@@ -6,7 +6,7 @@ from uuid import UUID
 import msgpack
 import pytest
 from tests.support.asyncs import asynchronous, turns, until
-from tests.support.server_bench import error_of, refusal, serving
+from tests.support.fakes.server_bench import error_of, refusal, serving
 
 from raftq.protocol import limits
 

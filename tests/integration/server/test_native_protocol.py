@@ -9,7 +9,7 @@ import msgpack
 import pytest
 from tests.support.asyncs import asynchronous, turns, until, within
 from tests.support.cycles import cyclic_garbage
-from tests.support.server_bench import NativeClient, ServerBench, error_of, refusal, serving
+from tests.support.fakes.server_bench import NativeClient, ServerBench, error_of, refusal, serving
 
 from raftq.protocol import limits
 from raftq.protocol.calls import Call, LeaseCall

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import pytest
 from tests.support.asyncs import asynchronous, within
-from tests.support.certified import Authority
-from tests.support.server_bench import serving
+from tests.support.fakes.server_bench import serving
+from tests.support.tls.certified import Authority
 
 from raftq.protocol.limits import HTTP_HEADER_BYTES_MAX, MIB
 from raftq.server.access.authentication import Access

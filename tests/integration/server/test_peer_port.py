@@ -7,7 +7,14 @@ from contextlib import suppress
 
 import msgspec
 import pytest
-from tests.support.nodes import call, new_queue, raw_socket, read_to_end, state_hash, wait_until
+from tests.support.real_nodes.nodes import (
+    call,
+    new_queue,
+    raw_socket,
+    read_to_end,
+    state_hash,
+    wait_until,
+)
 
 from raftq.consensus.peers.messages import (
     AppendEntries,

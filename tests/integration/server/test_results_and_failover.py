@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.nodes import Answer, call, follower_of, new_queue, wait_until
+from tests.support.real_nodes.nodes import Answer, call, follower_of, new_queue, wait_until
 
 from raftq.local_cluster import LocalCluster, NodeProcess
 

@@ -7,9 +7,9 @@ from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pytest
-from tests.support.clusters import raftq_inside, start_raftq, wait_until
-from tests.support.nodes import call
-from tests.support.secured import replace, token_line
+from tests.support.real_nodes.clusters import raftq_inside, start_raftq, wait_until
+from tests.support.real_nodes.nodes import call
+from tests.support.real_nodes.secured import replace, token_line
 
 from raftq.client import Client, RaftqError
 from raftq.client.transport.connection import open_connection

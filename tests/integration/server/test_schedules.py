@@ -5,7 +5,7 @@ from collections.abc import Callable, Generator
 from itertools import pairwise
 
 import pytest
-from tests.support.nodes import follower_of, new_queue, wait_until
+from tests.support.real_nodes.nodes import follower_of, new_queue, wait_until
 
 from raftq.client import Client, InvalidRequest, ScheduleStatus
 from raftq.local_cluster import LocalCluster, NodeProcess

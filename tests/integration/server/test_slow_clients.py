@@ -5,7 +5,7 @@ from uuid import UUID
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, until, within
-from tests.support.server_bench import ServerBench, refusal, serving
+from tests.support.fakes.server_bench import ServerBench, refusal, serving
 
 from raftq.protocol import limits
 from raftq.protocol.commands import Enqueue

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous, within
-from tests.support.certified import Authority
-from tests.support.handshakes import drip_until_cut_off
-from tests.support.server_bench import NativeClient, ServerBench, serving
+from tests.support.fakes.server_bench import NativeClient, ServerBench, serving
+from tests.support.tls.certified import Authority
+from tests.support.tls.handshakes import drip_until_cut_off
 
 from raftq.server.access.authentication import Access
 from raftq.server.http.listener import HttpTimeouts

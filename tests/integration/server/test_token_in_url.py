@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from kombu import Connection
 from tests.support.asyncs import asynchronous
-from tests.support.server_bench import serving
+from tests.support.fakes.server_bench import serving
 
 from raftq import App
 from raftq.client import AsyncClient, Client

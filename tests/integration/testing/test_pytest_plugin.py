@@ -11,9 +11,9 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from tests.support.clusters import wait_until
 from tests.support.plugin import PLUGIN, start_pytest
 from tests.support.processes import is_running
+from tests.support.real_nodes.clusters import wait_until
 
 ROOT = Path(__file__).parents[3]
 APP = """

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any, cast
 
-from tests.support.clusters import ENVIRONMENT, wait_until
 from tests.support.processes import children_of, signal_all
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 JOBS = Path(__file__).with_name("jobs.py")
 _PR_SET_CHILD_SUBREAPER = 36

@@ -12,7 +12,7 @@ import pytest
 from tests.integration.worker import apps
 from tests.integration.worker.command import WorkerCommand
 from tests.support.asyncs import asynchronous
-from tests.support.clusters import ENVIRONMENT
+from tests.support.real_nodes.clusters import ENVIRONMENT
 from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.app.errors import ResultTimeout, TaskFailed

@@ -10,7 +10,7 @@ from functools import partial
 from uuid import uuid4
 
 import pytest
-from tests.support.clusters import start_raftq
+from tests.support.real_nodes.clusters import start_raftq
 from tests.tidy.public_api import PUBLIC_MODULES, ROOT, lookup
 
 from raftq import App, Context, Draft, Flow, Job, Jobs, Task, TaskState, current

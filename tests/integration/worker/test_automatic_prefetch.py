@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import msgspec
 import pytest
-from tests.support.nodes import new_queue
+from tests.support.real_nodes.nodes import new_queue
 
 from raftq.client import AsyncClient
 from raftq.local_cluster import LocalCluster

@@ -7,16 +7,16 @@ import sys
 from contextlib import contextmanager
 
 import pytest
-from tests.support import batch_tasks as tasks
-from tests.support.clusters import ENVIRONMENT, raftq_inside, wait_until
-from tests.support.manual import ROOT
-from tests.support.released import SECOND_COMMIT, UpgradableNode, unpack
-from tests.support.secured import SecuredCluster
+from tests.support.apps import batch_tasks as tasks
+from tests.support.compatibility.released import SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.documentation.manual import ROOT
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq_inside, wait_until
+from tests.support.real_nodes.secured import SecuredCluster
 
 from raftq import App, AsyncClient, Conflict, InvalidRequest, ResultTimeout, TaskFailed
 from raftq.local_cluster import LocalCluster
 
-TARGET = "tests.support.batch_tasks:app"
+TARGET = "tests.support.apps.batch_tasks:app"
 
 
 @pytest.fixture(scope="module")

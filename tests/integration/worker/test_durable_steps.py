@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import ENVIRONMENT, wait_until
-from tests.support.released import SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.compatibility.released import SECOND_COMMIT, UpgradableNode, unpack
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq import App, Conflict, TaskFailed
 from raftq.client import Client

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from tests.support.asyncs import asynchronous, until
-from tests.support.nodes import new_queue
+from tests.support.real_nodes.nodes import new_queue
 
 from raftq.client import AsyncClient
 from raftq.client.consuming import isolation

@@ -6,7 +6,7 @@ import sysconfig
 import venv
 import zipapp
 
-from tests.support.clusters import ENVIRONMENT
+from tests.support.real_nodes.clusters import ENVIRONMENT
 
 from raftq.common.interpreter import module_command
 

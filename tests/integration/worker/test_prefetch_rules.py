@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 from tests.support.asyncs import asynchronous, until
-from tests.support.nodes import new_queue, wait_until
-from tests.support.released import UpgradableNode, unpack
+from tests.support.compatibility.released import UpgradableNode, unpack
+from tests.support.real_nodes.nodes import new_queue, wait_until
 
 from raftq.client import AsyncClient, Client, InvalidRequest
 from raftq.local_cluster import LocalCluster

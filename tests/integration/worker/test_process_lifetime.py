@@ -7,9 +7,9 @@ from uuid import uuid4
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import ENVIRONMENT, wait_until
 from tests.support.processes import is_running
-from tests.support.secured import SecuredCluster, make_token
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
+from tests.support.real_nodes.secured import SecuredCluster, make_token
 
 from raftq import App, Client
 from raftq.local_cluster import LocalCluster

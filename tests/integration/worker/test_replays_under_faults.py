@@ -1,8 +1,8 @@
 """Generated durable tasks match the reference interpreter on real nodes and workers."""
 
 import pytest
+from tests.support.compatibility.released import THIRD_COMMIT, unpack
 from tests.support.oracle import real_nodes, strategies
-from tests.support.released import THIRD_COMMIT, unpack
 
 
 def test_programs_survive_killed_leaders_and_killed_terminated_and_stopped_workers(tmp_path):

@@ -4,8 +4,8 @@ from importlib import import_module
 from uuid import uuid4
 
 import pytest
-from tests.support.clusters import raftq_inside, start_raftq
-from tests.support.nodes import call, wait_until
+from tests.support.real_nodes.clusters import raftq_inside, start_raftq
+from tests.support.real_nodes.nodes import call, wait_until
 
 from raftq import TaskFailed
 from raftq.local_cluster import LocalCluster

@@ -4,8 +4,8 @@ import signal
 from datetime import UTC, datetime
 
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import wait_until
-from tests.support.secured import token_line
+from tests.support.real_nodes.clusters import wait_until
+from tests.support.real_nodes.secured import token_line
 
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from tests.support.http_api import Api
+from tests.support.real_nodes.http_api import Api
 
 from raftq import App
 from raftq.app.errors import TaskFailed
@@ -35,7 +35,7 @@ def test_every_kind_of_task_masks_secrets_of_any_length(cluster, tmp_path):
     keys, reasons = [os.urandom(size).hex() for size in (4, 850, 10_000)], []
     with (
         (tmp_path / "log").open("w") as log,
-        raftq(cluster, "worker", "tests.support.secret_tasks:app", stderr=log) as worker,
+        raftq(cluster, "worker", "tests.support.apps.secret_tasks:app", stderr=log) as worker,
         Client(cluster.addresses) as client,
     ):
         app = App(cluster.addresses)

@@ -4,8 +4,8 @@ import subprocess
 import sys
 
 from kombu import Connection, Exchange, Queue
-from tests.support.clusters import ENVIRONMENT, wait_until
-from tests.support.released import UpgradableNode, unpack
+from tests.support.compatibility.released import UpgradableNode, unpack
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq.client import Client
 from raftq.client.consuming import presence

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tests.integration.worker import model_app
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import wait_until
+from tests.support.real_nodes.clusters import wait_until
 
 from raftq.app.errors import TaskFailed
 from raftq.app.jobs.connections import Connections

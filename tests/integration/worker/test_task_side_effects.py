@@ -2,7 +2,7 @@
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import wait_until
+from tests.support.real_nodes.clusters import wait_until
 
 from raftq import App, Client, RaftqError
 from raftq.local_cluster import LocalCluster

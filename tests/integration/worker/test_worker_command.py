@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from tests.integration.worker import jobs
 from tests.integration.worker.command import WorkerCommand
-from tests.support.clusters import wait_until
 from tests.support.processes import exists, is_running
+from tests.support.real_nodes.clusters import wait_until
 
 from raftq.app.serialization import envelope
 from raftq.client import Client, EnqueuedTask, TaskState

@@ -9,7 +9,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from tests.support.clusters import ENVIRONMENT, wait_until
+from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq.client import Client, TaskState
 from raftq.local_cluster import LocalCluster

@@ -12,9 +12,9 @@ import traceback
 from functools import partial
 from pathlib import Path
 
+from tests.support.compatibility.released import THIRD_COMMIT, unpack
 from tests.support.oracle import in_memory, real_nodes, strategies
 from tests.support.oracle.interpreter import Violation
-from tests.support.released import THIRD_COMMIT, unpack
 
 _CHUNK_SIZE = 20
 

@@ -9,9 +9,9 @@ from collections import Counter
 from contextlib import ExitStack
 
 from tests.support import processes
-from tests.support.clusters import ENVIRONMENT
-from tests.support.manual import ROOT
-from tests.support.released import UpgradableNode
+from tests.support.compatibility.released import UpgradableNode
+from tests.support.documentation.manual import ROOT
+from tests.support.real_nodes.clusters import ENVIRONMENT
 
 from raftq.common.interpreter import module_command
 from raftq.local_cluster import LocalCluster

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous, until
-from tests.support.fake_node import Action, FakeCluster, Received, success
+from tests.support.fakes.fake_node import Action, FakeCluster, Received, success
 
 from raftq.client import AsyncClient, Client
 from raftq.client.transport.credentials import DEFAULT_ADDRESSES

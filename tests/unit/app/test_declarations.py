@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from tests.support.fake_access import FakeAccess
+from tests.support.fakes.fake_access import FakeAccess
 
 from raftq.app.errors import InvalidArguments, InvalidTask
 from raftq.protocol.errors import InvalidRequest

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.fake_access import FakeAccess
+from tests.support.fakes.fake_access import FakeAccess
 
 from raftq.app.errors import InvalidArguments
 from raftq.app.hooks import Outgoing

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator
 from typing import Any
 
 import pytest
-from tests.support.fake_access import FakeAccess
+from tests.support.fakes.fake_access import FakeAccess
 
 import raftq
 from raftq import App, FailedTask, InvalidRequest, NoLeader, ResultTimeout, Task, current

@@ -6,7 +6,7 @@ from importlib import import_module
 from importlib.metadata import version
 
 import pytest
-from tests.support.clusters import ENVIRONMENT
+from tests.support.real_nodes.clusters import ENVIRONMENT
 
 import raftq
 import raftq.app

@@ -22,8 +22,8 @@ import msgspec
 import pydantic
 import pytest
 from pydantic import AliasPath, BaseModel, ConfigDict, Field
-from tests.support.generated_values import Page, described
-from tests.support.value_routes import argument, json_argument, result, signal, step, task_of
+from tests.support.values.generated_values import Page, described
+from tests.support.values.value_routes import argument, json_argument, result, signal, step, task_of
 from typing_extensions import TypeAliasType, TypedDict
 
 from raftq import App, ArgumentChangedWarning, InvalidArguments, InvalidTask, UnreadableResult

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import pydantic
 import pytest
-from tests.support.value_routes import argument, result, step
+from tests.support.values.value_routes import argument, result, step
 
 from raftq import App, InvalidArguments, TaskFailed
 

@@ -6,7 +6,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from tests.support.fake_access import FakeAccess
+from tests.support.fakes.fake_access import FakeAccess
 
 from raftq.app.errors import InvalidArguments, InvalidTask
 from raftq.app.jobs.job import Job

@@ -8,8 +8,8 @@ from uuid import UUID, uuid4
 import pytest
 from msgspec import structs
 from tests.support.asyncs import asynchronous
-from tests.support.fake_access import FakeAccess
-from tests.support.run_control import Control
+from tests.support.fakes.fake_access import FakeAccess
+from tests.support.fakes.run_control import Control
 
 from raftq.app.errors import ResultTimeout, TaskFailed, UnreadableResult
 from raftq.app.jobs import waiting

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 from msgspec import structs
 from tests.support.asyncs import asynchronous
-from tests.support.fake_access import FakeAccess
+from tests.support.fakes.fake_access import FakeAccess
 
 from raftq import App
 from raftq.app.application import schedules

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.fake_access import FakeAccess
+from tests.support.fakes.fake_access import FakeAccess
 
 from raftq.app.errors import InvalidTask
 from raftq.protocol.commands import SetSchedule

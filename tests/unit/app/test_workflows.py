@@ -5,8 +5,8 @@ from uuid import uuid4
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.fake_access import FakeAccess
-from tests.support.run_control import Control
+from tests.support.fakes.fake_access import FakeAccess
+from tests.support.fakes.run_control import Control
 
 import raftq
 from raftq.app.errors import InvalidArguments

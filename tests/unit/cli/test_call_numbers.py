@@ -7,7 +7,7 @@ from typing import Any
 
 import pydantic
 import pytest
-from tests.support.value_routes import task_of
+from tests.support.values.value_routes import task_of
 
 from raftq.app.serialization.serializer import MsgpackSerializer
 from raftq.app.serialization.step_values import signal_type

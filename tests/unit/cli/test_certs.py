@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
-from tests.support.clusters import Ended, raftq_inside
-from tests.support.handshakes import Refused, shake_hands
+from tests.support.real_nodes.clusters import Ended, raftq_inside
+from tests.support.tls.handshakes import Refused, shake_hands
 
 from raftq.cli.certificates import CA_DAYS, BadCertificate, new_ca, new_node
 

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
-from tests.support.clusters import raftq_inside
+from tests.support.real_nodes.clusters import raftq_inside
 
 from raftq.cli.config_file import client_settings, read
 from raftq.client.transport.credentials import DEFAULT_ADDRESSES

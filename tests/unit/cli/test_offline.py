@@ -14,7 +14,7 @@ from unittest.mock import MagicMock
 
 import pytest
 import typer.main
-from tests.support.clusters import ENVIRONMENT, raftq, raftq_inside
+from tests.support.real_nodes.clusters import ENVIRONMENT, raftq, raftq_inside
 
 from raftq.cli import output
 from raftq.cli.commands import build

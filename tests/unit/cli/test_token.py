@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from tests.support.clusters import raftq_inside
-from tests.support.secured import token_line
+from tests.support.real_nodes.clusters import raftq_inside
+from tests.support.real_nodes.secured import token_line
 
 from raftq.protocol.auth.credentials import TOKEN_PREFIX, token_hash
 from raftq.server.access.authentication import parse_tokens

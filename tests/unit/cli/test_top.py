@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 import pytest
 from rich.console import Console
-from tests.support.fake_node import FakeCluster, Silent
-from tests.support.fake_node import run as run_fake
+from tests.support.fakes.fake_node import FakeCluster, Silent
+from tests.support.fakes.fake_node import run as run_fake
 
 from raftq.cli.top.sampling import (
     ClusterSample,

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, until
-from tests.support.fake_node import FakeCluster, Silent
-from tests.support.server_bench import serving
+from tests.support.fakes.fake_node import FakeCluster, Silent
+from tests.support.fakes.server_bench import serving
 
 from raftq.client import AsyncClient
 from raftq.protocol import limits

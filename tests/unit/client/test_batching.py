@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 from tests.support.asyncs import until
-from tests.support.fake_node import FakeCluster, FakeNode, Received, Silent, run
+from tests.support.fakes.fake_node import FakeCluster, FakeNode, Received, Silent, run
 
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.protocol import limits

@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
-from tests.support.fake_node import Received, Silent, success
-from tests.support.node_thread import node
+from tests.support.fakes.fake_node import Received, Silent, success
+from tests.support.fakes.node_thread import node
 from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.client import AsyncClient, Client

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable
 
 import pytest
-from tests.support.fake_node import Action, FakeCluster, Received, run, slowly, success
+from tests.support.fakes.fake_node import Action, FakeCluster, Received, run, slowly, success
 
 from raftq.client import AckItem, AsyncClient, NewTask
 from raftq.protocol.commands import Enqueue, Fail

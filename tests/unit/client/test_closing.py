@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 from tests.support.asyncs import now, until
-from tests.support.fake_node import FakeCluster, Received, Silent, run, slowly, success
+from tests.support.fakes.fake_node import FakeCluster, Received, Silent, run, slowly, success
 
 from raftq.client import AsyncClient
 from raftq.protocol.calls import LeaseCall

@@ -9,7 +9,7 @@ from typing import cast
 
 import pytest
 from tests.support.asyncs import until
-from tests.support.fake_node import (
+from tests.support.fakes.fake_node import (
     Action,
     FakeCluster,
     FakeNode,

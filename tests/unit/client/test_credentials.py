@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous, until, within
-from tests.support.certified import Authority, expired
-from tests.support.fake_node import FakeCluster, Silent, run
+from tests.support.fakes.fake_node import FakeCluster, Silent, run
+from tests.support.tls.certified import Authority, expired
 
 from raftq.client import AsyncClient, Client, Forbidden, NoLeader
 from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS

@@ -6,16 +6,16 @@ import ssl
 
 import pytest
 from tests.support.asyncs import now
-from tests.support.certified import Authority
-from tests.support.fake_node import FakeCluster, Raw, run
-from tests.support.networks import (
+from tests.support.fakes.fake_node import FakeCluster, Raw, run
+from tests.support.fakes.server_bench import serving
+from tests.support.faults.networks import (
     BLACK_HOLE,
     SECOND_NAME_SERVER_SECONDS,
     NameServer,
     delay_connects,
     long_line,
 )
-from tests.support.server_bench import serving
+from tests.support.tls.certified import Authority
 
 from raftq.client import AsyncClient, InvalidRequest, NoLeader
 from raftq.client.transport.connection import open_connection

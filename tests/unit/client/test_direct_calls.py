@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from tests.support.certified import Authority
-from tests.support.clusters import wait_until
-from tests.support.fake_node import Break, FakeCluster, Silent, slowly, success
+from tests.support.fakes.fake_node import Break, FakeCluster, Silent, slowly, success
+from tests.support.real_nodes.clusters import wait_until
+from tests.support.tls.certified import Authority
 from tests.unit.client.test_credentials import TOKEN, serving_tls
 
 from raftq.client import Client

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import typer.main
-from tests.support.clusters import raftq_inside
+from tests.support.real_nodes.clusters import raftq_inside
 
 from raftq.cli.commands import build
 from raftq.client.transport.credentials import client_credentials, credentials

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from tests.support.asyncs import until
-from tests.support.fake_node import FakeCluster, Silent, run
-from tests.support.node_thread import node
+from tests.support.fakes.fake_node import FakeCluster, Silent, run
+from tests.support.fakes.node_thread import node
 
 from raftq.client import AsyncClient, ConnectionLost, InvalidRequest
 

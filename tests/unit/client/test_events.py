@@ -12,10 +12,10 @@ from typing import cast
 
 import msgpack
 import pytest
-from tests.support.applied import DONE, READY, applied, numbered
 from tests.support.asyncs import asynchronous, within
-from tests.support.replicas import free_ports
-from tests.support.server_bench import ServerBench, serving
+from tests.support.fakes.applied import DONE, READY, applied, numbered
+from tests.support.fakes.server_bench import ServerBench, serving
+from tests.support.real_nodes.replicas import free_ports
 
 from raftq.client import AsyncClient, Client
 from raftq.client.events import Events

@@ -6,7 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 from tests.support.asyncs import now
-from tests.support.fake_node import FakeCluster, Raw, Silent, run, slowly, success, task_status
+from tests.support.fakes.fake_node import (
+    FakeCluster,
+    Raw,
+    Silent,
+    run,
+    slowly,
+    success,
+    task_status,
+)
 
 from raftq.app.execution.app_attempts import resolve_prepared
 from raftq.app.execution.failure_callbacks import check_still_failed

@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 from msgspec import structs
-from tests.support.fake_node import FakeCluster, Received, Script, run, success, task_status
+from tests.support.fakes.fake_node import FakeCluster, Received, Script, run, success, task_status
 
 from raftq.client import AsyncClient, Client
 from raftq.protocol import limits

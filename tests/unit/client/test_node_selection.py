@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from tests.support.asyncs import now, until
-from tests.support.fake_node import FakeCluster, Silent, enqueued_ids, run, slowly, success
+from tests.support.fakes.fake_node import FakeCluster, Silent, enqueued_ids, run, slowly, success
 
 from raftq.client import AsyncClient
 from raftq.client.transport.attempt_timeout import ATTEMPT_SECONDS

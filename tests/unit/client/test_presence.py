@@ -4,7 +4,7 @@ import asyncio
 from contextlib import closing
 
 import pytest
-from tests.support.clusters import wait_until
+from tests.support.real_nodes.clusters import wait_until
 
 from raftq import App
 from raftq.client import Binding

@@ -1,7 +1,7 @@
 """The library is reentrant from signal handlers and `__del__` methods."""
 
-from tests.support.entered_again import enter_again
-from tests.support.node_thread import node
+from tests.support.fakes.node_thread import node
+from tests.support.faults.entered_again import enter_again
 
 from raftq.client import Client, InvalidRequest
 from raftq.worker import App

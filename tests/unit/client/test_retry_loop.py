@@ -4,7 +4,15 @@ from collections.abc import Sequence
 
 import pytest
 from tests.support.asyncs import now
-from tests.support.fake_node import Break, FakeCluster, Script, Silent, enqueued_ids, run, slowly
+from tests.support.fakes.fake_node import (
+    Break,
+    FakeCluster,
+    Script,
+    Silent,
+    enqueued_ids,
+    run,
+    slowly,
+)
 
 from raftq.client import AsyncClient
 from raftq.protocol.calls import LeaseCall

@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from tests.support.fake_node import FakeCluster, run
+from tests.support.fakes.fake_node import FakeCluster, run
 
 from raftq.client import AsyncClient, Conflict, KeyTaken, RaftqError, TaskState, TaskStatus
 from raftq.protocol.calls import TaskCall

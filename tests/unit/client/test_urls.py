@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.support.clusters import raftq
+from tests.support.real_nodes.clusters import raftq
 
 from raftq import App
 from raftq.cli.config_file import client_settings

@@ -6,8 +6,8 @@ import socket
 
 import pytest
 from tests.support.asyncs import now, turns
-from tests.support.fake_node import run
-from tests.support.networks import BLACK_HOLE, NameServer, delay_connects, disable_ipv6
+from tests.support.fakes.fake_node import run
+from tests.support.faults.networks import BLACK_HOLE, NameServer, delay_connects, disable_ipv6
 
 from raftq.common.connecting import CACHE_SECONDS, connect, resolve
 

@@ -1,7 +1,7 @@
 """When two processes use one node id, only the listed data directory counts."""
 
 import pytest
-from tests.support.raft_pieces import voter_list
+from tests.support.fakes.raft_pieces import voter_list
 
 from raftq.consensus.members.data_directories import DataDirectories, is_listed
 from raftq.consensus.members.removal_notices import RemovalNotices

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from tests.support.asyncs import until
-from tests.support.replicas import free_ports
+from tests.support.real_nodes.replicas import free_ports
 
 from raftq.consensus.peers.links import Rejection
 from raftq.consensus.peers.messages import PeerHello, PeerMessage, TimeoutNow

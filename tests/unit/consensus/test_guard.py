@@ -1,7 +1,7 @@
 """Each rule of the guard, as the engine and the peers observe it."""
 
 import pytest
-from tests.support.raft_pieces import RecordingRaft, RecordingWire, open_log, sync
+from tests.support.fakes.raft_pieces import RecordingRaft, RecordingWire, open_log, sync
 
 from raftq.consensus.peers.messages import (
     AppendEntries,

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import cast
 
-from tests.support.raft_pieces import voter_list
+from tests.support.fakes.raft_pieces import voter_list
 
 from raftq.consensus.members.handshake import Introduction
 from raftq.consensus.members.membership import Membership

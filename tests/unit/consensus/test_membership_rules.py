@@ -1,7 +1,7 @@
 """Which member list applies, who counts under it, and when probation ends."""
 
 import pytest
-from tests.support.raft_pieces import voter_list
+from tests.support.fakes.raft_pieces import voter_list
 
 from raftq.consensus.members.probation import PeerProbations, Probation
 from raftq.consensus.peers.messages import Memory

@@ -1,7 +1,7 @@
 """What the payload and command caches keep, and what they evict first."""
 
 import pytest
-from tests.support.machines import task_id
+from tests.support.state_machine.machines import task_id
 
 from raftq.consensus.raft.log_entries import NewestCommands
 from raftq.consensus.state_machine.payload_caches import RecentPayloads

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from google_crc32c import value as crc32c
-from tests.support.machines import entry, task_id
+from tests.support.state_machine.machines import entry, task_id
 
 from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
 from raftq.consensus.state_machine.payload_store import PayloadStore, dump_chunks

@@ -2,7 +2,7 @@
 
 import pytest
 from pysyncobj import SyncObj
-from tests.support.raft_pieces import JOURNAL, open_log, sync
+from tests.support.fakes.raft_pieces import JOURNAL, open_log, sync
 
 from raftq.consensus.syncobj.adapter import DrivenSyncObj
 from raftq.consensus.syncobj.journal import JournalAdapter

@@ -5,8 +5,8 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 import pytest
-from tests.support.machines import LEASE_MS, entry, task_id
-from tests.support.raft_pieces import voter_list
+from tests.support.fakes.raft_pieces import voter_list
+from tests.support.state_machine.machines import LEASE_MS, entry, task_id
 
 from raftq.consensus.raft.entry_versions import ENTRY_COMMAND
 from raftq.consensus.raft.interfaces import (

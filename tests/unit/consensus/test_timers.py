@@ -3,7 +3,7 @@
 from math import inf
 
 import pytest
-from tests.support.machines import Driver
+from tests.support.state_machine.machines import Driver
 
 from raftq.consensus.clocks.leader_clock import GRACE_MS, LeaderClock
 from raftq.consensus.replica.timers import (

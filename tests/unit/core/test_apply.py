@@ -4,7 +4,7 @@ import random
 
 import msgspec
 import pytest
-from tests.support.machines import Driver, effects_of, entry, task_id
+from tests.support.state_machine.machines import Driver, effects_of, entry, task_id
 
 from raftq.core.commands import enqueue
 from raftq.core.machine import Machine

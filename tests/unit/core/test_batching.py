@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from tests.support.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
 
 from raftq.protocol.commands import (
     Ack,

@@ -1,7 +1,7 @@
 """When many tasks are due at once, each entry does a bounded part of the work."""
 
 import pytest
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -1,8 +1,8 @@
 """Bulk actions affect exactly the states in `SWEPT_STATES`, on which clients and nodes rely."""
 
 import pytest
-from tests.support.machines import task_id
-from tests.support.play import Play
+from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.play import Play
 
 from raftq.protocol.commands import SWEPT_STATES, WAITING, Cancel, Enqueue, Fail, FailItem, Sweep
 from raftq.protocol.fields import SweepAction, TaskState

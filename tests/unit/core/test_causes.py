@@ -2,8 +2,8 @@
 
 from uuid import UUID
 
-from tests.support.machines import task_id
-from tests.support.play import Play
+from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.play import Play
 
 from raftq.protocol.commands import Cancel, Enqueue, Fail, FailItem
 from raftq.protocol.fields import OnParentFailure, TaskState

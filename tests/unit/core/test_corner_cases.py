@@ -5,8 +5,8 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from tests.support.machines import Driver, entry, task_id
-from tests.support.play import ALL, Play
+from tests.support.state_machine.machines import Driver, entry, task_id
+from tests.support.state_machine.play import ALL, Play
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -1,8 +1,8 @@
 """Debounced calls keep their position in line, and never run after newer ones."""
 
 import pytest
-from tests.support.machines import task_id, use_entry_version
-from tests.support.reloading import Cluster
+from tests.support.state_machine.machines import task_id, use_entry_version
+from tests.support.state_machine.reloading import Cluster
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -5,7 +5,7 @@ from typing import cast
 
 import msgspec
 import pytest
-from tests.support.machines import LEASE_MS, Driver, use_entry_version
+from tests.support.state_machine.machines import LEASE_MS, Driver, use_entry_version
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

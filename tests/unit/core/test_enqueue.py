@@ -1,7 +1,7 @@
 """Enqueues are atomic and idempotent by task id."""
 
 import pytest
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.protocol import limits
 from raftq.protocol.commands import Command, Enqueue, Lease

@@ -1,7 +1,7 @@
 """The ids of recently evicted tasks, kept in two generations."""
 
 import pytest
-from tests.support.machines import task_id
+from tests.support.state_machine.machines import task_id
 
 from raftq.core.tasks import outcomes
 from raftq.core.tasks.outcomes import EvictedIds

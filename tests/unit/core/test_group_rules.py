@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import astuple, replace
-from tests.support.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

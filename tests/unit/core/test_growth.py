@@ -1,7 +1,7 @@
 """Memory is proportional to the live tasks. These tests measure sizes, never durations."""
 
 import pytest
-from tests.support.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
 
 from raftq.core.queues.timers import LeaseTimers
 from raftq.core.state.table import Table

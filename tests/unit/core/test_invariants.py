@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 import pytest
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.core.state.invariants import check_invariants
 from raftq.core.state.table import Table

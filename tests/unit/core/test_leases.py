@@ -1,7 +1,7 @@
 """Granting leases: tokens, retried requests and limits."""
 
 import pytest
-from tests.support.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -1,8 +1,8 @@
 """The limits that the state machine enforces: the last accepted and the first rejected value."""
 
 import pytest
-from tests.support.machines import task_id
-from tests.support.play import ALL, Play
+from tests.support.state_machine.machines import task_id
+from tests.support.state_machine.play import ALL, Play
 
 from raftq.protocol import limits
 from raftq.protocol.commands import (

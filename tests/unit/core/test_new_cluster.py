@@ -1,7 +1,7 @@
 """Starting a new cluster from a restored state voids all old leases."""
 
 import pytest
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.machines import Driver, task_id
 from tests.unit.core.test_dump import varied
 
 from raftq.core.machine import Machine

@@ -1,7 +1,7 @@
 """The order in which tasks are leased."""
 
 import pytest
-from tests.support.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
 
 from raftq.protocol.commands import Fail, FailItem, Requeue, RequeueItem
 

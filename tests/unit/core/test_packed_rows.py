@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.core.state.table import Table

@@ -1,7 +1,7 @@
 """The payload store: payloads are stored, read for responses, and dropped."""
 
 import pytest
-from tests.support.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Granted

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.machines import START_AT_MS, Driver, task_id
+from tests.support.state_machine.machines import START_AT_MS, Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.core.tasks.packed_rows import QUEUE_BITS

@@ -1,8 +1,8 @@
 """The wait for a batch, ageing and a queue's age all count from when a task became ready."""
 
 import pytest
-from tests.support.machines import Driver, task_id
-from tests.support.reloading import Cluster
+from tests.support.state_machine.machines import Driver, task_id
+from tests.support.state_machine.reloading import Cluster
 
 from raftq.core.machine import Machine
 from raftq.protocol.commands import (

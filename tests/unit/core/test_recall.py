@@ -1,7 +1,7 @@
 """Tasks that a leader brings back from the history."""
 
 import pytest
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -1,8 +1,8 @@
 """A task that the failure of a parent released waits again when that parent comes back."""
 
 import pytest
-from tests.support.machines import LEASE_MS, task_id, use_entry_version
-from tests.support.reloading import Cluster
+from tests.support.state_machine.machines import LEASE_MS, task_id, use_entry_version
+from tests.support.state_machine.reloading import Cluster
 
 from raftq.protocol import limits
 from raftq.protocol.commands import (

@@ -6,8 +6,8 @@ from typing import get_args
 
 import pytest
 from msgspec import structs
-from tests.support.machines import START_AT_MS, Driver, entry, task_id
-from tests.support.repetitions import STORIES, Story
+from tests.support.state_machine.machines import START_AT_MS, Driver, entry, task_id
+from tests.support.state_machine.repetitions import STORIES, Story
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

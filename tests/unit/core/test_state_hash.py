@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.support.machines import Driver, entry, task_id
+from tests.support.state_machine.machines import Driver, entry, task_id
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits
@@ -16,7 +16,7 @@ from raftq.protocol.options import NewTask, TaskOptions
 
 ROOT = Path(__file__).parents[3]
 STORY = """
-from tests.support.machines import Driver
+from tests.support.state_machine.machines import Driver
 driver = Driver()
 for number in range(1, 60):
     driver.enqueue(number, queue=f"q{number % 3}", priority=number % 10, delay_ms=number % 2)

@@ -1,7 +1,7 @@
 """The two clocks: leases expire, delays end, and neither clock goes back."""
 
 import pytest
-from tests.support.machines import LEASE_MS, START_AT_MS, Driver, entry, task_id
+from tests.support.state_machine.machines import LEASE_MS, START_AT_MS, Driver, entry, task_id
 
 from raftq.protocol import limits
 from raftq.protocol.commands import (

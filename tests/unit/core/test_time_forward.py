@@ -3,10 +3,10 @@
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support import command_strategies as some
 from tests.support.examples import examples
-from tests.support.machines import START_AT_MS, Driver, task_id
-from tests.support.play import Play
+from tests.support.state_machine import command_strategies as some
+from tests.support.state_machine.machines import START_AT_MS, Driver, task_id
+from tests.support.state_machine.play import Play
 
 from raftq.core.machine import Machine
 from raftq.core.state.fixed_starts import FixedStarts

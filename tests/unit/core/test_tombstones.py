@@ -4,7 +4,7 @@ from collections.abc import Callable
 from sys import getsizeof
 
 import pytest
-from tests.support.machines import START_AT_MS, Driver, task_id
+from tests.support.state_machine.machines import START_AT_MS, Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.core.tasks.task import DONE, SettledBy, TaskRecord

@@ -3,8 +3,8 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.machines import START_AT_MS, Driver, task_id
-from tests.support.model.topics import fits
+from tests.support.state_machine.machines import START_AT_MS, Driver, task_id
+from tests.support.state_machine.model.topics import fits
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

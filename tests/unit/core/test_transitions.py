@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from tests.support.machines import LEASE_MS, Driver, task_id
+from tests.support.state_machine.machines import LEASE_MS, Driver, task_id
 
 from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.table import Table

@@ -2,8 +2,8 @@
 
 import msgspec
 import pytest
-from tests.support.machines import START_AT_MS, task_id
-from tests.support.reloading import Cluster
+from tests.support.state_machine.machines import START_AT_MS, task_id
+from tests.support.state_machine.reloading import Cluster
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

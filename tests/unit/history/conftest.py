@@ -1,5 +1,5 @@
 import pytest
-from tests.support.recorded_history import OpenStore, Recording
+from tests.support.fakes.recorded_history import OpenStore, Recording
 
 
 @pytest.fixture

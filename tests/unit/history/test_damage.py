@@ -14,9 +14,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 from msgspec import msgpack, structs
-from tests.support.history_fixture import story
-from tests.support.machines import task_id
-from tests.support.recorded_history import OpenStore
+from tests.support.compatibility.history_fixture import story
+from tests.support.fakes.recorded_history import OpenStore
+from tests.support.state_machine.machines import task_id
 
 from raftq.history import database, messages, tasks
 from raftq.history.messages import AddNote, GetPage, GetResults, IndexGap, encode

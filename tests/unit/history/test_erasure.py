@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 from msgspec import structs
-from tests.support.history import payload, traced
-from tests.support.machines import task_id
+from tests.support.real_nodes.history import payload, traced
+from tests.support.state_machine.machines import task_id
 
 from raftq.history import database, erasure, scrub
 from raftq.history.messages import AddNote

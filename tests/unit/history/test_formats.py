@@ -1,10 +1,10 @@
-"""The history of every format still opens; see `tests/support/history_fixture.py`."""
+"""The history of every format still opens; see `tests/support/compatibility/history_fixture.py`."""
 
 import gzip
 
 import pytest
-from tests.support.history_fixture import path_of, story
-from tests.support.machines import task_id
+from tests.support.compatibility.history_fixture import path_of, story
+from tests.support.state_machine.machines import task_id
 
 from raftq.history import database, tasks
 from raftq.history.messages import GetNotes, GetResults

@@ -1,8 +1,8 @@
 """What a history removes because of its age, its size or an erasure."""
 
-from tests.support.history import payload
-from tests.support.machines import task_id
-from tests.support.recorded_history import KEPT_MS
+from tests.support.fakes.recorded_history import KEPT_MS
+from tests.support.real_nodes.history import payload
+from tests.support.state_machine.machines import task_id
 
 from raftq.history import database
 from raftq.protocol.commands import (

@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 from google_crc32c import value as crc32c
-from tests.support.history import payload
-from tests.support.machines import task_id
-from tests.support.recorded_history import OpenStore, Recording
-from tests.support.searches import searched
+from tests.support.fakes.recorded_history import OpenStore, Recording
+from tests.support.real_nodes.history import payload
+from tests.support.real_nodes.searches import searched
+from tests.support.state_machine.machines import task_id
 
 from raftq import App, FailedTask, Secret
 from raftq.client.consuming.foreign import wrap

@@ -5,7 +5,7 @@ import sqlite3
 
 import pytest
 from msgspec import Raw, msgpack, structs
-from tests.support.machines import task_id
+from tests.support.state_machine.machines import task_id
 
 from raftq.history import database
 from raftq.history.messages import IndexGap, encode

@@ -4,8 +4,8 @@ from itertools import count
 
 import pytest
 from msgspec import Raw
-from tests.support.history import traced
-from tests.support.machines import task_id
+from tests.support.real_nodes.history import traced
+from tests.support.state_machine.machines import task_id
 
 from raftq.history import messages, tasks, trimming
 from raftq.history.messages import AddNote, Batch, EntryChanges, GetNotes, GetResults, encode

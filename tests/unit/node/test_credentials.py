@@ -7,8 +7,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.certified import Authority, expired
-from tests.support.secured import token_line
+from tests.support.real_nodes.secured import token_line
+from tests.support.tls.certified import Authority, expired
 
 from raftq.node.config import ConfigError
 from raftq.node.credentials import Certificates, NodeCredentials, load_certificates

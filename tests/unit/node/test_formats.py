@@ -1,4 +1,4 @@
-"""The files of every released format are readable; see `tests/support/format_fixtures`."""
+"""The files of every released format, as `format_fixtures` wrote them, are readable."""
 
 import asyncio
 import json
@@ -10,10 +10,10 @@ from typing import Final, cast
 import msgspec
 import pytest
 from google_crc32c import value as crc32c
-from tests.support.format_fixtures.writing import NODE, Fixture, payload, task_id
-from tests.support.machines import entry
-from tests.support.recorded_time import set_clock
-from tests.support.replicas import Group
+from tests.support.compatibility.format_fixtures.writing import NODE, Fixture, payload, task_id
+from tests.support.compatibility.recorded_time import set_clock
+from tests.support.real_nodes.replicas import Group
+from tests.support.state_machine.machines import entry
 
 from raftq.consensus.state_machine.offline import replay_directory
 from raftq.consensus.state_machine.payload_store import dump_chunks
@@ -80,7 +80,9 @@ def check(machine: Machine, recorded: Fixture) -> None:
 
 def test_every_format_that_is_readable_has_a_fixture() -> None:
     assert SNAPSHOT_FORMATS_READABLE == BACKUP_FORMATS_READABLE
-    assert list(SNAPSHOT_FORMATS_READABLE) == FORMATS, "python -m tests.support.format_fixtures"
+    assert list(SNAPSHOT_FORMATS_READABLE) == FORMATS, (
+        "python -m tests.support.compatibility.format_fixtures"
+    )
 
 
 def test_a_stopped_node_s_directory_is_read(old: Old) -> None:

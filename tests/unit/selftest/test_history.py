@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
-from tests.support.executions import Execution
+from tests.support.state_machine.executions import Execution
 
 from raftq.client.arguments.times import Duration
 from raftq.protocol.calls import Call, ClusterCall, QueueCall

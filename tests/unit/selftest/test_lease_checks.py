@@ -1,7 +1,7 @@
 """Each lease and token rule, with a history that violates it and a similar one that does not."""
 
 import pytest
-from tests.support.histories import A, B, Script, granted, rules
+from tests.support.state_machine.histories import A, B, Script, granted, rules
 
 from raftq.protocol import limits
 from raftq.selftest.checks import Bounds

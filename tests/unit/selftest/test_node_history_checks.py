@@ -1,8 +1,8 @@
 """The comparison of each node's history with the clients' record."""
 
 import pytest
-from tests.support.histories import A, Script, granted, rules
-from tests.support.machines import entry
+from tests.support.state_machine.histories import A, Script, granted, rules
+from tests.support.state_machine.machines import entry
 
 from raftq.core.machine import Machine
 from raftq.protocol.commands import Ack, AckItem, Enqueue, Lease

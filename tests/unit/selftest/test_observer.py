@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from typing import cast
 
-from tests.support.raft_pieces import voter_list
+from tests.support.fakes.raft_pieces import voter_list
 
 from raftq.consensus.clocks.leader_clock import GRACE_MS
 from raftq.consensus.peers.messages import Memory

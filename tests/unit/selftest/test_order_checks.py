@@ -1,7 +1,7 @@
 """The rules about order and empty responses, with violating and valid histories."""
 
 import pytest
-from tests.support.histories import A, B, C, Script, granted, rules
+from tests.support.state_machine.histories import A, B, C, Script, granted, rules
 
 from raftq.selftest.checks import Bounds
 from raftq.selftest.checks.tokens import TokenLine

@@ -1,7 +1,7 @@
 """The rules about reads, with violating and valid histories."""
 
 import pytest
-from tests.support.histories import (
+from tests.support.state_machine.histories import (
     DONE,
     LEASED,
     READY,

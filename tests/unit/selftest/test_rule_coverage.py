@@ -2,7 +2,7 @@
 
 import re
 
-from tests.support.manual import ROOT, Page
+from tests.support.documentation.manual import ROOT, Page
 
 
 def _rules_in_code() -> set[str]:

@@ -4,7 +4,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.support.snapshots import load_all
+from tests.support.state_machine.snapshots import load_all
 
 from raftq.selftest.memory_files import Keep
 from raftq.selftest.simulation.environment.disk import ProcessFiles, SimDisk, SimOffload

@@ -1,7 +1,18 @@
 """Each rule about task life cycles, with violating and valid histories."""
 
 import pytest
-from tests.support.histories import DEAD, DONE, READY, A, B, C, Script, granted, rules, status
+from tests.support.state_machine.histories import (
+    DEAD,
+    DONE,
+    READY,
+    A,
+    B,
+    C,
+    Script,
+    granted,
+    rules,
+    status,
+)
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

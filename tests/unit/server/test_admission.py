@@ -3,7 +3,7 @@
 from urllib.parse import urljoin
 
 import pytest
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
-from tests.support.secured import token_line
+from tests.support.real_nodes.secured import token_line
 
 from raftq.protocol import limits
 from raftq.protocol.auth.credentials import token_hash

@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.fake_replica import FakeReplica
+from tests.support.fakes.fake_replica import FakeReplica
 from tests.unit.server.test_metrics import samples
 
 from raftq.protocol.commands import Enqueue

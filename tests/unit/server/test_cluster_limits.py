@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.machines import task_id
-from tests.support.server_bench import serving
+from tests.support.fakes.server_bench import serving
+from tests.support.state_machine.machines import task_id
 from tests.unit.server.test_first_responses import upgraded_bench
 from tests.unit.server.test_service import enqueue
 

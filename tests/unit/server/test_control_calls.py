@@ -7,8 +7,8 @@ from random import Random
 import pytest
 from msgspec import structs
 from tests.support.asyncs import asynchronous, within
-from tests.support.fake_replica import FakeReplica
-from tests.support.machines import task_id
+from tests.support.fakes.fake_replica import FakeReplica
+from tests.support.state_machine.machines import task_id
 
 from raftq.protocol import limits
 from raftq.protocol.calls import (

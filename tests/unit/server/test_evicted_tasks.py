@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from tests.support.asyncs import asynchronous, turns
 from tests.support.cycles import cyclic_garbage
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, Enqueue, EnqueuePart

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.machines import Driver, entry, task_id
+from tests.support.state_machine.machines import Driver, entry, task_id
 from tests.unit.server.test_service import Bench
 
 from raftq.core.machine import Machine

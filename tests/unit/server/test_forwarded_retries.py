@@ -7,8 +7,8 @@ from typing import Final, cast, get_args
 import pytest
 from msgspec import structs
 from tests.support.asyncs import asynchronous
-from tests.support.fake_replica import FakeReplica
-from tests.support.repetitions import STORIES, Story
+from tests.support.fakes.fake_replica import FakeReplica
+from tests.support.state_machine.repetitions import STORIES, Story
 
 from raftq.protocol.calls import Call
 from raftq.protocol.commands import Enqueue, RecordFailures

@@ -1,7 +1,7 @@
 """A lease call for a batch waits until the batch is full or its oldest task is old enough."""
 
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.poll_bench import SOON, Bench
+from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol.calls import WorkerLeaseCall
 from raftq.protocol.commands import Ack, AckItem

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.poll_bench import SOON, Bench
+from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, Lease, Requeue, RequeueItem

@@ -4,7 +4,7 @@ import asyncio
 from typing import Final
 
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.poll_bench import SOON, Bench
+from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol.commands import Ack, AckItem, SetLimit, SetQueue
 from raftq.protocol.options import KeyLimit, QueueChanges, Rate, TaskOptions

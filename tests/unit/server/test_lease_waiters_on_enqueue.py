@@ -5,7 +5,7 @@ from uuid import UUID
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.poll_bench import SOON, Bench
+from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol.commands import Enqueue, EnqueuePart, EnqueueParts, Lease, SetQueue
 from raftq.protocol.options import NewTask, QueueChanges, TaskOptions

@@ -4,7 +4,7 @@ from uuid import UUID
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.fake_replica import FakeReplica
+from tests.support.fakes.fake_replica import FakeReplica
 
 from raftq.protocol.commands import Enqueue
 from raftq.protocol.options import NewTask

@@ -5,9 +5,9 @@ import functools
 from random import Random
 
 import pytest
-from tests.support.fake_replica import FakeReplica
-from tests.support.replicas import run_group, until
-from tests.support.skipped_waits import SkippingLoop
+from tests.support.fakes.fake_replica import FakeReplica
+from tests.support.fakes.skipped_waits import SkippingLoop
+from tests.support.real_nodes.replicas import run_group, until
 
 from raftq.protocol.errors import Conflict
 from raftq.protocol.groups import PreferLeader

@@ -5,9 +5,9 @@ import functools
 from random import Random
 
 import pytest
-from tests.support.fake_replica import FakeReplica
-from tests.support.machines import task_id
-from tests.support.skipped_waits import SkippingLoop
+from tests.support.fakes.fake_replica import FakeReplica
+from tests.support.fakes.skipped_waits import SkippingLoop
+from tests.support.state_machine.machines import task_id
 
 from raftq.core.machine import Machine
 from raftq.protocol import limits

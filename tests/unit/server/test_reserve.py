@@ -1,7 +1,7 @@
 """During a shortage, the remaining disk space and memory go to workers that drain the backlog."""
 
 import pytest
-from tests.support.machines import Driver, task_id
+from tests.support.state_machine.machines import Driver, task_id
 
 from raftq.protocol import limits
 from raftq.protocol.commands import (

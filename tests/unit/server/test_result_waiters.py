@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 from msgspec import structs
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.fake_replica import FakeReplica
+from tests.support.fakes.fake_replica import FakeReplica
 
 from raftq.protocol import limits
 from raftq.protocol.calls import Call, ResultCall, TaskCall

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.fake_replica import FakeReplica
-from tests.support.machines import task_id
+from tests.support.fakes.fake_replica import FakeReplica
+from tests.support.state_machine.machines import task_id
 
 from raftq.consensus.contract import ReplicaView
 from raftq.protocol import limits

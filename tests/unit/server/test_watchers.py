@@ -2,7 +2,7 @@
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.poll_bench import SOON, Bench
+from tests.support.fakes.poll_bench import SOON, Bench
 
 from raftq.protocol import limits
 from raftq.protocol.calls import WatchCall

@@ -1,6 +1,6 @@
 """The list of live workers."""
 
-from tests.support.machines import Driver
+from tests.support.state_machine.machines import Driver
 
 from raftq.protocol import limits
 from raftq.protocol.calls import AnnounceWorker

@@ -9,7 +9,7 @@ from pathlib import Path
 from queue import SimpleQueue
 
 import pytest
-from tests.support.snapshots import load_all
+from tests.support.state_machine.snapshots import load_all
 
 from raftq.protocol import limits
 from raftq.protocol.errors import SyncFailed

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.support.snapshots import load_all
+from tests.support.state_machine.snapshots import load_all
 from tests.unit.storage.crash_search import (
     Check,
     Killed,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from msgspec import msgpack
-from tests.support.released import COMMIT, SECOND_COMMIT, THIRD_COMMIT, unpack
+from tests.support.compatibility.released import COMMIT, SECOND_COMMIT, THIRD_COMMIT, unpack
 from tests.unit.storage.crash_search import (
     Check,
     Killed,

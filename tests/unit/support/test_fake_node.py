@@ -6,7 +6,7 @@ import socket
 import warnings
 
 import pytest
-from tests.support.fake_node import FakeCluster
+from tests.support.fakes.fake_node import FakeCluster
 
 
 @pytest.mark.parametrize("turns", range(8))

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from tests.support.asyncs import until
-from tests.support.fake_node import Action, FakeCluster, Received, run, success
+from tests.support.fakes.fake_node import Action, FakeCluster, Received, run, success
 
 from raftq.client import AsyncClient
 from raftq.protocol.calls import LeaseCall

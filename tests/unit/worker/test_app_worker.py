@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from msgspec import structs
-from tests.support import worker_tasks as tasks
+from tests.support.apps import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, until, within
-from tests.support.fake_node import FakeCluster, Received
+from tests.support.fakes.fake_node import FakeCluster, Received
 from tests.unit.worker.fake_queue import FakeQueue
 
 from raftq.app.execution.outcomes import RunCrashed
@@ -25,7 +25,9 @@ from raftq.worker.executors.processes import ProcessExecutor
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import WorkerSettings, plan_queues
 
-SETTINGS = WorkerSettings(target="tests.support.worker_tasks:app", queues=[("q", None)], children=1)
+SETTINGS = WorkerSettings(
+    target="tests.support.apps.worker_tasks:app", queues=[("q", None)], children=1
+)
 
 
 @asynccontextmanager

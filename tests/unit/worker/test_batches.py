@@ -5,7 +5,7 @@ import threading
 from contextlib import asynccontextmanager, contextmanager
 
 import pytest
-from tests.support import batch_tasks as tasks
+from tests.support.apps import batch_tasks as tasks
 from tests.support.asyncs import asynchronous, until, within
 
 from raftq import App, Hook, RetryLater, current
@@ -50,7 +50,7 @@ class Bench:
 @asynccontextmanager
 async def working(app=tasks.app, **options):
     broker = MemoryBroker(1_000_000)
-    settings = WorkerSettings(target="tests.support.batch_tasks:app", children=1, **options)
+    settings = WorkerSettings(target="tests.support.apps.batch_tasks:app", children=1, **options)
     async with async_client(broker) as calls, async_client(broker) as client:
         runtime = AppWorker(app, client, settings, plan_queues(app, settings))
         running = asyncio.create_task(runtime.run())

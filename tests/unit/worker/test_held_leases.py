@@ -4,7 +4,7 @@ import asyncio
 import gc
 
 from tests.support.asyncs import asynchronous, until
-from tests.support.fake_node import FakeCluster, Received
+from tests.support.fakes.fake_node import FakeCluster, Received
 
 from raftq.app.execution.run import Run, machine_seconds
 from raftq.client import AsyncClient

@@ -9,7 +9,7 @@ from functools import partial
 from uuid import uuid4
 
 import pytest
-from tests.support.fake_node import Action, Break, Received, Silent
+from tests.support.fakes.fake_node import Action, Break, Received, Silent
 from tests.unit.worker.fake_queue import Scene, scene, until
 
 from raftq.client import AsyncClient

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.run_control import Control
+from tests.support.fakes.run_control import Control
 
 from raftq.app.errors import NotRunning, UnstorableResult
 from raftq.app.execution.perform import aperform, perform

@@ -1,7 +1,7 @@
 """How samples of several rounds become figures, and figures of two runs become ratios."""
 
 import pytest
-from tests.support.bench_records import record
+from tests.support.benchmarks.bench_records import record
 
 from raftq.selftest.bench.measure import merged_points
 from raftq.selftest.bench.report import changes, differences

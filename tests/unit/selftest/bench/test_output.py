@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-from tests.support.bench_program import bench_inside
-from tests.support.bench_records import CURVE, record
+from tests.support.benchmarks.bench_program import bench_inside
+from tests.support.benchmarks.bench_records import CURVE, record
 
 from raftq.selftest.bench import report
 from raftq.selftest.bench.plot import CannotPlot, check_can_plot, plot

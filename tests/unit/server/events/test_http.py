@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 import pytest
-from tests.support.applied import DONE, READY, applied, numbered, tell, until_left
 from tests.support.asyncs import asynchronous, within
-from tests.support.secured import token_line
-from tests.support.server_bench import ServerBench, serving
+from tests.support.fakes.applied import DONE, READY, applied, numbered, tell, until_left
+from tests.support.fakes.server_bench import ServerBench, serving
+from tests.support.real_nodes.secured import token_line
 from tornado.httpclient import HTTPClientError, HTTPRequest
 from tornado.websocket import WebSocketClientConnection, websocket_connect
 

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
-from tests.support.applied import DONE, LEASED, READY, applied, numbered
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.fake_replica import FakeReplica
+from tests.support.fakes.applied import DONE, LEASED, READY, applied, numbered
+from tests.support.fakes.fake_replica import FakeReplica
 
 from raftq.core.state.effects import Applied
 from raftq.protocol import limits

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.applied import DONE, READY, applied, numbered, tell, until_left
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.secured import token_line
-from tests.support.server_bench import NativeClient, error_of, serving
+from tests.support.fakes.applied import DONE, READY, applied, numbered, tell, until_left
+from tests.support.fakes.server_bench import NativeClient, error_of, serving
+from tests.support.real_nodes.secured import token_line
 
 from raftq.protocol import limits
 from raftq.protocol.errors import EventsLost, NoLeader

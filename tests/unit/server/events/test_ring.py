@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.applied import DONE, LEASED, READY, applied, numbered
+from tests.support.fakes.applied import DONE, LEASED, READY, applied, numbered
 
 from raftq.core.state.effects import Applied
 from raftq.protocol.errors import EventsLost

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import msgpack, structs
 from tests.support.asyncs import asynchronous, turns
-from tests.support.fake_replica import FakeReplica
+from tests.support.fakes.fake_replica import FakeReplica
 
 from raftq.protocol import limits
 from raftq.protocol.commands import Command, DeleteSchedule, FireSchedule, SetSchedule

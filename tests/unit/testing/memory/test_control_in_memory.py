@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, within
-from tests.support.machines import task_id
+from tests.support.state_machine.machines import task_id
 
 from raftq.protocol import limits
 from raftq.protocol.calls import (

@@ -1,4 +1,4 @@
-"""Helpers that run the tasks of tests.support.worker_tasks on one executor, without a cluster."""
+"""Helpers that run the tasks of `worker_tasks` on one executor, without a cluster."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Protocol
 from uuid import UUID
 
-from tests.support.worker_tasks import app
+from tests.support.apps.worker_tasks import app
 
 from raftq.app.execution.run import Run
 from raftq.app.tasks.task import Invocation, Task
@@ -16,7 +16,7 @@ from raftq.worker.executors.processes import ChildOptions, ProcessExecutor
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.threads import ThreadExecutor
 
-TARGET = "tests.support.worker_tasks:app"
+TARGET = "tests.support.apps.worker_tasks:app"
 TASK_ID = UUID("01a20cd2-2bb4-7edd-8c95-41046af9ae37")
 GRACE = 0.3
 KINDS: tuple[str, ...] = ("async", "thread", "process")

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.support import worker_tasks as tasks
+from tests.support.apps import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, until, within
 from tests.unit.worker.executors.bench import (
     GRACE,

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support import hooked_tasks
-from tests.support import worker_tasks as tasks
+from tests.support.apps import hooked_tasks
+from tests.support.apps import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, until
 from tests.support.processes import exists
 from tests.unit.worker.executors.bench import call, lines, processes, result
@@ -135,7 +135,7 @@ async def test_lifespan_hooks_run_in_each_child(
     marker = tmp_path / "mark"
     monkeypatch.setenv("HOOK_MARK", str(marker))
     worker_loop = LoopBridge(asyncio.get_running_loop())
-    options = ChildOptions("tests.support.hooked_tasks:app")
+    options = ChildOptions("tests.support.apps.hooked_tasks:app")
     payload = hooked_tasks.what_is_open.payload((), {}, {})
     run = Run(bytes(16), "q", 77, 1, payload)
     invocation = hooked_tasks.app.read(payload)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support import worker_tasks as tasks
+from tests.support.apps import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, until
 from tests.unit.worker.executors.bench import call, executing, lines, result
 

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.support import worker_tasks as tasks
+from tests.support.apps import worker_tasks as tasks
 from tests.support.asyncs import asynchronous, turns, until, within
 from tests.unit.worker.executors.bench import GRACE, call, executing, lines, result
 

@@ -8,7 +8,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from tests.support.run_control import Control
+from tests.support.fakes.run_control import Control
 
 from raftq.app.execution.logs import Style, configure_logs, keep_logs
 from raftq.app.running.context import Context, running_as

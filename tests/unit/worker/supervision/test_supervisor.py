@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 from tests.integration.worker.command import WorkerCommand
-from tests.support import held_lock
+from tests.support.apps import held_lock
 from tests.support.asyncs import asynchronous, until, within
-from tests.support.clusters import raftq_inside
-from tests.support.fake_node import FakeCluster
+from tests.support.fakes.fake_node import FakeCluster
 from tests.support.processes import is_running
+from tests.support.real_nodes.clusters import raftq_inside
 from tests.unit.worker.fake_queue import FakeQueue
 
 from raftq.protocol.errors import Forbidden, InvalidRequest
@@ -173,7 +173,7 @@ async def test_process_that_holds_the_gil_forever_is_killed_and_replaced(
         cluster["n1"].fallback = queue
         monkeypatch.setenv("RAFTQ_ADDRESSES", cluster.addresses)
         # With more slots, the scripted node would answer a poll of the killed process.
-        target = "tests.support.held_lock:app"
+        target = "tests.support.apps.held_lock:app"
         settings = WorkerSettings(target=target, lease_seconds=1.0, concurrency=1)
         with caplog.at_level(logging.INFO, "raftq.worker"):
             async with supervising(Supervisor(settings, 1)):
@@ -192,7 +192,7 @@ async def test_a_process_that_does_not_stop_in_time_is_killed(
     async with FakeCluster(1) as cluster:
         cluster["n1"].fallback = FakeQueue([])
         monkeypatch.setenv("RAFTQ_ADDRESSES", cluster.addresses)
-        settings = WorkerSettings(target="tests.support.held_lock:app", drain_seconds=0.1)
+        settings = WorkerSettings(target="tests.support.apps.held_lock:app", drain_seconds=0.1)
         made = Supervisor(settings, 1)
         running = asyncio.create_task(made.run())
         await until(lambda: cluster["n1"].calls)
@@ -224,7 +224,7 @@ async def test_failed_process_start_is_retried(
         monkeypatch.setenv("RAFTQ_ADDRESSES", cluster.addresses)
         with caplog.at_level(logging.INFO, "raftq.worker"):
             async with supervising(
-                Supervisor(WorkerSettings(target="tests.support.held_lock:app"), 1)
+                Supervisor(WorkerSettings(target="tests.support.apps.held_lock:app"), 1)
             ):
                 await until(lambda: cluster["n1"].calls)
         assert starts == [1, 1]

@@ -1,0 +1,347 @@
+"""A scenario that uses every kind of task, key, limit and schedule.
+
+Add each new part of a format here before you write the fixture of that format.
+"""
+
+from collections.abc import Sequence
+
+from tests.support.compatibility.format_fixtures.writing import Propose, payload, task_id
+
+from raftq.protocol import limits
+from raftq.protocol.commands import (
+    Ack,
+    AckItem,
+    Cancel,
+    Checkpoint,
+    Command,
+    Confirm,
+    DeleteQueue,
+    Enqueue,
+    EnqueuePart,
+    Extend,
+    ExtendItem,
+    Fail,
+    FailItem,
+    FireSchedule,
+    GroupSetQueue,
+    Lease,
+    RecordFailures,
+    RecordStep,
+    ReplayLease,
+    Requeue,
+    RequeueItem,
+    SetLimit,
+    SetQueue,
+    SetQuota,
+    SetSchedule,
+    Signal,
+    StartWaits,
+    StepTime,
+    Suspend,
+    SuspendItem,
+    Sweep,
+    WaitItem,
+    WorkerLease,
+)
+from raftq.protocol.fields import (
+    BackoffKind,
+    OnConflict,
+    OnParentFailure,
+    Overlap,
+    SweepAction,
+    TaskState,
+)
+from raftq.protocol.groups import (
+    GroupEntry,
+    GroupState,
+    PreferLeader,
+    PutGroup,
+    SpreadQueue,
+    SpreadSettings,
+)
+from raftq.protocol.history import Erase, RetryTask
+from raftq.protocol.idempotency import key_from_caller
+from raftq.protocol.options import (
+    Backoff,
+    KeyLimit,
+    NewTask,
+    QueueChanges,
+    Quota,
+    Rate,
+    Schedule,
+    TaskFilter,
+    TaskOptions,
+)
+from raftq.protocol.recall import RecalledTask, RecallTasks
+from raftq.protocol.replies import Done, Leased, Rejected
+from raftq.protocol.steps import FailedStep
+from raftq.protocol.topics import Bind, Publish
+from raftq.protocol.values import AddToValue, SetValue
+
+HOUR_MS = 3_600_000
+TICK_AT_MS = 2_000_000_000_000
+"""The schedules' tick is far in the future, so that only this scenario fires them."""
+LEASE_MS = limits.LEASE_MS_MAX // 2
+_DEBOUNCED = TaskOptions(debounce_key="document 7", debounce_max_ms=HOUR_MS)
+
+
+async def _do(propose: Propose, *commands: Command) -> None:
+    for command in commands:
+        reply = await propose(command)
+        assert not isinstance(reply, Rejected), (command, reply)
+
+
+def _new(number: int, options: TaskOptions | None = None, *, priority: int = 5) -> NewTask:
+    return NewTask(task_id(number), payload(number), priority, options=options)
+
+
+async def _lease(propose: Propose, queue: str, count: int, request: str) -> list[int]:
+    """Lease tasks and return their tokens."""
+    reply = await propose(Lease([queue], count, LEASE_MS, "worker@host", request))
+    assert isinstance(reply, Leased) and len(reply.leases) == count, (queue, reply)
+    return [lease.token for lease in reply.leases]
+
+
+async def before_the_snapshot(propose: Propose) -> None:
+    """Create the snapshot's contents."""
+    await _plain(propose)
+    await _keys(propose)
+    await _families(propose)
+    await _settings(propose)
+    await _names(propose)
+    await _durable(propose)
+    await _failures(propose, "failures", 130)
+    await _debounced(propose)
+    await _recalled(propose)
+    await _groups(propose)
+    await _do(
+        propose,
+        Bind("subscriber", "orders.*"),
+        Bind("subscriber", "#", options=TaskOptions(name="audit")),
+        SetQueue("subscriber", QueueChanges(expires_unused_ms=HOUR_MS)),
+        Publish("orders.created", _new(80)),
+        SetValue("result", HOUR_MS, b"7"),
+        AddToValue("counter", 3, 0),
+        Enqueue("timestamp", [NewTask(task_id(82), payload(82), not_before_at_ms=TICK_AT_MS)]),
+        StepTime(0, expected_ms=5_000),
+    )
+    await propose(AddToValue("counter", 1, 0), mark=key_from_caller(b"chosen by the caller"))
+
+
+async def after_the_snapshot(propose: Propose) -> None:
+    """Create the journal's contents: more tasks, and changes to the snapshot's tasks."""
+    await _failures(propose, "later-failures", 135)
+    await _do(propose, Enqueue("plain", _plain_tasks(range(10, 13))))
+    ready, requeued = await _lease(propose, "plain", 2, "behind-the-snapshot")
+    await _do(
+        propose,
+        Ack([AckItem(ready, b"late")]),
+        Requeue([RequeueItem(requeued, HOUR_MS)]),
+        Enqueue("later", [NewTask(task_id(13), payload(13), not_before_at_ms=TICK_AT_MS)]),
+        Confirm([task_id(45)]),
+        Publish("orders.paid", _new(81)),
+        WorkerLease(["subscriber"], 2, LEASE_MS, "worker@host", "with-prefetch", 1),
+        Cancel([task_id(44)]),
+        Signal(task_id(91), "approved", b"by accounting"),
+        RetryTask(task_id(93), from_step="ship"),
+        Enqueue("debounced", [_new(102, _DEBOUNCED)]),
+        RetryTask(task_id(110)),
+        Sweep(SweepAction.MOVE, TaskFilter(queue="later"), tasks_max=1, to_queue="moved"),
+        GroupSetQueue("spread", QueueChanges(paused=True)),
+    )
+
+
+def _plain_tasks(numbers: Sequence[int]) -> list[NewTask]:
+    return [_new(number) for number in numbers]
+
+
+async def _plain(propose: Propose) -> None:
+    """Plain tasks: done, failed, requeued, leased, dead, ready and scheduled."""
+    await _do(propose, Enqueue("plain", _plain_tasks(range(1, 8))))
+    done, failed, requeued, leased = await _lease(propose, "plain", 4, "first")
+    await _do(
+        propose,
+        Ack([AckItem(done, b"result")]),
+        Fail([FailItem(failed, "broken")]),
+        Requeue([RequeueItem(requeued)]),
+        Extend([ExtendItem(leased, 2 * LEASE_MS, b"half")]),
+        Enqueue("plain", [NewTask(task_id(8), payload(8), 0, attempts_max=1)]),
+    )
+    (dying,) = await _lease(propose, "plain", 1, "dying")
+    await _do(
+        propose,
+        Fail([FailItem(dying, "beyond repair")]),
+        Enqueue("later", [NewTask(task_id(9), payload(9), 3, HOUR_MS)]),
+    )
+
+
+async def _keys(propose: Propose) -> None:
+    """Unique, order, limit and fair keys, with holders and waiting tasks."""
+    backoff = Backoff(5_000, BackoffKind.LINEAR, HOUR_MS, 10)
+    in_order = TaskOptions(order_key="account 7", backoff=backoff, crashes_max=2)
+    limited = TaskOptions(limit_key="printer")
+    await _do(
+        propose,
+        SetLimit("printer", KeyLimit(concurrency=1)),
+        SetLimit("mail", KeyLimit(rate=Rate(10, 60_000, 5))),
+        Enqueue("ordered", [_new(number, in_order) for number in (20, 21, 22)]),
+        Enqueue("limited", [_new(number, limited) for number in (23, 24, 25)]),
+        Enqueue("limited", [_new(26, TaskOptions(limit_key="mail"), priority=9)]),
+        Enqueue("fair", [_new(27, TaskOptions(fair_key="a")), _new(28, TaskOptions(fair_key="b"))]),
+        Enqueue("fair", [_new(29, TaskOptions(fair_key="a")), _new(30)]),
+        Enqueue("unique", [_new(31, TaskOptions(unique_key="daily"))]),
+        Enqueue("unique", [_new(32, TaskOptions(unique_key="hour", unique_ms=HOUR_MS))]),
+    )
+    await _lease(propose, "fair", 1, "fair")
+    await _lease(propose, "ordered", 1, "ordered")
+    await _lease(propose, "limited", 2, "limited")  # One of `printer` and one of `mail`; two park.
+    replacing = TaskOptions(unique_key="daily", on_conflict=OnConflict.REPLACE)
+    await _do(propose, Enqueue("unique", [_new(33, replacing)]))
+
+
+async def _families(propose: Propose) -> None:
+    """Parents and children, prepared tasks, and every final state."""
+    children = TaskOptions(depends_on=[task_id(40), task_id(41)])
+    waiting = TaskOptions(depends_on=[task_id(8)], on_parent_failure=OnParentFailure.WAIT)
+    prepared = TaskOptions(confirm_within_ms=HOUR_MS, check_queue="checks")
+    await _do(
+        propose,
+        Enqueue("family", [_new(40), _new(41), _new(42, children), _new(43, waiting)]),
+        Enqueue("prepared", [_new(44, prepared), _new(45, prepared)]),
+        Enqueue("ends", [_new(46, TaskOptions(expires_after_ms=1))]),
+        Enqueue("ends", [_new(47, TaskOptions(expires_after_ms=HOUR_MS)), _new(48), _new(49)]),
+        Enqueue("checked", [_new(50, TaskOptions(confirm_within_ms=1, check_queue="checks"))]),
+    )
+    (parent,) = await _lease(propose, "family", 1, "parent")
+    _, done = await _lease(propose, "ends", 2, "ends")  # The first one is cancelled below.
+    await _do(
+        propose,
+        Ack([AckItem(parent, b"for the child")]),
+        Ack([AckItem(done)]),
+        Cancel([task_id(47)]),
+        Enqueue("gone", [_new(51, TaskOptions(result_ttl_ms=1))]),
+        Enqueue("gone", [_new(52, TaskOptions(result_ttl_ms=HOUR_MS // 2))]),
+    )
+    tokens = await _lease(propose, "gone", 2, "gone")
+    await _do(propose, Ack([AckItem(token, b"x") for token in tokens]))
+
+
+async def _settings(propose: Propose) -> None:
+    """Settings of queues, the quota, and schedules."""
+    settings = QueueChanges(
+        paused=True,
+        concurrency=3,
+        rate=Rate(5, 1_000, 2),
+        attempts_max=7,
+        tasks_max=1_000,
+        enqueue_rate=Rate(100, 1_000, 50),
+        fair_weights={"a": 3},
+    )
+    nightly = Schedule(
+        "nightly", payload(60), cron="5 4 * * *", timezone="Europe/Vienna", overlap=Overlap.SKIP
+    )
+    often = Schedule("often", payload(61), every_ms=60_000, jitter_ms=500, paused=True)
+    await _do(
+        propose,
+        SetQueue("set", settings),
+        Enqueue("set", [_new(53)]),
+        SetQueue("fair", QueueChanges(fair_weights={"a": 3})),
+        SetQuota(Quota(tasks_max=1_000_000, enqueue_rate=Rate(1_000, 1_000, 500))),
+        SetSchedule("often", often, TICK_AT_MS),
+    )
+    reply = await propose(SetSchedule("nightly", nightly, TICK_AT_MS))
+    assert isinstance(reply, Done) and reply.is_changed
+    fire = FireSchedule("nightly", reply.index, TICK_AT_MS, TICK_AT_MS + 60_000, _new(60))
+    await _do(propose, fire)
+
+
+async def _names(propose: Propose) -> None:
+    """Tasks with names, done, dead and waiting; a deleted queue."""
+    named = [_new(number, TaskOptions(name="invoice")) for number in (71, 72)]
+    call = NewTask(task_id(70), b"\x94\x01\xa4send\x90\x80")
+    await _do(
+        propose, Enqueue("named", [call, *named]), SetQueue("typo", QueueChanges(paused=True))
+    )
+    done, dead = await _lease(propose, "named", 2, "named")
+    await _do(
+        propose,
+        Ack([AckItem(done, b"\x05")]),
+        Fail([FailItem(dead, "no such customer", is_final=True)]),
+        DeleteQueue("typo"),
+    )
+
+
+async def _durable(propose: Propose) -> None:
+    """Steps, each kind of wait, unread signals, resumable tasks and debounced calls."""
+    await _do(propose, Enqueue("durable", _plain_tasks(range(90, 95))))
+    sleeper, approval, parent, dead, other = await _lease(propose, "durable", 5, "durable")
+    await _do(
+        propose,
+        Suspend([SuspendItem(sleeper, "cool-off", until_ms=TICK_AT_MS)]),
+        Suspend([SuspendItem(approval, "approval", HOUR_MS, signals=["approved", "rejected"])]),
+        Checkpoint(parent, "start", b"", [EnqueuePart("children", _plain_tasks([95, 96]))]),
+        Suspend([SuspendItem(parent, "join", tasks=[task_id(95), task_id(96)])]),
+        Checkpoint(dead, "charge", b"receipt"),
+        Checkpoint(dead, "ship", b"parcel"),
+        Enqueue("resumable", [_new(97, TaskOptions(depends_on=[task_id(93)]))]),
+        Enqueue("resumable", [_new(98, TaskOptions(depends_on=[task_id(94), task_id(97)]))]),
+        Fail([FailItem(each, "outage", is_final=True) for each in (dead, other)]),
+        Signal(task_id(95), "unread", b"early"),
+        Signal(task_id(96), "unread", b"early"),
+        Enqueue("debounced", [_new(number, _DEBOUNCED) for number in (100, 101)]),
+    )
+    (child,) = await _lease(propose, "children", 1, "child")
+    await _do(propose, Ack([AckItem(child, b"for the parent")]))
+
+
+async def _failures(propose: Propose, queue: str, first: int) -> None:
+    """Positions, notes, failed steps, a backoff, a wait that ended an attempt, and a divergence."""
+    await _do(propose, Enqueue(queue, _plain_tasks(range(first, first + 3))))
+    reply = await propose(ReplayLease([queue], 3, LEASE_MS, "worker@host", queue, 0, True))
+    backing_off, waiting, dead = [lease.token for lease in reply.leases]
+    caught = FailedStep("ship", 1, "OSError: no route", True, b"the exception")
+    await _do(
+        propose,
+        RecordFailures(backing_off, [caught]),
+        StartWaits([WaitItem(backing_off, "ship", HOUR_MS, is_backoff=True)]),
+        RecordStep(waiting, "refund", b"receipt", [], 2, b"digests", [caught]),
+        StartWaits([WaitItem(waiting, "approval", signals=["yes"], position=3, note=b"version")]),
+        RecordFailures(dead, [FailedStep("ship", 1, "OSError", False)], "approval", "skipped"),
+        Fail([FailItem(dead, "outage", is_final=True)]),
+    )
+
+
+async def _debounced(propose: Propose) -> None:
+    """Dead calls that newer ones have outdated, and a parked call with an inherited position."""
+    outdated = TaskOptions(debounce_key="document 8")
+    for number in (110, 111, 112):
+        await _do(propose, Enqueue("outdated", [_new(number, outdated)]))
+        (token,) = await _lease(propose, "outdated", 1, f"outdated-{number}")
+        await _do(propose, Fail([FailItem(token, "outage", is_final=True)]))
+    limited = TaskOptions(debounce_key="document 9", limit_key="printer")
+    await _do(propose, Enqueue("inherited", [_new(113, limited), _new(114), _new(115, limited)]))
+    await _lease(propose, "inherited", 1, "inherited")
+
+
+async def _recalled(propose: Propose) -> None:
+    """A task that has come back from the history, and one that is only held."""
+    await _do(propose, Enqueue("recalled", _plain_tasks([150, 151])), Cancel([task_id(150)]))
+    await _do(propose, Erase(task_id(150)))
+    # Only the evicted task's own sequence number is free, and the others are ignored.
+    tasks = [RecalledTask(task_id(150), x, "recalled", TaskState.CANCELLED) for x in range(1, 200)]
+    await _do(propose, RecallTasks([task_id(151)], tasks))
+
+
+async def _groups(propose: Propose) -> None:
+    """A home group with a spread queue, a preferred leader, and a retired extra group.
+
+    Readers of the fixture would try to connect to a group that is not retired.
+    """
+    retired = GroupEntry(1, "extra", ["127.0.0.1:1"], GroupState.RETIRED)
+    await _do(
+        propose,
+        SpreadQueue(SpreadSettings("spread", 0)),
+        PutGroup("installation", retired),
+        GroupSetQueue("spread", QueueChanges(attempts_max=2)),
+        PreferLeader("n1"),
+    )

@@ -1,0 +1,50 @@
+"""Records the current format of the history when it is run with `python -m`.
+
+The file of a format that was released must never be replaced.
+"""
+
+import gzip
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.support.fakes.recorded_history import OpenStore, Recording
+from tests.support.real_nodes.history import payload, traced
+from tests.support.state_machine.machines import task_id
+
+from raftq.history import database
+from raftq.history.messages import AddNote
+from raftq.protocol.commands import Ack, AckItem, Fail, FailItem, FireSchedule, SetSchedule
+from raftq.protocol.history import AttemptReport, Erase, ReportAttempts
+from raftq.protocol.options import NewTask, Schedule, TaskOptions
+from raftq.protocol.values import SetResult
+
+
+def path_of(version):
+    return Path(__file__).parents[2] / "fixtures" / f"history_{version}.sqlite.gz"
+
+
+def story():
+    """Return a recording with rows for every table. The stored history lacks its first entry."""
+    recording = Recording()
+    at_ms = recording.wall_at_ms
+    recording.apply(SetSchedule("nightly", Schedule("a", b"p", every_ms=1_000), at_ms))
+    recording.apply(FireSchedule("nightly", 1, at_ms, 0, NewTask(task_id(1), payload("report"))))
+    (lease,) = recording.lease()
+    report = ReportAttempts([AttemptReport(task_id(1), lease.token, "a", "connecting")])
+    recording.apply(Fail([FailItem(lease.token, traced("OSError", "no route"))]), report)
+    recording.apply(Ack([AckItem(recording.lease()[0].token, b"ready")]), wall_ms=100)
+    recording.finish([2], options=TaskOptions(depends_on=[task_id(1)]))
+    recording.finish([3, 4])
+    recording.apply(Erase(task_id(4)), SetResult("key", 0, b"value"))
+    return recording
+
+
+if __name__ == "__main__":
+    with TemporaryDirectory() as directory:
+        store = OpenStore(Path(directory))
+        for batch in story().batches[1:]:
+            store.write(batch)
+        store.add_note(AddNote("topic", b"note", 1))
+        store.db.close()
+        content = Path(directory, database.FILE_NAME).read_bytes()
+    path_of(database.FORMAT_VERSION).write_bytes(gzip.compress(content, mtime=0))

@@ -1,0 +1,90 @@
+"""Runs a released version of raftq alongside the current one.
+
+It is extracted from the git history and shares the installed dependencies.
+"""
+
+import io
+import os
+import subprocess
+import sys
+import sysconfig
+import tarfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from raftq.local_cluster import LocalCluster, NodeProcess
+
+COMMIT: Final = "32d3526"
+SECOND_COMMIT: Final = "2cbff38"
+THIRD_COMMIT: Final = "8a254926"
+_REPOSITORY: Final = Path(__file__).parents[3]
+_SOURCES: Final = ("cluster", "storage", "client")
+_ALONE: Final = "-S"
+"""This disables `site`, which would put the current version on the path."""
+
+
+@dataclass(frozen=True)
+class Release:
+    """A version that is unpacked in a directory."""
+
+    directory: Path
+
+    @property
+    def environment(self) -> Mapping[str, str]:
+        """The environment in which Python imports only this version."""
+        paths = [str(self.directory / each) for each in _SOURCES]
+        return {"PYTHONPATH": os.pathsep.join([*paths, sysconfig.get_path("purelib")])}
+
+    def start(self, program: Path, *arguments: str) -> subprocess.Popen[str]:
+        """Start a Python program that uses this version; the caller ends it."""
+        return subprocess.Popen(
+            [sys.executable, _ALONE, str(program), *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            env={**os.environ, **self.environment},
+        )
+
+
+def unpack(directory: Path, commit: str = COMMIT) -> Release:
+    """Unpack the released version; skips the test where the repository has no such history."""
+    archive = subprocess.run(
+        ["git", "-C", str(_REPOSITORY), "archive", "--format=tar", commit, *_SOURCES],
+        capture_output=True,
+        check=False,
+    )
+    if archive.returncode:
+        pytest.skip(f"no commit {commit} in the history here: {archive.stderr.decode().strip()}")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(directory)
+    return Release(directory)
+
+
+class UpgradableNode(NodeProcess):
+    """A node of the released version, until it is upgraded."""
+
+    def __init__(self, cluster: LocalCluster, number: int, release: Release) -> None:
+        super().__init__(cluster, number)
+        self._release: Release | None = release
+
+    @property
+    def is_old(self) -> bool:
+        return self._release is not None
+
+    def upgrade(self) -> None:
+        """Stop the node, and start the current version on its data directory."""
+        assert self.stop() == 0, self.last_words()
+        self._release = None
+        self.start()
+
+    def command(self) -> list[str]:
+        python, *arguments = super().command()
+        return [python, _ALONE, *arguments] if self.is_old else [python, *arguments]
+
+    def environment(self) -> dict[str, str]:
+        known = super().environment()
+        return known if self._release is None else {**known, **self._release.environment}

@@ -1,0 +1,216 @@
+"""Selects the next tasks, applies the limits, and grants leases."""
+
+from tests.support.state_machine.model.debounce import outdate_dead
+from tests.support.state_machine.model.limit_keys import has_slot, is_free, is_gone, park
+from tests.support.state_machine.model.lines import change, charge, first_of_line
+from tests.support.state_machine.model.moves import end, notify_children, take_out
+from tests.support.state_machine.model.world import (
+    EXPIRED,
+    LEASED,
+    READY,
+    SCHEDULED,
+    SlowLease,
+    SlowRequest,
+    SlowTask,
+    World,
+)
+
+from raftq.protocol import limits
+from raftq.protocol.commands import Lease, ReplayLease, WorkerLease
+from raftq.protocol.replies import Leased, LeasedTask
+
+
+def first_ready(world: World, queue: str) -> SlowTask | None:
+    """Return the next task of a queue, ignoring limits."""
+    heads = [
+        head
+        for priority in range(limits.PRIORITY_MAX + 1)
+        if (head := first_of_line(world, queue, priority))
+    ]
+    ageing_ms = world.settings(queue).ageing_ms
+    if not ageing_ms:
+        return min(heads, key=lambda head: head.priority, default=None)
+    return min(
+        heads,
+        key=lambda head: (head.ready_at_ms + head.priority * ageing_ms, head.priority),
+        default=None,
+    )
+
+
+def room(world: World, queue: str) -> int | None:
+    """Return how many tasks the queue's own limits admit now, or None for any number."""
+    settings = world.settings(queue)
+    if settings.paused:
+        return 0
+    rooms: list[int] = []
+    if settings.concurrency is not None:
+        held = world.where(lambda each: each.queue == queue and each.lease is not None)
+        rooms.append(max(0, settings.concurrency - len(held)))
+    found = world.queue(queue)
+    starts = None if found is None else found.starts.whole(world.wall_now_ms)
+    if starts is not None:
+        rooms.append(max(0, starts) + len(_resuming(world, queue)))
+    return min(rooms, default=None)
+
+
+def _resuming(world: World, queue: str) -> list[SlowTask]:
+    return world.where(lambda each: (each.state, each.queue) == (READY, queue) and each.is_resuming)
+
+
+def _has_no_token(world: World, queue: str) -> bool:
+    found = world.queue(queue)
+    return found is not None and found.starts.whole(world.wall_now_ms) == 0
+
+
+def leasable(world: World, queue: str) -> int:
+    """Return how many tasks of a queue could be leased now, but for limit keys."""
+    ready = world.where(lambda each: (each.state, each.queue) == (READY, queue))
+    its_room = room(world, queue)
+    return len(ready) if its_room is None else min(len(ready), its_room)
+
+
+def tokens_at_ms(world: World) -> list[int]:
+    """Return the times at which rate-limited queues with ready tasks get a token."""
+    now_ms = world.wall_now_ms
+    instants: list[int] = []
+    for queue in world.queues:
+        is_waited_for = any(each.state is READY for each in world.tasks if each.queue == queue.name)
+        wait_ms = queue.starts.wait_ms(1, now_ms)
+        if is_waited_for and wait_ms and not queue.settings.paused:
+            instants.append(now_ms + wait_ms)
+    return instants
+
+
+# ---------------------------------------------------------------- granting
+
+
+def lease(world: World, command: Lease) -> Leased:
+    for request in world.requests:
+        if (request.worker, request.request_id) == (command.worker, command.request_id):
+            found = [holder(world, token) for token in request.tokens]
+            return Leased([_leased(world, each) for each in found if each], is_repeat=True)
+    granted: list[SlowTask] = []
+    for queue in command.queues:
+        may_continue = _lease_from(world, queue, command, granted)
+        notify_children(world)
+        if not may_continue:
+            break
+    if granted:
+        _remember(world, command, [task.token for task in granted])
+    return Leased([_leased(world, task) for task in granted])
+
+
+def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask]) -> bool:
+    """Grant tasks of one queue, and return whether later queues may be tried."""
+    parked = 0
+    while len(granted) < command.count and parked < limits.PARKED_PER_COMMAND_MAX:
+        task = first_ready(world, queue)
+        if task is None or room(world, queue) == 0:
+            return True
+        if _has_no_token(world, queue):
+            task = min(_resuming(world, queue), key=lambda each: each.priority)
+        is_worker = isinstance(command, WorkerLease)
+        is_prefetch = is_worker and len(granted) >= command.count - command.prefetch
+        if is_prefetch and _queue_forbids_prefetch(world, queue):
+            return False
+        if _passes_over(world, task, command):
+            parked += 1
+            continue
+        crashed = task.crashes > 0 and task.history[-1].end in ("crashed", "lease ran out")
+        if is_prefetch and (crashed or _task_forbids_prefetch(world, task)):
+            return False
+        payload_bytes = sum(len(each.new.payload) for each in [*granted, task])
+        if granted and payload_bytes > limits.LEASE_REPLY_BYTES_MAX:
+            return True
+        _grant(world, task, command)
+        granted.append(task)
+        if is_worker and crashed:
+            return False
+    return True
+
+
+def _passes_over(world: World, task: SlowTask, command: Lease) -> bool:
+    """Take a task from its line if this lease must not get it, and return whether it must not."""
+    takes_steps = isinstance(command, WorkerLease) and command.takes_steps
+    is_capable = takes_steps and (isinstance(command, ReplayLease) or not task.needs_replay_lease)
+    if task.is_mid_run and not is_capable:
+        take_out(world, task)
+        task.not_before_at_ms = world.wall_now_ms + limits.PASSED_OVER_MS
+        change(world, task, SCHEDULED)
+    elif 0 < task.expires_at_ms <= world.wall_now_ms:  # It has resumed too late.
+        take_out(world, task)
+        end(world, task, EXPIRED)
+    elif not (has_slot if task.is_resuming else is_free)(world, task.limit_key):
+        park(world, task)
+    else:
+        return False
+    return True
+
+
+def _queue_forbids_prefetch(world: World, queue: str) -> bool:
+    settings = world.settings(queue)
+    is_limited = (settings.rate, settings.concurrency) != (None, None)
+    return is_limited or settings.crashes_max < limits.CRASHES_MAX
+
+
+def _task_forbids_prefetch(world: World, task: SlowTask) -> bool:
+    options = task.options
+    has_deadline = options.expires_at_ms or options.expires_after_ms
+    parents = world.where(lambda each: each.new.id in options.depends_on)
+    if options.on_parent_failure == "run" and not all(each.is_final for each in parents):
+        return True
+    return bool(has_deadline or options.crashes_max or world.limit(options.limit_key))
+
+
+def _grant(world: World, task: SlowTask, command: Lease) -> None:
+    tokens, task.is_resuming = 0 if task.is_resuming else 1, False
+    if not _has_no_token(world, task.queue):
+        charge(world, task)
+    change(world, task, LEASED)
+    outdate_dead(world, task)
+    world.tokens += 1
+    task.escaped_wait = None
+    task.token, task.ended_by, task.worker = world.tokens, None, command.worker
+    deadline_ms = world.lease_now_ms + command.lease_ms
+    task.lease = SlowLease(command.worker, deadline_ms, world.wall_now_ms)
+    if task.home_queue is None:  # Otherwise the lease is only for its check.
+        task.expires_at_ms = 0
+        limit = world.limit(task.limit_key)
+        if limit is not None:
+            limit.starts.take(tokens, world.wall_now_ms)
+        if task.limit_key is not None:
+            is_gone(world, task.limit_key, task.queue)
+    world.queue_made(task.queue).starts.take(tokens, world.wall_now_ms)
+
+
+def holder(world: World, token: int) -> SlowTask | None:
+    """Return the task that is leased under a token right now."""
+    held = world.where(lambda each: each.token == token and each.lease is not None)
+    return next((each for each in held if each.state is LEASED), None)
+
+
+def _leased(world: World, task: SlowTask) -> LeasedTask:
+    assert task.lease is not None
+    return LeasedTask(
+        task.new.id,
+        task.queue,
+        task.token,
+        task.failures + task.crashes + 1,
+        task.new.payload,
+        task.lease.deadline_ms - world.lease_now_ms,
+    )
+
+
+def _remember(world: World, command: Lease, tokens: list[int]) -> None:
+    requests = world.requests
+    requests.append(SlowRequest(command.worker, command.request_id, tokens, world.lease_now_ms))
+    own = [each for each in requests if each.worker == command.worker]
+    if len(own) > limits.LEASE_REQUESTS_KEPT_PER_WORKER:
+        requests.remove(own[0])
+    while (
+        len(world.requests) > limits.LEASE_REQUESTS_KEPT_MAX
+        or sum(len(each.tokens) for each in world.requests) > limits.LEASE_TOKENS_KEPT_MAX
+    ):
+        newest_first = [each.worker for each in reversed(world.requests)]
+        silent = max(set(newest_first), key=newest_first.index)
+        world.requests = [each for each in world.requests if each.worker != silent]
