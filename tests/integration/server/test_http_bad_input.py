@@ -22,12 +22,6 @@ LEASE = {"count": 1, "lease_ms": 30_000, "worker": "w"}
 MIB = 1024 * 1024
 
 
-@pytest.fixture(scope="module", autouse=True)
-def written(cluster):
-    """The first entry of a new cluster changes the state, and must precede every comparison."""
-    assert tasks(cluster.wait_leader(), one({"payload": "x"})).status in (200, 201)
-
-
 @pytest.fixture(autouse=True)
 def unchanged(cluster: LocalCluster, request: pytest.FixtureRequest) -> Iterator[None]:
     """After each bad input the state is the same on all nodes, and they still serve."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 from uuid import uuid4
 
+from raftq.core.state.state_hash import FIRST
 from raftq.local_cluster import LocalCluster, NodeProcess
 
 WAIT_SECONDS = 40.0
@@ -115,18 +116,22 @@ def follower_of(cluster: LocalCluster) -> NodeProcess:
 
 
 def state_hash(cluster: LocalCluster) -> str:
-    """Return the state hash, once all running nodes have applied the same."""
-    found: set[tuple[object, object]] = set()
+    """Return the state hash, once all running nodes have applied the same.
+
+    A new cluster is ready before it applies its first entry, which changes the hash. Waiting for
+    that entry makes the result comparable with a later one.
+    """
+    states: set[tuple[object, object]] = set()
 
     def agreed() -> bool:
         views = [node.view() for node in cluster.nodes if node.is_running]
-        found.clear()
-        found.update((view["applied_index"], view["state_hash"]) if view else (None, None)
-                     for view in views)  # fmt: skip
-        return len(found) == 1 and (None, None) not in found
+        states.clear()
+        states.update((view["applied_index"], view["state_hash"]) if view else (None, None)
+                      for view in views)  # fmt: skip
+        return len(states) == 1 and next(iter(states))[1] not in (None, f"{FIRST:016x}")
 
     wait_until(agreed, "nodes that agree")
-    return str(found.pop()[1])
+    return str(states.pop()[1])
 
 
 def heal(cluster: LocalCluster) -> None:
