@@ -156,7 +156,7 @@ def _attempt(
     os.fsync(target)
     metadata = {"bytes": received, **_verified(temporary)}
     if extra := response.getheader("Raftq-Extra-Groups"):
-        metadata["extra_groups"] = [int(each) for each in extra.split(",")]
+        metadata["extra_groups"] = [int(number) for number in extra.split(",")]
     return metadata
 
 

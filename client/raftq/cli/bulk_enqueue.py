@@ -64,7 +64,7 @@ def lines_to_enqueue(source: str | None, first: int | None) -> list[Line] | None
         if first is not None:
             output.abort("--jsonl-from needs --jsonl")
         return None
-    lines = [each for each in read_lines(source) if each.number >= (first or 1)]
+    lines = [line for line in read_lines(source) if line.number >= (first or 1)]
     if first is not None and not lines:
         output.abort(f"--jsonl-from is {first}, but the input ends before that line")
     return lines
@@ -98,8 +98,8 @@ def _validated(lines: Sequence[Line], make: MakeTask, base_id: UUID) -> list[_Li
     finally:
         bar.clear()
     if problems:
-        for each in problems:
-            output.notify(f"raftq: {each}")
+        for problem in problems:
+            output.notify(f"raftq: {problem}")
         invalid = output.counted(len(lines) - len(tasks), "invalid line")
         is_array = lines[0].text == b"["
         advice = "`jq -c '.[]'` converts a JSON array to JSON Lines" if is_array else ""
@@ -155,16 +155,16 @@ class _Upload:
     def _next_batch(self) -> Sequence[_LineTask]:
         batch = self._tasks[self._confirmed : self._confirmed + self._batch_tasks_max]
         size = 0
-        for index, each in enumerate(batch):
-            size += len(each.task.payload)
-            if index and (size > _BATCH_BYTES_MAX or each.queue != batch[0].queue):
+        for index, entry in enumerate(batch):
+            size += len(entry.task.payload)
+            if index and (size > _BATCH_BYTES_MAX or entry.queue != batch[0].queue):
                 return batch[:index]
         return batch
 
     async def _send(self, batch: Sequence[_LineTask]) -> None:
         self._uncertain = len(batch)
         try:
-            made = await self._client.enqueue_many(batch[0].queue, [each.task for each in batch])
+            made = await self._client.enqueue_many(batch[0].queue, [entry.task for entry in batch])
         except (RequestError, UnavailableError) as error:
             self._uncertain = 0
             # Smaller batches isolate the line that is rejected, or fit into the quota.
@@ -174,7 +174,7 @@ class _Upload:
             self._batch_tasks_max = max(len(batch) // 10, 1)
             return
         self._confirmed, self._uncertain = self._confirmed + len(batch), 0
-        self._created += sum(each.created for each in made)
+        self._created += sum(task.created for task in made)
         self._bar.clear()
         self._print(batch, made)
 

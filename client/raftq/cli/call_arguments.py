@@ -30,7 +30,7 @@ def with_line(
     """Add a line's arguments: an object has keyword arguments, and an array positional ones."""
     if isinstance(value, dict):
         named = cast("dict[str, object]", value)
-        return args, {**kwargs, **{name: Parsed(each) for name, each in named.items()}}
+        return args, {**kwargs, **{name: Parsed(item) for name, item in named.items()}}
     values = cast("list[object]", value) if isinstance(value, list) else [value]
     return [*args, *map(Parsed, values)], kwargs
 

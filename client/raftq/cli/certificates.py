@@ -125,15 +125,15 @@ def _builder(
 def _names(node: str, hosts: Sequence[str]) -> list[x509.GeneralName]:
     """Return the subject alternative names: the node id as a URI, and each host."""
     named = [node] if _DNS_NAME.match(node) else []
-    found: list[x509.GeneralName] = [x509.UniformResourceIdentifier(node_uri(node))]
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(node_uri(node))]
     for host in dict.fromkeys([*named, *hosts, *_LOCAL_HOSTS]):
         try:
-            found.append(x509.IPAddress(ip_address(host)))
+            names.append(x509.IPAddress(ip_address(host)))
         except ValueError:
             if not _DNS_NAME.match(host):
                 raise BadCertificate(f"{host!r} is neither a host name nor an address") from None
-            found.append(x509.DNSName(host))
-    return found
+            names.append(x509.DNSName(host))
+    return names
 
 
 def _usage(**wanted: bool) -> x509.KeyUsage:

@@ -163,7 +163,7 @@ def _checked(key: str, value: object, path: Path, text: str) -> str:
     shown = repr(value)
     if key == "addresses" and isinstance(value, list):
         listed = cast("list[object]", value)
-        if all(isinstance(each, str) for each in listed):
+        if all(isinstance(item, str) for item in listed):
             value = ",".join(map(str, listed))
             shown = repr(value)
     if not isinstance(value, str) or not value.strip():

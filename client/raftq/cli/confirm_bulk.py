@@ -91,10 +91,10 @@ def change_many(
     effect, where = descendants or (None, FilterKeywords())
 
     async def count(client: AsyncClient) -> tuple[int, int]:
-        found = await act(client, True)
-        if not found and queue is not None:
+        matched = await act(client, True)
+        if not matched and queue is not None:
             await require_queue(client, queue)
-        return found, await effect.affected(client, where) if effect and found else 0
+        return matched, await effect.affected(client, where) if effect and matched else 0
 
     total, affected = connected(options.address, options.timeout, count)
     also = (effect, affected) if effect and affected else None
@@ -202,7 +202,7 @@ def _keywords(allows_retrying: bool, values: dict[str, Any]) -> FilterKeywords:
     given = {name: value for name, value in values.items() if value not in (None, [])}
     with output.exit_on_error():
         if "states" in given:
-            words = [word.strip() for each in given["states"] for word in each.split(",")]
+            words = [word.strip() for text in given["states"] for word in text.split(",")]
             if allows_retrying and RETRYING in words:
                 given["states"] = [RETRYING, *states_of([x for x in words if x != RETRYING])]
             else:
@@ -252,7 +252,7 @@ def change_each(
     outcomes = connected(address, timeout, body)
     errors = [outcome for _, outcome in outcomes if isinstance(outcome, RaftqError)]
     if as_json:
-        output.print_json({"tasks": [_outcome_json(*each) for each in outcomes], **more})
+        output.print_json({"tasks": [_outcome_json(*pair) for pair in outcomes], **more})
     else:
         for id, outcome in outcomes:
             _print_outcome(id, outcome, alone=len(outcomes) == 1)

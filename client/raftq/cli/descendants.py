@@ -21,14 +21,14 @@ class Effect(StrEnum):
         try:
             if isinstance(tasks, Sequence):
                 size = limits.RESUMES_IDS_MAX
-                found = [
+                replies = [
                     await client.resumes(tasks[x : x + size]) for x in range(0, len(tasks), size)
                 ]
             else:
-                found = [await client.resumes(**tasks)]
+                replies = [await client.resumes(**tasks)]
         except UnknownMethod:  # Older nodes do not resume tasks.
             return 0
-        return sum(x.descendants if self is Effect.RESUME else x.resumable for x in found)
+        return sum(x.descendants if self is Effect.RESUME else x.resumable for x in replies)
 
     def text(self, count: int, modal: str = "will") -> str:
         what = "resume" if self is Effect.RESUME else "no longer be able to resume"

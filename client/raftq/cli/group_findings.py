@@ -24,8 +24,8 @@ def in_group(finding: Finding, number: int) -> Finding:
 
 def installation_findings(reports: Sequence[GroupReport]) -> Iterator[Finding]:
     for group in reports:
-        for each in (*_entry_findings(group, reports[0]), *_leader_findings(group, reports)):
-            yield in_group(each, group.number)
+        for finding in (*_entry_findings(group, reports[0]), *_leader_findings(group, reports)):
+            yield in_group(finding, group.number)
 
 
 def _entry_findings(group: GroupReport, home: GroupReport) -> Iterator[Finding]:
@@ -93,7 +93,7 @@ def _queue_findings(
 
 def _leader_findings(group: GroupReport, reports: Sequence[GroupReport]) -> Iterator[Finding]:
     preferred, prefer = group.preferred_leader, f"raftq group prefer {group.number}"
-    if group.status and preferred and preferred not in [each.id for each in group.status.nodes]:
+    if group.status and preferred and preferred not in [node.id for node in group.status.nodes]:
         text = f"its preferred leader {preferred} is not a member"
         yield Finding("preferred_leader", text, f"`{prefer} --none`", is_note=True)
     # Only the later of two groups is asked to move.

@@ -43,7 +43,7 @@ class GroupReport:
         """The members' native addresses or, if the group is silent, those that are listed."""
         if self.status is None:
             return list(self.entry.addresses) if self.entry else []
-        return [each.native_address for each in self.status.nodes if each.native_address]
+        return [node.native_address for node in self.status.nodes if node.native_address]
 
     @property
     def leader_host(self) -> str | None:
@@ -73,7 +73,7 @@ async def survey_groups(client: AsyncClient, timeout: float) -> list[GroupReport
     """Return a report for each listed group, beginning with the one that the client addresses."""
     table = await read_table(client, timeout)
     reports = [GroupReport(table.number, None), *(GroupReport(x.number, x) for x in table.groups)]
-    await asyncio.gather(*(_ask(client, each, timeout) for each in reports))
+    await asyncio.gather(*(_ask(client, report, timeout) for report in reports))
     return reports
 
 
@@ -94,8 +94,8 @@ async def _ask(client: AsyncClient, report: GroupReport, timeout: float) -> None
     directory, group = client._directory, client.group(number)
     try:
         report.status = await group.cluster()
-        voters = [each for each in report.status.nodes if each.is_voter and each.native_address]
-        report.hosts = {each.id: parse_address(each.native_address)[0] for each in voters}
+        voters = [node for node in report.status.nodes if node.is_voter and node.native_address]
+        report.hosts = {node.id: parse_address(node.native_address)[0] for node in voters}
         report.table = await directory.read(await directory.require(number, timeout), timeout)
         report.preferred_leader = report.table.preferred_leader
         report.queues = await group.queues()
@@ -108,10 +108,10 @@ def best_leader(group: GroupReport, reports: Iterable[GroupReport]) -> str | Non
 
     The current choice wins a tie. Returns None if the addresses show no host to choose between.
     """
-    others = [each for each in reports if each is not group]
-    shared = {host for each in others for host in each.hosts.values()} & {*group.hosts.values()}
+    others = [report for report in reports if report is not group]
+    shared = {host for report in others for host in report.hosts.values()} & {*group.hosts.values()}
     if not shared or len({*group.hosts.values()}) < 2:
         return None
-    leaders = Counter(each.leader_host for each in others)
+    leaders = Counter(report.leader_host for report in others)
     current = group.preferred_leader or group.leader
     return min(group.hosts, key=lambda node: (leaders[group.hosts[node]], node != current))

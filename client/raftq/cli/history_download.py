@@ -109,7 +109,7 @@ class _Download:
         except RaftqError as error:
             self._failures[source] = error.message
             return -1
-        return sum(max(min(each.through, self._header.index) - each.after, 0) for each in gaps)
+        return sum(max(min(gap.through, self._header.index) - gap.after, 0) for gap in gaps)
 
     async def _copy(self, source: str) -> None:
         self._target.seek(0)

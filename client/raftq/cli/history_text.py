@@ -53,23 +53,23 @@ def print_attempts(attempts: Sequence[Attempt | AttemptRecord], omitted_error: s
     now = times.now_ms()
     rows = [
         (
-            each.number,
-            toned(each.end),
-            safe(each.worker),
-            times.short_timestamp(each.began_at_ms),
-            times.span((each.ended_at_ms or now) - each.began_at_ms),
-            "" if each.error == omitted_error else error_line(each.error),
+            attempt.number,
+            toned(attempt.end),
+            safe(attempt.worker),
+            times.short_timestamp(attempt.began_at_ms),
+            times.span((attempt.ended_at_ms or now) - attempt.began_at_ms),
+            "" if attempt.error == omitted_error else error_line(attempt.error),
         )
-        for each in attempts
+        for attempt in attempts
     ]
     columns = ("attempt", "end", "worker", "started", "took", "error")
     output.print_table(columns, rows, drop=("started",), shorten=("worker",), cut_last=True)
 
 
 def print_logs(attempts: Sequence[AttemptRecord], *, all_logs: bool) -> None:
-    logged = [each for each in attempts if each.log]
-    for each in logged if all_logs else logged[-1:]:
-        lines = each.log.expandtabs().rstrip("\n").split("\n")
-        print(f"\nthe log of attempt {each.number}", *(f"  {safe(x)}" for x in lines), sep="\n")
+    logged = [attempt for attempt in attempts if attempt.log]
+    for attempt in logged if all_logs else logged[-1:]:
+        lines = attempt.log.expandtabs().rstrip("\n").split("\n")
+        print(f"\nthe log of attempt {attempt.number}", *(f"  {safe(x)}" for x in lines), sep="\n")
     if len(logged) > 1 and not all_logs:
         print(f"\n--all-logs shows the logs of {len(logged)} attempts")

@@ -43,8 +43,8 @@ def read_lines(source: str) -> list[Line]:
         output.abort(f"cannot read {source}: {error.strerror}")
     # Concatenated files have a byte order mark at the start of each part.
     texts = (
-        each.removeprefix(codecs.BOM_UTF8).strip()
-        for each in _as_utf8(data).removesuffix(_END_OF_FILE).splitlines()
+        raw.removeprefix(codecs.BOM_UTF8).strip()
+        for raw in _as_utf8(data).removesuffix(_END_OF_FILE).splitlines()
     )
     return [Line(number, text) for number, text in enumerate(texts, 1) if text]
 
@@ -54,7 +54,7 @@ def looks_like_json_lines(data: bytes) -> bool:
     texts = data.split(b"\n", 2)[:2]
     try:
         return len(texts) == 2 and all(
-            isinstance(Line(0, each).parse(), dict | list) for each in texts
+            isinstance(Line(0, text).parse(), dict | list) for text in texts
         )
     except InvalidRequest:
         return False

@@ -128,15 +128,15 @@ def with_options(
     own = inspect.signature(command, eval_str=True)
 
     # Avoid collisions with the command's own parameters.
-    keys = {each: f"{each}_" if each in own.parameters else each for each in options}
+    keys = {field: f"{field}_" if field in own.parameters else field for field in options}
 
     def wrapped(**given: Any) -> None:
         together = {field: given.pop(key) for field, key in keys.items()}
         command(**{name: read(together)}, **given)
 
     parameters: list[inspect.Parameter] = []
-    for each in own.parameters.values():
-        if each.name == name:
+    for parameter in own.parameters.values():
+        if parameter.name == name:
             parameters += [
                 inspect.Parameter(
                     keys[field],
@@ -147,7 +147,7 @@ def with_options(
                 for field, (annotation, default) in options.items()
             ]
         else:
-            parameters.append(each.replace(kind=inspect.Parameter.KEYWORD_ONLY))
+            parameters.append(parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY))
     wrapped.__name__ = command.__name__
     wrapped.__doc__ = command.__doc__
     wrapped.__annotations__ = {}

@@ -128,7 +128,7 @@ def error_sentence(error: "RaftqError") -> str:
 
 def print_json(value: object) -> None:
     text = json.dumps(value, ensure_ascii=False)
-    print(_CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text), flush=True)
+    print(_CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text), flush=True)
 
 
 def json_of(value: "Struct") -> dict[str, Any]:
@@ -144,7 +144,7 @@ def json_of(value: "Struct") -> dict[str, Any]:
 
     form = to_json(value)
     fields = {name: _to_builtins(getattr(form, name)) for name in form.__struct_fields__}
-    for name in [each for each in fields if f"{each}_base64" in fields]:
+    for name in [key for key in fields if f"{key}_base64" in fields]:
         data: bytes | None = getattr(value, name)
         fields[name] = None if data is None else data.decode(errors="replace")
         del fields[f"{name}_base64"]
@@ -155,7 +155,7 @@ def json_of(value: "Struct") -> dict[str, Any]:
         name: fields.pop(name, None)
         for name in ("cause", "replaced_by", "expires_unused_ms", "history_ms")
     }
-    return fields | {name: each for name, each in only_if_set.items() if each is not None}
+    return fields | {name: item for name, item in only_if_set.items() if item is not None}
 
 
 def _to_builtins(value: Any) -> Any:
@@ -164,7 +164,7 @@ def _to_builtins(value: Any) -> Any:
 
     if isinstance(value, list):
         items = cast("list[object]", value)
-        return [_to_builtins(each) for each in items]
+        return [_to_builtins(item) for item in items]
     if not isinstance(value, Struct):
         return to_builtins(value)
     given = to_builtins(value)
@@ -203,7 +203,7 @@ def printable(data: bytes) -> str:
 
 def safe(text: str) -> str:
     """Escape control characters, so that the text is one line and cannot control a terminal."""
-    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
 def print_fields(fields: Mapping[str, object]) -> None:
@@ -213,7 +213,7 @@ def print_fields(fields: Mapping[str, object]) -> None:
     for name, value in fields.items():
         text, tone = terminal.text_and_tone(value)
         lines = terminal.fold(text, None if width is None else width - indent)
-        shown = f"\n{' ' * indent}".join(terminal.paint(each, tone, sys.stdout) for each in lines)
+        shown = f"\n{' ' * indent}".join(terminal.paint(line, tone, sys.stdout) for line in lines)
         label = terminal.paint(name, "dim", sys.stdout) + " " * (indent - len(name))
         print((label + shown).rstrip())
 

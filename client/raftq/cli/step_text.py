@@ -28,18 +28,18 @@ def signal_names(wait: Wait) -> str:
     return " or ".join(map(safe, wait.signals))
 
 
-def wait_fields(found: StepList) -> dict[str, object]:
+def wait_fields(steps: StepList) -> dict[str, object]:
     """Return the fields that describe what a suspended task waits for, and until when."""
-    wait, until_ms = found.wait, found.wait_until_ms
+    wait, until_ms = steps.wait, steps.wait_until_ms
     if wait is None:
         return {}
     return {
-        "waits for": _awaited(found, wait),
+        "waits for": _awaited(steps, wait),
         "until": "no timeout" if until_ms is None else times.timestamp(until_ms, times.now_ms()),
     }
 
 
-def _awaited(found: StepList, wait: Wait) -> str:
+def _awaited(steps: StepList, wait: Wait) -> str:
     if wait.is_backoff:
         return f"the next try of the step {safe(wait.name)}"
     events = [f"the signal {signal_names(wait)}"] if wait.signals else []
@@ -47,29 +47,29 @@ def _awaited(found: StepList, wait: Wait) -> str:
     if tasks and wait.is_first:
         events.append(f"any of {len(tasks):,} tasks" if len(tasks) > 1 else "1 task")
     elif tasks:
-        unfinished = tasks - {each.id for each in found.children}
+        unfinished = tasks - {child.id for child in steps.children}
         events.append(f"{len(unfinished):,} of {counted(len(tasks), 'task')}")
     return f"{' or '.join(events) or 'the end of its sleep'}, in the step {safe(wait.name)}"
 
 
-def print_steps(found: StepList, state: TaskState | None) -> None:
+def print_steps(steps: StepList, state: TaskState | None) -> None:
     """Print the tables of steps and of unread signals. `state` is None for an evicted task."""
     may_replay = state is not None and state not in TERMINAL_STATES
-    if found.steps or found.failures:
+    if steps.steps or steps.failures:
         print()
-        last = "value or error" if found.failures else "value"
-        columns, rows = ("step", "outcome", "recorded", last), list(_rows(found, may_replay))
+        last = "value or error" if steps.failures else "value"
+        columns, rows = ("step", "outcome", "recorded", last), list(_rows(steps, may_replay))
         output.print_table(columns, rows, drop=("recorded",), shorten=("step",), cut_last=True)
-    if may_replay and any(map(_reaches_task_again, found.failures)):
+    if may_replay and any(map(_reaches_task_again, steps.failures)):
         print("\nA replayed failure is repeated without running its step.")
         if state is TaskState.DEAD:
             print("To run a step again, with all later ones:")
-            print(f"    raftq task retry {found.uuid} --from-step STEP")
-    if found.signals:
+            print(f"    raftq task retry {steps.uuid} --from-step STEP")
+    if steps.signals:
         print()
         unread = [
-            (safe(each.name), times.short_timestamp(each.at_ms), _value(each.value))
-            for each in found.signals
+            (safe(signal.name), times.short_timestamp(signal.at_ms), _value(signal.value))
+            for signal in steps.signals
         ]
         output.print_table(("unread signal", "received", "value"), unread, cut_last=True)
 
@@ -78,18 +78,18 @@ def _reaches_task_again(failure: FailedStep) -> bool:
     return failure.is_replayed and not was_retried(failure.error)
 
 
-def _in_order(found: StepList) -> list[RecordedStep | FailedStep]:
+def _in_order(steps: StepList) -> list[RecordedStep | FailedStep]:
     """Merge steps and failures by position. A step without one follows those listed before it."""
-    placed: list[tuple[int, RecordedStep | FailedStep]] = [(x.position, x) for x in found.failures]
+    placed: list[tuple[int, RecordedStep | FailedStep]] = [(x.position, x) for x in steps.failures]
     highest = 0
-    for step in found.steps:
+    for step in steps.steps:
         highest = max(highest, step.position)
         placed.append((step.position or highest, step))
     return [record for _, record in sorted(placed, key=lambda pair: pair[0])]
 
 
-def _rows(found: StepList, may_replay: bool) -> Iterator[tuple[object, ...]]:
-    records = _in_order(found)
+def _rows(steps: StepList, may_replay: bool) -> Iterator[tuple[object, ...]]:
+    records = _in_order(steps)
     newest = {record.name: record for record in records}
 
     def row(record: RecordedStep | FailedStep) -> tuple[object, ...]:

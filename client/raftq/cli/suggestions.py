@@ -27,7 +27,7 @@ async def home_queues(client: AsyncClient) -> list[QueueStatus]:
 
 async def require_queue(client: AsyncClient, name: str, *, advice: str = "") -> None:
     """Exit with status 3, suggesting a similar name, if the queue does not exist."""
-    names = [each.queue for each in await home_queues(client)]
+    names = [queue.queue for queue in await home_queues(client)]
     if name not in names:
         no_queue(name, names, advice=advice)
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Final, NamedTuple, cast
 
 from raftq.cli.config_file import client_settings
@@ -34,19 +35,19 @@ async def survey(addresses: str, nodes: Sequence[str] = ()) -> Survey:
     settings = client_settings(addresses, os.environ)
     secrets = settings.dial_settings(os.environ)
     given = parse_addresses(nodes or settings.addresses.value or "")
-    responses = await asyncio.gather(*(_query_node(each, secrets) for each in given))
-    answers = [each for each in responses if isinstance(each, ClusterStatus)]
-    remaining = {node.id: node.native_address for each in answers for node in each.nodes}
-    for each in answers:
-        remaining.pop(each.node, None)
+    responses = await asyncio.gather(*(_query_node(address, secrets) for address in given))
+    answers = [response for response in responses if isinstance(response, ClusterStatus)]
+    remaining = {node.id: node.native_address for answer in answers for node in answer.nodes}
+    for answer in answers:
+        remaining.pop(answer.node, None)
     if answers and not remaining and not nodes and settings.addresses.origin == "default":
         responses = [*answers]  # The default assumes three nodes, but this cluster has fewer.
-    further = {parse_addresses(each)[0] for each in remaining.values() if each} - set(given)
-    responses += await asyncio.gather(*(_query_node(each, secrets) for each in sorted(further)))
-    answers = [each for each in responses if isinstance(each, ClusterStatus)]
-    found = [*_split_findings(answers), *(finding for each in answers for finding in each.findings)]
-    found += [each for each in responses if isinstance(each, Finding)]
-    return Survey(answers, list(dict.fromkeys(found)))
+    further = {parse_addresses(native)[0] for native in remaining.values() if native} - set(given)
+    responses += await asyncio.gather(*(_query_node(node, secrets) for node in sorted(further)))
+    answers = [response for response in responses if isinstance(response, ClusterStatus)]
+    findings = [*_split_findings(answers), *chain(*(answer.findings for answer in answers))]
+    findings += [response for response in responses if isinstance(response, Finding)]
+    return Survey(answers, list(dict.fromkeys(findings)))
 
 
 async def _query_node(address: Address, secrets: ClientCredentials) -> ClusterStatus | Finding:
@@ -61,13 +62,13 @@ async def _query_node(address: Address, secrets: ClientCredentials) -> ClusterSt
             connection.close()
     except (RaftqError, TimeoutError) as error:
         text, where = str(error) or "no answer", address_text(address)
-        advice = next(each for fragment, each in _ADVICE.items() if fragment in text)
+        advice = next(hint for fragment, hint in _ADVICE.items() if fragment in text)
         code = "forbidden" if isinstance(error, Forbidden) else "no_answer"
         return Finding(code, text if where in text else f"{where}: {text}", advice)
 
 
 def _split_findings(answers: Iterable[ClusterStatus]) -> Iterator[Finding]:
-    clusters = {(each.node, each.cluster_id[:8]) for each in answers if each.cluster_id}
+    clusters = {(answer.node, answer.cluster_id[:8]) for answer in answers if answer.cluster_id}
     if len({cluster for _, cluster in clusters}) > 1:
         which = ", ".join(f"{node} to {cluster}" for node, cluster in sorted(clusters))
         advice = "`raftq backup` each, stop all, and `raftq restore` the right one for all members"

@@ -35,59 +35,59 @@ _REASON_TIMES: Final = {
 """The details of a reason that are timestamps, with their labels."""
 
 
-def task_fields(found: TaskStatus) -> dict[str, object]:
+def task_fields(task: TaskStatus) -> dict[str, object]:
     """Return the fields that `raftq task show` prints."""
     now = times.now_ms()
     fields: dict[str, object] = {
-        "id": str(UUID(bytes=found.id)),
-        "name": safe(found.name or ""),
-        "queue": found.queue,
-        "state": toned(found.state),
-        "priority": found.priority,
-        "attempts": f"{found.attempts} ({found.failures} failed of {found.attempts_max}, "
-        f"{found.crashes} crashed)",
-        "token": found.token,
-        "worker": safe(found.worker or ""),
-        "enqueued": times.timestamp(found.enqueued_at_ms, now),
+        "id": str(UUID(bytes=task.id)),
+        "name": safe(task.name or ""),
+        "queue": task.queue,
+        "state": toned(task.state),
+        "priority": task.priority,
+        "attempts": f"{task.attempts} ({task.failures} failed of {task.attempts_max}, "
+        f"{task.crashes} crashed)",
+        "token": task.token,
+        "worker": safe(task.worker or ""),
+        "enqueued": times.timestamp(task.enqueued_at_ms, now),
     }
-    if found.not_before_at_ms > found.enqueued_at_ms:
-        fields["not before"] = times.timestamp(found.not_before_at_ms, now)
-    if found.leased_at_ms is not None:
-        fields["leased"] = times.timestamp(found.leased_at_ms, now)
-    if found.finished_at_ms is not None:
-        fields["finished"] = times.timestamp(found.finished_at_ms, now)
-    if found.lag_ms is not None:
-        fields["stale"] = f"by up to {times.span(found.lag_ms)}"
-    if found.progress is not None:
-        fields["progress"] = value_text(found, found.progress)
-    if found.result is not None or found.state == "done":
-        fields["result"] = None if found.result is None else value_text(found, found.result)
-    if found.options is not None:
-        fields |= options_fields(found.options)
-    if found.cause is not None:
-        cause = found.cause
+    if task.not_before_at_ms > task.enqueued_at_ms:
+        fields["not before"] = times.timestamp(task.not_before_at_ms, now)
+    if task.leased_at_ms is not None:
+        fields["leased"] = times.timestamp(task.leased_at_ms, now)
+    if task.finished_at_ms is not None:
+        fields["finished"] = times.timestamp(task.finished_at_ms, now)
+    if task.lag_ms is not None:
+        fields["stale"] = f"by up to {times.span(task.lag_ms)}"
+    if task.progress is not None:
+        fields["progress"] = value_text(task, task.progress)
+    if task.result is not None or task.state == "done":
+        fields["result"] = None if task.result is None else value_text(task, task.result)
+    if task.options is not None:
+        fields |= options_fields(task.options)
+    if task.cause is not None:
+        cause = task.cause
         began = f"task {UUID(bytes=cause.id)} of queue {cause.queue} is {cause.state}"
         fields["because"] = f"{began}: {error_line(cause.error)}" if cause.error else began
-    fields |= cancellation_fields(found)
+    fields |= cancellation_fields(task)
     return {name: value for name, value in fields.items() if value not in (None, "")} | (
         {"result": fields["result"]} if "result" in fields else {}
     )
 
 
-def cancellation_fields(found: TaskStatus | TaskReport) -> dict[str, object]:
+def cancellation_fields(task: TaskStatus | TaskReport) -> dict[str, object]:
     """Return the fields of a cancelled task whose work may still be done."""
-    if found.is_resumable:
+    if task.is_resumable:
         return {"resumes": "if its dead ancestor is retried"}
-    return {"replaced by": UUID(bytes=found.replaced_by)} if found.replaced_by else {}
+    return {"replaced by": UUID(bytes=task.replaced_by)} if task.replaced_by else {}
 
 
 def toned(state: str) -> Toned:
     return Toned(state, _TONES.get(state, "plain"))
 
 
-def value_text(found: TaskStatus | TaskReport, stored: bytes) -> str:
+def value_text(task: TaskStatus | TaskReport, stored: bytes) -> str:
     """Format a task's result or progress, decoding it if an App wrote it."""
-    value = envelope.json_value(stored) if found.is_call else None
+    value = envelope.json_value(stored) if task.is_call else None
     return safe(stored.decode(errors="backslashreplace") if value is None else repr(value))
 
 
@@ -134,7 +134,7 @@ def _option(name: str, value: object) -> object:
 
 def reason_text(reason: Reason) -> str:
     """Format a reason from `why`, with hyphenated ids and readable times."""
-    text = _HEX_ID.sub(lambda found: str(UUID(found[0])), safe(reason.text))
+    text = _HEX_ID.sub(lambda match: str(UUID(match[0])), safe(reason.text))
     now = times.now_ms()
     for name, word in _REASON_TIMES.items():
         at_ms = reason.facts.get(name)
@@ -162,8 +162,8 @@ def call_json(payload: bytes | None) -> dict[str, object]:
 
     decoded = {
         "task": call.name,
-        "args": [shown(*each) for each in enumerate(call.args)],
-        "kwargs": {name: shown(name, each) for name, each in call.kwargs.items()},
+        "args": [shown(*pair) for pair in enumerate(call.args)],
+        "kwargs": {name: shown(name, value) for name, value in call.kwargs.items()},
         "headers": call.extras.headers,
     }
     return {"call": decoded, "payload_base64": None if secret else stored}
@@ -178,5 +178,5 @@ def call_fields(payload: bytes | None) -> dict[str, object]:
         return {"payload": printable(payload)}
     fields: dict[str, object] = {"call": envelope.call_text(payload)}
     if headers := call.extras.headers:
-        fields["headers"] = safe(", ".join(f"{name}={each!r}" for name, each in headers.items()))
+        fields["headers"] = safe(", ".join(f"{name}={value!r}" for name, value in headers.items()))
     return fields

@@ -82,7 +82,7 @@ def fold(line: str, width: int | None, indent: str = "") -> list[str]:
         break_long_words=False,
         break_on_hyphens=False,
     )
-    return [each.replace("\0", " ") for each in lines] or [""]
+    return [part.replace("\0", " ") for part in lines] or [""]
 
 
 class _Column:
@@ -90,10 +90,10 @@ class _Column:
 
     def __init__(self, name: str, values: Sequence[object]) -> None:
         self.name = name
-        self.shown = [text_and_tone(each) for each in (Toned(name, "dim"), *values)]
+        self.shown = [text_and_tone(value) for value in (Toned(name, "dim"), *values)]
         self.width = max(cells(text) for text, _ in self.shown)
         self.is_empty = not any(text for text, _ in self.shown[1:])
-        kinds = {type(each.value if isinstance(each, Toned) else each) for each in values}
+        kinds = {type(value.value if isinstance(value, Toned) else value) for value in values}
         self._is_number = not self.is_empty and kinds <= {int, float, type(None)}
 
     def cell(self, row: int, stream: TextIO) -> str:
@@ -128,7 +128,7 @@ def table_lines(
                 note.width, below = width - len(GAP), note
     lines: list[str] = []
     for row in range(len(rows) + 1):
-        lines.append(GAP.join(each.cell(row, stream) for each in columns).rstrip())
+        lines.append(GAP.join(column.cell(row, stream) for column in columns).rstrip())
         if row and below is not None and below.shown[row][0]:
             lines.append(GAP + below.cell(row, stream).rstrip())
     return lines
@@ -137,14 +137,14 @@ def table_lines(
 def _fitted(
     columns: list[_Column], width: int, drop: Sequence[str], shorten: Sequence[str]
 ) -> list[_Column]:
-    kept = [each for each in columns if not (each.is_empty and each.name in drop)]
+    kept = [column for column in columns if not (column.is_empty and column.name in drop)]
     for name in drop:
-        spare = sum(max(each.width - _NAME_WIDTH, 0) for each in kept if each.name in shorten)
+        spare = sum(max(column.width - _NAME_WIDTH, 0) for column in kept if column.name in shorten)
         if _total(kept) - spare > width:
-            kept = [each for each in kept if each.name != name]
-    names = [each for each in kept if each.name in shorten]
+            kept = [column for column in kept if column.name != name]
+    names = [column for column in kept if column.name in shorten]
     while names and _total(kept) > width:
-        widest = max(names, key=lambda each: each.width)
+        widest = max(names, key=lambda column: column.width)
         if widest.width <= _NAME_WIDTH_MIN:
             break
         widest.width -= 1
@@ -152,4 +152,4 @@ def _fitted(
 
 
 def _total(columns: Sequence[_Column]) -> int:
-    return sum(each.width for each in columns) + len(GAP) * (len(columns) - 1)
+    return sum(column.width for column in columns) + len(GAP) * (len(columns) - 1)

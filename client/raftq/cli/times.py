@@ -13,13 +13,13 @@ _UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "m"), (1, "s"))
 def read_timestamp(text: str) -> datetime:
     """Parse an ISO 8601 timestamp. Without an offset, it is in local time."""
     try:
-        found = datetime.fromisoformat(text.strip())
+        parsed = datetime.fromisoformat(text.strip())
     except ValueError:
         raise InvalidRequest(
             f"invalid timestamp {text!r}: expected ISO 8601, such as '2026-12-24T18:00' "
             "(local time) or '2026-12-24T18:00+01:00'"
         ) from None
-    return found.astimezone() if found.tzinfo is None else found
+    return parsed.astimezone() if parsed.tzinfo is None else parsed
 
 
 def read_past(text: str) -> datetime:

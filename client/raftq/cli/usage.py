@@ -77,11 +77,11 @@ def command_line_with(values: Mapping[str, str]) -> str:
 
 def with_option_name(sentence: str) -> str:
     """If a message starts with a Python keyword argument, replace that with the option as typed."""
-    found = re.match(r"[a-z_]+(?=: | is | must )", sentence)
+    match = re.match(r"[a-z_]+(?=: | is | must )", sentence)
     for word in ARGUMENTS.get():
         option = word.partition("=")[0]
-        if found and option.startswith("--") and spelling(option[2:]) == spelling(found[0]):
-            return option + sentence[found.end() :]
+        if match and option.startswith("--") and spelling(option[2:]) == spelling(match[0]):
+            return option + sentence[match.end() :]
     return sentence
 
 
@@ -92,7 +92,7 @@ def explain(error: CommandLineError) -> tuple[str, str]:
     advice = f"see `{command} --help`"
     option: str = getattr(error, "option_name", "")
     if context is not None and hasattr(error, "possibilities"):
-        known = [name for each in context.command.params for name in each.opts]
+        known = [name for param in context.command.params for name in param.opts]
         return f"there is no option {option}{option_hint(option, known)}", advice
     sentence = " ".join(error.format_message().split())
     for pattern, phrase in _PHRASES:

@@ -64,7 +64,7 @@ _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     },
 }
 """Help panel → command name → (module and attribute, one-line summary)."""
-_COMMANDS: Final = {name: place for each in _GROUPS.values() for name, (place, _) in each.items()}
+_COMMANDS: Final = {name: place for panel in _GROUPS.values() for name, (place, _) in panel.items()}
 
 
 def build(only: str | None = None) -> typer.Typer:
@@ -128,7 +128,7 @@ def run(arguments: Sequence[str]) -> None:
     usage.ARGUMENTS.set(arguments)
     if list(arguments[:2]) == ["worker", "list"]:
         arguments = ["worker list", *arguments[2:]]  # Any other second word names an App.
-    first = usage.spelling(next((each for each in arguments if each != "--"), ""))
+    first = usage.spelling(next((word for word in arguments if word != "--"), ""))
     if first in _COMMANDS:
         app = build(first)
     else:

@@ -114,26 +114,26 @@ def _save(
     from raftq.cli.backup_download import Choice, download
 
     history_file = file.parent / f"{file.name}.history"
-    for each in (file, history_file) if history else (file,):
-        if each.exists() and not overwrite:
-            output.notify(f"raftq: {each} exists; choose another file or pass --overwrite")
+    for path in (file, history_file) if history else (file,):
+        if path.exists() and not overwrite:
+            output.notify(f"raftq: {path} exists; choose another file or pass --overwrite")
             raise typer.Exit(output.EXIT_USAGE)
     with output.exit_on_error():
         deadline = time.monotonic() + seconds(timeout)
 
     async def status(client: AsyncClient) -> ClusterStatus:
-        found = await client.cluster()
+        cluster = await client.cluster()
         has_groups = group is not None or client._directory.has_groups
         if has_groups and consistency is Consistency.LINEARIZABLE:
             await client.groups()  # This fails early if the group has lost its majority.
-        return found
+        return cluster
 
     def choose() -> Choice:
         if http:
             return [http]
-        found = connected(address, timeout, status, group=group)
+        cluster = connected(address, timeout, status, group=group)
         # Prefer followers, to keep the load off the leader.
-        nodes = sorted(found.nodes, key=lambda node: node.role != "follower")
+        nodes = sorted(cluster.nodes, key=lambda node: node.role != "follower")
         return [node.http_address for node in nodes if node.reachable and node.http_address]
 
     def complete(metadata: dict[str, object]) -> dict[str, object]:

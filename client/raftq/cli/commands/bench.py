@@ -92,7 +92,7 @@ def bench(
     switches = {"--framework": framework, "--list": names, "--json": as_json}
     command = module_command("raftq.selftest.bench")
     command += [f"{flag}={value}" for flag, value in values.items() if value is not None]
-    command += [f"--case={each}" for each in case or []]
-    command += [f"--set={each}" for each in setting or []]
+    command += [f"--case={name}" for name in case or []]
+    command += [f"--set={pair}" for pair in setting or []]
     command += [flag for flag, is_on in switches.items() if is_on]
     os.execv(sys.executable, command)  # Signals then reach the program, which stops its nodes.

@@ -104,7 +104,7 @@ def call(
     with output.exit_on_error():
         args, kwargs = split_words(words or [])
         given = {"queue": queue, "id": id, "priority": priority, "delay": delay}
-        options: dict[str, Any] = {key: each for key, each in given.items() if each is not None}
+        options: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
         if at:
             options["not_before"] = times.read_timestamp(at)
         wait_seconds = seconds(wait or 0)
@@ -188,18 +188,18 @@ def _unvalidated(
     kwargs: Mapping[str, Given],
     options: dict[str, Any],
 ) -> NewTask:
-    named = {key: json_or_text(each) for key, each in kwargs.items()}
-    payload = call_payload(name, [json_or_text(each) for each in args], named)
+    named = {key: json_or_text(word) for key, word in kwargs.items()}
+    payload = call_payload(name, [json_or_text(word) for word in args], named)
     return client.new_task(payload, **_without_queue(options))
 
 
 def _without_queue(options: dict[str, Any]) -> dict[str, Any]:
-    return {key: each for key, each in options.items() if key != "queue"}
+    return {key: value for key, value in options.items() if key != "queue"}
 
 
 async def _only_queue(client: AsyncClient) -> str:
     workers = await client.group(HOME).workers()  # Every worker announces itself there.
-    queues = {name for each in workers if each.about for name in each.about.queues}
+    queues = {name for worker in workers if worker.about for name in worker.about.queues}
     if len(queues) != 1:
         why = f"workers serve {', '.join(sorted(queues))}" if queues else "no worker is running"
         raise InvalidRequest(
@@ -219,7 +219,7 @@ def _scheduled_call(name: str, schedule: Schedule) -> Envelope | bytes:
 async def _set(
     client: AsyncClient, name: str, wanted: Schedule, *, may_replace: bool, as_json: bool
 ) -> None:
-    stored = {} if may_replace else {each.name: each.schedule for each in await client.schedules()}
+    stored = {} if may_replace else {row.name: row.schedule for row in await client.schedules()}
     existing = stored.get(name, wanted)
     if _scheduled_call(name, existing) != _scheduled_call(name, wanted):
         output.abort(

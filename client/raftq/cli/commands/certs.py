@@ -36,8 +36,8 @@ def new(
     overwritten. Each node needs ca.crt and its own two files. Do not copy ca.key to the nodes.
     """
     hosts: dict[str, list[str]] = {}
-    for each in node:
-        name, _, listed = each.partition("=")
+    for spec in node:
+        name, _, listed = spec.partition("=")
         require_name("node", name)
         if name == _CA or name in hosts:
             output.abort(

@@ -47,19 +47,19 @@ def status(
             reasons = [] if group else (await survey(address)).findings
             if len(reasons) < 2:
                 raise
-            lines = "".join(f"\n  {each.text}" for each in reasons)
+            lines = "".join(f"\n  {reason.text}" for reason in reasons)
             raise type(error)(f"no node answers:{lines}") from None
 
-    found = connected(address, timeout, body, group=group)
-    _show(found, as_json=as_json)
-    for each in [in_group(x, group) if group else x for x in found.findings]:
-        if not (as_json and each.is_note):
-            output.notify(finding_text(each))
-    if not found.findings:  # Older nodes report no findings.
-        for node in found.nodes:
+    cluster = connected(address, timeout, body, group=group)
+    _show(cluster, as_json=as_json)
+    for finding in [in_group(x, group) if group else x for x in cluster.findings]:
+        if not (as_json and finding.is_note):
+            output.notify(finding_text(finding))
+    if not cluster.findings:  # Older nodes report no findings.
+        for node in cluster.nodes:
             if node.trouble:
                 output.notify(f"{node.id}: {node.trouble}")
-    if found.leader is None:
+    if cluster.leader is None:
         raise typer.Exit(output.EXIT_UNAVAILABLE)
 
 
@@ -76,10 +76,10 @@ def add(
 
     The node becomes a voter when it has caught up. The command is idempotent.
     """
-    found = connected(
+    cluster = connected(
         address, timeout, lambda client: client.add_member(node, peer_address), group=group
     )
-    _show(found, as_json=as_json)
+    _show(cluster, as_json=as_json)
 
 
 @app.command()
@@ -99,7 +99,7 @@ def remove(
     """
 
     async def body(client: AsyncClient) -> ClusterStatus:
-        members = [each.id for each in (await client.cluster()).nodes]
+        members = [member.id for member in (await client.cluster()).nodes]
         if node not in members and not if_member:
             text = f"{node} is not a member; the members are {', '.join(members)}"
             output.abort(text, code=output.EXIT_NOT_FOUND)
@@ -119,10 +119,10 @@ def transfer_leader(
     group: Group = None,
 ) -> None:
     """Transfer leadership to another voter."""
-    found = connected(
+    cluster = connected(
         address, timeout, lambda client: client.transfer_leadership(node), group=group
     )
-    _show(found, as_json=as_json)
+    _show(cluster, as_json=as_json)
 
 
 @app.command("reset-time")
@@ -136,15 +136,16 @@ def reset_time(
     )
 
 
-def _show(found: ClusterStatus, *, as_json: bool) -> None:
-    fields = output.json_of(found)
+def _show(cluster: ClusterStatus, *, as_json: bool) -> None:
+    fields = output.json_of(cluster)
     if as_json:
         output.print_json(fields)
         return
     del fields["nodes"], fields["findings"], fields["time_ahead_ms"], fields["disk_free_bytes"]
-    output.print_fields(fields | {"leader": found.leader or Toned("none", "bad")})
+    output.print_fields(fields | {"leader": cluster.leader or Toned("none", "bad")})
     print()
-    rows = [(x.id, _role(x), x.native_address, x.http_address, x.peer_address) for x in found.nodes]
+    nodes = cluster.nodes
+    rows = [(x.id, _role(x), x.native_address, x.http_address, x.peer_address) for x in nodes]
     output.print_table(_COLUMNS, rows, drop=("http", "peer"))
 
 

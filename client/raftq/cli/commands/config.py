@@ -23,17 +23,15 @@ def show(address: Addresses = "", as_json: AsJson = False) -> None:
         settings = client_settings(address, os.environ)
     except RaftqError as error:
         output.fail(error)
-    found: dict[str, SourcedValue] = {
+    shown: dict[str, SourcedValue] = {
         "addresses": settings.addresses,
         "token_file": settings.token_file,
         "tls_ca": settings.tls_ca,
     }
     if address_map := settings.url.options.get("address_map"):
-        found["address_map"] = SourcedValue(address_map, f"the URL in {settings.addresses.origin}")
+        shown["address_map"] = SourcedValue(address_map, f"the URL in {settings.addresses.origin}")
+    rows = [(key, setting.value, setting.origin) for key, setting in shown.items()]
     if as_json:
-        output.print_json(
-            {key: {"value": each.value, "from": each.origin} for key, each in found.items()}
-        )
+        output.print_json({key: {"value": value, "from": origin} for key, value, origin in rows})
     else:
-        rows = [(key, each.value, each.origin) for key, each in found.items()]
         output.print_table(("key", "value", "from"), rows)

@@ -134,16 +134,16 @@ def _print_instructions(
 ) -> None:
     cluster = clusters[0]
     if as_json:
-        groups = [{"group": number, **_fields(each)} for number, each in enumerate(clusters)]
+        groups = [{"group": number, **_fields(group)} for number, group in enumerate(clusters)]
         output.print_json(_fields(cluster) | ({"groups": groups} if clusters[1:] else {}))
         return
     leader = cluster.wait_leader()
     http = cluster.nodes[0].http
     print(f"{len(cluster.nodes)} nodes are running, {leader.id} leads. Ctrl-C stops them.\n")
-    for number, each in enumerate(clusters):
+    for number, group in enumerate(clusters):
         if number:
             print(f"\nGroup {number} shares the queues of `App(spread=[...])`:\n")
-        for node in each.nodes:
+        for node in group.nodes:
             addresses = f"native {node.native}  http http://{node.http}"
             print(f"  {node.id}  pid {node.pid}  {addresses}  log {node.log}")
     print(
@@ -228,7 +228,9 @@ class NodeRestarter:
 
 def _watch(clusters: list[LocalCluster], worker: DevWorker | None) -> None:
     """Restart killed nodes until Ctrl-C."""
-    restarters = [NodeRestarter(node, n) for n, each in enumerate(clusters) for node in each.nodes]
+    restarters = [
+        NodeRestarter(node, n) for n, group in enumerate(clusters) for node in group.nodes
+    ]
     while True:
         time.sleep(0.2)
         for restarter in restarters:

@@ -33,30 +33,30 @@ def doctor(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = 
 
     async def body(client: AsyncClient) -> tuple[Survey, int]:
         home = await survey(address)
-        if any(each.leader for each in home.answers):
+        if any(answer.leader for answer in home.answers):
             home.findings.extend(await _work_findings(client.group(HOME)))
         elif home.answers:
             with suppress(RaftqError):
                 await client.cluster()  # The handshake reports whether there are other groups.
         if not client._directory.has_groups:
             return home, 1
-        if not any(each.leader for each in home.answers):
+        if not any(answer.leader for answer in home.answers):
             home.findings[:] = [replace(x, text=f"home group: {x.text}") for x in home.findings]
         return home, await _check_groups(client, address, seconds(timeout), home)
 
     (answers, findings), groups = connected(address, timeout, body)
-    leader = next((each.leader for each in answers if each.leader), None)
-    is_well = leader is not None and all(each.is_note for each in findings)
+    leader = next((answer.leader for answer in answers if answer.leader), None)
+    is_well = leader is not None and all(finding.is_note for finding in findings)
     if as_json:
         output.print_json({"is_well": is_well, "findings": [output.json_of(x) for x in findings]})
     else:
         if is_well:
             leads = f", {leader} leads" if groups == 1 else f" in {groups} groups"
             print(f"all is well: {output.counted(len(answers), 'node')}{leads}")
-        for each in sorted(findings, key=lambda each: each.is_note):
-            _print(each)
+        for finding in sorted(findings, key=lambda finding: finding.is_note):
+            _print(finding)
     if not is_well:
-        is_available = leader and all(each.code != UNAVAILABLE for each in findings)
+        is_available = leader and all(finding.code != UNAVAILABLE for finding in findings)
         raise typer.Exit(output.EXIT_FAILED if is_available else output.EXIT_UNAVAILABLE)
 
 
@@ -64,11 +64,12 @@ async def _check_groups(client: AsyncClient, address: str, timeout: float, home:
     """Add the nodes and findings of the extra groups to `home`. Return the number of groups."""
 
     async def check(group: GroupReport) -> Survey:
-        answers, found = await survey(address, group.addresses)
+        answers, findings = await survey(address, group.addresses)
         if group.error is None:
             work = await _work_findings(client.group(group.number))
-            found += [each for each in work if each.code != "paused"]  # Home has reported it.
-        return Survey(answers, [in_group(each, group.number) for each in found])
+            # The home group has already reported a paused queue.
+            findings += [finding for finding in work if finding.code != "paused"]
+        return Survey(answers, [in_group(finding, group.number) for finding in findings])
 
     try:
         reports = await survey_groups(client, timeout)
@@ -76,33 +77,33 @@ async def _check_groups(client: AsyncClient, address: str, timeout: float, home:
         home.findings.append(Finding(error.code, f"cannot list the groups: {error}", ""))
         return 1
     home.findings.extend(installation_findings(reports))
-    extra = [each for each in reports[1:] if each.state is not GroupState.RETIRED]
-    for answers, found in await asyncio.gather(*map(check, extra)):
-        home.findings.extend(found)
-        if any(each.leader for each in home.answers):  # Their leaders cannot replace home's.
+    extra = [report for report in reports[1:] if report.state is not GroupState.RETIRED]
+    for answers, findings in await asyncio.gather(*map(check, extra)):
+        home.findings.extend(findings)
+        if any(answer.leader for answer in home.answers):  # Their leaders cannot replace home's.
             home.answers.extend(answers)
     return 1 + len(extra)
 
 
 async def _work_findings(client: AsyncClient) -> list[Finding]:
     try:
-        found = [x for each in await client.queues() for x in _queue_findings(each)]
+        findings = [x for queue in await client.queues() for x in _queue_findings(queue)]
     except RaftqError as error:
         return [Finding(error.code, f"cannot list the queues: {error}", "")]
-    return found + await _task_findings(client)
+    return findings + await _task_findings(client)
 
 
 async def _task_findings(client: AsyncClient) -> list[Finding]:
     try:
-        found = await client.findings()
+        report = await client.findings()
     except RaftqError as error:
         # An older node or a token's role is not a problem of the cluster.
         is_note = isinstance(error, RequestError)
         text = f"failing tasks and schedules were not checked: {output.error_sentence(error)}"
         return [Finding("not_checked", text, "", is_note=is_note)]
-    findings = [Finding(each.code, each.text, each.advice) for each in found.findings]
-    if found.coverage.notice:
-        findings.append(Finding("incomplete_history", found.coverage.notice, "", is_note=True))
+    findings = [Finding(row.code, row.text, row.advice) for row in report.findings]
+    if report.coverage.notice:
+        findings.append(Finding("incomplete_history", report.coverage.notice, "", is_note=True))
     return findings
 
 
@@ -114,17 +115,17 @@ def _print(finding: Finding) -> None:
         tone = "plain"
 
 
-def _queue_findings(found: QueueStatus) -> Iterator[Finding]:
-    name, now = found.queue, times.now_ms()
-    if dead := found.counts.get("dead"):
+def _queue_findings(queue: QueueStatus) -> Iterator[Finding]:
+    name, now = queue.queue, times.now_ms()
+    if dead := queue.counts.get("dead"):
         text = f"queue {name} has {output.counted(dead, 'dead task')}"
         yield Finding("dead_tasks", text, f"`raftq task list -q {name} -s dead`")
-    if found.retrying:
-        text = f"queue {name} has {output.counted(found.retrying, 'task')} waiting for a retry"
+    if queue.retrying:
+        text = f"queue {name} has {output.counted(queue.retrying, 'task')} waiting for a retry"
         advice = f"`raftq search -q {name} -s retrying`"
         yield Finding("retrying_tasks", text, advice, is_note=True)  # One retry is normal.
-    waited_ms = now - (found.oldest_ready_at_ms or now)
-    if found.settings.paused:
+    waited_ms = now - (queue.oldest_ready_at_ms or now)
+    if queue.settings.paused:
         advice = f"`raftq queue resume {name}`"
         yield Finding("paused", f"queue {name} is paused", advice, is_note=True)
     elif waited_ms > _LATE_MS:

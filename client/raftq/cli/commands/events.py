@@ -81,7 +81,7 @@ def tail(
 
 
 def _parse_positions(text: str) -> dict[int, Position]:
-    parts = [each.partition(":") for each in text.split(",")]
+    parts = [part.partition(":") for part in text.split(",")]
     if not all(group.isdecimal() and len(group) <= 2 for group, _, _ in parts):
         raise InvalidRequest(f"invalid positions {text!r:.60}: expected a list such as 0:17,1:42-3")
     return {int(group): Position.parse(position) for group, _, position in parts}
@@ -105,29 +105,27 @@ def changes(
 
     async def fetch_changes(client: "AsyncClient", node: str) -> list[Change]:
         try:
-            found = await client.changes(node, after=seen.get(node, 0))
+            fetched = await client.changes(node, after=seen.get(node, 0))
         except (Conflict, UnavailableError) as error:
             if node not in unreachable:
                 output.notify(f"cannot read the changes of {node}: {error}")
             unreachable.add(node)
             return []
         unreachable.discard(node)
-        seen.update((node, each.number) for each in found)
-        return found
+        seen.update((node, change.number) for change in fetched)
+        return fetched
 
     async def body(client: "AsyncClient") -> None:
         while True:
-            found = [
-                x
-                for node in (await client.cluster()).nodes
-                for x in await fetch_changes(client, node.id)
-            ]
-            for each in sorted(found, key=lambda each: each.number):
+            nodes = (await client.cluster()).nodes
+            recent = [change for node in nodes for change in await fetch_changes(client, node.id)]
+            for change in sorted(recent, key=lambda change: change.number):
                 if as_json:
-                    output.print_json(output.json_of(each))
+                    output.print_json(output.json_of(change))
                 else:
-                    did = output.safe(f"{each.operation} {each.what}: {each.outcome}")
-                    print(times.short_timestamp(each.at_ms), each.who, each.host, did, flush=True)
+                    did = output.safe(f"{change.operation} {change.what}: {change.outcome}")
+                    when = times.short_timestamp(change.at_ms)
+                    print(when, change.who, change.host, did, flush=True)
             if not follow:
                 return
             await asyncio.sleep(1)

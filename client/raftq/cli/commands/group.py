@@ -48,7 +48,8 @@ def add(
     async def body(client: AsyncClient) -> tuple[GroupEntry, dict[int, str]]:
         entry = await client.add_group(addresses, force=force, number=number)
         reports, chosen = await survey_groups(client, seconds(timeout)), dict[int, str]()
-        for group in reversed([each for each in reports if each.number in (HOME, entry.number)]):
+        involved = [report for report in reports if report.number in (HOME, entry.number)]
+        for group in reversed(involved):
             if group.table and not group.preferred_leader and (node := best_leader(group, reports)):
                 await client.group(group.number).prefer_leader(node)
                 chosen[group.number] = group.preferred_leader = node
@@ -71,15 +72,15 @@ def list_groups(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJs
     with status 4 if another group does not answer.
     """
     reports = connected(address, timeout, lambda client: survey_groups(client, seconds(timeout)))
-    rows = [_fields(each) for each in reports]
-    errors = [each.error for each in reports if each.error]
+    rows = [_fields(report) for report in reports]
+    errors = [report.error for report in reports if report.error]
     if as_json:
         output.print_json({"groups": rows})
     else:
-        output.print_table(_COLUMNS, [_row(each) for each in reports], drop=("addresses",))
-        for each in errors:
+        output.print_table(_COLUMNS, [_row(report) for report in reports], drop=("addresses",))
+        for error in errors:
             output.notify(
-                f"raftq: {output.error_sentence(each)}\n  `raftq doctor` checks each node"
+                f"raftq: {output.error_sentence(error)}\n  `raftq doctor` checks each node"
             )
     if errors:
         raise typer.Exit(output.exit_code(errors[0]))
@@ -134,7 +135,7 @@ def prefer(
 
     async def body(client: AsyncClient) -> bool:
         group = await group_client(client, number, timeout)
-        voters = [each.id for each in (await group.cluster()).nodes if each.is_voter]
+        voters = [member.id for member in (await group.cluster()).nodes if member.is_voter]
         if node is not None and node not in voters:
             text = f"{node} is not a voter of group {number}; the voters are {', '.join(voters)}"
             output.abort(text, code=output.EXIT_NOT_FOUND)

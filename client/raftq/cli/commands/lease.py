@@ -35,16 +35,16 @@ def lease(
     name = worker or f"shell-{os.getpid()}"
 
     async def body(client: AsyncClient) -> tuple[list[LeasedTask], str]:
-        found = await client.lease(queues, worker=name, count=count, lease=lease, wait=wait)
-        return found, "" if found or as_json else await _explain_empty(client, queues)
+        tasks = await client.lease(queues, worker=name, count=count, lease=lease, wait=wait)
+        return tasks, "" if tasks or as_json else await _explain_empty(client, queues)
 
     leases, why = connected(address, timeout, body)
     if as_json:
-        output.print_json({"leases": [output.json_of(each) for each in leases]})
+        output.print_json({"leases": [output.json_of(task) for task in leases]})
     elif leases:
         rows = [
-            (each.token, each.attempt, UUID(bytes=each.task_id), printable(each.payload))
-            for each in leases
+            (task.token, task.attempt, UUID(bytes=task.task_id), printable(task.payload))
+            for task in leases
         ]
         output.print_table(("token", "attempt", "task", "payload"), rows)
     else:
@@ -55,11 +55,11 @@ def lease(
 
 async def _explain_empty(client: AsyncClient, queues: list[str]) -> str:
     """Return the message for an empty lease, pointing out queue names that may be mistyped."""
-    names = [each.queue for each in await home_queues(client)]
+    names = [queue.queue for queue in await home_queues(client)]
     unknown = [
-        f"there is no queue {each!r}{did_you_mean(each, names)}"
-        for each in queues
-        if each not in names
+        f"there is no queue {queue!r}{did_you_mean(queue, names)}"
+        for queue in queues
+        if queue not in names
     ]
     return "; ".join(["nothing is ready", *unknown])
 

@@ -22,12 +22,12 @@ app = typer.Typer(
 @app.command("list")
 def list_all(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
     """List the limit keys that are configured or in use, with their leased and waiting tasks."""
-    found = connected(address, timeout, lambda client: client.limits())
+    statuses = connected(address, timeout, lambda client: client.limits())
     if as_json:
-        output.print_json({"limits": [output.json_of(each) for each in found]})
-    elif found:
+        output.print_json({"limits": [output.json_of(status) for status in statuses]})
+    elif statuses:
         columns = ("key", "concurrency", "rate", "leased", "waiting")
-        output.print_table(columns, [_row(each) for each in found])
+        output.print_table(columns, [_row(status) for status in statuses])
     else:
         output.notify("no limit key is set or in use")
 
@@ -55,7 +55,7 @@ def set_limit(
         )
 
     async def body(client: AsyncClient) -> tuple[bool, KeyLimit]:
-        present = {each.key: each.limit for each in await client.limits()}.get(key, KeyLimit())
+        present = {row.key: row.limit for row in await client.limits()}.get(key, KeyLimit())
         wanted = settings_text.changed(present, changes)
         is_changed = await client.set_limit(key, concurrency=wanted.concurrency, rate=wanted.rate)
         return is_changed, wanted
@@ -76,7 +76,7 @@ def remove(
     """Remove the limits of a key, which unblocks the tasks that wait for it."""
 
     async def body(client: AsyncClient) -> bool:
-        keys = [each.key for each in await client.limits() if each.limit != KeyLimit()]
+        keys = [status.key for status in await client.limits() if status.limit != KeyLimit()]
         if key not in keys:
             near = did_you_mean(key, keys)
             output.abort(
@@ -92,8 +92,8 @@ def remove(
         print("removed")
 
 
-def _row(found: LimitStatus) -> tuple[object, ...]:
-    return output.safe(found.key), *_bounds(found.limit), found.leased, found.parked
+def _row(status: LimitStatus) -> tuple[object, ...]:
+    return output.safe(status.key), *_bounds(status.limit), status.leased, status.parked
 
 
 def _bounds(limit: KeyLimit) -> tuple[object, object]:

@@ -63,12 +63,12 @@ def list_all(
 
     `retrying` counts the ready, scheduled and blocked tasks that have had a failed attempt.
     """
-    found = connected(address, timeout, lambda client: client.queues(), group=group)
+    queues = connected(address, timeout, lambda client: client.queues(), group=group)
     if as_json:
-        output.print_json({"queues": [output.json_of(each) for each in found]})
-    elif found:
+        output.print_json({"queues": [output.json_of(queue) for queue in queues]})
+    elif queues:
         columns = ("queue", *WAITING, "done", "retrying", "oldest", "")
-        rows = [_row(each) for each in sorted(found, key=lambda each: each.queue)]
+        rows = [_row(queue) for queue in sorted(queues, key=lambda queue: queue.queue)]
         output.print_table(
             columns, rows, drop=("done", "blocked", "scheduled", "retrying"), shorten=("queue",)
         )
@@ -76,26 +76,26 @@ def list_all(
         output.notify("there is no queue yet; `raftq enqueue QUEUE PAYLOAD` creates one")
 
 
-def _row(found: QueueStatus) -> tuple[object, ...]:
-    counts = {state: found.counts.get(state, 0) for state in (*WAITING, "done")}
+def _row(queue: QueueStatus) -> tuple[object, ...]:
+    counts = {state: queue.counts.get(state, 0) for state in (*WAITING, "done")}
     shown = [Toned(n, "bad" if n and state == "dead" else "plain") for state, n in counts.items()]
-    paused = Toned("paused", "warning") if found.settings.paused else ""
-    retrying = Toned(found.retrying, "warning" if found.retrying else "plain")
-    return found.queue, *shown, retrying, oldest(found), paused
+    paused = Toned("paused", "warning") if queue.settings.paused else ""
+    retrying = Toned(queue.retrying, "warning" if queue.retrying else "plain")
+    return queue.queue, *shown, retrying, oldest(queue), paused
 
 
-def _settings(found: QueueStatus) -> dict[str, object]:
-    words = settings_fields(found.settings)
-    if found.expires_unused_ms:
-        words["expires-unused"] = times.duration(found.expires_unused_ms)
-    if found.history_ms is not None:
-        words["history"] = times.duration(found.history_ms)
+def _settings(queue: QueueStatus) -> dict[str, object]:
+    words = settings_fields(queue.settings)
+    if queue.expires_unused_ms:
+        words["expires-unused"] = times.duration(queue.expires_unused_ms)
+    if queue.history_ms is not None:
+        words["history"] = times.duration(queue.history_ms)
     return words
 
 
-def oldest(found: QueueStatus) -> str:
+def oldest(queue: QueueStatus) -> str:
     """Return how long the next task to be leased has been ready."""
-    at = found.oldest_ready_at_ms
+    at = queue.oldest_ready_at_ms
     return "" if at is None else times.span(times.now_ms() - at)
 
 
@@ -110,23 +110,23 @@ def show(
     """Show a queue's task counts and settings. `raftq queue NAME` is a shortcut."""
 
     async def body(client: AsyncClient) -> QueueStatus:
-        names = [each.queue for each in await home_queues(client)]
+        names = [queue.queue for queue in await home_queues(client)]
         if name not in names:
             no_queue(name, [*names, *("list", "set", "pause", "resume")])
         return await client.queue(name)
 
-    found = connected(address, timeout, body, group=group)
+    status = connected(address, timeout, body, group=group)
     if as_json:
-        output.print_json(output.json_of(found))
+        output.print_json(output.json_of(status))
         return
-    fields: dict[str, object] = {"queue": name, "enqueued": found.enqueued, **found.counts}
-    fields["retrying"] = found.retrying
-    fields["payloads"] = settings_text.rough_size(found.payload_bytes)
-    if found.oldest_ready_at_ms is not None:
-        fields["oldest ready"] = times.timestamp(found.oldest_ready_at_ms, times.now_ms())
+    fields: dict[str, object] = {"queue": name, "enqueued": status.enqueued, **status.counts}
+    fields["retrying"] = status.retrying
+    fields["payloads"] = settings_text.rough_size(status.payload_bytes)
+    if status.oldest_ready_at_ms is not None:
+        fields["oldest ready"] = times.timestamp(status.oldest_ready_at_ms, times.now_ms())
     output.print_fields(fields)
     print("\nsettings (`raftq queue set`)")
-    settings = _settings(found)
+    settings = _settings(status)
     output.print_fields({f"  {key}": value for key, value in settings.items()})
 
 
@@ -245,25 +245,25 @@ def set_queue(
         )
 
     async def body(client: AsyncClient) -> tuple[bool, QueueStatus]:
-        found = {each.queue: each.settings for each in await home_queues(client)}
-        if name not in found and not create:
-            no_queue(name, list(found), advice="--create creates it")
+        existing = {queue.queue: queue.settings for queue in await home_queues(client)}
+        if name not in existing and not create:
+            no_queue(name, list(existing), advice="--create creates it")
         if fair_weight:
-            present = found.get(name, QueueSettings()).fair_weights
+            present = existing.get(name, QueueSettings()).fair_weights
             changes["fair_weights"] = settings_text.read_weights(fair_weight, present)
         is_changed = await client.set_queue(name, **cast(QueueKeywords, changes))
         return is_changed, await client.group(HOME).queue(name)
 
-    is_changed, found = connected(address, timeout, body)
+    is_changed, status = connected(address, timeout, body)
     if as_json:
         fields = {
             "queue": name,
             "is_changed": is_changed,
-            "settings": output.json_of(found.settings),
+            "settings": output.json_of(status.settings),
         }
         output.print_json(fields)
         return
-    output.print_fields(_settings(found))
+    output.print_fields(_settings(status))
     if not is_changed:
         output.notify("nothing changed")
 
@@ -303,15 +303,15 @@ def _set_paused(
         output.print_json(
             {
                 "queues": [
-                    {"queue": name, "paused": paused, "is_changed": each}
-                    for name, each in zip(names, changed, strict=True)
+                    {"queue": name, "paused": paused, "is_changed": is_changed}
+                    for name, is_changed in zip(names, changed, strict=True)
                 ]
             }
         )
         return
     now, before = ("paused", "was already paused") if paused else ("resumed", "was not paused")
-    for name, each in zip(names, changed, strict=True):
-        print(f"{name} {now if each else before}")
+    for name, is_changed in zip(names, changed, strict=True):
+        print(f"{name} {now if is_changed else before}")
 
 
 @app.command()

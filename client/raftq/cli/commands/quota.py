@@ -77,8 +77,8 @@ def set_quota(
     _show(connected(address, timeout, body, group=group), as_json)
 
 
-def _show(found: Quota, as_json: bool) -> None:
+def _show(quota: Quota, as_json: bool) -> None:
     if as_json:
-        output.print_json(output.json_of(found))
+        output.print_json(output.json_of(quota))
     else:
-        output.print_fields(settings_fields(found))
+        output.print_fields(settings_fields(quota))

@@ -61,7 +61,7 @@ def restore(
         "--cluster-id": cluster_id,
     }
     options = [f"{name}={value}" for name, value in named.items() if value]
-    options += [f"--node={each}" for each in node or ()]
+    options += [f"--node={spec}" for spec in node or ()]
     options += ["--no-history"] if no_history else []
     options += ["--no-groups"] if no_groups else []
     _run("restore", [*options, *_json(as_json), "--", str(file)])

@@ -210,7 +210,7 @@ async def _require_schedule(client: AsyncClient, name: str) -> ScheduleStatus:
     try:
         return await client.schedule(name)
     except UnknownSchedule:
-        names = [each.name for each in await client.schedules()]
+        names = [status.name for status in await client.schedules()]
         text = f"there is no schedule {name!r}{did_you_mean(name, names)}"
         raise UnknownSchedule(text, schedule=name) from None
 

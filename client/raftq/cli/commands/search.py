@@ -60,7 +60,7 @@ def search(
     """
     with output.exit_on_error():
         earliest, latest = (None if x is None else times.read_past(x) for x in (since, until))
-    wanted = [word.strip() for each in states or () for word in each.split(",")]
+    wanted = [word.strip() for text in states or () for word in text.split(",")]
     most = None if everything else limit or (None if as_json else _LIMIT)
 
     async def body(client: AsyncClient) -> int:

@@ -95,8 +95,8 @@ def chaos(
     command = module_command("raftq.selftest.chaos")
     for name, value in wanted.items():
         command += [] if value is None else [name, str(value)]
-    for each in fault or []:
-        command += ["--fault", each]
+    for fault_name in fault or []:
+        command += ["--fault", fault_name]
     switches = {
         "--workers": workers,
         "--groups": groups,

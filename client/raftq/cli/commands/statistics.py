@@ -27,42 +27,42 @@ def stats(
     as_json: AsJson = False,
 ) -> None:
     """Show attempts, failures and percentiles of the wait and run times, by task name."""
-    found = connected(
+    report = connected(
         address,
         timeout,
         lambda client: client.statistics(span, name=name, queue=queue),
         advice=ADVICE,
     )
     if as_json:
-        output.print_json(output.json_of(found))
-    elif found.names:
+        output.print_json(output.json_of(report))
+    elif report.names:
         wait, run = "wait p50/p95/p99", "run p50/p95/p99"
         output.print_table(
             ("name", "attempts", "per min", "failed", "ratio", wait, run),
-            [_row(each, span) for each in found.names],
+            [_row(row, span) for row in report.names],
             drop=("per min", wait, "failed"),
             shorten=("name",),
         )
     else:
         output.notify(f"no matching attempt ended in the last {span}")
-    report_coverage(found.coverage)
+    report_coverage(report.coverage)
 
 
-def _row(found: NameStatistics, span: Span) -> tuple[object, ...]:
-    ratio = f"{found.failures / max(found.runs, 1):.1%}".rjust(len("100.0%"))
+def _row(row: NameStatistics, span: Span) -> tuple[object, ...]:
+    ratio = f"{row.failures / max(row.runs, 1):.1%}".rjust(len("100.0%"))
     return (
-        safe(found.name or "(unnamed)"),
-        found.runs,
-        round(found.runs * 60_000 / SPAN_MS[span], 2),
-        found.failures,
-        Toned(ratio, "bad" if found.failures else "plain"),
-        _percentiles(found.wait),
-        _percentiles(found.run),
+        safe(row.name or "(unnamed)"),
+        row.runs,
+        round(row.runs * 60_000 / SPAN_MS[span], 2),
+        row.failures,
+        Toned(ratio, "bad" if row.failures else "plain"),
+        _percentiles(row.wait),
+        _percentiles(row.run),
     )
 
 
-def _percentiles(found: Percentiles | None) -> str:
-    return "" if found is None else "/".join(map(_short, (found.p50, found.p95, found.p99)))
+def _percentiles(ms: Percentiles | None) -> str:
+    return "" if ms is None else "/".join(map(_short, (ms.p50, ms.p95, ms.p99)))
 
 
 def _short(milliseconds: int) -> str:
@@ -81,24 +81,24 @@ def errors(
     as_json: AsJson = False,
 ) -> None:
     """Show failed attempts, grouped by task name, exception class and raising line."""
-    found = connected(
+    report = connected(
         address, timeout, lambda client: client.errors(span, name=name, queue=queue), advice=ADVICE
     )
     if as_json:
-        output.print_json(output.json_of(found))
-    elif found.groups:
+        output.print_json(output.json_of(report))
+    elif report.groups:
         now = times.now_ms()
         rows = [
             (
-                each.count,
-                safe(each.name or "(unnamed)"),
-                each.queue,
-                f"{times.span(now - each.first_at_ms)} ago",
-                f"{times.span(now - each.last_at_ms)} ago",
-                safe(each.group),
-                error_line(each.last_error),
+                row.count,
+                safe(row.name or "(unnamed)"),
+                row.queue,
+                f"{times.span(now - row.first_at_ms)} ago",
+                f"{times.span(now - row.last_at_ms)} ago",
+                safe(row.group),
+                error_line(row.last_error),
             )
-            for each in found.groups
+            for row in report.groups
         ]
         output.print_table(
             ("count", "name", "queue", "first", "last", "group", "last error"),
@@ -107,10 +107,10 @@ def errors(
             shorten=("name", "queue", "group"),
             cut_last=True,
         )
-        if found.has_more:
+        if report.has_more:
             output.notify("there are more groups: --name or --queue narrows the list")
-        group = shlex.quote(safe(found.groups[0].group))
+        group = shlex.quote(safe(report.groups[0].group))
         output.notify(f"list the tasks of a group with:\n    raftq search --error-group {group}")
     else:
         output.notify(f"no matching attempt failed in the last {span}")
-    report_coverage(found.coverage)
+    report_coverage(report.coverage)

@@ -78,12 +78,12 @@ def why(
     async def body(client: AsyncClient) -> Any:
         return await with_task(client, task_id, lambda id: client.why(id, consistency=consistency))
 
-    found = connected(address, timeout, body)
+    answer = connected(address, timeout, body)
     if as_json:
-        output.print_json(output.json_of(found))
+        output.print_json(output.json_of(answer))
         return
-    print(found.state)
-    output.print_fields({each.rule: reason_text(each) for each in found.reasons})
+    print(answer.state)
+    output.print_fields({reason.rule: reason_text(reason) for reason in answer.reasons})
 
 
 @app.command()
@@ -261,8 +261,8 @@ def retry(
     in a step or waits for signals or tasks.
     """
     values: dict[str, object] = {}
-    for each in edits or ():
-        key, has_value, value = each.partition("=")
+    for assignment in edits or ():
+        key, has_value, value = assignment.partition("=")
         if not (key and has_value):
             output.abort("--arg expects KEY=VALUE, such as 0=42 or address=ada@example.org")
         values[key] = Replacement(json_or_text(value))
@@ -294,8 +294,8 @@ def _count_retries(texts: Sequence[str], options: BulkOptions) -> None:
     """Print how many of some tasks are dead, and how many descendants their retry would resume."""
 
     async def body(client: AsyncClient) -> tuple[int, int]:
-        found = [await with_task(client, text, client.task) for text in texts]
-        dead = list({each.uuid for each in found if each.state is TaskState.DEAD})
+        tasks = [await with_task(client, text, client.task) for text in texts]
+        dead = list({task.uuid for task in tasks if task.state is TaskState.DEAD})
         return len(dead), await Effect.RESUME.affected(client, dead)
 
     dead, resumes = connected(options.address, options.timeout, body)
@@ -312,9 +312,10 @@ async def _retry(
                 f"{id} does not run again: the newer call {UUID(bytes=newer)} replaces it"
             )
         return state
-    found = await client.arguments(id)
-    args, kwargs = found.args, found.kwargs
-    for key, value in values.items() if found.is_editable else ():  # `retry` reports why it is not.
+    stored = await client.arguments(id)
+    args, kwargs = stored.args, stored.kwargs
+    # If the call is not editable, `retry` reports why.
+    for key, value in values.items() if stored.is_editable else ():
         if not key.isdecimal():
             kwargs[key] = value
         elif int(key) < len(args):

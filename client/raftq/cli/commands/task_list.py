@@ -45,25 +45,25 @@ def list_tasks(
     async def body(client: AsyncClient) -> TaskPage:
         is_for_people = not (as_json or ids or count)
         try:
-            found = await _read(client, where, most, counts=count, newest_first=is_for_people)
+            page = await _read(client, where, most, counts=count, newest_first=is_for_people)
         except UnknownMethod:  # Older nodes cannot list the newest first.
-            found = await _read(client, where, most, counts=count, newest_first=False)
-        if not found.matched and "queue" in where:
+            page = await _read(client, where, most, counts=count, newest_first=False)
+        if not page.matched and "queue" in where:
             await require_queue(client, where["queue"])
-        return found
+        return page
 
-    found = connected(address, timeout, body, group=group)
+    page = connected(address, timeout, body, group=group)
     if count:
-        _print_count(found.matched, as_json)
+        _print_count(page.matched, as_json)
     elif as_json:
-        listed = [output.json_of(each) for each in found.tasks]
-        output.print_json({"tasks": listed, "has_more": found.next_after is not None})
+        listed = [output.json_of(task) for task in page.tasks]
+        output.print_json({"tasks": listed, "has_more": page.next_after is not None})
     elif ids:
-        for each in found.tasks:
-            print(UUID(bytes=each.id))
-    elif found.tasks:
+        for task in page.tasks:
+            print(UUID(bytes=task.id))
+    elif page.tasks:
         now = times.now_ms()
-        rows = [_row(each, now) for each in found.tasks]
+        rows = [_row(task, now) for task in page.tasks]
         output.print_table(
             _COLUMNS,
             rows,
@@ -73,7 +73,7 @@ def list_tasks(
         )
     else:
         output.notify("no task matches")
-    if found.next_after is not None and not count and not as_json:
+    if page.next_after is not None and not count and not as_json:
         output.notify(f"there are more than {limit}: --limit N or --all shows them")
 
 
@@ -114,7 +114,7 @@ async def _read_retrying(
     client: AsyncClient, where: FilterKeywords, most: int | None, newest_first: bool
 ) -> TaskPage:
     """Read as `_read` does. A node's filter does not know this state, so the client applies it."""
-    others = [each for each in where.get("states") or () if each != RETRYING]
+    others = [state for state in where.get("states") or () if state != RETRYING]
     wider: FilterKeywords = {**where, "states": list(dict.fromkeys([*others, *WAITING]))}
     tasks: list[TaskStatus] = []
     after: int | None = 0
@@ -128,52 +128,52 @@ async def _read_retrying(
     return TaskPage(tasks[:most], len(tasks), tasks[:most][-1].sequence if has_more else None)
 
 
-def _row(found: TaskStatus, now: int) -> tuple[object, ...]:
+def _row(task: TaskStatus, now: int) -> tuple[object, ...]:
     return (
-        found.uuid,
-        output.safe(found.name or ""),
-        found.queue,
-        toned(found.state),
-        f"{found.attempts}/{found.attempts_max}",
-        _time(found, now),
-        found.worker if found.state == "leased" else None,
-        error_line(found.errors[-1]) if found.errors else "",
+        task.uuid,
+        output.safe(task.name or ""),
+        task.queue,
+        toned(task.state),
+        f"{task.attempts}/{task.attempts_max}",
+        _time(task, now),
+        task.worker if task.state == "leased" else None,
+        error_line(task.errors[-1]) if task.errors else "",
     )
 
 
-def _time(found: TaskStatus, now: int) -> str:
+def _time(task: TaskStatus, now: int) -> str:
     """Return how long a task has been running or waiting, or when it starts or finished."""
-    if found.finished_at_ms is not None:
-        template, at_ms = "{} ago", found.finished_at_ms
-    elif found.leased_at_ms is not None:
-        template, at_ms = "running {}", found.leased_at_ms
-    elif found.state == "scheduled":
-        template, at_ms = "in {}", found.not_before_at_ms
+    if task.finished_at_ms is not None:
+        template, at_ms = "{} ago", task.finished_at_ms
+    elif task.leased_at_ms is not None:
+        template, at_ms = "running {}", task.leased_at_ms
+    elif task.state == "scheduled":
+        template, at_ms = "in {}", task.not_before_at_ms
     else:
-        template, at_ms = "waiting {}", max(found.enqueued_at_ms, min(found.not_before_at_ms, now))
+        template, at_ms = "waiting {}", max(task.enqueued_at_ms, min(task.not_before_at_ms, now))
     return template.format(times.span(abs(now - at_ms)).split(" ")[0])
 
 
 def list_names(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = False) -> None:
     """Show statistics by task name: attempts, failures, and the mean wait and run times."""
-    found = connected(address, timeout, lambda client: client.task_names())
+    names = connected(address, timeout, lambda client: client.task_names())
     if as_json:
-        output.print_json({"names": [output.json_of(each) for each in found]})
+        output.print_json({"names": [output.json_of(row) for row in names]})
         return
-    if not found:
+    if not names:
         output.notify("no task has a name yet; an App or `raftq enqueue --name` sets one")
         return
     rows = [
         (
-            output.safe(each.name),
-            each.unfinished - each.dead,
-            Toned(each.dead, "bad" if each.dead else "plain"),
-            each.runs,
-            each.failures,
-            times.span(each.wait_ms // each.runs) if each.runs else None,
-            times.span(each.run_ms // each.runs) if each.runs else None,
+            output.safe(row.name),
+            row.unfinished - row.dead,
+            Toned(row.dead, "bad" if row.dead else "plain"),
+            row.runs,
+            row.failures,
+            times.span(row.wait_ms // row.runs) if row.runs else None,
+            times.span(row.run_ms // row.runs) if row.runs else None,
         )
-        for each in found
+        for row in names
     ]
     columns = ("name", "open", "dead", "attempts", "failed", "wait", "run")
     output.print_table(columns, rows, drop=("open",), shorten=("name",))

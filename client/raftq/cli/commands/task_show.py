@@ -79,14 +79,14 @@ def show(
                 steps = await client.steps(id, consistency=consistency)
         return _Found(status, payload, report, steps)
 
-    found = connected(address, timeout, body)
-    if no_arguments and found.report is not None:
-        task = structs.replace(found.report.task, call="")
-        found = found._replace(report=structs.replace(found.report, task=task))
+    details = connected(address, timeout, body)
+    if no_arguments and details.report is not None:
+        task = structs.replace(details.report.task, call="")
+        details = details._replace(report=structs.replace(details.report, task=task))
     if as_json:
-        output.print_json(_json(found))
+        output.print_json(_json(details))
     else:
-        _print(found, all_logs)
+        _print(details, all_logs)
 
 
 async def _record(client: AsyncClient, id: UUID) -> TaskReport | None:
@@ -97,20 +97,20 @@ async def _record(client: AsyncClient, id: UUID) -> TaskReport | None:
         return None
 
 
-def _json(found: _Found) -> dict[str, object]:
-    record = None if found.report is None else output.json_of(found.report)
-    if found.status is not None:
-        fields = output.json_of(found.status)
+def _json(details: _Found) -> dict[str, object]:
+    record = None if details.report is None else output.json_of(details.report)
+    if details.status is not None:
+        fields = output.json_of(details.status)
     else:
         assert record is not None
         fields = record["task"] | {x: record[x] for x in record if x.startswith("result")}
-    if found.steps is not None and found.steps != StepList(found.steps.id):
-        fields["steps"] = output.json_of(found.steps)
-    return fields | call_json(found.payload) | {"record": record}
+    if details.steps is not None and details.steps != StepList(details.steps.id):
+        fields["steps"] = output.json_of(details.steps)
+    return fields | call_json(details.payload) | {"record": record}
 
 
-def _print(found: _Found, all_logs: bool) -> None:
-    status, payload, report, steps = found
+def _print(details: _Found, all_logs: bool) -> None:
+    status, payload, report, steps = details
     called = call_fields(payload)
     if status is not None:
         fields = task_fields(status)

@@ -34,12 +34,12 @@ def list_all(
     as_json: AsJson = False,
 ) -> None:
     """List the bindings between patterns and queues."""
-    found = connected(address, timeout, lambda client: client.bindings())
-    found = [each for each in found if topic is None or matches(each.pattern, topic)]
+    bindings = connected(address, timeout, lambda client: client.bindings())
+    bindings = [binding for binding in bindings if topic is None or matches(binding.pattern, topic)]
     if as_json:
-        output.print_json({"bindings": [output.json_of(each) for each in found]})
-    elif found:
-        rows = sorted((each.pattern, each.queue, output.safe(each.name or "")) for each in found)
+        output.print_json({"bindings": [output.json_of(binding) for binding in bindings]})
+    elif bindings:
+        rows = sorted((row.pattern, row.queue, output.safe(row.name or "")) for row in bindings)
         output.print_table(("pattern", "queue", "name"), rows)
     else:
         output.notify("there are no bindings; `raftq topic bind QUEUE PATTERN` creates one")
@@ -100,7 +100,7 @@ def publish(
     if arguments and payload is not None:
         output.abort("pass either arguments or --payload, not both")
     with output.exit_on_error():
-        args = [json_or_text(each) for each in arguments or ()]
+        args = [json_or_text(word) for word in arguments or ()]
         stored = call_payload(topic, args, {}) if payload is None else given_bytes(payload)
     advice: dict[str, str] = {}
 
@@ -111,9 +111,9 @@ def publish(
 
     copies = connected(address, timeout, send, advice=advice)
     if as_json:
-        output.print_json({"tasks": [output.json_of(each) for each in copies]})
+        output.print_json({"tasks": [output.json_of(copy) for copy in copies]})
     elif copies:
-        rows = [(str(each.uuid), each.queue, output.safe(each.name or "")) for each in copies]
+        rows = [(str(copy.uuid), copy.queue, output.safe(copy.name or "")) for copy in copies]
         output.print_table(("task", "queue", "name"), rows)
     else:
         output.notify(f"no binding matches {topic}; nothing was enqueued")

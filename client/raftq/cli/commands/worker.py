@@ -163,7 +163,7 @@ def worker(
     try:
         settings = WorkerSettings(
             target=",".join([target, *filter(None, _listed(include))]),
-            queues=[parse_queue(each) for each in _listed(queue)],
+            queues=[parse_queue(text) for text in _listed(queue)],
             concurrency=concurrency,
             threads=threads,
             children=children,
@@ -187,7 +187,7 @@ def worker(
 
 def _listed(given: list[str] | None) -> list[str]:
     """Split a repeatable option whose values may also be separated by commas, as in Celery."""
-    return [name.strip() for each in given or [] for name in each.strip(", ").split(",")]
+    return [name.strip() for text in given or [] for name in text.strip(", ").split(",")]
 
 
 def _memory_limit(flag: str, text: str | None) -> int | None:

@@ -45,10 +45,10 @@ def worker_list(
             output.notify(f"only the home group's tasks are shown: {output.error_sentence(error)}")
             return await client.group(HOME).workers()
 
-    found = connected(addresses, timeout, body, group=group)
-    workers = [each for each in found if queue is None or queue in _queues(each)]
+    listed = connected(addresses, timeout, body, group=group)
+    workers = [worker for worker in listed if queue is None or queue in _queues(worker)]
     if as_json:
-        output.print_json({"workers": [output.json_of(each) for each in workers]})
+        output.print_json({"workers": [output.json_of(worker) for worker in workers]})
     elif not workers:
         which = "" if queue is None else f" of queue {queue!r}"
         output.notify(f"there are no workers{which}; `raftq worker MODULE:APP` starts one")
@@ -57,7 +57,7 @@ def worker_list(
     else:
         output.print_table(
             ("host", "process", "app", "version", "queues", "busy", "up", "running"),
-            [_row(each, times.now_ms()) for each in workers],
+            [_row(worker, times.now_ms()) for worker in workers],
             drop=("app", "version", "process"),
             shorten=("host", "version", "queues"),
             cut_last=True,
@@ -92,7 +92,7 @@ def _row(worker: WorkerStatus, now: int) -> list[object]:
 
 
 def _print_tasks(workers: Sequence[WorkerStatus], now: int) -> None:
-    held = [(task, each.worker) for each in workers for task in each.tasks]
+    held = [(task, status.worker) for status in workers for task in status.tasks]
     if not held:
         output.notify(f"no task is running; {output.counted(len(workers), 'idle worker')}")
         return
@@ -106,11 +106,11 @@ def _print_tasks(workers: Sequence[WorkerStatus], now: int) -> None:
                 times.span(now - task.leased_at_ms),
                 worker,
             ]
-            for task, worker in sorted(held, key=lambda each: each[0].leased_at_ms)
+            for task, worker in sorted(held, key=lambda pair: pair[0].leased_at_ms)
         ],
         drop=("queue",),
         shorten=("name",),
         cut_last=True,
     )
-    if more := sum(each.leased for each in workers) - len(held):
+    if more := sum(status.leased for status in workers) - len(held):
         output.notify(f"and {more:,} more; `raftq task list --state leased` shows all")

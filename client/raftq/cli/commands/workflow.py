@@ -37,27 +37,27 @@ def list_all(
             listed += page.workflows
         return WorkflowList(listed, page.next_before, page.coverage)
 
-    found = connected(address, timeout, body, advice=ADVICE)
+    listing = connected(address, timeout, body, advice=ADVICE)
     if as_json:
-        output.print_json(output.json_of(found))
-    elif found.workflows:
+        output.print_json(output.json_of(listing))
+    elif listing.workflows:
         now = times.now_ms()
         rows = [
             (
-                each.uuid,
-                output.safe(each.name or ""),
-                f"{times.span(now - each.created_at_ms)} ago",
-                ", ".join(f"{count:,} {state}" for state, count in each.counts.items()),
+                workflow.uuid,
+                output.safe(workflow.name or ""),
+                f"{times.span(now - workflow.created_at_ms)} ago",
+                ", ".join(f"{count:,} {state}" for state, count in workflow.counts.items()),
             )
-            for each in found.workflows
+            for workflow in listing.workflows
         ]
         columns = ("workflow", "name", "created", "tasks")
         output.print_table(columns, rows, drop=("created",), shorten=("name",), cut_last=True)
-        if found.next_before is not None:
+        if listing.next_before is not None:
             output.notify(f"stopped after {limit:,}: --limit N lists more")
     else:
         output.notify("there is no workflow")
-    report_coverage(found.coverage)
+    report_coverage(listing.coverage)
 
 
 @app.command()
@@ -72,30 +72,30 @@ def show(
     async def body(client: AsyncClient) -> Workflow:
         return await client.workflow(await read_id(client, task_id))
 
-    found = connected(address, timeout, body, advice=ADVICE)
-    report_coverage(found.coverage)
-    if not found.tasks:
+    workflow = connected(address, timeout, body, advice=ADVICE)
+    report_coverage(workflow.coverage)
+    if not workflow.tasks:
         advice = "`raftq workflow list` shows all"
         output.abort(f"no known workflow has the task {task_id}", advice, output.EXIT_NOT_FOUND)
     if as_json:
-        output.print_json(output.json_of(found))
+        output.print_json(output.json_of(workflow))
         return
-    numbers = {each.sequence: number for number, each in enumerate(found.tasks, 1)}
+    numbers = {task.sequence: number for number, task in enumerate(workflow.tasks, 1)}
     rows = [
         (
-            numbers[each.sequence],
-            each.uuid,
-            output.safe(each.name or ""),
-            each.queue,
-            toned(each.state or "unknown"),
-            _parents([str(numbers.get(parent, "?")) for parent in each.parents]),
+            numbers[task.sequence],
+            task.uuid,
+            output.safe(task.name or ""),
+            task.queue,
+            toned(task.state or "unknown"),
+            _parents([str(numbers.get(parent, "?")) for parent in task.parents]),
         )
-        for each in found.tasks
+        for task in workflow.tasks
     ]
     columns = ("#", "task", "name", "queue", "state", "after")
     output.print_table(columns, rows, drop=("queue",), shorten=("name", "queue"), cut_last=True)
-    if found.has_more:
-        output.notify(f"only the first {len(found.tasks):,} tasks are shown")
+    if workflow.has_more:
+        output.notify(f"only the first {len(workflow.tasks):,} tasks are shown")
 
 
 def _parents(numbers: list[str]) -> str:

@@ -36,7 +36,7 @@ class Sampler:
         live = [x.number for x in table.groups if x.state in (GroupState.OPEN, GroupState.DRAINING)]
         extra = await asyncio.gather(*map(self._view_or_error, live))
         by_name = defaultdict[str, list[QueueView]](list)
-        for view in (home, *(each for each in extra if isinstance(each, TopView))):
+        for view in (home, *(result for result in extra if isinstance(result, TopView))):
             for queue in view.queues:
                 by_name[queue.name].append(queue)
         queues = sorted(map(_total, by_name.values()), key=urgency)
@@ -55,14 +55,14 @@ class Sampler:
 
 def _total(parts: Sequence[QueueView]) -> QueueView:
     counts = Counter[str]()
-    for each in parts:
-        counts.update(each.counts)
-    ages = [each.oldest_ready_ms for each in parts if each.oldest_ready_ms is not None]
+    for part in parts:
+        counts.update(part.counts)
+    ages = [part.oldest_ready_ms for part in parts if part.oldest_ready_ms is not None]
     return replace(
         parts[0],
         counts=dict(counts),
-        enqueued_per_second=sum(each.enqueued_per_second for each in parts),
-        done_per_second=sum(each.done_per_second for each in parts),
+        enqueued_per_second=sum(part.enqueued_per_second for part in parts),
+        done_per_second=sum(part.done_per_second for part in parts),
         oldest_ready_ms=max(ages, default=None),
-        retrying=sum(each.retrying for each in parts),
+        retrying=sum(part.retrying for part in parts),
     )

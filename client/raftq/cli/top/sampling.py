@@ -47,7 +47,7 @@ class NodeConnections:
 
     async def ask(self, members: Sequence[NodeStatus]) -> list[ClusterStatus | None]:
         """Return each member's own status, or None for a member that does not answer."""
-        return list(await asyncio.gather(*(self._ask(each.native_address) for each in members)))
+        return list(await asyncio.gather(*(self._ask(node.native_address) for node in members)))
 
     async def _ask(self, native_address: str) -> ClusterStatus | None:
         try:
@@ -84,8 +84,8 @@ def views(
     members: Sequence[NodeStatus], answers: Sequence[ClusterStatus | None]
 ) -> tuple[list[NodeView], int]:
     """Return the view of each member, and the highest commit index that any of them reported."""
-    responses = [each for each in answers if each is not None]
-    committed = max((each.commit_index for each in responses), default=0)
+    responses = [answer for answer in answers if answer is not None]
+    committed = max((response.commit_index for response in responses), default=0)
     return [
         _view(member, answer, committed) for member, answer in zip(members, answers, strict=True)
     ], committed
@@ -94,7 +94,7 @@ def views(
 def _view(member: NodeStatus, answer: ClusterStatus | None, committed: int) -> NodeView:
     if answer is None:
         return NodeView(member.id, member.role, member.is_voter, None, None)
-    own = next((each for each in answer.nodes if each.id == answer.node), member)
+    own = next((node for node in answer.nodes if node.id == answer.node), member)
     behind = committed - answer.applied_index
     return NodeView(member.id, own.role, own.is_voter, answer.applied_index, behind)
 
@@ -142,23 +142,23 @@ class TopView:
     """With several groups, each one's own view, or why it has none and is missing from `queues`."""
 
     def count(self, state: str) -> int:
-        return sum(each.count(state) for each in self.queues)
+        return sum(queue.count(state) for queue in self.queues)
 
     @property
     def depth(self) -> int:
-        return sum(each.depth for each in self.queues)
+        return sum(queue.depth for queue in self.queues)
 
     @property
     def enqueued_per_second(self) -> float:
-        return sum(each.enqueued_per_second for each in self.queues)
+        return sum(queue.enqueued_per_second for queue in self.queues)
 
     @property
     def done_per_second(self) -> float:
-        return sum(each.done_per_second for each in self.queues)
+        return sum(queue.done_per_second for queue in self.queues)
 
     @property
     def oldest_ready_ms(self) -> int | None:
-        return max((each.oldest_ready_ms or 0 for each in self.queues), default=None)
+        return max((queue.oldest_ready_ms or 0 for queue in self.queues), default=None)
 
 
 @dataclass
@@ -172,10 +172,10 @@ class SampleHistory:
         while len(self._samples) > 2 and sample.at - self._samples[0].at > _RATES_OVER_SECONDS:
             self._samples.popleft()
         first = self._samples[0]
-        before = {each.queue: each for each in first.queues}
+        before = {queue.queue: queue for queue in first.queues}
         seconds = sample.at - first.at
         shown = [
-            _queue(each, before.get(each.queue), seconds, sample.at_ms) for each in sample.queues
+            _queue(queue, before.get(queue.queue), seconds, sample.at_ms) for queue in sample.queues
         ]
         shown.sort(key=urgency)
         return TopView(sample, shown)
@@ -187,20 +187,20 @@ def urgency(queue: QueueView) -> tuple[int, int, float, str]:
     return -needs_attention, -queue.depth, -queue.enqueued_per_second, queue.name
 
 
-def _queue(found: QueueStatus, before: QueueStatus | None, seconds: float, at_ms: int) -> QueueView:
-    oldest = found.oldest_ready_at_ms
-    done = found.counts.get("done", 0)
+def _queue(queue: QueueStatus, before: QueueStatus | None, seconds: float, at_ms: int) -> QueueView:
+    oldest = queue.oldest_ready_at_ms
+    done = queue.counts.get("done", 0)
     # A new queue starts from zero.
     enqueued_before = 0 if before is None else before.enqueued
     done_before = 0 if before is None else before.counts.get("done", 0)
     return QueueView(
-        found.queue,
-        found.counts,
-        found.settings.paused,
-        _rate(found.enqueued - enqueued_before, seconds),
+        queue.queue,
+        queue.counts,
+        queue.settings.paused,
+        _rate(queue.enqueued - enqueued_before, seconds),
         _rate(done - done_before, seconds),
         None if oldest is None else max(at_ms - oldest, 0),
-        found.retrying,
+        queue.retrying,
     )
 
 
@@ -211,21 +211,21 @@ def _rate(difference: int, seconds: float) -> float:
 
 async def take_sample(client: AsyncClient, nodes: NodeConnections, timeout: float) -> ClusterSample:
     """Query every node once, without writing to the log. Raises RaftqError if none answers."""
-    found, queues = await asyncio.gather(
+    cluster, queues = await asyncio.gather(
         client.cluster(timeout=timeout),
         # A stale read works without a quorum, which is when `top` is needed most.
         client.queues(consistency=Consistency.STALE, timeout=timeout),
     )
-    answers = await nodes.ask(found.nodes)
-    shown, committed = views(found.nodes, answers)
-    newest = max((found, *(each for each in answers if each is not None)), key=lambda it: it.term)
+    answers = await nodes.ask(cluster.nodes)
+    shown, committed = views(cluster.nodes, answers)
+    newest = max((cluster, *filter(None, answers)), key=lambda status: status.term)
     return ClusterSample(
         time.monotonic(),
         times.now_ms(),
-        found.cluster_id,
+        cluster.cluster_id,
         newest.leader,
         newest.term,
-        max(committed, found.commit_index),
+        max(committed, cluster.commit_index),
         shown,
         queues,
     )
@@ -254,21 +254,21 @@ def as_json(view: TopView) -> dict[str, object]:
         "done_per_second": round(view.done_per_second, 1),
         "queues": [
             {
-                "queue": each.name,
-                "counts": each.counts,
-                "paused": each.is_paused,
-                "enqueued_per_second": round(each.enqueued_per_second, 1),
-                "done_per_second": round(each.done_per_second, 1),
-                "oldest_ready_ms": each.oldest_ready_ms,
-                "retrying": each.retrying,
+                "queue": queue.name,
+                "counts": queue.counts,
+                "paused": queue.is_paused,
+                "enqueued_per_second": round(queue.enqueued_per_second, 1),
+                "done_per_second": round(queue.done_per_second, 1),
+                "oldest_ready_ms": queue.oldest_ready_ms,
+                "retrying": queue.retrying,
             }
-            for each in view.queues
+            for queue in view.queues
         ],
     }
     if view.groups:
-        fields["is_complete"] = not any(isinstance(each, str) for each in view.groups.values())
+        fields["is_complete"] = not any(isinstance(part, str) for part in view.groups.values())
         fields["groups"] = [
-            {"group": number, **({"error": each} if isinstance(each, str) else as_json(each))}
-            for number, each in view.groups.items()
+            {"group": number, **({"error": part} if isinstance(part, str) else as_json(part))}
+            for number, part in view.groups.items()
         ]
     return fields

@@ -41,7 +41,7 @@ def draw(
 ) -> RenderableType:
     """Render a view. A `height` of None shows all queues. `warning` explains a stale view."""
     shown = view.queues
-    silent = ", ".join(str(n) for n, each in view.groups.items() if isinstance(each, str))
+    silent = ", ".join(str(n) for n, part in view.groups.items() if isinstance(part, str))
     if silent and warning is None:
         warning = f"no answer from group {silent}: the totals are incomplete"
     if height is not None:
@@ -101,21 +101,21 @@ def _groups(view: TopView) -> Table:
     table.add_column("leader")
     for name in ("nodes", "behind", "depth", "in/s", "done/s"):
         table.add_column(name, justify="right")
-    for group, each in view.groups.items():
-        if isinstance(each, str):
+    for group, part in view.groups.items():
+        if isinstance(part, str):
             table.add_row(str(group), Text("no answer", "bold red"))
             continue
-        nodes = each.sample.nodes
+        nodes = part.sample.nodes
         lags = [node.behind for node in nodes if node.behind is not None]
         behind = max(lags, default=0)
         table.add_row(
             str(group),
-            each.sample.leader or Text("no leader", "bold red"),
+            part.sample.leader or Text("no leader", "bold red"),
             Text(f"{len(lags)}/{len(nodes)}", "bold red" if len(lags) < len(nodes) else ""),
             Text(f"{behind:,}", "yellow" if behind > _BEHIND_MUCH else ""),
-            number(each.depth),
-            rate(each.enqueued_per_second),
-            rate(each.done_per_second),
+            number(part.depth),
+            rate(part.enqueued_per_second),
+            rate(part.done_per_second),
         )
     return table
 
@@ -135,15 +135,15 @@ def _queues(view: TopView, shown: list[QueueView], width: int) -> Table:
     for name in columns:
         table.add_column(name, justify="right", no_wrap=True)
     table.add_row(
-        f"all {len(view.queues):,}", *(each[0] for each in columns.values()), style="bold"
+        f"all {len(view.queues):,}", *(values[0] for values in columns.values()), style="bold"
     )
-    for at, each in enumerate(shown, 1):
+    for at, queue in enumerate(shown, 1):
         cells = {name: Text(values[at]) for name, values in columns.items()}
-        if each.retrying and "retry" in cells:
+        if queue.retrying and "retry" in cells:
             cells["retry"].stylize("yellow")
-        if each.count("dead") and "dead" in cells:
+        if queue.count("dead") and "dead" in cells:
             cells["dead"].stylize("red")
-        table.add_row(_name(each, available), *cells.values())
+        table.add_row(_name(queue, available), *cells.values())
     return table
 
 
@@ -151,16 +151,16 @@ def _cells(column: str, view: TopView, shown: list[QueueView]) -> list[str]:
     """Return the cells of a column: the total, followed by each queue."""
     rows: list[TopView | QueueView] = [view, *shown]
     if column == "in/s":
-        return [rate(each.enqueued_per_second) for each in rows]
+        return [rate(row.enqueued_per_second) for row in rows]
     if column == "done/s":
-        return [rate(each.done_per_second) for each in rows]
+        return [rate(row.done_per_second) for row in rows]
     if column == "oldest":
-        return [age(each.oldest_ready_ms) for each in rows]
-    return [number(each.count(_STATES.get(column, column))) for each in rows]
+        return [age(row.oldest_ready_ms) for row in rows]
+    return [number(row.count(_STATES.get(column, column))) for row in rows]
 
 
 def _name_width(columns: Mapping[str, list[str]], width: int) -> int:
-    taken = sum(max(len(each) for each in (name, *cells)) for name, cells in columns.items())
+    taken = sum(max(len(cell) for cell in (name, *cells)) for name, cells in columns.items())
     return width - taken - len(_GAP) * len(columns)
 
 
