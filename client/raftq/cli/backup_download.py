@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from http.client import HTTP_PORT, HTTPS_PORT, HTTPConnection, HTTPException, HTTPResponse
 from pathlib import Path
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
 import typer
 
@@ -25,8 +25,6 @@ from raftq.common.interpreter import module_command
 from raftq.protocol import limits
 from raftq.protocol.errors import NoLeader, NotReady, RaftqError, UnavailableError, error_from_code
 
-Choice: TypeAlias = list[str]
-"""The HTTP addresses of the nodes to try, in order."""
 _PIECE_BYTES: Final = 256 * 1024
 _READ_TIMEOUT_SECONDS: Final = 30.0
 _PAUSE_SECONDS: Final = 0.2
@@ -51,7 +49,7 @@ class _NoResponse(_TryAgain):
 
 def download(
     file: Path,
-    choose: Callable[[], Choice],
+    choose: Callable[[], list[str]],
     consistency: str,
     timeout: float,
     address: str = "",
@@ -59,9 +57,10 @@ def download(
 ) -> dict[str, object]:
     """Download a backup and return its metadata, or exit with an error.
 
-    `choose` is called before each round of attempts. `timeout` limits all rounds together, in
-    seconds. `address` is the value of `--address`, which determines the credentials. `complete`
-    receives the metadata before the file gets its final name, and returns more of it.
+    `choose` returns the HTTP addresses to try, and is called before each round of attempts.
+    `timeout` limits all rounds together, in seconds. `address` is the value of `--address`, which
+    determines the credentials. `complete` receives the metadata before the file gets its final
+    name, and returns more of it.
     """
     temporary = file.with_name(file.name + ".new")
     try:
@@ -69,8 +68,7 @@ def download(
             try:
                 fcntl.flock(target, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                output.notify(f"raftq: another backup to {file} is being taken")
-                raise typer.Exit(output.EXIT_FAILED) from None
+                output.abort(f"another backup to {file} is being taken", code=output.EXIT_FAILED)
             try:
                 metadata = _try_until(
                     target.fileno(), temporary, choose, consistency, timeout, address
@@ -83,8 +81,7 @@ def download(
         _sync_directory(file.parent)
         return metadata
     except OSError as error:
-        output.notify(f"raftq: {file} cannot be written: {error}")
-        raise typer.Exit(output.EXIT_FAILED) from None
+        output.abort(f"{file} cannot be written: {error}", code=output.EXIT_FAILED)
     except KeyboardInterrupt:
         output.notify("interrupted; nothing was kept")
         raise typer.Exit(output.EXIT_INTERRUPTED) from None
@@ -97,16 +94,14 @@ def open_private(path: str, flags: int) -> int:
 def _try_until(
     target: int,
     temporary: Path,
-    choose: Callable[[], Choice],
+    choose: Callable[[], list[str]],
     consistency: str,
     timeout: float,
     address: str,
 ) -> dict[str, object]:
     deadline = time.monotonic() + timeout
-    try:
+    with output.exit_on_error():
         credentials = client_settings(address, os.environ).dial_settings(os.environ)
-    except RaftqError as error:
-        output.fail(error)
     last = ""
     kind: type[UnavailableError] = NoLeader
     while True:
@@ -147,9 +142,9 @@ def _attempt(
         barrier_seconds = min(_BARRIER_SECONDS, left / 2)
         response = _request(connection, consistency, barrier_seconds, credentials.token)
         received = _receive(response, target, deadline)
-    except (HTTPException, ConnectionError, TimeoutError, OSError) as error:
-        if isinstance(error, _DiskError):
-            raise
+    except _DiskError:
+        raise
+    except (HTTPException, OSError) as error:
         raise _TryAgain(str(error) or type(error).__name__) from None
     finally:
         connection.close()

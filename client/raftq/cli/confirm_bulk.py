@@ -80,19 +80,18 @@ def change_many(
     done: str,
     act: BulkAction,
     options: BulkOptions,
-    queue: str | None = None,
-    descendants: tuple[Effect, FilterKeywords] | None = None,
+    where: FilterKeywords,
+    effect: Effect | None = None,
 ) -> None:
     """Count the matching tasks, ask for confirmation and run the bulk action.
 
-    `done` is the past participle to display, such as "cancelled". If `queue` is given, it must
-    exist. `descendants` has the action's effect on those of dead tasks, and the action's filter.
+    `done` is the past participle to display, such as "cancelled". `where` is the action's filter,
+    whose queue must exist. `effect` is what the action does to the descendants of dead tasks.
     """
-    effect, where = descendants or (None, FilterKeywords())
 
     async def count(client: AsyncClient) -> tuple[int, int]:
         matched = await act(client, True)
-        if not matched and queue is not None:
+        if not matched and (queue := where.get("queue")) is not None:
             await require_queue(client, queue)
         return matched, await effect.affected(client, where) if effect and matched else 0
 
@@ -130,23 +129,10 @@ def _confirm(tasks: int, done: str) -> None:
     """Ask for confirmation. Exit if the answer is no or stdin is not a terminal."""
     question = f"{output.counted(tasks, 'task')} will be {done}"
     if not sys.stdin.isatty():
-        output.notify(f"raftq: {question}: pass --yes to confirm, or --dry-run to only count them")
-        raise typer.Exit(output.EXIT_USAGE)
+        output.abort(f"{question}: pass --yes to confirm, or --dry-run to only count them")
     if not typer.confirm(f"{question}. Continue?", err=True):
         output.notify("nothing was done")
         raise typer.Exit(output.EXIT_FAILED)
-
-
-def move_action(to_queue: str, create: bool, where: FilterKeywords) -> BulkAction:
-    """Return an action that moves tasks. The destination must exist unless `create` is set."""
-
-    async def act(client: AsyncClient, dry_run: bool) -> int:
-        if not create:
-            advice = "--create creates it"
-            await require_queue(client, to_queue, advice=advice)
-        return await client.move(to_queue, dry_run=dry_run, **where)
-
-    return act
 
 
 _FILTER_OPTIONS: Final[dict[str, Any]] = {

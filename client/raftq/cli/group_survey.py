@@ -62,16 +62,12 @@ def unfinished_in(queue: QueueStatus) -> int:
     return sum(count for state, count in queue.counts.items() if state not in TERMINAL_STATES)
 
 
-async def read_table(client: AsyncClient, timeout: float) -> GroupTable:
-    """Read the list of groups, from a single node if the home group has no quorum."""
-    has_leader = (await client.cluster()).leader is not None
-    consistency = Consistency.LINEARIZABLE if has_leader else Consistency.STALE
-    return await client._directory.refresh(timeout, consistency)
-
-
 async def survey_groups(client: AsyncClient, timeout: float) -> list[GroupReport]:
     """Return a report for each listed group, beginning with the one that the client addresses."""
-    table = await read_table(client, timeout)
+    # A single node can list the groups if the home group has no quorum.
+    has_leader = (await client.cluster()).leader is not None
+    consistency = Consistency.LINEARIZABLE if has_leader else Consistency.STALE
+    table = await client._directory.refresh(timeout, consistency)
     reports = [GroupReport(table.number, None), *(GroupReport(x.number, x) for x in table.groups)]
     await asyncio.gather(*(_ask(client, report, timeout) for report in reports))
     return reports

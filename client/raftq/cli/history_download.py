@@ -52,11 +52,10 @@ def download_history(
     temporary = file.with_name(file.name + ".new")
     try:
         with open(temporary, "wb", opener=open_private) as target:
-            failure = output.run(_Download(header, address, target, sources, seconds).run)
-            if failure:
-                output.abort(
-                    f"cannot copy the history: {failure}", _NOTHING_KEPT, output.EXIT_FAILED
-                )
+            download = _Download(header, address, target)
+            if failure := output.run(lambda: download.run(sources, seconds)):
+                text = f"cannot copy the history: {failure}"
+                output.abort(text, _NOTHING_KEPT, output.EXIT_FAILED)
             target.flush()
             os.fsync(target.fileno())
         summary = backup_file.verify(temporary, header)
@@ -69,27 +68,18 @@ def download_history(
 
 
 class _Download:
-    def __init__(
-        self,
-        header: backup_file.Header,
-        address: str,
-        target: BinaryIO,
-        sources: list[str],
-        seconds: float,
-    ) -> None:
+    def __init__(self, header: backup_file.Header, address: str, target: BinaryIO) -> None:
         self._header = header
         self._secrets = client_settings(address, os.environ).dial_settings(os.environ)
         self._target = target
-        self._sources = sources
-        self._seconds = seconds
         self._failures: dict[str, str] = {}
 
-    async def run(self) -> str:
+    async def run(self, sources: list[str], seconds: float) -> str:
         """Copy the most complete history that can be read. Return why none could, or ""."""
         try:
-            async with asyncio.timeout(self._seconds):
-                missing = await asyncio.gather(*map(self._missing_entries, self._sources))
-                usable = {x: n for x, n in zip(self._sources, missing, strict=True) if n >= 0}
+            async with asyncio.timeout(seconds):
+                missing = await asyncio.gather(*map(self._missing_entries, sources))
+                usable = {x: n for x, n in zip(sources, missing, strict=True) if n >= 0}
                 for source in sorted(usable, key=usable.__getitem__):
                     try:
                         await self._copy(source)

@@ -3,13 +3,14 @@
 import json
 import re
 import sys
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias, TypeVar, cast
 
 import typer
 
 from raftq.cli import terminal, usage
+from raftq.cli.terminal import print_table as print_table
 from raftq.common.masking import mask_url_tokens
 
 if TYPE_CHECKING:
@@ -131,6 +132,18 @@ def print_json(value: object) -> None:
     print(_CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text), flush=True)
 
 
+def print_result(fields: Mapping[str, object], text: str, as_json: bool) -> None:
+    """Print `fields` as JSON if --json was given, and `text` otherwise."""
+    if as_json:
+        print_json(fields)
+    else:
+        print(text)
+
+
+def print_state(state: str, as_json: bool) -> None:
+    print_result({"state": state}, state, as_json)
+
+
 def json_of(value: "Struct") -> dict[str, Any]:
     """Return a reply as the command line prints it in JSON.
 
@@ -171,29 +184,6 @@ def _to_builtins(value: Any) -> Any:
     is_options = "depends_on" in value.__struct_fields__
     names = given if is_options else value.__struct_fields__
     return {name: _to_builtins(getattr(value, name)) for name in names}
-
-
-def print_table(
-    columns: Sequence[str],
-    rows: Sequence[Sequence[object]],
-    *,
-    drop: Sequence[str] = (),
-    shorten: Sequence[str] = (),
-    cut_last: bool = False,
-) -> None:
-    """Print a table that fits the terminal. Output to a pipe is never shortened.
-
-    Args:
-        columns: The headings.
-        rows: One value per column. Wrap a value in `terminal.Toned` to colour it.
-        drop: Columns to omit, in this order, on a narrow terminal, and whenever they are empty.
-        shorten: Columns whose values may be truncated.
-        cut_last: Truncate the last column to fit, or move it below its row if little space is left.
-    """
-    lines = terminal.table_lines(
-        columns, rows, sys.stdout, drop=drop, shorten=shorten, cut_last=cut_last
-    )
-    print("\n".join(lines))
 
 
 def printable(data: bytes) -> str:

@@ -2,9 +2,7 @@
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeVar
-
-import msgspec
+from typing import Any, Final
 
 from raftq.cli import times, usage
 from raftq.cli.output import printable
@@ -14,7 +12,6 @@ from raftq.client.arguments.sizes import size_in_words
 from raftq.client.arguments.task_options import TASK_KEYWORDS
 from raftq.protocol.errors import InvalidRequest
 
-T = TypeVar("T", bound=msgspec.Struct)
 NOTHING: Final = "none"
 """The value that removes a limit."""
 
@@ -37,10 +34,6 @@ def bounds(
                 option = "--" + usage.spelling(name)
                 raise InvalidRequest(f"{option}: {error.message}") from None
     return values
-
-
-def changed(present: T, changes: Mapping[str, object]) -> T:
-    return msgspec.structs.replace(present, **changes)
 
 
 def read_count(text: str) -> int:

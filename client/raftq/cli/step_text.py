@@ -28,11 +28,9 @@ def signal_names(wait: Wait) -> str:
     return " or ".join(map(safe, wait.signals))
 
 
-def wait_fields(steps: StepList) -> dict[str, object]:
+def wait_fields(steps: StepList, wait: Wait) -> dict[str, object]:
     """Return the fields that describe what a suspended task waits for, and until when."""
-    wait, until_ms = steps.wait, steps.wait_until_ms
-    if wait is None:
-        return {}
+    until_ms = steps.wait_until_ms
     return {
         "waits for": _awaited(steps, wait),
         "until": "no timeout" if until_ms is None else times.timestamp(until_ms, times.now_ms()),

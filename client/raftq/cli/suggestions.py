@@ -4,8 +4,6 @@ import asyncio
 from typing import Final, NoReturn
 from uuid import UUID
 
-import typer
-
 from raftq.cli import output
 from raftq.client import AsyncClient, Consistency, QueueStatus, RaftqError
 from raftq.client.arguments.error_messages import did_you_mean
@@ -45,8 +43,7 @@ async def read_id(client: AsyncClient, text: str) -> UUID:
         return task_uuid(text)
     except InvalidRequest:
         near = await nearest_task(client, text)
-        output.notify(f"raftq: invalid task id {text!r}: expected a UUID{_suggestion(near)}")
-        raise typer.Exit(output.EXIT_USAGE) from None
+        output.abort(f"invalid task id {text!r}: expected a UUID{_suggestion(near)}")
 
 
 async def explain_unknown(client: AsyncClient, id: UUID, error: UnknownTask) -> RaftqError:
@@ -66,10 +63,8 @@ async def nearest_task(client: AsyncClient, text: str) -> UUID | None:
     wanted = text.replace("-", "").strip().lower()
     try:
         async with asyncio.timeout(_SEARCH_SECONDS):
-            after: int | None = 0
+            after = 0
             for _ in range(_PAGES_MAX):
-                if after is None:
-                    break
                 page = await client.tasks_page(
                     after=after,
                     count_max=limits.TASKS_PER_SWEEP_MAX,
@@ -78,6 +73,8 @@ async def nearest_task(client: AsyncClient, text: str) -> UUID | None:
                 for status in page.tasks:
                     if _is_near(wanted, status.id.hex()):
                         return UUID(bytes=status.id)
+                if page.next_after is None:
+                    break
                 after = page.next_after
     except (TimeoutError, RaftqError):
         pass  # A suggestion is optional, so the original error is reported without it.

@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from itertools import chain
 from typing import Final, NamedTuple, cast
 
@@ -55,11 +56,9 @@ async def _query_node(address: Address, secrets: ClientCredentials) -> ClusterSt
         connection, _ = await open_connection(
             address, "raftq-cli", _STEP_SECONDS, lambda _, __: None, lambda: None, secrets
         )
-        try:
+        with closing(connection):
             asked = connection.call(ClusterCall(), int(_STEP_SECONDS * 1_000))
             return cast(ClusterStatus, await asyncio.wait_for(asked, _STEP_SECONDS))
-        finally:
-            connection.close()
     except (RaftqError, TimeoutError) as error:
         text, where = str(error) or "no answer", address_text(address)
         advice = next(hint for fragment, hint in _ADVICE.items() if fragment in text)

@@ -110,9 +110,8 @@ def error_lines(error: str) -> list[str]:
 
 
 def options_fields(options: TaskOptions) -> dict[str, object]:
-    fields: dict[str, object] = {}
-    for name, value in msgspec.to_builtins(to_json(options)).items():
-        fields[_label(name)] = _option(name, value)
+    given = msgspec.to_builtins(to_json(options))
+    fields = {_label(name): _option(name, value) for name, value in given.items()}
     if options.backoff is not None:
         fields["backoff"] = backoff_text(options.backoff)
     return fields

@@ -6,6 +6,7 @@ Output to a pipe is never coloured, truncated, wrapped or omitted.
 import os
 import re
 import shutil
+import sys
 import textwrap
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple, TextIO, TypeAlias
@@ -96,25 +97,32 @@ class _Column:
         kinds = {type(value.value if isinstance(value, Toned) else value) for value in values}
         self._is_number = not self.is_empty and kinds <= {int, float, type(None)}
 
-    def cell(self, row: int, stream: TextIO) -> str:
+    def cell(self, row: int) -> str:
         text, tone = self.shown[row]
         text = cut(text, self.width)
-        padding, painted = " " * (self.width - cells(text)), paint(text, tone, stream)
+        padding, painted = " " * (self.width - cells(text)), paint(text, tone, sys.stdout)
         return padding + painted if self._is_number else painted + padding
 
 
-def table_lines(
+def print_table(
     names: Sequence[str],
     rows: Sequence[Sequence[object]],
-    stream: TextIO,
     *,
-    drop: Sequence[str],
-    shorten: Sequence[str],
-    cut_last: bool,
-) -> list[str]:
-    """Return the lines of a table; see `output.print_table`."""
+    drop: Sequence[str] = (),
+    shorten: Sequence[str] = (),
+    cut_last: bool = False,
+) -> None:
+    """Print a table that fits the terminal. Output to a pipe is never shortened.
+
+    Args:
+        names: The headings.
+        rows: One value per column. Wrap a value in `Toned` to colour it.
+        drop: Columns to omit, in this order, on a narrow terminal, and whenever they are empty.
+        shorten: Columns whose values may be truncated.
+        cut_last: Truncate the last column to fit, or move it below its row if little space is left.
+    """
     columns = [_Column(name, [row[at] for row in rows]) for at, name in enumerate(names)]
-    width = width_of(stream)
+    width = width_of(sys.stdout)
     below = None
     if width is not None:
         note = columns.pop() if cut_last else None
@@ -128,10 +136,10 @@ def table_lines(
                 note.width, below = width - len(GAP), note
     lines: list[str] = []
     for row in range(len(rows) + 1):
-        lines.append(GAP.join(column.cell(row, stream) for column in columns).rstrip())
+        lines.append(GAP.join(column.cell(row) for column in columns).rstrip())
         if row and below is not None and below.shown[row][0]:
-            lines.append(GAP + below.cell(row, stream).rstrip())
-    return lines
+            lines.append(GAP + below.cell(row).rstrip())
+    print("\n".join(lines))
 
 
 def _fitted(

@@ -1,6 +1,5 @@
 """`raftq backup`: take and verify backups."""
 
-import subprocess
 import time
 from pathlib import Path
 from typing import Annotated, Final, cast
@@ -9,10 +8,9 @@ import typer
 from typer.core import TyperGroup
 
 from raftq.cli import output
-from raftq.cli.options import Addresses, AsJson, Group, connected
+from raftq.cli.options import Addresses, AsJson, Group, connected, run_program
 from raftq.client import AsyncClient, Consistency
 from raftq.client.arguments.times import seconds
-from raftq.common.interpreter import module_command
 from raftq.protocol.replies import ClusterStatus
 
 _WITHOUT_HISTORY: Final = (
@@ -111,13 +109,12 @@ def _save(
     timeout: str,
 ) -> dict[str, object]:
     """Save one group and return the summary, or exit with an error."""
-    from raftq.cli.backup_download import Choice, download
+    from raftq.cli.backup_download import download
 
     history_file = file.parent / f"{file.name}.history"
     for path in (file, history_file) if history else (file,):
         if path.exists() and not overwrite:
-            output.notify(f"raftq: {path} exists; choose another file or pass --overwrite")
-            raise typer.Exit(output.EXIT_USAGE)
+            output.abort(f"{path} exists; choose another file or pass --overwrite")
     with output.exit_on_error():
         deadline = time.monotonic() + seconds(timeout)
 
@@ -128,7 +125,7 @@ def _save(
             await client.groups()  # This fails early if the group has lost its majority.
         return cluster
 
-    def choose() -> Choice:
+    def choose() -> list[str]:
         if http:
             return [http]
         cluster = connected(address, timeout, status, group=group)
@@ -154,6 +151,4 @@ def verify(
     file: Annotated[Path, typer.Argument(help="The backup.")], as_json: AsJson = False
 ) -> None:
     """Check and summarize a backup and any FILE.history. Exits with status 1 if one is damaged."""
-    command = [*module_command("raftq.node.verify"), *(["--json"] if as_json else [])]
-    finished = subprocess.run([*command, "--", str(file)], check=False)
-    raise typer.Exit(finished.returncode)
+    run_program("raftq.node.verify", [], [file], as_json)

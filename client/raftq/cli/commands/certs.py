@@ -48,11 +48,8 @@ def new(
         written = _write_all(out, hosts, days)
     except (BadCertificate, OSError) as error:
         output.abort(str(error))
-    if as_json:
-        output.print_json({"files": [str(path) for path in written]})
-    else:
-        for path in written:
-            print(path)
+    files = [str(path) for path in written]
+    output.print_result({"files": files}, "\n".join(files), as_json)
 
 
 def _write_all(directory: Path, hosts: dict[str, list[str]], days: int) -> list[Path]:

@@ -7,7 +7,6 @@ import typer
 from raftq.cli import output
 from raftq.cli.config_file import SourcedValue, client_settings
 from raftq.cli.options import Addresses, AsJson
-from raftq.protocol.errors import RaftqError
 
 app = typer.Typer(help="Show how the command line connects to the cluster.", no_args_is_help=True)
 
@@ -19,10 +18,8 @@ def show(address: Addresses = "", as_json: AsJson = False) -> None:
     Options override the environment, which overrides raftq.toml in the current directory or, if
     that does not exist, ~/.config/raftq/config.toml. The cluster is not contacted.
     """
-    try:
+    with output.exit_on_error():
         settings = client_settings(address, os.environ)
-    except RaftqError as error:
-        output.fail(error)
     shown: dict[str, SourcedValue] = {
         "addresses": settings.addresses,
         "token_file": settings.token_file,

@@ -162,13 +162,35 @@ def enqueue(
             options["backoff"] = read_backoff(backoff)
     keywords = cast(TaskKeywords, options)
     lines = lines_to_enqueue(jsonl, jsonl_from)
+    advice = dict(_ADVICE)
+
+    async def add_lines(client: AsyncClient, lines: list[Line]) -> None:
+        client.new_task(b"", **keywords)  # An invalid option is reported once, not for every line.
+
+        def make(line: Line, line_id: UUID) -> tuple[str, NewTask]:
+            line.parse()
+            own: TaskKeywords = {**keywords, "id": line_id}
+            return queue, client.new_task(line.text, **own)
+
+        await enqueue_lines(client, lines, make, id, as_json)
+
+    async def add(client: AsyncClient) -> EnqueuedTask:
+        if "id" not in keywords:
+            keywords["id"] = new = UUID(bytes=client.new_id())
+            advice.update(retry_advice(new))
+        return await client.enqueue(queue, data, **keywords)
+
     if lines is not None:
-        connected(
-            address, timeout, lambda client: _add_lines(client, queue, lines, keywords, id, as_json)
-        )
+        connected(address, timeout, lambda client: add_lines(client, lines))
         return
     data = given_bytes(payload)
-    _add(queue, data, keywords, address, timeout, as_json)
+    task = connected(address, timeout, add, advice=advice)
+    if as_json:
+        output.print_json(output.json_of(task))
+    else:
+        print(task.uuid)
+        if not task.created:
+            output.notify(f"the task already exists and is {task.state}")
     if payload == "-" and looks_like_json_lines(data):
         output.notify("the whole input became one task; `--jsonl -` enqueues one task per line")
 
@@ -177,41 +199,3 @@ def retry_advice(id: UUID) -> output.Advice:
     """Return the advice for an enqueue with a generated id whose outcome is unknown."""
     again = usage.command_line("--id", str(id))
     return {"outcome_unknown": f"it may have been enqueued; this retry is safe:\n    {again}"}
-
-
-def _add(
-    queue: str, payload: bytes, options: TaskKeywords, address: str, timeout: str, as_json: bool
-) -> None:
-    advice = dict(_ADVICE)
-
-    async def add(client: AsyncClient) -> EnqueuedTask:
-        if "id" not in options:
-            options["id"] = new = UUID(bytes=client.new_id())
-            advice.update(retry_advice(new))
-        return await client.enqueue(queue, payload, **options)
-
-    task = connected(address, timeout, add, advice=advice)
-    if as_json:
-        output.print_json(output.json_of(task))
-    else:
-        print(UUID(bytes=task.id))
-        if not task.created:
-            output.notify(f"the task already exists and is {task.state}")
-
-
-async def _add_lines(
-    client: AsyncClient,
-    queue: str,
-    lines: list[Line],
-    options: TaskKeywords,
-    id: str | None,
-    as_json: bool,
-) -> None:
-    client.new_task(b"", **options)  # An invalid option is reported once, not for every line.
-
-    def make(line: Line, line_id: UUID) -> tuple[str, NewTask]:
-        line.parse()
-        own: TaskKeywords = {**options, "id": line_id}
-        return queue, client.new_task(line.text, **own)
-
-    await enqueue_lines(client, lines, make, id, as_json)

@@ -72,10 +72,9 @@ def list_groups(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJs
     with status 4 if another group does not answer.
     """
     reports = connected(address, timeout, lambda client: survey_groups(client, seconds(timeout)))
-    rows = [_fields(report) for report in reports]
     errors = [report.error for report in reports if report.error]
     if as_json:
-        output.print_json({"groups": rows})
+        output.print_json({"groups": [_fields(report) for report in reports]})
     else:
         output.print_table(_COLUMNS, [_row(report) for report in reports], drop=("addresses",))
         for error in errors:
@@ -142,20 +141,17 @@ def prefer(
         return await group.prefer_leader(node)
 
     is_changed = connected(address, timeout, body)
-    if as_json:
-        output.print_json({"group": number, "preferred_leader": node, "is_changed": is_changed})
-    elif node is None:
-        print(f"group {number} has no preferred leader")
-    else:
-        print(f"group {number} prefers {node}, which leads once it has been healthy for a minute")
+    text = f"group {number} prefers {node}, which leads once it has been healthy for a minute"
+    if node is None:
+        text = f"group {number} has no preferred leader"
+    fields = {"group": number, "preferred_leader": node, "is_changed": is_changed}
+    output.print_result(fields, text, as_json)
 
 
 def _show(entry: GroupEntry, text: str, as_json: bool) -> None:
-    if as_json:
-        fields = {"group": entry.number, "state": entry.state, "cluster_id": entry.cluster_id}
-        output.print_json(fields | {"addresses": entry.addresses})
-    else:
-        print(f"group {entry.number} is {entry.state}; {text}")
+    fields = {"group": entry.number, "state": entry.state, "cluster_id": entry.cluster_id}
+    line = f"group {entry.number} is {entry.state}; {text}"
+    output.print_result(fields | {"addresses": entry.addresses}, line, as_json)
 
 
 def _fields(group: GroupReport) -> dict[str, object]:

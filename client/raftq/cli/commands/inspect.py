@@ -1,13 +1,11 @@
 """`raftq inspect`: run `raftq.storage.inspect` in a subprocess."""
 
-import subprocess
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from raftq.cli.options import AsJson
-from raftq.common.interpreter import module_command
+from raftq.cli.options import AsJson, run_program
 
 
 def inspect(
@@ -15,6 +13,4 @@ def inspect(
     as_json: AsJson = False,
 ) -> None:
     """Print the contents of a node's files without changing them."""
-    command = [*module_command("raftq.storage.inspect"), *(["--json"] if as_json else [])]
-    finished = subprocess.run([*command, "--", str(path)], check=False)
-    raise typer.Exit(finished.returncode)
+    run_program("raftq.storage.inspect", [], [path], as_json)

@@ -8,9 +8,9 @@ import typer
 
 from raftq.cli import output
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes
-from raftq.cli.output import printable
+from raftq.cli.output import print_state, printable
 from raftq.cli.suggestions import home_queues
-from raftq.client import AsyncClient, LeasedTask, TaskState
+from raftq.client import AsyncClient, LeasedTask
 from raftq.client.arguments.error_messages import did_you_mean
 
 Token = Annotated[int, typer.Argument(help="The fencing token that `raftq lease` printed.")]
@@ -73,7 +73,7 @@ def ack(
 ) -> None:
     """Record a task as done, optionally with a result."""
     data = None if result is None else given_bytes(result)
-    _print_state(connected(address, timeout, lambda client: client.ack(token, data)), as_json)
+    print_state(connected(address, timeout, lambda client: client.ack(token, data)), as_json)
 
 
 def fail(
@@ -84,7 +84,7 @@ def fail(
     as_json: AsJson = False,
 ) -> None:
     """Record a failed attempt. The task is retried, or becomes dead after its last attempt."""
-    _print_state(connected(address, timeout, lambda client: client.fail(token, error)), as_json)
+    print_state(connected(address, timeout, lambda client: client.fail(token, error)), as_json)
 
 
 def requeue(
@@ -98,7 +98,7 @@ def requeue(
 ) -> None:
     """Return a leased task to its queue without using up an attempt."""
     state = connected(address, timeout, lambda client: client.requeue(token, delay=delay))
-    _print_state(state, as_json)
+    print_state(state, as_json)
 
 
 def extend(
@@ -109,11 +109,4 @@ def extend(
     as_json: AsJson = False,
 ) -> None:
     """Extend a lease."""
-    _print_state(connected(address, timeout, lambda client: client.extend(token, lease)), as_json)
-
-
-def _print_state(state: TaskState, as_json: bool) -> None:
-    if as_json:
-        output.print_json({"state": state})
-    else:
-        print(state)
+    print_state(connected(address, timeout, lambda client: client.extend(token, lease)), as_json)

@@ -3,6 +3,7 @@
 from typing import Annotated
 
 import typer
+from msgspec import structs
 
 from raftq.cli import output, settings_text
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
@@ -56,7 +57,7 @@ def set_limit(
 
     async def body(client: AsyncClient) -> tuple[bool, KeyLimit]:
         present = {row.key: row.limit for row in await client.limits()}.get(key, KeyLimit())
-        wanted = settings_text.changed(present, changes)
+        wanted = structs.replace(present, **changes)
         is_changed = await client.set_limit(key, concurrency=wanted.concurrency, rate=wanted.rate)
         return is_changed, wanted
 
@@ -86,10 +87,7 @@ def remove(
         return await client.set_limit(key)
 
     is_changed = connected(address, timeout, body)
-    if as_json:
-        output.print_json({"key": key, "is_changed": is_changed})
-    else:
-        print("removed")
+    output.print_result({"key": key, "is_changed": is_changed}, "removed", as_json)
 
 
 def _row(status: LimitStatus) -> tuple[object, ...]:

@@ -6,13 +6,7 @@ import typer
 from typer.core import TyperGroup
 
 from raftq.cli import output, settings_text, times
-from raftq.cli.confirm_bulk import (
-    BulkOptions,
-    change_many,
-    move_action,
-    with_bulk_options,
-    with_filter_options,
-)
+from raftq.cli.confirm_bulk import BulkOptions, change_many, with_bulk_options, with_filter_options
 from raftq.cli.descendants import Effect
 from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected, option
 from raftq.cli.settings_text import settings_fields
@@ -81,7 +75,9 @@ def _row(queue: QueueStatus) -> tuple[object, ...]:
     shown = [Toned(n, "bad" if n and state == "dead" else "plain") for state, n in counts.items()]
     paused = Toned("paused", "warning") if queue.settings.paused else ""
     retrying = Toned(queue.retrying, "warning" if queue.retrying else "plain")
-    return queue.queue, *shown, retrying, oldest(queue), paused
+    ready_at_ms = queue.oldest_ready_at_ms
+    oldest = "" if ready_at_ms is None else times.span(times.now_ms() - ready_at_ms)
+    return queue.queue, *shown, retrying, oldest, paused
 
 
 def _settings(queue: QueueStatus) -> dict[str, object]:
@@ -91,12 +87,6 @@ def _settings(queue: QueueStatus) -> dict[str, object]:
     if queue.history_ms is not None:
         words["history"] = times.duration(queue.history_ms)
     return words
-
-
-def oldest(queue: QueueStatus) -> str:
-    """Return how long the next task to be leased has been ready."""
-    at = queue.oldest_ready_at_ms
-    return "" if at is None else times.span(times.now_ms() - at)
 
 
 @app.command()
@@ -298,20 +288,11 @@ def _set_paused(
                 await require_queue(client, name, advice=advice)
         return [await client.set_queue(name, paused=paused) for name in names]
 
-    changed = connected(address, timeout, body)
-    if as_json:
-        output.print_json(
-            {
-                "queues": [
-                    {"queue": name, "paused": paused, "is_changed": is_changed}
-                    for name, is_changed in zip(names, changed, strict=True)
-                ]
-            }
-        )
-        return
+    changed = list(zip(names, connected(address, timeout, body), strict=True))
     now, before = ("paused", "was already paused") if paused else ("resumed", "was not paused")
-    for name, is_changed in zip(names, changed, strict=True):
-        print(f"{name} {now if is_changed else before}")
+    rows = [{"queue": name, "paused": paused, "is_changed": is_new} for name, is_new in changed]
+    lines = [f"{name} {now if is_new else before}" for name, is_new in changed]
+    output.print_result({"queues": rows}, "\n".join(lines), as_json)
 
 
 @app.command()
@@ -326,17 +307,15 @@ def delete(
 
     advice = f"`raftq queue move {name} TO` keeps its tasks, `raftq task cancel -q {name}` does not"
     connected(address, timeout, body, advice={"conflict": advice})
-    if as_json:
-        output.print_json({"deleted": [name]})
-    else:
-        print(f"{name} deleted")
+    output.print_result({"deleted": [name]}, f"{name} deleted", as_json)
 
 
 @app.command()
 @with_bulk_options
 def purge(name: Name, *, options: BulkOptions) -> None:
     """Cancel all waiting tasks in a queue. Running and dead tasks are kept."""
-    change_many("cancelled", lambda client, dry: client.purge(name, dry_run=dry), options, name)
+    where = FilterKeywords(queue=name)
+    change_many("cancelled", lambda client, dry: client.purge(name, dry_run=dry), options, where)
 
 
 @app.command()
@@ -353,8 +332,8 @@ def retry(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
         "retried",
         lambda client, dry: client.redrive(dry_run=dry, **where),
         options,
-        name,
-        (Effect.RESUME, where),
+        where,
+        Effect.RESUME,
     )
 
 
@@ -371,8 +350,8 @@ def discard(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
         "discarded",
         lambda client, dry: client.discard(dry_run=dry, **where),
         options,
-        name,
-        (Effect.LOSE, where),
+        where,
+        Effect.LOSE,
     )
 
 
@@ -389,4 +368,10 @@ def move(
 ) -> None:
     """Move waiting and dead tasks to another queue. Ready tasks go to the back of it."""
     where["queue"] = name
-    change_many("moved", move_action(to, create, where), options, name)
+
+    async def act(client: AsyncClient, dry_run: bool) -> int:
+        if not create:
+            await require_queue(client, to, advice="--create creates it")
+        return await client.move(to, dry_run=dry_run, **where)
+
+    change_many("moved", act, options, where)

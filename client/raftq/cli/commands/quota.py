@@ -3,6 +3,7 @@
 from typing import Annotated
 
 import typer
+from msgspec import structs
 
 from raftq.cli import output, settings_text
 from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected, option
@@ -66,7 +67,7 @@ def set_quota(
         output.abort("nothing to set: pass --max-tasks, --max-payload-bytes or --enqueue-rate")
 
     async def body(client: AsyncClient) -> Quota:
-        wanted = settings_text.changed(await client.quota(), changes)
+        wanted = structs.replace(await client.quota(), **changes)
         await client.set_quota(
             tasks_max=wanted.tasks_max,
             payload_bytes_max=wanted.payload_bytes_max,

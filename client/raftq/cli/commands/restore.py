@@ -1,13 +1,11 @@
 """`raftq restore` and `raftq recover`, which run modules of `raftq.node` in a subprocess."""
 
-import subprocess
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from raftq.cli.options import AsJson
-from raftq.common.interpreter import module_command
+from raftq.cli.options import AsJson, run_program
 
 
 def restore(
@@ -64,7 +62,7 @@ def restore(
     options += [f"--node={spec}" for spec in node or ()]
     options += ["--no-history"] if no_history else []
     options += ["--no-groups"] if no_groups else []
-    _run("restore", [*options, *_json(as_json), "--", str(file)])
+    run_program("raftq.node.restore", options, [file], as_json)
 
 
 def recover(
@@ -84,14 +82,5 @@ def recover(
     first. The data directory is not modified.
     """
     flags = ["--yes-lose-data"] if yes_lose_data else []
-    paths = [str(data_dir), *([] if file is None else [str(file)])]
-    _run("recover", [*flags, *_json(as_json), "--", *paths])
-
-
-def _json(as_json: bool) -> list[str]:
-    return ["--json"] if as_json else []
-
-
-def _run(program: str, arguments: list[str]) -> None:
-    command = [*module_command(f"raftq.node.{program}"), *arguments]
-    raise typer.Exit(subprocess.run(command, check=False).returncode)
+    paths = [data_dir] if file is None else [data_dir, file]
+    run_program("raftq.node.recover", flags, paths, as_json)

@@ -113,11 +113,8 @@ def _print_changes(
         return
     for is_changed, status in changed:
         action = now if is_changed else before
-        suffix = (
-            ""
-            if status.schedule.paused and "paused" in action
-            else f", {_describe_next_tick(status)}"
-        )
+        is_implied = status.schedule.paused and "paused" in action
+        suffix = "" if is_implied else f", {_describe_next_tick(status)}"
         print(f"{status.name} {action}{suffix}")
 
 
@@ -295,11 +292,7 @@ def delete(
             await client.delete_schedule(name)
 
     connected(address, timeout, body)
-    if as_json:
-        output.print_json({"deleted": names})
-    else:
-        for name in names:
-            print(f"{name} deleted")
+    output.print_result({"deleted": names}, "\n".join(f"{name} deleted" for name in names), as_json)
 
 
 def _json(stored: ScheduleStatus) -> dict[str, Any]:

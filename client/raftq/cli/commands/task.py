@@ -1,7 +1,7 @@
 """`raftq task`: inspect and change tasks, selected by id or by filter."""
 
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -24,9 +24,7 @@ from raftq.cli.descendants import Effect
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes, option
 from raftq.cli.step_text import signal_names
 from raftq.cli.suggestions import explain_unknown, read_id
-from raftq.cli.task_text import (
-    reason_text,
-)
+from raftq.cli.task_text import reason_text
 from raftq.client import (
     AsyncClient,
     Consistency,
@@ -43,6 +41,7 @@ from raftq.protocol.wire.json_form import messagepack_of
 from raftq.protocol.wire.json_numbers import parse_exact
 from raftq.protocol.wire.marks import with_exact_text
 
+T = TypeVar("T")
 Ids = Annotated[
     list[str] | None,
     typer.Argument(metavar="TASK_ID", help="Task ids, or - to read them from stdin."),
@@ -51,15 +50,19 @@ Ids = Annotated[
 app = typer.Typer(help="List, show, retry and cancel tasks.", no_args_is_help=True)
 
 
-async def with_task(
-    client: AsyncClient, text: str, body: Callable[[UUID], Coroutine[Any, Any, Any]]
-) -> Any:
-    """Call `body` with a task id. If the task does not exist, the error suggests a similar id."""
-    id = await read_id(client, text)
-    try:
-        return await body(id)
-    except UnknownTask as error:
-        raise await explain_unknown(client, id, error) from None
+def _on_task(
+    text: str, act: Callable[[AsyncClient, UUID], Coroutine[Any, Any, T]]
+) -> Callable[[AsyncClient], Coroutine[Any, Any, T]]:
+    """Bind `act` to a task id. If the task does not exist, the error suggests a similar id."""
+
+    async def body(client: AsyncClient) -> T:
+        id = await read_id(client, text)
+        try:
+            return await act(client, id)
+        except UnknownTask as error:
+            raise await explain_unknown(client, id, error) from None
+
+    return body
 
 
 app.command()(show)
@@ -74,10 +77,7 @@ def why(
     as_json: AsJson = False,
 ) -> None:
     """Explain why a task is not running. The first reason must be resolved first."""
-
-    async def body(client: AsyncClient) -> Any:
-        return await with_task(client, task_id, lambda id: client.why(id, consistency=consistency))
-
+    body = _on_task(task_id, lambda client, id: client.why(id, consistency=consistency))
     answer = connected(address, timeout, body)
     if as_json:
         output.print_json(output.json_of(answer))
@@ -109,19 +109,12 @@ def edit(
     with output.exit_on_error():
         moment = None if at is None else times.read_timestamp(at)
 
-    async def body(client: AsyncClient) -> Any:
-        return await with_task(
-            client,
-            task_id,
-            lambda id: client.edit(id, delay=delay, not_before=moment, priority=priority),
-        )
+    async def change(client: AsyncClient, id: UUID) -> TaskState:
+        return await client.edit(id, delay=delay, not_before=moment, priority=priority)
 
     advice = {"conflict": "only a waiting task can be changed; `raftq task show` shows its state"}
-    state = connected(address, timeout, body, advice=advice)
-    if as_json:
-        output.print_json({"state": state})
-    else:
-        print(state)
+    state = connected(address, timeout, _on_task(task_id, change), advice=advice)
+    output.print_state(state, as_json)
 
 
 @app.command()
@@ -163,12 +156,7 @@ def signal(
         "unknown_method": "signals need newer nodes; upgrade them",
         "outcome_unknown": "it may have arrived; check `raftq task show` before you send it again",
     }
-    wait: Wait | None = connected(
-        address,
-        timeout,
-        lambda client: with_task(client, task_id, lambda id: send(client, id)),
-        advice=advice,
-    )
+    wait = connected(address, timeout, _on_task(task_id, send), advice=advice)
     is_awaited = wait is not None and name in wait.signals
     if as_json:
         output.print_json({"signal": name, "was_awaited": is_awaited})
@@ -218,13 +206,12 @@ def cancel(task_ids: Ids = None, *, where: FilterKeywords, options: BulkOptions)
             Effect.LOSE,
         )
         return
-    queue = where.get("queue")
     change_many(
         "cancelled",
         lambda client, dry: client.cancel_where(dry_run=dry, **where),
         options,
-        queue,
-        (Effect.LOSE, where),
+        where,
+        Effect.LOSE,
     )
 
 
@@ -274,8 +261,8 @@ def retry(
             "retried",
             lambda client, dry: client.redrive(dry_run=dry, **where),
             options,
-            where.get("queue"),
-            (Effect.RESUME, where),
+            where,
+            Effect.RESUME,
         )
     elif options.dry_run:
         _count_retries(given_ids(task_ids or []), options)
@@ -294,7 +281,7 @@ def _count_retries(texts: Sequence[str], options: BulkOptions) -> None:
     """Print how many of some tasks are dead, and how many descendants their retry would resume."""
 
     async def body(client: AsyncClient) -> tuple[int, int]:
-        tasks = [await with_task(client, text, client.task) for text in texts]
+        tasks = [await _on_task(text, AsyncClient.task)(client) for text in texts]
         dead = list({task.uuid for task in tasks if task.state is TaskState.DEAD})
         return len(dead), await Effect.RESUME.affected(client, dead)
 

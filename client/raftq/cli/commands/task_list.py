@@ -25,7 +25,7 @@ def list_tasks(
     where: FilterKeywords,
     limit: Annotated[
         int, typer.Option("--limit", "-n", min=1, help="The maximum number of tasks.")
-    ] = (_LIMIT),
+    ] = _LIMIT,
     everything: Annotated[bool, typer.Option("--all", help="Show all that match.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Only count those that match.")] = False,
     ids: Annotated[bool, typer.Option("--ids", help="Print ids only, for other commands.")] = False,
@@ -40,21 +40,21 @@ def list_tasks(
     `retrying` selects the waiting tasks that have had a failed attempt. `raftq search` also finds
     the tasks that are only in the history.
     """
-    most = None if everything else 0 if count else limit
+    most = 0 if count else None if everything else limit
 
     async def body(client: AsyncClient) -> TaskPage:
         is_for_people = not (as_json or ids or count)
         try:
-            page = await _read(client, where, most, counts=count, newest_first=is_for_people)
+            page = await _read(client, where, most, newest_first=is_for_people)
         except UnknownMethod:  # Older nodes cannot list the newest first.
-            page = await _read(client, where, most, counts=count, newest_first=False)
+            page = await _read(client, where, most, newest_first=False)
         if not page.matched and "queue" in where:
             await require_queue(client, where["queue"])
         return page
 
     page = connected(address, timeout, body, group=group)
     if count:
-        _print_count(page.matched, as_json)
+        output.print_result({"matched": page.matched}, str(page.matched), as_json)
     elif as_json:
         listed = [output.json_of(task) for task in page.tasks]
         output.print_json({"tasks": listed, "has_more": page.next_after is not None})
@@ -77,30 +77,18 @@ def list_tasks(
         output.notify(f"there are more than {limit}: --limit N or --all shows them")
 
 
-def _print_count(matched: int, as_json: bool) -> None:
-    if as_json:
-        output.print_json({"matched": matched})
-    else:
-        print(matched)
-
-
 async def _read(
-    client: AsyncClient,
-    where: FilterKeywords,
-    most: int | None,
-    *,
-    counts: bool,
-    newest_first: bool,
+    client: AsyncClient, where: FilterKeywords, most: int | None, *, newest_first: bool
 ) -> TaskPage:
-    """Read up to `most` tasks (None for all) into one page. With `counts`, only count them."""
+    """Read up to `most` tasks (None for all) into one page. With 0, only count them."""
     if RETRYING in (where.get("states") or ()):
-        return await _read_retrying(client, where, None if counts else most, newest_first)
+        return await _read_retrying(client, where, most or None, newest_first)
     tasks: list[TaskStatus] = []
     matched = 0
     after: int | None = 0
-    while after is not None and (counts or most is None or len(tasks) < most):
+    while after is not None and (not most or len(tasks) < most):
         left = limits.TASKS_PER_SWEEP_MAX if most is None else most - len(tasks)
-        size = 0 if counts else min(left, limits.TASKS_PER_SWEEP_MAX)
+        size = min(left, limits.TASKS_PER_SWEEP_MAX)
         page = await client.tasks_page(
             after=after, count_max=size, newest_first=newest_first, **where
         )

@@ -2,7 +2,6 @@
 
 from contextlib import suppress
 from typing import Annotated, NamedTuple
-from uuid import UUID
 
 import typer
 from msgspec import structs
@@ -23,7 +22,7 @@ Id = Annotated[str, typer.Argument(metavar="TASK_ID", help="The task's id.")]
 Freshness = Annotated[Consistency, typer.Option(help="With stale, one node answers alone.")]
 
 
-class _Found(NamedTuple):
+class _Details(NamedTuple):
     """At least one of `status` and `report` is set."""
 
     status: TaskStatus | None
@@ -52,7 +51,7 @@ def show(
     that is replaced is followed to the call that runs in its place.
     """
 
-    async def body(client: AsyncClient) -> _Found:
+    async def body(client: AsyncClient) -> _Details:
         id = await read_id(client, task_id)
         try:
             if seconds(wait):
@@ -67,17 +66,19 @@ def show(
                 record = await client.record(id)
             except RequestError:  # An unavailable history must not look like an unknown task.
                 raise await explain_unknown(client, id, error) from None
-            return _Found(None, None, record, record.steps)
+            return _Details(None, None, record, record.steps)
         payload = None
         if not no_arguments:
             with suppress(RequestError):  # Older nodes do not return payloads.
                 payload = await client.payload(id, consistency=consistency)
-        report = await _record(client, id)
+        report = None
+        with suppress(RaftqError):  # The node may have no record, or be too old to keep a history.
+            report = await client.record(id)
         steps = None if report is None else report.steps
         if report is None:
             with suppress(RequestError):  # Older nodes have no steps.
                 steps = await client.steps(id, consistency=consistency)
-        return _Found(status, payload, report, steps)
+        return _Details(status, payload, report, steps)
 
     details = connected(address, timeout, body)
     if no_arguments and details.report is not None:
@@ -89,15 +90,7 @@ def show(
         _print(details, all_logs)
 
 
-async def _record(client: AsyncClient, id: UUID) -> TaskReport | None:
-    """Return a task's record, or None if the node has none or is too old to keep a history."""
-    try:
-        return await client.record(id)
-    except RaftqError:
-        return None
-
-
-def _json(details: _Found) -> dict[str, object]:
+def _json(details: _Details) -> dict[str, object]:
     record = None if details.report is None else output.json_of(details.report)
     if details.status is not None:
         fields = output.json_of(details.status)
@@ -109,7 +102,7 @@ def _json(details: _Found) -> dict[str, object]:
     return fields | call_json(details.payload) | {"record": record}
 
 
-def _print(details: _Found, all_logs: bool) -> None:
+def _print(details: _Details, all_logs: bool) -> None:
     status, payload, report, steps = details
     called = call_fields(payload)
     if status is not None:
@@ -122,9 +115,8 @@ def _print(details: _Found, all_logs: bool) -> None:
         if not called and report.task.call.endswith(")"):  # Other payloads have only a size.
             called = {"call": output.safe(report.task.call)}
         if status and report.task.state in (ShownState.RETRYING, ShownState.FAILED):
-            fields["state"] = toned(status.state)._replace(
-                value=f"{status.state} ({report.task.state})", tone=toned(report.task.state).tone
-            )
+            state = report.task.state
+            fields["state"] = Toned(f"{status.state} ({state})", toned(state).tone)
         fields |= history_text.relation_fields(report)
         newest = newest or next((x.error for x in reversed(report.attempts) if x.error), "")
     if "call" in called:
@@ -132,7 +124,7 @@ def _print(details: _Found, all_logs: bool) -> None:
     if steps is not None and steps.wait is not None:
         fields["state"] = "scheduled (suspended)"
         fields.pop("not before", None)
-        fields |= step_text.wait_fields(steps)
+        fields |= step_text.wait_fields(steps, steps.wait)
     if steps is not None and steps.divergence:
         fields["diverged"] = Toned(output.safe(steps.divergence), "warning")
     output.print_fields({"id": fields.pop("id"), **called, **fields})

@@ -56,10 +56,8 @@ def bind(
 ) -> None:
     """Bind a queue to a pattern. The queue is created if it does not exist."""
     is_changed = connected(address, timeout, lambda client: client.bind(queue, pattern, name=name))
-    if as_json:
-        output.print_json({"is_changed": is_changed})
-    else:
-        print(f"{queue} is {'' if is_changed else 'already '}bound to {pattern}")
+    text = f"{queue} is {'' if is_changed else 'already '}bound to {pattern}"
+    output.print_result({"is_changed": is_changed}, text, as_json)
 
 
 @app.command()
@@ -75,10 +73,7 @@ def unbind(
     if not connected(address, timeout, lambda client: client.unbind(queue, pattern, name=name)):
         advice = "`raftq topic list` shows all bindings; a named binding needs --name"
         output.abort(f"{queue} has no such binding", advice, output.EXIT_NOT_FOUND)
-    if as_json:
-        output.print_json({"is_changed": True})
-    else:
-        print(f"{queue} is no longer bound to {pattern}")
+    output.print_result({"is_changed": True}, f"{queue} is no longer bound to {pattern}", as_json)
 
 
 @app.command()

@@ -15,7 +15,7 @@ from raftq.client.arguments.sizes import size_bytes
 from raftq.client.arguments.task_options import read_option
 from raftq.client.arguments.times import seconds
 from raftq.protocol import limits
-from raftq.protocol.errors import InvalidRequest, RaftqError
+from raftq.protocol.errors import InvalidRequest
 from raftq.worker.loop.settings import (
     DRAIN_SECONDS_DEFAULT,
     UNREAD_SECONDS_DEFAULT,
@@ -160,7 +160,7 @@ def worker(
     if not target or (app and app_option):
         problem = "the App is given twice" if target else "missing argument 'app'"
         output.abort(problem, "use `raftq worker mail:app` or `raftq worker -A mail:app`")
-    try:
+    with output.exit_on_error():
         settings = WorkerSettings(
             target=",".join([target, *filter(None, _listed(include))]),
             queues=[parse_queue(text) for text in _listed(queue)],
@@ -179,10 +179,7 @@ def worker(
             log_style=cast(Style, log_style.value),
             log_runs=log_runs,
         )
-        code = _run(settings, processes, reload)
-    except RaftqError as error:
-        output.fail(error)
-    raise typer.Exit(code)
+        raise typer.Exit(_run(settings, processes, reload))
 
 
 def _listed(given: list[str] | None) -> list[str]:

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator
 from typing import Annotated, Final
 
 import typer
@@ -12,7 +11,7 @@ from raftq.cli import output
 from raftq.cli.config_file import client_settings
 from raftq.cli.options import Addresses, AsJson, connected, option
 from raftq.cli.top.groups import Sampler
-from raftq.cli.top.sampling import NodeConnections, TopView, as_json
+from raftq.cli.top.sampling import NodeConnections, as_json
 from raftq.client import AsyncClient, RaftqError
 from raftq.client.arguments.times import seconds
 
@@ -46,11 +45,12 @@ def top(
     is_live = not once and not json and sys.stdout.isatty()
 
     async def body(client: AsyncClient) -> None:
+        sampler = Sampler(client, nodes, _TIMEOUT_SECONDS)
         try:
             if is_live:
-                await _show(client, nodes, pause)
+                await _show(sampler, pause)
             else:
-                await _print(client, nodes, pause, json=json, once=once or not json)
+                await _print(sampler, pause, json=json, once=once or not json)
         except asyncio.CancelledError:
             pass  # Ctrl-C is the normal way to exit.
         finally:
@@ -59,24 +59,13 @@ def top(
     connected(address, f"{_TIMEOUT_SECONDS:g}s", body)
 
 
-async def _views(
-    client: AsyncClient, nodes: NodeConnections, pause: float
-) -> AsyncIterator[TopView]:
-    sampler = Sampler(client, nodes, _TIMEOUT_SECONDS)
-    while True:
-        yield await sampler.view()
-        await asyncio.sleep(pause)
-
-
-async def _print(
-    client: AsyncClient, nodes: NodeConnections, pause: float, *, json: bool, once: bool
-) -> None:
+async def _print(sampler: Sampler, pause: float, *, json: bool, once: bool) -> None:
     """Print every sample, or with `once` only the second, which is the first that has rates."""
-    is_first = True
-    async for view in _views(client, nodes, pause):
-        if is_first and once:
-            is_first = False
-            continue
+    if once:
+        await sampler.view()
+        await asyncio.sleep(pause)
+    while True:
+        view = await sampler.view()
         if json:
             output.print_json(as_json(view))
         else:
@@ -90,9 +79,10 @@ async def _print(
             console.print(draw(view, console.width, None))
         if once:
             return
+        await asyncio.sleep(pause)
 
 
-async def _show(client: AsyncClient, nodes: NodeConnections, pause: float) -> None:
+async def _show(sampler: Sampler, pause: float) -> None:
     """Redraw the screen for every sample. While no node answers, show a warning and continue."""
     from rich.console import Console
     from rich.live import Live
@@ -100,7 +90,6 @@ async def _show(client: AsyncClient, nodes: NodeConnections, pause: float) -> No
     from raftq.cli.top.screen import draw
 
     console = Console()
-    sampler = Sampler(client, nodes, _TIMEOUT_SECONDS)
     newest = await sampler.view()
     with Live(
         draw(newest, *console.size), console=console, screen=True, auto_refresh=False

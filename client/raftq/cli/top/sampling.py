@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Final, cast
 
 from raftq.cli import times
@@ -19,14 +19,15 @@ from raftq.protocol.replies import ClusterStatus, NodeStatus
 WAITING: Final = ("scheduled", "blocked", "ready")
 _RATES_OVER_SECONDS: Final = 5.0
 _SAMPLES_MAX: Final = 100
-
-
 _ASK_SECONDS: Final = 0.75
 
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """A node's own status or, if it does not answer, its status as reported by another node."""
+    """A node's own status or, if it does not answer, its status as reported by another node.
+
+    `raftq top --json` prints these fields.
+    """
 
     id: str
     role: str
@@ -239,16 +240,7 @@ def as_json(view: TopView) -> dict[str, object]:
         "leader": sample.leader,
         "term": sample.term,
         "commit_index": sample.commit_index,
-        "nodes": [
-            {
-                "id": node.id,
-                "role": node.role,
-                "is_voter": node.is_voter,
-                "applied_index": node.applied_index,
-                "behind": node.behind,
-            }
-            for node in sample.nodes
-        ],
+        "nodes": [asdict(node) for node in sample.nodes],
         "depth": view.depth,
         "enqueued_per_second": round(view.enqueued_per_second, 1),
         "done_per_second": round(view.done_per_second, 1),

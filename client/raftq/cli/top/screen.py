@@ -1,11 +1,11 @@
 """Draw the screen of `raftq top`: a summary line, the nodes and the queues."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Final
 
 from rich.console import Group, RenderableType
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from raftq.cli import times
@@ -74,11 +74,7 @@ def _header(view: TopView) -> Text:
 
 
 def _nodes(nodes: list[NodeView]) -> Table:
-    table = _table()
-    table.add_column("node")
-    table.add_column("role")
-    table.add_column("applied", justify="right")
-    table.add_column("behind", justify="right")
+    table = _table(("node", "role"), ("applied", "behind"))
     for node in nodes:
         role = node.role if node.is_voter else f"{node.role}, learner"
         if node.applied_index is None:
@@ -96,11 +92,7 @@ def _nodes(nodes: list[NodeView]) -> Table:
 
 def _groups(view: TopView) -> Table:
     """Return a row for each group, since the nodes of many groups would fill the screen."""
-    table = _table()
-    table.add_column("group")
-    table.add_column("leader")
-    for name in ("nodes", "behind", "depth", "in/s", "done/s"):
-        table.add_column(name, justify="right")
+    table = _table(("group", "leader"), ("nodes", "behind", "depth", "in/s", "done/s"))
     for group, part in view.groups.items():
         if isinstance(part, str):
             table.add_row(str(group), Text("no answer", "bold red"))
@@ -130,10 +122,7 @@ def _queues(view: TopView, shown: list[QueueView], width: int) -> Table:
             break
         columns.pop(name, None)
     available = max(_name_width(columns, width), _NAME_MIN)
-    table = _table()
-    table.add_column("queue", no_wrap=True)
-    for name in columns:
-        table.add_column(name, justify="right", no_wrap=True)
+    table = _table(("queue",), columns, no_wrap=True)
     table.add_row(
         f"all {len(view.queues):,}", *(values[0] for values in columns.values()), style="bold"
     )
@@ -155,7 +144,7 @@ def _cells(column: str, view: TopView, shown: list[QueueView]) -> list[str]:
     if column == "done/s":
         return [rate(row.done_per_second) for row in rows]
     if column == "oldest":
-        return [age(row.oldest_ready_ms) for row in rows]
+        return [times.span(row.oldest_ready_ms) if row.oldest_ready_ms else "" for row in rows]
     return [number(row.count(_STATES.get(column, column))) for row in rows]
 
 
@@ -173,9 +162,12 @@ def _name(queue: QueueView, available: int) -> Text:
     return text
 
 
-def _table() -> Table:
+def _table(left: Iterable[str], right: Iterable[str], *, no_wrap: bool = False) -> Table:
+    """Return an empty table with left-aligned columns, followed by right-aligned ones."""
+    columns = [Column(name, no_wrap=no_wrap) for name in left]
+    columns += [Column(name, justify="right", no_wrap=no_wrap) for name in right]
     padding = (0, len(_GAP), 0, 0)
-    return Table(box=None, pad_edge=False, padding=padding, header_style="dim", expand=False)
+    return Table(*columns, box=None, pad_edge=False, padding=padding, header_style="dim")
 
 
 def number(count: int) -> str:
@@ -191,10 +183,3 @@ def rate(per_second: float) -> str:
     if per_second == 0:
         return "0"
     return f"{per_second:.1f}" if per_second < 100 else number(round(per_second))
-
-
-def age(milliseconds: int | None) -> str:
-    """Format a waiting time in at most seven characters."""
-    if not milliseconds:
-        return ""
-    return times.span(milliseconds)
