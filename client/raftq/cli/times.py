@@ -14,12 +14,12 @@ def read_timestamp(text: str) -> datetime:
     """Parse an ISO 8601 timestamp. Without an offset, it is in local time."""
     try:
         parsed = datetime.fromisoformat(text.strip())
-    except ValueError:
+        return parsed.astimezone() if parsed.tzinfo is None else parsed
+    except (ValueError, OverflowError):
         raise InvalidRequest(
             f"invalid timestamp {text!r}: expected ISO 8601, such as '2026-12-24T18:00' "
             "(local time) or '2026-12-24T18:00+01:00'"
         ) from None
-    return parsed.astimezone() if parsed.tzinfo is None else parsed
 
 
 def read_past(text: str) -> datetime:
@@ -31,7 +31,10 @@ def read_past(text: str) -> datetime:
             return read_timestamp(text)
         except InvalidRequest as error:
             raise InvalidRequest(f"{error.message}, or an age such as '1h'") from None
-    return datetime.now().astimezone() - timedelta(seconds=ago)
+    try:
+        return datetime.now().astimezone() - timedelta(seconds=ago)
+    except OverflowError:
+        raise InvalidRequest(f"the age {text!r} is too large: expected one such as '1h'") from None
 
 
 def now_ms() -> int:

@@ -132,6 +132,12 @@ def test_past_time_is_a_timestamp_or_an_age() -> None:
     assert times.read_past("2026-12-24") == datetime(2026, 12, 24).astimezone()
 
 
+@pytest.mark.parametrize("text", ["99999999d", "0001-01-01"])
+def test_past_time_outside_the_calendar_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidRequest):
+        times.read_past(text)
+
+
 @pytest.mark.parametrize(
     ("span_ms", "shown"),
     [
