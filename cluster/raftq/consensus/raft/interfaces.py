@@ -112,7 +112,7 @@ class FullRight:
 
 
 class ElectionHealth(Protocol):
-    """Whether this node is currently able to vote and lead. See `health.py`."""
+    """Whether this node is currently able to vote and lead. See `health.node_health`."""
 
     @property
     def can_persist(self) -> bool: ...
