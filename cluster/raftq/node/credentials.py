@@ -146,13 +146,13 @@ class NodeCredentials:
         if self.tokens is not None:
             self.tokens.refresh(force=True)
         try:
-            found = load_certificates(self._config)
+            loaded = load_certificates(self._config)
         except ConfigError as error:
             _log.error("certificates_refused", extra={"error": str(error)})
             return
-        self.certificates = found
-        self._renew(found)
-        _log.info("certificates_read", extra={"in_use": ", ".join(found.expire_at) or "none"})
+        self.certificates = loaded
+        self._renew(loaded)
+        _log.info("certificates_read", extra={"in_use": ", ".join(loaded.expire_at) or "none"})
         self._warn_of_expiry()
 
     async def _watch(self) -> None:

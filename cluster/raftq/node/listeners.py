@@ -68,7 +68,7 @@ class Server:
             replica,
             self.service.history,
             self.service.queries.results.until_applied,
-            lambda: [each.id for each in cluster_status().nodes if each.is_voter],
+            lambda: [node.id for node in cluster_status().nodes if node.is_voter],
         )
         self._background: list[asyncio.Task[None]] = []
         self.metrics = Metrics(replica, version, self.service.queries.workers)
@@ -150,7 +150,7 @@ class Server:
             self._upkeep.release_results(),
             self.service.erasing.compact_log(),
         )
-        self._background = [asyncio.create_task(each) for each in jobs]
+        self._background = [asyncio.create_task(job) for job in jobs]
 
     def start_native(self, address: tuple[str, int]) -> None:
         listen_on(self.native, *address)

@@ -74,7 +74,7 @@ def _moved(replica: RaftReplica) -> dict[str, str]:
 
 def _cluster_findings(replica: RaftReplica, nodes: list[NodeStatus]) -> Iterator[Finding]:
     if replica.leadership.leader is None:
-        yield _no_leader(replica, [each for each in nodes if each.is_voter])
+        yield _no_leader(replica, [node for node in nodes if node.is_voter])
     if replica.divergence.is_suspended:
         names = ", ".join(sorted([replica.config.node, *replica.divergence.disputing_peers]))
         text = f"the states of {names} differ and none has a majority, so these nodes do not serve"
@@ -99,8 +99,8 @@ def _no_leader(replica: RaftReplica, voters: list[NodeStatus]) -> Finding:
     on_probation = set(membership.trust.untrusted)
     if membership.probation.memory is Memory.LOST:
         on_probation.add(node)
-    empty = [each.id for each in voters if each.id in on_probation]
-    away = ", ".join(each.id for each in voters if not each.reachable)
+    empty = [voter.id for voter in voters if voter.id in on_probation]
+    away = ", ".join(voter.id for voter in voters if not voter.reachable)
     text = "a majority of the nodes must be running and reach each other"
     advice = f"bring {away} back" if away else "an election takes a few seconds; try again"
     if replica.leadership.has_stopped:

@@ -57,10 +57,10 @@ def load_backup(files: Files, path: Path) -> tuple[BackupMeta, Machine]:
         machine.check_invariants()
     except AssertionError as error:
         raise _inconsistent(path, str(error)) from None
-    found = (machine.state_hash, machine.cluster_id)
-    if found != (meta.state_hash, meta.cluster_id):
+    actual = (machine.state_hash, machine.cluster_id)
+    if actual != (meta.state_hash, meta.cluster_id):
         raise _inconsistent(
-            path, f"it describes {meta.state_hash} of {meta.cluster_id} and holds {found}"
+            path, f"it describes {meta.state_hash} of {meta.cluster_id} and holds {actual}"
         )
     return meta, machine
 

@@ -21,12 +21,12 @@ _PART_CHARACTERS: Final = 200
 def error_message(error: str) -> str:
     """Return an error without its traceback, which precedes or follows the message."""
     error = error.rstrip().lstrip("\n")
-    found = _TRACEBACK.search(error)
-    if found is None:
+    match = _TRACEBACK.search(error)
+    if match is None:
         return error.lstrip()[:_MESSAGE_CHARACTERS]
-    if found.start():
-        return error[: found.start()].strip()[:_MESSAGE_CHARACTERS]
-    if found[0].startswith(" "):  # A group has a margin, and its members follow its own message.
+    if match.start():
+        return error[: match.start()].strip()[:_MESSAGE_CHARACTERS]
+    if match[0].startswith(" "):  # A group has a margin, and its members follow its own message.
         error = error.partition("\n  +-+-")[0].replace("\n  | ", "\n")
     after_frames = _UNINDENTED.search(error, max(error.rfind('\n  File "'), 0))
     return error[after_frames.end() if after_frames else 0 :][:_MESSAGE_CHARACTERS]

@@ -164,7 +164,7 @@ def copy_for(binding: Binding, task: NewTask) -> NewTask:
 
 def _options(binding: Binding, published: TaskOptions) -> TaskOptions:
     fields = structs.asdict(published)
-    given = {name: each for name, each in fields.items() if each != getattr(_NO_OPTIONS, name)}
+    given = {name: value for name, value in fields.items() if value != getattr(_NO_OPTIONS, name)}
     given["name"] = binding.name or published.name
     # Keys are cluster-wide, so without a suffix the copies would conflict with each other.
     for name in ("unique_key", "order_key"):

@@ -79,7 +79,8 @@ class PreferredLeader:
             async with asyncio.timeout_at(deadline):
                 status = await replica.ask(member, MemberCall(member), deadline)
             assert isinstance(status, ClusterStatus)
-            if problems := [each.text for each in status.findings if each.code in _DISQUALIFYING]:
+            problems = [item.text for item in status.findings if item.code in _DISQUALIFYING]
+            if problems:
                 return problems[0]
             _log.info("transferring_to_preferred_leader", extra={"member": member})
             has_moved = await replica.transfer_leadership(self._loop.time() + _STEP_SECONDS, member)

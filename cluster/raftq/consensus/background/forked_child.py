@@ -75,7 +75,7 @@ def _run_and_exit(job: Callable[[], None], keep: Collection[int], parent: int) -
     status = 1
     try:
         die_with(parent)
-        kept = sorted({each for each in keep if each > 2})
+        kept = sorted({descriptor for descriptor in keep if descriptor > 2})
         for before, after in pairwise([2, *kept, os.sysconf("SC_OPEN_MAX")]):
             os.closerange(before + 1, after)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

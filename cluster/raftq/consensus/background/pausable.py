@@ -38,14 +38,14 @@ class PausableJob(Generic[Result]):
             self._do = do
         self._stack.parent = getcurrent()  # The caller may itself be a pausable job.
         try:
-            found = self._stack.switch(self._do)
+            results = self._stack.switch(self._do)
         except BaseException:
             self.abandon()
             raise
-        if found is None:
+        if results is None:
             return False
         self._do = None
-        self._results = cast("list[Result]", found)
+        self._results = cast("list[Result]", results)
         return True
 
     def take(self) -> Result:

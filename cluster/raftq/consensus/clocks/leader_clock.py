@@ -132,9 +132,9 @@ class LeaderClock:
 
     def keep(self, voters: Collection[str]) -> None:
         """Drop the clocks of all other nodes, which no longer count."""
-        self._readings = {voter: each for voter, each in self._readings.items() if voter in voters}
+        self._readings = {voter: seen for voter, seen in self._readings.items() if voter in voters}
         self._held_jumps = {
-            voter: each for voter, each in self._held_jumps.items() if voter in voters
+            voter: jump for voter, jump in self._held_jumps.items() if voter in voters
         }
 
     @property

@@ -45,7 +45,7 @@ class DataDirectories:
         """Record a peer's hello."""
         self._hellos[peer] = _Hello(directory, memory, members_index, self._clock())
         if memory is not Memory.KEPT:
-            earlier = [each for each in self._rivals.get(peer, ()) if each != directory]
+            earlier = [rival for rival in self._rivals.get(peer, ()) if rival != directory]
             self._rivals[peer] = [*earlier, directory][-REPLACED_MAX:]
 
     def is_another(self, peer: str, members: MemberList) -> bool:

@@ -66,7 +66,7 @@ def is_new_cluster(log: RaftLog) -> bool:
     first = log.first_index
     is_restored = first < log.last_index and log.term_at(first) == log.term_at(first + 1)
     indexes = range(first, log.last_index + 1)
-    return (first == 1 or is_restored) and all(log.command_at(each) == NO_OP for each in indexes)
+    return (first == 1 or is_restored) and all(log.command_at(at) == NO_OP for at in indexes)
 
 
 def check_versions(entries: Iterable[tuple[bytes, int, int]]) -> None:

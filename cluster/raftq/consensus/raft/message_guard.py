@@ -136,7 +136,7 @@ class Guard:
         """Whether a follower has yet to be sent the current commit index."""
         commit_index = self._raft.commit_index
         return self._raft.is_leader and any(
-            each.sent_commit_index not in (None, commit_index) for each in self._progress.values()
+            peer.sent_commit_index not in (None, commit_index) for peer in self._progress.values()
         )
 
     def flush_commit_updates(self, *, repeated: bool = False) -> None:

@@ -50,5 +50,5 @@ def quorum_of(node: str, members: MemberList, untrusted: Collection[str]) -> Quo
         voters=len(voters),
         counted=tuple(v for v in voters if v != node and v not in untrusted),
         absent=tuple(v for v in voters if v != node and v in untrusted),
-        others=tuple(sorted(each for each in members.members if each != node)),
+        others=tuple(sorted(member for member in members.members if member != node)),
     )

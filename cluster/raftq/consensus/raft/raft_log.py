@@ -123,9 +123,9 @@ class RaftLog:
         """Report the log's member lists. The first entry activates the snapshot's list."""
         if not self._terms:
             return
-        found = {self.first_index, *self._snapshot_commands}
-        found.update(self.journal.indexes_of(bytes([ENTRY_MEMBERS])))
-        for index in sorted(found):
+        candidates = {self.first_index, *self._snapshot_commands}
+        candidates.update(self.journal.indexes_of(bytes([ENTRY_MEMBERS])))
+        for index in sorted(candidates):
             if self.first_index <= index <= self.last_index:
                 self.members.added(index, self._command(index))
 
@@ -159,7 +159,7 @@ class RaftLog:
         return self._terms[index - self.first_index]
 
     def entries_from(self, index: int) -> Iterator[LogEntry]:
-        return (self.entry_at(each) for each in range(index, self.last_index + 1))
+        return (self.entry_at(at) for at in range(index, self.last_index + 1))
 
     def entries(self, index: int, count: int | None) -> list[LogEntry]:
         """Return `count` entries from an index on, or about one message's worth if it is None."""
@@ -168,7 +168,7 @@ class RaftLog:
             return [self._last]
         if count is None:
             return self._batch(index)
-        return [self.entry_at(each) for each in range(index, min(index + count, last_index + 1))]
+        return [self.entry_at(at) for at in range(index, min(index + count, last_index + 1))]
 
     def command_at(self, index: int) -> bytes:
         """Return an entry's command, or raise `CorruptRecord` if it is damaged."""
@@ -263,7 +263,7 @@ class RaftLog:
         self.first_index = first_index
         self.last_index = first_index + len(self._terms) - 1
         self.journal.drop_through(self.first_index - 1)
-        for index in [each for each in self._snapshot_commands if each < self.first_index]:
+        for index in [at for at in self._snapshot_commands if at < self.first_index]:
             del self._snapshot_commands[index]
         self._newest.drop_before(self.first_index)
         self.members.dropped_before(self.first_index)

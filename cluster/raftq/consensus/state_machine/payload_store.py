@@ -191,8 +191,8 @@ class EntryPayloads:
             return payload
         # Two commands in the entry have the same id, and one of them was rejected.
         family = task_id[:FAMILY_BYTES]
-        found = (other for id_, other in self._payloads_in(index) if id_ in (task_id, family))
-        return next((other for other in found if crc32c(other) == payload_crc), None)
+        candidates = (other for id_, other in self._payloads_in(index) if id_ in (task_id, family))
+        return next((other for other in candidates if crc32c(other) == payload_crc), None)
 
     def _read(self, index: int) -> Mapping[bytes, bytes]:
         payloads = dict(self._payloads_in(index))

@@ -165,9 +165,9 @@ class Snapshotter:
             succeeded = self._background.poll()
             if not succeeded:
                 return succeeded
-            found, self._written = self._store.open_current()
+            stored, self._written = self._store.open_current()
             self._unread_heads = self._written.read_heads()
-            if (found.last_index, found.last_term) != (meta.last_index, meta.last_term):
+            if (stored.last_index, stored.last_term) != (meta.last_index, meta.last_term):
                 # The file is a newer snapshot, which lacks payloads that our state still needs.
                 return False
         if len(list(islice(self._unread_heads, _HEADS_PER_POLL))) == _HEADS_PER_POLL:

@@ -76,8 +76,8 @@ def arguments_of(payload: bytes | None) -> TaskArguments:
 
     if call.extras.serializer == MSGPACK:
         try:
-            args = [shown(*each) for each in enumerate(call.args)]
-            kwargs = {key: shown(key, each) for key, each in call.kwargs.items()}
+            args = [shown(*pair) for pair in enumerate(call.args)]
+            kwargs = {key: shown(key, value) for key, value in call.kwargs.items()}
             return TaskArguments(call.name, args, kwargs, call.extras.secret, True)
         except UNREADABLE:
             pass
@@ -110,8 +110,8 @@ def edited_payload(
     given, changed = by_place(args, kwargs), dict[_Place, Raw]()
     exact: dict[_Place, str | None] = {**call.extras.exact}
     marked = {**call.extras.marked}
-    for place, each in given.items():
-        value, is_new = (each.value, True) if isinstance(each, Replacement) else (each, False)
+    for place, edit in given.items():
+        value, is_new = (edit.value, True) if isinstance(edit, Replacement) else (edit, False)
         if value == HIDDEN and place not in stored:
             raise InvalidRequest(f"argument {place!r} is {HIDDEN!r}, but has no stored value")
         try:
@@ -192,7 +192,7 @@ def _keys(value: object) -> set[str] | None:
 def _map_with_marks(
     new: Mapping[str, object], old: bytes, shown: Mapping[str, object], is_new: bool
 ) -> tuple[bytes, bool]:
-    stored = {plain_key(key): (key, each) for key, each in split_map(old)}
+    stored = {plain_key(key): (key, encoded) for key, encoded in split_map(old)}
     pairs: list[tuple[bytes, bytes]] = []
     is_same = new.keys() == stored.keys()
     for name, value in new.items():

@@ -149,7 +149,7 @@ def call_payload(
                 f"secret names {place!r}, which is neither a key of kwargs nor a position in args"
             )
     try:
-        values = {place: json_argument(each) for place, each in by_place(args, kwargs).items()}
+        values = {place: json_argument(value) for place, value in by_place(args, kwargs).items()}
     except UNREADABLE as error:
         raise InvalidRequest(f"an argument of {name!r} cannot be stored: {error}") from None
     extras = Extras(
@@ -200,7 +200,7 @@ def describe_call(call: Envelope) -> tuple[str, str | None]:
     texts: Iterable[str] = _argument_texts(call)
     foreign = None if call.extras.secret else foreign_call(call.extras.serializer, call.args)
     if foreign is not None and foreign.arguments is not None:
-        texts = (_printable(each, _FOREIGN_CHARACTERS_MAX) for each in foreign.arguments)
+        texts = (_printable(argument, _FOREIGN_CHARACTERS_MAX) for argument in foreign.arguments)
     shown = ""
     for text in texts:
         shown += f", {text}" if shown else text
@@ -269,7 +269,7 @@ def _untagged(stored: bytes | memoryview | Raw) -> Any:
 
 def _extension(code: int, data: memoryview) -> object:
     if code == PAIRS_EXTENSION:
-        return {_key(key): each for key, each in _untagged(data)}
+        return {_key(key): item for key, item in _untagged(data)}
     if code == OBJECT_EXTENSION:
         _module, _name, fields = _untagged(data)
         return fields
@@ -279,9 +279,9 @@ def _extension(code: int, data: memoryview) -> object:
 def _for_json(value: object) -> object:
     if isinstance(value, dict):
         entries = cast("dict[object, object]", value)
-        return {_key(key): _for_json(each) for key, each in entries.items()}
+        return {_key(key): _for_json(item) for key, item in entries.items()}
     if isinstance(value, list | tuple):
-        return [_for_json(each) for each in cast("Sequence[object]", value)]
+        return [_for_json(item) for item in cast("Sequence[object]", value)]
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     return msgspec.to_builtins(value)

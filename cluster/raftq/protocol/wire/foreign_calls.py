@@ -95,7 +95,7 @@ def _read_celery(stored: bytes) -> tuple[str, list[str] | None]:
         texts += _texts([], body.kwargs)
     elif kwargs != "{}":
         texts.append("…" if kwargs is None else f"**{kwargs}" if kwargs[:1] == "{" else kwargs)
-    return message.headers.id, [each for each in texts if each]
+    return message.headers.id, [text for text in texts if text]
 
 
 def _celery_body(message: _CeleryMessage) -> _CeleryBody | None:

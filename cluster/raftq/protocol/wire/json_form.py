@@ -125,7 +125,7 @@ def form_of(kind: type[Struct], *, is_request: bool = False) -> Form:
 def _form_of(kind: type[Struct], is_request: bool) -> Form:
     fields = [_in_json(kind, field, is_request) for field in structs.fields(kind)]
     # A struct's optional fields must come last.
-    fields.sort(key=lambda field: not is_request and any(len(each) > 2 for each in field.json))
+    fields.sort(key=lambda field: not is_request and any(len(spec) > 2 for spec in field.json))
     is_same = all(
         field.show == f"value.{name}"
         for field, name in zip(fields, kind.__struct_fields__, strict=True)
@@ -173,8 +173,8 @@ def json_struct(
 def response_with(kind: type[Struct], name: str, text: str, more: Sequence[Any]) -> type[Struct]:
     """Define a response type with the fields of a struct's JSON form, followed by `more`."""
     fields: list[Any] = [
-        (each.name, each.type) if each.required else (each.name, each.type, each.default)
-        for each in structs.fields(form_of(kind).kind)
+        (field.name, field.type) if field.required else (field.name, field.type, field.default)
+        for field in structs.fields(form_of(kind).kind)
     ]
     in_order = sorted([*fields, *more], key=len)  # A struct's optional fields must come last.
     return json_struct(name, text, in_order, is_request=False)
@@ -209,7 +209,7 @@ class _Field(NamedTuple):
 
 
 def _all_json(fields: list[_Field]) -> list[Any]:
-    return [each for field in fields for each in field.json]
+    return [spec for field in fields for spec in field.json]
 
 
 def _in_json(kind: type[Struct], field: structs.FieldInfo, is_request: bool) -> _Field:
@@ -292,7 +292,7 @@ def _json_type(kind: Any, is_request: bool) -> tuple[Any, str, str]:
         new, show, read = _json_type(inner[0], is_request)
         return (_ANNOTATED[new, *inner[1:]] if is_request else new), show, read
     if origin in _UNIONS:
-        options = [_json_type(each, is_request) for each in inner]
+        options = [_json_type(member, is_request) for member in inner]
         new = _UNION[tuple(option[0] for option in options)]
         show, read = next((option[1:] for option in options if option[1] != "@"), ("@", "@"))
         if show == "@":
@@ -319,9 +319,9 @@ def is_struct(kind: Any) -> bool:
 
 def _bytes_max(kind: Any) -> int | None:
     """Return the size limit of a bytes field, or None for a task id or any other type."""
-    for each in get_args(kind) if get_origin(kind) in _UNIONS else (kind,):
-        plain, *ranges = get_args(each) if get_origin(each) is Annotated else (each,)
-        if plain is bytes and each != TaskId:
+    for member in get_args(kind) if get_origin(kind) in _UNIONS else (kind,):
+        plain, *ranges = get_args(member) if get_origin(member) is Annotated else (member,)
+        if plain is bytes and member != TaskId:
             return ranges[0].max_length if ranges else limits.REQUEST_BYTES_MAX
     return None
 

@@ -113,7 +113,7 @@ def join_array(items: Sequence[bytes]) -> bytes:
 def join_map(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
     """Encode a map with the shortest header, because a longer one can be a type hint."""
     header = msgspec.msgpack.encode(dict.fromkeys(range(len(pairs))))
-    return header[: MAP_HEADER_BYTES[header[0]]] + b"".join(key + each for key, each in pairs)
+    return header[: MAP_HEADER_BYTES[header[0]]] + b"".join(key + value for key, value in pairs)
 
 
 def untag(stored: bytes) -> tuple[str | None, bytes]:
@@ -139,7 +139,7 @@ def without_tags(stored: bytes) -> bytes:
         if stored[0] in ARRAY_HEADERS:
             return join_array([*map(without_tags, split_array(stored))])
         if stored[0] in MAP_HEADER_BYTES:
-            return join_map([(key, without_tags(each)) for key, each in split_map(stored)])
+            return join_map([(key, without_tags(value)) for key, value in split_map(stored)])
 
     def replace(code: int, data: memoryview) -> Raw:
         tagged = msgspec.msgpack.encode(Ext(code, bytes(data)))

@@ -170,16 +170,16 @@ def call_of(method: bytes, params: bytes | msgspec.Raw) -> tuple[str, int, Call]
         InvalidRequest: A field is missing, unknown, of the wrong type or out of range. The message
             names its position.
     """
-    found = _METHODS.get(method) or _METHODS.get(encode(method_name(method)))
-    if found is None:
+    known = _METHODS.get(method) or _METHODS.get(encode(method_name(method)))
+    if known is None:
         raise _unknown(repr(method_name(method)))
     try:
-        values = structs.astuple(found.decoder.decode(params))
+        values = structs.astuple(known.decoder.decode(params))
     except MALFORMED as error:
         if not _is_filled_array(bytes(params)):
             raise invalid("params must be an array that begins with timeout_ms") from None
-        raise invalid(f"{found.name}: {error}") from None
-    return found.name, values[0], found.call(*values[1:])
+        raise invalid(f"{known.name}: {error}") from None
+    return known.name, values[0], known.call(*values[1:])
 
 
 def method_name(method: bytes) -> str:

@@ -111,7 +111,7 @@ async def spread_load(
     async with AsyncExitStack() as stack:
         for client in (*producers, *consumers):
             await stack.enter_async_context(client)
-        await asyncio.gather(*(_discover(each, groups) for each in (*producers, *consumers)))
+        await asyncio.gather(*(_discover(client, groups) for client in (*producers, *consumers)))
         running = await stack.enter_async_context(asyncio.TaskGroup())
         for client in consumers:
             client.on_acked = load.on_acked

@@ -138,7 +138,7 @@ def _call(client: Client, task: Task[..., Any], *args: object) -> Any:
 
 def _enqueue(client: Client, drafts: Sequence[Draft[Any]]) -> None:
     for at in range(0, len(drafts), _FILL_BATCH):
-        client.enqueue_many(QUEUE, [each._new_task for each in drafts[at : at + _FILL_BATCH]])
+        client.enqueue_many(QUEUE, [draft._new_task for draft in drafts[at : at + _FILL_BATCH]])
 
 
 def _run_all(client: Client, drafts: Sequence[Draft[Any]]) -> float:

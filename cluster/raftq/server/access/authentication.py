@@ -75,17 +75,17 @@ class TokenFile:
         """Return a token's grant, or raise `Forbidden` if it is missing, unknown or expired."""
         if not token:
             raise Forbidden(MISSING + _ADVICE)
-        found: Grant | None = None
+        matched: Grant | None = None
         offered = token_hash(token)
         for grant in self._grants:
             # Compare every line, so that the timing does not reveal which one matches.
             if hmac.compare_digest(grant.hash, offered):
-                found = grant
-        if found is None:
+                matched = grant
+        if matched is None:
             raise Forbidden(UNKNOWN + _ADVICE)
-        if _has_expired(found):
-            raise Forbidden(f"the token expired on {found.expires:%Y-%m-%d %H:%M} UTC{_ADVICE}")
-        return found
+        if _has_expired(matched):
+            raise Forbidden(f"the token expired on {matched.expires:%Y-%m-%d %H:%M} UTC{_ADVICE}")
+        return matched
 
     def grants(self, grant: Grant) -> bool:
         """Return whether a grant is still in the file and has not expired."""
@@ -120,10 +120,10 @@ class TokenFile:
 def _stamp(path: Path) -> tuple[int, int, int] | None:
     """Return a value that changes whenever the file is written or replaced."""
     try:
-        found = path.stat()
+        status = path.stat()
     except OSError:
         return None
-    return found.st_mtime_ns, found.st_size, found.st_ino
+    return status.st_mtime_ns, status.st_size, status.st_ino
 
 
 def _read(path: Path) -> tuple[Grant, ...]:

@@ -273,7 +273,7 @@ class EventHub:
             )
             events_left -= delivered
             steps_left -= steps + 1
-        if any(each.cursor.is_behind for each in self._waiting):
+        if any(waiter.cursor.is_behind for waiter in self._waiting):
             self._schedule_round()
 
     def _serve(

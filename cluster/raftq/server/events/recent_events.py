@@ -153,14 +153,14 @@ class Cursor:
         Raises:
             EventsLost: This reader was too slow.
         """
-        found: list[TaskEvent] = []
+        batch: list[TaskEvent] = []
         steps = 0
-        while steps < steps_max and len(found) < events_max:
+        while steps < steps_max and len(batch) < events_max:
             entry = self._entry or self._next_entry()
             if entry is None:
                 break
-            steps += self._read_group(entry, events_max, found)
-        return found, steps
+            steps += self._read_group(entry, events_max, batch)
+        return batch, steps
 
     def _next_entry(self) -> _BufferedEntry | None:
         """Advance to the next entry with unread events, or raise `EventsLost` if it is evicted."""
@@ -189,7 +189,7 @@ class Cursor:
             self._group += 1
         return False
 
-    def _read_group(self, entry: _BufferedEntry, events_max: int, found: list[TaskEvent]) -> int:
+    def _read_group(self, entry: _BufferedEntry, events_max: int, batch: list[TaskEvent]) -> int:
         """Read the next group of events, or part of it, and return the cost in steps."""
         index, at_ms, events = entry
         state, queue, ids, labels = events[self._group]
@@ -197,7 +197,7 @@ class Cursor:
         event_filter = self._filter
         if event_filter.matches(state, queue):
             if event_filter.task_id is None:
-                end = min(end, begin + events_max - len(found))
+                end = min(end, begin + events_max - len(batch))
                 chosen: Sequence[int] = range(begin, end)
             else:
                 steps += len(ids) // _IDS_PER_STEP
@@ -206,7 +206,7 @@ class Cursor:
                 steps += len(chosen) // _IDS_PER_STEP
                 chosen = [at for at in chosen if labels[at].name == event_filter.name]
             number = self._number
-            found += [
+            batch += [
                 TaskEvent(index, number + at, at_ms, ids[at], queue, state, labels[at].name)
                 for at in chosen
             ]

@@ -37,8 +37,8 @@ def _pattern(path: str) -> str:
 
 def _endpoints() -> dict[str, dict[str, Endpoint]]:
     paths: dict[str, dict[str, Endpoint]] = {}
-    for each in ENDPOINTS:
-        paths.setdefault(each.path, {})[each.method] = each
+    for endpoint in ENDPOINTS:
+        paths.setdefault(endpoint.path, {})[endpoint.method] = endpoint
     return paths
 
 
@@ -57,12 +57,9 @@ ROUTES: Final[tuple[Route, ...]] = (
 
 
 def application(context: HttpContext, extra_routes: Sequence[Route] = ()) -> Application:
-    shared = {"context": context}
+    shared, routes = {"context": context}, (*ROUTES, *extra_routes)
     return Application(
-        [
-            (pattern, handler, shared | arguments)
-            for pattern, handler, arguments in (*ROUTES, *extra_routes)
-        ],
+        [(pattern, handler, shared | arguments) for pattern, handler, arguments in routes],
         default_handler_class=UnknownHandler,
         default_handler_args=shared,
         log_function=_log_nothing,

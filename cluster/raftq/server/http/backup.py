@@ -8,7 +8,7 @@ from tornado.web import Finish
 
 from raftq.protocol.errors import InternalError
 from raftq.server.backups import Backup, BackupFailed
-from raftq.server.http.handler import Handler
+from raftq.server.http.handler import Handler, deadline_in
 
 _log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ class BackupHandler(Handler):
     async def get(self) -> None:
         self.grant.require("backup")
         consistency = self.query_consistency()
-        deadline = asyncio.get_running_loop().time() + self.query_timeout_ms() / 1_000
+        deadline = deadline_in(self.query_timeout_ms())
         backup = self._backup = await self.context.backups.begin(consistency, deadline)
         self.context.service.audit.record(self.grant.name, self.host, "backup", consistency)
         try:

@@ -47,8 +47,8 @@ def in_words(error: Exception) -> str:
 
 
 def _unknown_field(error: Exception) -> str:
-    found = re.search(r"unknown field `(\w+)`", str(error))
-    return found[1] if found else ""
+    match = re.search(r"unknown field `(\w+)`", str(error))
+    return match[1] if match else ""
 
 
 def _number(text: str) -> int | msgspec.Raw:

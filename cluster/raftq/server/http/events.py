@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-import msgspec
+from msgspec.json import encode
 from tornado.iostream import StreamClosedError
 from tornado.web import Finish
 from tornado.websocket import WebSocketClosedError, WebSocketHandler
@@ -21,7 +21,7 @@ from raftq.protocol.wire.json_form import to_json
 from raftq.server.events.hub import EventBatch, EventSubscriber
 from raftq.server.events.recent_events import EventFilter
 from raftq.server.http import other_groups, parameters, problems
-from raftq.server.http.handler import Handler
+from raftq.server.http.handler import Handler, deadline_in
 
 QUERY: Final = ("queue", "state", "name", "task_id", "position", "timeout_ms")
 _TASK_FILTERS: Final = ("queue", "state", "name")
@@ -60,7 +60,7 @@ async def _subscribe(handler: Handler) -> EventSubscriber:
     event_filter, position = _event_filter(handler), _position(handler)
     if event_filter.task_id is not None:
         other_groups.check_task(handler.context.replica.machine, event_filter.task_id)
-    deadline = asyncio.get_running_loop().time() + handler.query_timeout_ms() / 1_000
+    deadline = deadline_in(handler.query_timeout_ms())
     authenticator = handler.context.authenticator
     grant = handler.grant
     subscription = await handler.context.service.events.subscribe(
@@ -92,7 +92,7 @@ async def _wait_until_sent(
 
 
 def _problem(error: RaftqError) -> bytes:
-    return msgspec.json.encode(problems.problem(error)[2])
+    return encode(problems.problem(error)[2])
 
 
 class EventStreamHandler(Handler):
@@ -141,8 +141,8 @@ class EventStreamHandler(Handler):
 def _sse(batch: EventBatch) -> bytes:
     """Encode a batch as server-sent events. The last block has only the position."""
     blocks = [
-        b"id: %b\ndata: %b\n\n" % (each.position.text.encode(), msgspec.json.encode(to_json(each)))
-        for each in batch.events
+        b"id: %b\ndata: %b\n\n" % (event.position.text.encode(), encode(to_json(event)))
+        for event in batch.events
     ]
     blocks.append(b"id: %b\n\n" % batch.position.text.encode())
     return b"".join(blocks)
@@ -198,10 +198,10 @@ class EventSocketHandler(WebSocketHandler, Handler):
         try:
             while True:
                 message = {
-                    "events": [to_json(each) for each in batch.events],
+                    "events": [to_json(event) for event in batch.events],
                     "position": batch.position.text,
                 }
-                sent = self.write_message(msgspec.json.encode(message))
+                sent = self.write_message(encode(message))
                 await _wait_until_sent(sent, timeout, subscription)
                 batch = await subscription.next()
         except _DISCONNECTED:

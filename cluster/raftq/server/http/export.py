@@ -44,7 +44,7 @@ class ExportHandler(Handler):
             # A page without the history lacks more than a page with gaps does.
             if page.coverage.notice and (incomplete is None or incomplete.is_available):
                 incomplete = page.coverage
-            await self._send(_encode_lines([to_json(each) for each in page.tasks]))
+            await self._send(_encode_lines([to_json(task) for task in page.tasks]))
             if page.next_before is None:
                 break
             try:

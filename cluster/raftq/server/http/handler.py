@@ -52,6 +52,10 @@ class HttpContext:
     authenticator: Authenticator
 
 
+def deadline_in(timeout_ms: int) -> float:
+    return asyncio.get_running_loop().time() + timeout_ms / 1_000
+
+
 class _Closable(Protocol):
     """A method that Tornado's connections have, but that their declared type lacks."""
 
@@ -124,13 +128,11 @@ class Handler(RequestHandler):
         """Errors are logged in `write_error`, once."""
 
     async def execute(self, call: Call, timeout_ms: int) -> Reply:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_ms / 1_000 + wait_seconds(call)
+        deadline = deadline_in(timeout_ms) + wait_seconds(call)
         idempotency_key = self.request_key()
         if idempotency_key is None and isinstance(call, Enqueue):
-            idempotency_key = IdempotencyKey(
-                self.context.new_id()
-            )  # The client may have used these task ids before.
+            # The client may have used these task ids before.
+            idempotency_key = IdempotencyKey(self.context.new_id())
         grant, service, name = self.grant, self.context.service, METHOD_OF[type(call)]
         grant.require(name)
         self._running = asyncio.ensure_future(
@@ -150,6 +152,10 @@ class Handler(RequestHandler):
                 self.count("client_gone")
                 raise Finish from None
             raise
+
+    async def execute_unkeyed(self, call: Call, timeout_ms: int) -> Reply:
+        """Execute one step of a request, without its idempotency key, role check or audit entry."""
+        return await execute_as(self.grant, self.context.service, call, deadline_in(timeout_ms))
 
     def request_key(self) -> IdempotencyKey | None:
         """Return the request's idempotency key, or raise `InvalidRequest` for a bad length."""
@@ -174,7 +180,7 @@ class Handler(RequestHandler):
         try:
             consistency = Consistency(text)
         except ValueError:
-            allowed = " or ".join(each.value for each in Consistency)
+            allowed = " or ".join(level.value for level in Consistency)
             raise InvalidRequest(f"consistency is {text!r:.40}; it must be {allowed}") from None
         if consistency is Consistency.STALE:
             self.set_header(_APPLIED_INDEX, str(self.context.replica.applied_index))

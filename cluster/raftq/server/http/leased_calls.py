@@ -62,7 +62,7 @@ LEASES_ANSWER: Final = json_struct(
 
 
 async def leases_answer(reply: Leased) -> Struct:
-    if sum(len(each.payload) for each in reply.leases) <= _INLINE_BYTES_MAX:
+    if sum(len(lease.payload) for lease in reply.leases) <= _INLINE_BYTES_MAX:
         return _converted(reply)
     return await asyncio.get_running_loop().run_in_executor(CONVERTER, _converted, reply)
 
@@ -70,8 +70,8 @@ async def leases_answer(reply: Leased) -> Struct:
 def _converted(reply: Leased) -> Struct:
     return LEASES_ANSWER(
         [
-            _LeaseAnswer(*structs.astuple(to_json(each)), **_call_fields(each.payload))
-            for each in reply.leases
+            _LeaseAnswer(*structs.astuple(to_json(lease)), **_call_fields(lease.payload))
+            for lease in reply.leases
         ]
     )
 
@@ -93,8 +93,8 @@ def _call_fields(payload: bytes) -> dict[str, object]:
     try:
         answer = LeasedCallAnswer(
             call.name,
-            [plain_value(each) for each in call.args],
-            {key: plain_value(each) for key, each in call.kwargs.items()},
+            [plain_value(value) for value in call.args],
+            {key: plain_value(value) for key, value in call.kwargs.items()},
             extras.headers,
             extras.secret or UNSET,
             UNSET if extras.timeout_ms is None else extras.timeout_ms,

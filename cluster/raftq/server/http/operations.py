@@ -55,10 +55,9 @@ from raftq.protocol.wire.json_form import (
     response_with,
     to_json,
 )
-from raftq.server.access.scopes.calls import execute_as
 from raftq.server.http import other_groups, parameters, single_item_answers
 from raftq.server.http.bodies import decode_body, in_words
-from raftq.server.http.handler import Handler, HttpContext
+from raftq.server.http.handler import Handler, HttpContext, deadline_in
 from raftq.server.http.leased_calls import CONVERTER, LEASES_ANSWER, leases_answer
 from raftq.server.http.schedule_secrets import execute_masked
 from raftq.server.monitoring.demand import demand, oldest_ready_age_ms
@@ -149,12 +148,9 @@ class Endpoint:
     def answer_kind(self) -> type[Struct]:
         kind: Any = self.operation.reply
         if kind is Settled:
-            is_lease = "token" in self.names
-            return (
-                single_item_answers.SettledAnswer
-                if is_lease
-                else single_item_answers.ChangedTaskAnswer
-            )
+            if "token" in self.names:
+                return single_item_answers.SettledAnswer
+            return single_item_answers.ChangedTaskAnswer
         if self.route.part:
             kind = {field.name: field.type for field in structs.fields(kind)}[self.route.part]
         return form_of(_item_of(kind) or kind).kind
@@ -388,10 +384,8 @@ class RetryEndpoint(Endpoint):
         body: RetryBody = self.decode(handler)
         payload = None
         if body.args is not None or body.kwargs is not None:
-            deadline = asyncio.get_running_loop().time() + body.timeout_ms / 1_000
-            # Not `handler.execute`: the request's idempotency key belongs to the write.
-            read = PayloadCall(values[0])
-            stored = await execute_as(handler.grant, handler.context.service, read, deadline)
+            # The request's idempotency key belongs to the write.
+            stored = await handler.execute_unkeyed(PayloadCall(values[0]), body.timeout_ms)
             assert isinstance(stored, TaskPayload)
             # For a finished task, the command returns a conflict or its first response.
             if stored.payload is not None:
@@ -428,7 +422,7 @@ class QueueEndpoint(Endpoint):
 
     async def answer(self, handler: Handler, texts: Sequence[str]) -> Struct:
         call, timeout_ms = self.call(handler, self.path_values(texts))
-        deadline = asyncio.get_running_loop().time() + timeout_ms / 1_000
+        deadline = deadline_in(timeout_ms)
         status = await handler.execute(call, timeout_ms)
         assert isinstance(status, QueueStatus)
         age_ms = 0

@@ -79,7 +79,7 @@ def split_http(http: str) -> tuple[str, str, tuple[str, ...]]:
     method, _, target = http.partition(" ")
     path, _, query = target.partition("?")
     names = [FILTER if name == "filter" else (name,) for name in query.split("&") if name]
-    return method, path, tuple(each for some in names for each in some)
+    return method, path, tuple(name for some in names for name in some)
 
 
 def path_names(path: str) -> list[str]:
@@ -139,7 +139,7 @@ def history_fields(
     for name in names:
         values = values_of(name)
         if name == "state":
-            words = [word for each in values for word in each.split(",")]
+            words = [word for value in values for word in value.split(",")]
             fields["states"] = [one_of(ShownState, word, "state") for word in words]
         elif len(values) > 1:
             raise InvalidRequest(f"{name} is given {len(values)} times; give it once")

@@ -57,7 +57,7 @@ class MetricsHandler(Handler):
     async def get(self) -> None:
         if not self.context.authenticator.is_open(self.request.path):
             self.grant.require("metrics")
-        queues = [_read_queue(each) for each in self.get_query_arguments("queue")]
+        queues = [_read_queue(text) for text in self.get_query_arguments("queue")]
         if len(queues) > _REQUESTED_QUEUES_MAX:
             raise InvalidRequest(
                 f"queue is given {len(queues)} times; the limit is {_REQUESTED_QUEUES_MAX}"

@@ -5,7 +5,6 @@ Clients such as the dashboard send the payload back to pause the schedule or to 
 placeholder in a request stands for the stored payload.
 """
 
-import asyncio
 from typing import Final
 
 from msgspec import structs
@@ -15,7 +14,6 @@ from raftq.protocol.commands import Enqueue, SetSchedule
 from raftq.protocol.errors import Conflict
 from raftq.protocol.replies import Reply, ScheduleList, ScheduleStatus
 from raftq.protocol.wire.envelope import call_of, call_text
-from raftq.server.access.scopes.calls import execute_as
 from raftq.server.http.handler import Handler
 
 _PREFIX: Final = b"raftq-masked-schedule "
@@ -30,14 +28,14 @@ async def execute_masked(handler: Handler, call: Call, timeout_ms: int) -> Reply
     if isinstance(call, SetSchedule):
         payload = await _resolved(handler, call.schedule.payload, timeout_ms)
         call = structs.replace(call, schedule=structs.replace(call.schedule, payload=payload))
-    elif isinstance(call, Enqueue) and any(each.payload.startswith(_PREFIX) for each in call.tasks):
-        payloads = dict.fromkeys(each.payload for each in call.tasks)
-        stored = {each: await _resolved(handler, each, timeout_ms) for each in payloads}
-        tasks = [structs.replace(each, payload=stored[each.payload]) for each in call.tasks]
+    elif isinstance(call, Enqueue) and any(task.payload.startswith(_PREFIX) for task in call.tasks):
+        payloads = dict.fromkeys(task.payload for task in call.tasks)
+        stored = {sent: await _resolved(handler, sent, timeout_ms) for sent in payloads}
+        tasks = [structs.replace(task, payload=stored[task.payload]) for task in call.tasks]
         call = structs.replace(call, tasks=tasks)
     reply = await handler.execute(call, timeout_ms)
     if isinstance(reply, ScheduleList):
-        return structs.replace(reply, schedules=[_masked(each) for each in reply.schedules])
+        return structs.replace(reply, schedules=[_masked(status) for status in reply.schedules])
     return reply
 
 
@@ -56,11 +54,10 @@ async def _resolved(handler: Handler, payload: bytes, timeout_ms: int) -> bytes:
         return payload
     handler.grant.require("schedules")
     name = payload.removeprefix(_PREFIX).partition(b" ")[0].decode(errors="replace")
-    deadline = asyncio.get_running_loop().time() + timeout_ms / 1_000
-    # Not `handler.execute`: the request's idempotency key belongs to the write that follows.
-    found = await execute_as(handler.grant, handler.context.service, SchedulesCall(name), deadline)
-    assert isinstance(found, ScheduleList)
-    for status in found.schedules:
+    # The request's idempotency key belongs to the write that follows.
+    listed = await handler.execute_unkeyed(SchedulesCall(name), timeout_ms)
+    assert isinstance(listed, ScheduleList)
+    for status in listed.schedules:
         if _masked(status).schedule.payload == payload:
             return status.schedule.payload
     raise Conflict(

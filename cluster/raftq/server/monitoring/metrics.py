@@ -189,7 +189,7 @@ class _ReplicaCollector(Collector):
         if view.is_leader and self._workers is not None:
             live_workers = self._workers.descriptions()
             yield GaugeMetricFamily("raftq_workers", "Live workers.", len(live_workers))
-            slots = sum(each.slots for each in live_workers)
+            slots = sum(worker.slots for worker in live_workers)
             yield GaugeMetricFamily("raftq_worker_slots", "Total slots of live workers.", slots)
 
 
@@ -238,11 +238,11 @@ def _by_name(names: list[NameStatus]) -> Iterable[Metric]:
         )
     )
     shown = _most_important_names(names)
-    for each in shown:
-        runs.add_metric([each.name], each.runs)
-        failures.add_metric([each.name], each.failures)
-        waits.add_metric([each.name], each.wait_ms / 1_000)
-        times.add_metric([each.name], each.run_ms / 1_000)
+    for status in shown:
+        runs.add_metric([status.name], status.runs)
+        failures.add_metric([status.name], status.failures)
+        waits.add_metric([status.name], status.wait_ms / 1_000)
+        times.add_metric([status.name], status.run_ms / 1_000)
     text = "Task names that the metrics by name omit."
     omitted = GaugeMetricFamily("raftq_omitted_task_names", text, len(names) - len(shown))
     return runs, failures, waits, times, omitted
@@ -252,10 +252,10 @@ def _most_important_names(names: list[NameStatus]) -> list[NameStatus]:
     if len(names) <= _NAMES_SHOWN_MAX:
         return names
     sizes = (
-        {each.name: each.unfinished for each in names},
-        {each.name: each.dead for each in names},
-        {each.name: each.failures for each in names},
-        {each.name: each.enqueued for each in names},
+        {status.name: status.unfinished for status in names},
+        {status.name: status.dead for status in names},
+        {status.name: status.failures for status in names},
+        {status.name: status.enqueued for status in names},
     )
-    chosen = set(interleave([largest(each, _NAMES_SHOWN_MAX) for each in sizes], _NAMES_SHOWN_MAX))
-    return [each for each in names if each.name in chosen]
+    chosen = set(interleave([largest(size, _NAMES_SHOWN_MAX) for size in sizes], _NAMES_SHOWN_MAX))
+    return [status for status in names if status.name in chosen]

@@ -8,7 +8,7 @@ from typing import Final
 from raftq.core.machine import Machine
 from raftq.protocol.fields import TaskState
 
-STATES: Final = tuple(each.value for each in TaskState)
+STATES: Final = tuple(state.value for state in TaskState)
 """The columns of the rows that `Machine.queue_counts(STATES)` returns; `enqueued` follows them."""
 _READY, _DEAD, _LEASED, _SCHEDULED, _BLOCKED = map(
     STATES.index, ("ready", "dead", "leased", "scheduled", "blocked")
@@ -93,7 +93,7 @@ def _with_tasks(rows: Mapping[str, Sequence[int]], count: int) -> list[str]:
         lambda row: row[_LEASED] + row[_SCHEDULED] + row[_BLOCKED],
     ]
     sizes = ({name: measure(row) for name, row in rows.items()} for measure in measures)
-    return interleave([largest(each, count) for each in sizes], count)
+    return interleave([largest(size, count) for size in sizes], count)
 
 
 def _most_used(rows: Mapping[str, Sequence[int]], count: int) -> list[str]:

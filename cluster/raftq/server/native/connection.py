@@ -226,7 +226,7 @@ class NativeConnection:
         except codec.MALFORMED as error:
             self.answer_error(call_id, GIVE_UP, codec.invalid(f"{GIVE_UP}: {error}"), started_at)
             return
-        ended = [future.cancel() for each in ids if (future := self.running.get(each)) is not None]
+        ended = [future.cancel() for id_ in ids if (future := self.running.get(id_)) is not None]
         self.answer(call_id, GIVE_UP, Done(any(ended)), started_at)
 
     # ------------------------------------------------------------ executing

@@ -36,8 +36,8 @@ def _affected(
     machine: Machine, grant: Grant, request: BulkActionRequest, until: int
 ) -> Iterator[TaskRecord]:
     states = SWEPT_STATES[SweepAction(request.action)]
-    found = matching(machine, grant, structs.replace(request.wanted, sort="oldest"))
-    return (each for each in found if each.sequence <= until and each.state in states)
+    matches = matching(machine, grant, structs.replace(request.wanted, sort="oldest"))
+    return (task for task in matches if task.sequence <= until and task.state in states)
 
 
 def preview_bulk_action(

@@ -87,34 +87,33 @@ class Charts:
         ]
         for samples, seconds in ((self._fine, 600), (self._coarse, 6 * 3_600)):
             until = samples[0].at if samples else now
-            merged = [*(each for each in stored if now - seconds <= each.at < until), *samples]
+            merged = [*(old for old in stored if now - seconds <= old.at < until), *samples]
             samples.clear()
             samples.extend(merged)
 
     def series(self, is_long: bool, covers: Callable[[str], bool] | None) -> dict[str, list[float]]:
         """Return the times, counts and per-second rates of the queues in `covers`, or of all."""
         samples = self._coarse if is_long else self._fine
-        own = (
-            set(filter(covers, set(chain(*(each.queues for each in samples))))) if covers else None
-        )
-        times, rows = [each.at for each in samples], [_rows(each, own) for each in samples]
+        names = chain.from_iterable(sample.queues for sample in samples)
+        own = set(filter(covers, set(names))) if covers else None
+        times, rows = [sample.at for sample in samples], [_rows(sample, own) for sample in samples]
         spans = [max(after - before, 0.1) for before, after in pairwise(times)]
-        found = {"at": [round(each, 1) for each in times[1:]]}
+        series = {"at": [round(at, 1) for at in times[1:]]}
         for column, name in enumerate(_GAUGES):
-            found[name] = [sum(row[column] for row in each.values()) for each in rows[1:]]
+            series[name] = [sum(row[column] for row in table.values()) for table in rows[1:]]
         for column, name in enumerate(_RATES, len(_GAUGES)):
             steps = (
                 _increase(before, after, column, earlier.is_complete)
                 for earlier, (before, after) in zip(samples, pairwise(rows), strict=False)
             )
-            found[name] = [round(step / span, 1) for step, span in zip(steps, spans, strict=True)]
-        return found
+            series[name] = [round(step / span, 1) for step, span in zip(steps, spans, strict=True)]
+        return series
 
     def has_gaps(self, is_long: bool, queues: Iterable[str]) -> bool:
         """Return whether any sample may have omitted one of these queues."""
         wanted = set(queues)
         samples = self._coarse if is_long else self._fine
-        return any(not each.is_complete and not wanted.issubset(each.queues) for each in samples)
+        return not all(sample.is_complete or wanted.issubset(sample.queues) for sample in samples)
 
 
 def _rows(sample: _Sample, queues: set[str] | None) -> dict[str, Sequence[int]]:

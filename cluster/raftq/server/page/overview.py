@@ -59,7 +59,7 @@ class Page:
                 members[member] = to_json(await self._service.execute(MemberCall(member), deadline))
 
         status = self.status()
-        await asyncio.gather(*(ask(each.id) for each in status.nodes))
+        await asyncio.gather(*(ask(node.id) for node in status.nodes))
         queues: list[QueueStatus] | None = None
         with suppress(NotReady):  # The state hashes differ; the dashboard shows that finding.
             queues = await self._reads.run(lambda machine: _queues(machine, grant))
@@ -69,7 +69,7 @@ class Page:
         if groups.installation:
             body["group"] = {
                 "number": groups.number,
-                "extra": [to_json(each) for _, each in sorted(groups.extra.items())],
+                "extra": [to_json(entry) for _, entry in sorted(groups.extra.items())],
                 "spread": [*filter(grant.covers, groups.revisions)],
                 "has_counts": queues is not None,
             }
@@ -77,9 +77,9 @@ class Page:
 
 
 def _queues(machine: Machine, grant: Grant) -> list[QueueStatus]:
-    found: list[QueueStatus] = []
+    statuses: list[QueueStatus] = []
     for name in sorted(filter(grant.covers, machine.queues())):
-        found.append(machine.queue(name))
-        if not len(found) % _QUEUES_PER_STEP:
+        statuses.append(machine.queue(name))
+        if not len(statuses) % _QUEUES_PER_STEP:
             pause()
-    return found
+    return statuses

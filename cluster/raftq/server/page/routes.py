@@ -28,10 +28,9 @@ from raftq.protocol.groups import CopySettings, GroupEntry, GroupState, SpreadSe
 from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import ScheduleList, Swept
 from raftq.protocol.wire.codec import MALFORMED
-from raftq.server.access.scopes.calls import execute_as
 from raftq.server.http.application import Route
 from raftq.server.http.cookie import COOKIE, PAGE_HEADER
-from raftq.server.http.handler import Handler, HttpContext
+from raftq.server.http.handler import Handler, HttpContext, deadline_in
 from raftq.server.page import search
 from raftq.server.page.bulk_actions import BulkActionRequest, plan_bulk_action, preview_bulk_action
 from raftq.server.page.overview import Page
@@ -80,10 +79,6 @@ def _built(name: str) -> bytes:
     return (Path(__file__).parent / "built" / name).read_bytes()
 
 
-def _deadline_in(seconds: float) -> float:
-    return asyncio.get_running_loop().time() + seconds
-
-
 class _PageHandler(Handler):
     op = "page"
     parameters = None
@@ -111,9 +106,9 @@ class _PageHandler(Handler):
 
         They use `localhost` if the browser did, because it stores cookies by host name.
         """
-        hosts = [each.http_address for each in self.page.status().nodes]
+        hosts = [node.http_address for node in self.page.status().nodes]
         if self.request.host_name == "localhost":
-            hosts = [each.replace("127.0.0.1:", "localhost:") for each in hosts]
+            hosts = [host.replace("127.0.0.1:", "localhost:") for host in hosts]
         return [f"{self.request.protocol}://{x}" for x in hosts if re.fullmatch(r"[\w.-]+:\d+", x)]
 
 
@@ -232,10 +227,10 @@ class _SpreadSettingsHandler(_PageHandler):
             wanted = await self._store(command, queue)
             listed = self.context.service.machine.groups.extra.values()
             copies = [self._copy(x, wanted) for x in listed if x.state is not GroupState.RETIRED]
-            found = await asyncio.gather(*copies)
-            failures = [each for each in found if isinstance(each, str)]
-            held = [each for each in found if isinstance(each, SpreadSettings)]
-            revisions = [each.revision for each in held if not each.has_values_of(wanted)]
+            results = await asyncio.gather(*copies)
+            failures = [result for result in results if isinstance(result, str)]
+            held = [result for result in results if isinstance(result, SpreadSettings)]
+            revisions = [copy.revision for copy in held if not copy.has_values_of(wanted)]
             if not revisions:
                 break
             # A group has a concurrent change, or a revision that a restored home group has lost.
@@ -253,7 +248,7 @@ class _SpreadSettingsHandler(_PageHandler):
 
     async def _store(self, command: GroupSetQueue | CopySettings, queue: str) -> SpreadSettings:
         await self.execute(command, limits.TIMEOUT_MS_DEFAULT)
-        await self.context.service.catch_up(_deadline_in(limits.TIMEOUT_MS_DEFAULT / 1_000))
+        await self.context.service.catch_up(deadline_in(limits.TIMEOUT_MS_DEFAULT))
         if (stored := self.context.service.machine.group_table().spread(queue)) is None:
             raise Conflict(f"queue {queue} is not spread, so only this group has the change")
         return stored
@@ -285,23 +280,21 @@ class _ChartsHandler(_PageHandler):
 
 class _TicksHandler(_PageHandler):
     async def get(self) -> None:
-        found = await self.execute(
+        listed = await self.execute(
             SchedulesCall(self.get_query_argument("name")), self.query_timeout_ms()
         )
-        assert isinstance(found, ScheduleList)
-        (one,) = found.schedules
+        assert isinstance(listed, ScheduleList)
+        (one,) = listed.schedules
         self.reply(upcoming(one.schedule, one.next_at_ms, _TICKS) if one.next_at_ms else [])
 
 
 class _SearchHandler(_PageHandler):
     async def post(self, what: str) -> None:
         self.grant.require("tasks")
-        wanted, read = (
-            self.body(search.TaskSearch),
-            search.page_of if what == "tasks" else search.dead_groups,
-        )
+        wanted = self.body(search.TaskSearch)
+        read = search.page_of if what == "tasks" else search.dead_groups
         with suppress(UnavailableError):  # Without a leader, local state is still useful.
-            await self.context.service.catch_up(_deadline_in(1))
+            await self.context.service.catch_up(deadline_in(1_000))
         self.reply(await self.page.searches.run(lambda machine: read(machine, self.grant, wanted)))
 
 
@@ -309,7 +302,7 @@ class _BulkActionHandler(_PageHandler):
     async def post(self) -> None:
         self.grant.require("sweep")
         request, service = self.body(BulkActionRequest), self.context.service
-        await service.catch_up(_deadline_in(limits.TIMEOUT_MS_DEFAULT / 1_000))
+        await service.catch_up(deadline_in(limits.TIMEOUT_MS_DEFAULT))
         until = service.machine.last_sequence if request.until is None else request.until
         if request.until is None:
             counts: dict[str, int] = await self.page.searches.run(
@@ -320,9 +313,9 @@ class _BulkActionHandler(_PageHandler):
         batches: list[list[Sweep]] = await self.page.searches.run(
             lambda machine: plan_bulk_action(machine, self.grant, request, until)
         )
-        found = sum(each.until - each.after for commands in batches for each in commands)
-        if found > request.tasks and request.action != "redrive":
-            raise Conflict(f"{found:,} tasks match now, so nothing was changed: count them again")
+        matched = sum(sweep.until - sweep.after for commands in batches for sweep in commands)
+        if matched > request.tasks and request.action != "redrive":
+            raise Conflict(f"{matched:,} tasks match now, so nothing was changed: count them again")
         tasks, outcome = 0, OutcomeUnknown.code
         try:
             for commands in batches:
@@ -336,8 +329,7 @@ class _BulkActionHandler(_PageHandler):
     async def _run(self, command: Sweep) -> int:
         tasks = 0
         while True:
-            deadline = _deadline_in(limits.TIMEOUT_MS_DEFAULT / 1_000)
-            swept = await execute_as(self.grant, self.context.service, command, deadline)
+            swept = await self.execute_unkeyed(command, limits.TIMEOUT_MS_DEFAULT)
             assert isinstance(swept, Swept)
             tasks += swept.tasks
             if swept.next_after is None:

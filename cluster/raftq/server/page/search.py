@@ -110,7 +110,7 @@ def _candidates(machine: Machine, query: TaskSearch) -> Iterator[TaskRecord]:
     name = shown.name if query.name is None else query.name
     chosen = TaskFilter(queue=queue, states=query.states, name=name)
     if query.ids is not None:
-        for status in filter(None, (machine.task(each.bytes) for each in sorted(set(query.ids)))):
+        for status in filter(None, (machine.task(id_.bytes) for id_ in sorted(set(query.ids)))):
             first = islice(machine.search(chosen, after=status.sequence - 1), 1)
             yield from (task for task in first if task.id == status.id)
     elif query.parent is None:
@@ -124,14 +124,14 @@ def _candidates(machine: Machine, query: TaskSearch) -> Iterator[TaskRecord]:
 
 def _call(machine: Machine, task: TaskRecord) -> str:
     """Return the rendered call of a task, or only its name if its payload is large."""
-    found = machine.payload(task.id) if task.label.name and task.payload_bytes < 16_384 else None
-    return (call_text(found.payload) if found and found.payload else None) or task.label.name or ""
+    stored = machine.payload(task.id) if task.label.name and task.payload_bytes < 16_384 else None
+    text = call_text(stored.payload) if stored and stored.payload else None
+    return text or task.label.name or ""
 
 
 def _error_line(task: TaskRecord) -> str:
-    lines = (
-        (task.history[-1].error or task.history[-1].end if task.history else "").strip().split("\n")
-    )
+    error = (task.history[-1].error or task.history[-1].end) if task.history else ""
+    lines = error.strip().split("\n")
     return lines[-1 if lines[0].startswith("Traceback") else 0][:_LINE_CHARACTERS]
 
 
@@ -141,10 +141,10 @@ def kind_of_error(task: TaskRecord) -> str:
 
 
 def page_of(machine: Machine, grant: Grant, query: TaskSearch) -> dict[str, object]:
-    found, start = matching(machine, grant, query), query.page * _ROWS
+    matches, start = matching(machine, grant, query), query.page * _ROWS
     if query.sort in _ORDERS:
-        found = iter(heapq.nsmallest(start + _ROWS + 1, found, key=_ORDERS[query.sort]))
-    tasks = list(islice(found, start, start + _ROWS + 1))
+        matches = iter(heapq.nsmallest(start + _ROWS + 1, matches, key=_ORDERS[query.sort]))
+    tasks = list(islice(matches, start, start + _ROWS + 1))
     has_more = len(tasks) > _ROWS
     if query.shown is not None:
         summaries = [to_json(in_memory.summary(machine, task)) for task in tasks[:_ROWS]]

@@ -41,12 +41,12 @@ class Workers:
     ) -> Iterator[WorkerStatus]:
         """Yield the workers that are live or hold leases, in name order, starting after `after`."""
         self._expire()
-        for worker in sorted(each for each in {*self._announced, *held} if each > (after or "")):
+        for worker in sorted(name for name in {*self._announced, *held} if name > (after or "")):
             at_ms, about = self._announced.get(worker, (None, None))
             silent_ms = None if at_ms is None else self._now_ms() - at_ms
             tasks = held.get(worker, [])
             count = limits.TASKS_LISTED_PER_WORKER_MAX
-            oldest = nsmallest(count, tasks, key=lambda each: each.leased_at_ms)
+            oldest = nsmallest(count, tasks, key=lambda task: task.leased_at_ms)
             yield WorkerStatus(worker, about, silent_ms, len(tasks), oldest)
 
     def _expire(self) -> None:

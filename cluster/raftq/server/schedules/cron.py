@@ -80,13 +80,13 @@ class Cron:
         span_ms = count_max * limits.MINUTE_MS
         while True:
             start_ms = max(after_ms, until_ms - span_ms)
-            found: list[int] = []
+            ticks: list[int] = []
             for tick in self.after(start_ms):
                 if tick > until_ms:
                     break
-                found.append(tick)
-            if len(found) >= count_max or start_ms == after_ms:
-                return found[-count_max:]
+                ticks.append(tick)
+            if len(ticks) >= count_max or start_ms == after_ms:
+                return ticks[-count_max:]
             span_ms *= 2
 
     def count(self, after_ms: int, until_ms: int, count_max: int) -> int:

@@ -97,7 +97,7 @@ class Firing:
             return []
         self._unreadable.pop(entry.name, None)
         if _is_duplicate(entry, self._replica.machine.schedules):
-            return [structs.replace(each, task=None) for each in commands]
+            return [structs.replace(command, task=None) for command in commands]
         return commands
 
 

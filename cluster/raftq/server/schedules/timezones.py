@@ -26,17 +26,17 @@ def zone_of(name: str) -> ZoneInfo:
 
 def _advice(name: str) -> str:
     """Suggest a correct name. Users often omit the region or write it in lowercase."""
-    plain = {_normalize(each): each for each in sorted(_names())}
+    plain = {_normalize(zone): zone for zone in sorted(_names())}
     cities: dict[str, list[str]] = {}
-    for each, full in plain.items():
-        cities.setdefault(each.rsplit("/", 1)[-1], []).append(full)
+    for key, full in plain.items():
+        cities.setdefault(key.rsplit("/", 1)[-1], []).append(full)
     wanted = _normalize(name)
     if wanted in plain:
         return f"write {plain[wanted]!r}"
     similar = cities.get(wanted.rsplit("/", 1)[-1], [])
-    similar = similar or [plain[each] for each in get_close_matches(wanted, plain, 3)]
-    for each in [] if similar else get_close_matches(wanted.rsplit("/", 1)[-1], cities, 3):
-        similar += cities[each]
+    similar = similar or [plain[match] for match in get_close_matches(wanted, plain, 3)]
+    for city in [] if similar else get_close_matches(wanted.rsplit("/", 1)[-1], cities, 3):
+        similar += cities[city]
     return (
         f"did you mean {', '.join(similar[:3])}?"
         if similar

@@ -124,7 +124,7 @@ class LeaseWaiters:
     def is_polled(self, queue: QueueName) -> bool:
         """Return whether a call is waiting on a queue or is being granted one of its tasks."""
         polled = self._waiters_by_queue, self._reserved, self._watchers.by_queue
-        return any(queue in each for each in polled)
+        return any(queue in queues for queues in polled)
 
     def _free(self, queue: QueueName, coming: int = 0) -> int:
         return self._replica.machine.ready_count(queue, coming) - self._reserved.get(queue, 0)
@@ -229,7 +229,7 @@ class LeaseWaiters:
         it polls again.
         """
         gone = set(workers)
-        for waiter in [each for each in self._waiting.values() if each.call.worker in gone]:
+        for waiter in [other for other in self._waiting.values() if other.call.worker in gone]:
             self._remove(waiter)
             self._end_wait(waiter)
 

@@ -60,24 +60,24 @@ class ValueWaiters:
             RateLimited: Too many calls are waiting.
         """
         while True:
-            found = await read(structs.replace(call, wait_ms=0))
-            assert isinstance(found, ValueList)
+            reply = await read(structs.replace(call, wait_ms=0))
+            assert isinstance(reply, ValueList)
             left = ends_at - self._loop.time()
-            if found.values or left <= 0 or self._is_shutting_down:
-                return found
-            if _is_from_another_cluster(call, found.index):
+            if reply.values or left <= 0 or self._is_shutting_down:
+                return reply
+            if _is_from_another_cluster(call, reply.index):
                 call = structs.replace(call, after=0)
-            if newer := await self._read_locally(call, found.index):
+            if newer := await self._read_locally(call, reply.index):
                 return newer
             await self._until_written(call.keys, min(left, _READ_AGAIN_SECONDS))
-            if newer := await self._read_locally(call, found.index):
+            if newer := await self._read_locally(call, reply.index):
                 return newer
 
     async def _read_locally(self, call: ValuesCall, read_index: int) -> ValueList | None:
         """Return the local values, if there are any and this node is ahead of the last read."""
         await self._replica.between_entries()
-        found = read_values(self._replica.machine, call, self._replica.applied_index)
-        return found if found.values and found.index > read_index else None
+        local = read_values(self._replica.machine, call, self._replica.applied_index)
+        return local if local.values and local.index > read_index else None
 
     async def _until_written(self, keys: list[str], seconds: float) -> None:
         if self.waiting >= limits.WAITERS_MAX:

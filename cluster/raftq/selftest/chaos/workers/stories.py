@@ -67,7 +67,7 @@ class Stories:
         await self._ends_as(job, TaskState.DONE)
         (receipt, *others), notes = await job.aresult(), durable.Notes(self._directory, story)
         seen = {what: set(notes.of(what)) for what in ("key", "receipt", "shipped")}
-        is_once = all(len(each) == 1 for each in seen.values()) and receipt in seen["receipt"]
+        is_once = all(len(values) == 1 for values in seen.values()) and receipt in seen["receipt"]
         self._expect(is_once, "step-twice", job, f"returned {receipt}, and its runs saw {seen}")
         self._expect(others == ["by accounting", story], "untrue-end", job, f"returned {others}")
 
@@ -104,7 +104,7 @@ class Stories:
     async def _batch(self, story: str, random: Random) -> None:
         bad = [durable.RETURNS_ERROR, durable.RAISES]
         items = random.sample([*bad, *(f"{story} item {number}" for number in range(8))], 10)
-        jobs = await app.aenqueue_many([durable.shout.draft(each) for each in items])
+        jobs = await app.aenqueue_many([durable.shout.draft(item) for item in items])
         for item, job in zip(items, jobs, strict=True):
             status = await self._ends_as(job, TaskState.DEAD if item in bad else TaskState.DONE)
             outcome = status.errors[-1].partition("\n")[0] if item in bad else await job.aresult()

@@ -75,7 +75,7 @@ class TaskChecker:
     async def check(self) -> None:
         """Check what has happened since the previous call."""
         checked = list(self.open)
-        statuses = await asyncio.gather(*(each.job.astatus() for each in checked))
+        statuses = await asyncio.gather(*(task.job.astatus() for task in checked))
         self._read_journal()
         for enqueued, status in zip(checked, statuses, strict=True):
             if status.state in FINISHED_STATES:
@@ -129,7 +129,7 @@ class TaskChecker:
             enqueued.text
         ):
             self._report_task("untrue-end", enqueued, "is done with a result that is not its own")
-        elif not any(each.what == ENDED for each in self._of(enqueued)):
+        elif not any(entry.what == ENDED for entry in self._of(enqueued)):
             self._report_task("untrue-end", enqueued, "is done, but its function never returned")
 
     def _check_harmless(self, enqueued: TrackedTask, status: TaskStatus) -> None:
@@ -166,10 +166,10 @@ class TaskChecker:
         lines.append(f"active faults: {self._faults_seen.between(enqueued.enqueued_at, until)}")
         label = "finished" if enqueued.finished_at else "seen"
         lines.append(f"enqueued at {_clock(enqueued.enqueued_at)}, {label} at {_clock(until)}")
-        for each in self._of(enqueued)[-_LINES:]:
+        for entry in self._of(enqueued)[-_LINES:]:
             lines.append(
-                f"journal: {_clock(each.at)} {each.what}, attempt {each.attempt}, "
-                f"token {each.token}, worker process {each.group}"
+                f"journal: {_clock(entry.at)} {entry.what}, attempt {entry.attempt}, "
+                f"token {entry.token}, worker process {entry.group}"
             )
         for worker in self._workers:
             lines += worker.last_lines(id, _LINES)

@@ -71,12 +71,12 @@ class DenialTracker:
     def check(self, events: Iterable[NodeEvent]) -> list[Violation]:
         """Return the first false denial of a finished run."""
         applied = {(e.term, e.index) for e in events if isinstance(e, AppliedEntry)}
-        for each in self._commands:
-            denial = self._denial(each)
-            if denial is not None and each.entry in applied:
-                term, index = each.entry
+        for tracked in self._commands:
+            denial = self._denial(tracked)
+            if denial is not None and tracked.entry in applied:
+                term, index = tracked.entry
                 text = f"a command was applied in entry {index} of term {term}, but {denial}"
-                return [Violation(RULE, f"{text}; {each.command!r:.300}")]
+                return [Violation(RULE, f"{text}; {tracked.command!r:.300}")]
         return []
 
     def _denial(self, tracked: _TrackedCommand) -> str | None:
@@ -86,9 +86,9 @@ class DenialTracker:
             error = future.exception()
             if isinstance(error, _DENIALS):
                 return f"its leader returned {error.code}: {error}"
-        for each in reversed(tracked.attempts):
-            if each in self._denied:
-                return f"{each.what} returned {self._denied[each]}"
+        for attempt in reversed(tracked.attempts):
+            if attempt in self._denied:
+                return f"{attempt.what} returned {self._denied[attempt]}"
         return None
 
     @contextmanager

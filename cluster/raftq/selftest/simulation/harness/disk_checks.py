@@ -31,9 +31,9 @@ def check_recovered(node: SimNode) -> Iterator[Violation]:
             "unrecovered", f"the data directory of {node.name} cannot be replayed: {error}"
         )
         return
-    found, had = (state.index, *_hashes(state.machine)), (applied, *_hashes(machine))
-    if found != had:
-        text = f"the data directory of {node.name} replays to {found}, not {had}"
+    replayed, had = (state.index, *_hashes(state.machine)), (applied, *_hashes(machine))
+    if replayed != had:
+        text = f"the data directory of {node.name} replays to {replayed}, not {had}"
         yield Violation("unrecovered", text)
 
 
@@ -54,8 +54,8 @@ class SnapshotHistory:
 
     def on_committed(self, members: MemberHistory, index: int) -> None:
         """Record the member list that is in effect at a committed index."""
-        found = members.at(index)
-        self._members[found[0]] = encode_list(*found)
+        change = members.at(index)
+        self._members[change[0]] = encode_list(*change)
 
     def check(self, before: SnapshotMeta | None, now: SnapshotMeta) -> Iterator[tuple[str, str]]:
         """Yield (rule, message) for each defect of a snapshot.

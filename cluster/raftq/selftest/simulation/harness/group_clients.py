@@ -61,17 +61,17 @@ class GroupClients:
             number += 1
             tasks = [
                 client.new_task(
-                    f"{context.name}/{number}/{each}".encode(),
+                    f"{context.name}/{number}/{at}".encode(),
                     delay=random.choice((0, 0, 0, 0, 0.3)),
                     attempts_max=_ATTEMPTS_MAX,
                 )
-                for each in range(random.choice((1, 1, 1, 3)))
+                for at in range(random.choice((1, 1, 1, 3)))
             ]
             with suppress(UnavailableError, OutcomeUnknown):
                 made = await client.enqueue_spread(QUEUE, tasks)
                 self.acknowledged += [
-                    Acknowledged(self.world.now, context.name, structs.replace(task, id=each.id))
-                    for task, each in zip(tasks, made, strict=True)
+                    Acknowledged(self.world.now, context.name, structs.replace(task, id=reply.id))
+                    for task, reply in zip(tasks, made, strict=True)
                 ]
 
     async def work(self, slots: int, context: ClientContext) -> None:

@@ -301,7 +301,7 @@ class NodeWatch:
         self._notice_snapshot()
 
     def after_entry(self, index: int, entry: bytes, moves: list[MovedTasks]) -> None:
-        self._observer.moves.setdefault(index, [each[:3] for each in moves])
+        self._observer.moves.setdefault(index, [move[:3] for move in moves])
         log = self.replica.log
         held = log.first_index <= index <= log.last_index
         machine = self.replica.machine

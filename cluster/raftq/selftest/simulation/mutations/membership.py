@@ -44,7 +44,7 @@ def _own_term_first() -> list[Patch]:
 def _learners_count() -> list[Patch]:
     def generous(node: str, members: MemberList, untrusted: Inside) -> Quorum:
         quorum = quorum_of(node, members, untrusted)
-        learners = tuple(each for each in members.learners if each != node)
+        learners = tuple(learner for learner in members.learners if learner != node)
         return replace(quorum, counted=(*quorum.counted, *learners))
 
     def never(self: Inside) -> None:

@@ -91,8 +91,8 @@ def _ack_term() -> list[Patch]:
     def any_term(self: Inside, current_term: int) -> None:
         for peer, parked in self._incoming.items():
             self._incoming[peer] = [
-                AppendEntriesResponse(current_term, each.next_index, each.success, each.reset)
-                for each in parked
+                AppendEntriesResponse(current_term, old.next_index, old.success, old.reset)
+                for old in parked
             ]
         self._outgoing = [
             held._replace(

@@ -41,9 +41,9 @@ _app: Final = App()
 @_app.batch(name="double")
 async def _double(items: list[int]) -> list[int | Exception]:
     await asyncio.sleep(0.02)
-    for each in items:
-        if each % 10 == _RAISES:
-            raise DoNotRetry(f"bad item {each}.")
+    for item in items:
+        if item % 10 == _RAISES:
+            raise DoNotRetry(f"bad item {item}.")
     return [DoNotRetry(f"bad item {x}.") if x % 10 == _RETURNS_ERROR else 2 * x for x in items]
 
 
@@ -73,7 +73,7 @@ def is_outcome_of(item: int, status: TaskStatus) -> bool:
 async def _produce(cluster: SimCluster, queue: str, context: ClientContext) -> None:
     client = context.client
     items = new_items(context.random)
-    tasks = [NewTask(client.new_id(), payload_of(each), 5, 0, _ATTEMPTS_MAX) for each in items]
+    tasks = [NewTask(client.new_id(), payload_of(item), 5, 0, _ATTEMPTS_MAX) for item in items]
     await client.enqueue_many(queue, tasks)
     for item, task in zip(items, tasks, strict=True):
         while (status := await client.task(task.id)).state not in FINISHED_STATES:

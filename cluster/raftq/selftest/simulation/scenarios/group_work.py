@@ -172,7 +172,7 @@ class _Work:
         tasks: list[NewTask] = []
         for parents in _PARENTS:
             task = _new_task(client, group, b"")
-            options = TaskOptions(depends_on=[tasks[each].id for each in parents])
+            options = TaskOptions(depends_on=[tasks[parent].id for parent in parents])
             tasks.append(structs.replace(task, options=options))
             self._installation.groups[group].model.tasks.options[task.id] = options
         broken = [task.id for task in random.sample(tasks, random.randint(0, 2))]
@@ -270,7 +270,7 @@ class _Work:
             parts = [EnqueuePart(_PARCELS, new)]
             recorded = await client.checkpoint(run.token, "spawn", value, children=parts)
             steps["spawn"] = self._note(order, recorded.step)
-        children = [bytes.fromhex(each) for each in steps["spawn"].value.decode().split(",")]
+        children = [bytes.fromhex(text) for text in steps["spawn"].value.decode().split(",")]
         for wait in (
             SuspendItem(run.token, "sleep", _SLEEP_MS),
             SuspendItem(run.token, "approval", signals=[_SIGNAL]),
@@ -279,7 +279,7 @@ class _Work:
             if wait.name not in steps:
                 raise RunStopped("it waits", wait)
         has_slept = steps["sleep"].at_ms - steps["spawn"].at_ms >= _SLEEP_MS
-        joined = sorted(each.id for each in listed.children if each.state is TaskState.DONE)
+        joined = sorted(child.id for child in listed.children if child.state is TaskState.DONE)
         self._expect(has_slept and joined == sorted(children), "woke-early", str(listed))
         self._expect(steps["approval"].value == run.task_id, "signal-lost", str(listed))
 

@@ -31,7 +31,7 @@ async def visible_page(grant: Grant, call: Call, ask: Callable[[Call], Awaitable
     """Return the next page with rows that a token may see. Its cursor is a visible row too."""
     while True:
         page: Any = await ask(call)
-        field, name = next(each for kind, each in _ROWS.items() if isinstance(page, kind))
+        field, name = next(names for kind, names in _ROWS.items() if isinstance(page, kind))
         rows = [own for row in getattr(page, field) if (own := _visible_row(grant, row, name))]
         if rows or page.next_after is None:
             after = page.next_after and getattr(rows[-1], name)
@@ -42,7 +42,7 @@ async def visible_page(grant: Grant, call: Call, ask: Callable[[Call], Awaitable
 
 def _visible_row(grant: Grant, row: object, name: str) -> object:
     if isinstance(row, WorkerStatus):
-        tasks = [each for each in row.tasks if grant.covers(each.queue)]
+        tasks = [task for task in row.tasks if grant.covers(task.queue)]
         queues = list(filter(grant.covers, row.about.queues if row.about else ()))
         about = row.about and structs.replace(row.about, queues=queues)
         return (tasks or queues) and structs.replace(
@@ -84,6 +84,6 @@ def _reason(grant: Grant, machine: Machine, reason: Reason) -> Reason:
     if reason.rule in _ABOUT_OWN_STEPS:
         return reason
     named = re.findall(r"\b[0-9a-f]{32}\b", f"{reason.text} {reason.facts}".replace("-", ""))
-    if all(grant.covers(machine.queue_of_task(bytes.fromhex(each)) or "") for each in named):
+    if all(grant.covers(machine.queue_of_task(bytes.fromhex(text)) or "") for text in named):
         return reason
     return Reason(reason.rule, "it waits for a task that this token may not see", {})

@@ -98,4 +98,4 @@ def shout(items: list[str]) -> list[str | Exception]:
     if RAISES in items:
         raise DoNotRetry(RAISES)
     time.sleep(0.1)
-    return [DoNotRetry(each) if each == RETURNS_ERROR else each.upper() for each in items]
+    return [DoNotRetry(item) if item == RETURNS_ERROR else item.upper() for item in items]
