@@ -98,7 +98,7 @@ class Placement:
         return new_id if group is None or group == _NOT_SPREAD else moved_to(new_id, group)
 
     def let_move(self, draft: Draft[Any], call: Placeable) -> None:
-        """Leave the group of a new draft open until it is sent or somebody reads its id."""
+        """Leave the group of a new draft open until it is sent or its id is read."""
 
     def enqueue(self, access: ClusterAccess, calls: Sequence[Placeable], plan: Plan[J]) -> J:
         """Draft and send calls atomically."""
