@@ -37,7 +37,10 @@ class Release:
     def environment(self) -> Mapping[str, str]:
         """The environment in which Python imports only this version."""
         paths = [str(self.directory / each) for each in _SOURCES]
-        return {"PYTHONPATH": os.pathsep.join([*paths, sysconfig.get_path("purelib")])}
+        return {
+            "PYTHONPATH": os.pathsep.join([*paths, sysconfig.get_path("purelib")]),
+            "PYTHONDONTWRITEBYTECODE": "",  # Each process would compile the whole version again.
+        }
 
     def start(self, program: Path, *arguments: str) -> subprocess.Popen[str]:
         """Start a Python program that uses this version; the caller ends it."""
