@@ -32,7 +32,8 @@ _SNAPSHOT_BURSTS_MAX: Final = 20
 
 def backlog(bench: BenchCluster, case: str) -> list[Sample]:
     queue = bench.new_queue()
-    full = [*_fill(bench, case, queue), *_resource_usage(bench, case), *_restart(bench, case)]
+    filled = Sample(case, "fill", PER_SECOND, fill(bench, queue, bench.scale.tasks))
+    full = [filled, *_resource_usage(bench, case), *_restart(bench, case)]
     waiting = bench.scale.tasks - free_capacity(bench, queue)
     return [
         *full,
@@ -48,10 +49,6 @@ def fill(bench: BenchCluster, queue: str, tasks: int) -> float:
     batch = max(min(_FILL_BATCH, _BATCH_BYTES_MAX // max(size, 1)), 1)
     load = bench.load("enqueue", queue)
     return bench.perform(replace(load, tasks=tasks, callers=_FILL_CALLERS, batch=batch)).rate
-
-
-def _fill(bench: BenchCluster, case: str, queue: str) -> list[Sample]:
-    return [Sample(case, "fill", PER_SECOND, fill(bench, queue, bench.scale.tasks))]
 
 
 def _resource_usage(bench: BenchCluster, case: str) -> list[Sample]:
@@ -123,8 +120,8 @@ def _pass_bytes_through(bench: BenchCluster) -> None:
 
 
 def _snapshot_made_at(directory: Path) -> int:
-    found = [path.stat().st_mtime_ns for path in directory.rglob("current.snapshot")]
-    return max(found, default=0)
+    times_ns = [path.stat().st_mtime_ns for path in directory.rglob("current.snapshot")]
+    return max(times_ns, default=0)
 
 
 def _restart(bench: BenchCluster, case: str) -> list[Sample]:
@@ -141,12 +138,10 @@ def _rebuild(bench: BenchCluster, case: str) -> list[Sample]:
     with probing(bench.cluster) as probe:
         seconds = _seconds_until_ready(node)
         settle(bench)
-    serving = [each for each in probe.longest_ms if each != node.id]
+    serving_ms = max(stall_ms for id_, stall_ms in probe.longest_ms.items() if id_ != node.id)
     return [
         Sample(case, "rebuild from empty until ready", "s", seconds),
-        Sample(
-            case, "longest stall, catch-up", "ms", max(probe.longest_ms[each] for each in serving)
-        ),
+        Sample(case, "longest stall, catch-up", "ms", serving_ms),
         Sample(case, "longest stall, node that catches up", "ms", probe.longest_ms[node.id]),
     ]
 

@@ -1,11 +1,11 @@
 """The cluster on which a case runs, its load processes, and their CPU usage."""
 
 import json
-import subprocess
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from subprocess import PIPE, Popen
 
 from raftq.common.interpreter import module_command
 from raftq.local_cluster import LocalCluster, NodeProcess, interrupts_held
@@ -69,7 +69,7 @@ class Performance:
     @property
     def seconds(self) -> float:
         began = min(outcome.began_at for outcome in self.outcomes)
-        return max(max(each.ended_at for each in self.outcomes) - began, 1e-9)
+        return max(max(outcome.ended_at for outcome in self.outcomes) - began, 1e-9)
 
     @property
     def rate(self) -> float:
@@ -104,7 +104,7 @@ class BenchCluster:
         with self._started(loads) as started:
             before = self.cpu_of_nodes()
             for process in started:
-                _write(process, "go\n")
+                print("go", file=process.stdin, flush=True)
             outcomes = [_outcome(process) for process in started]
             after = self.cpu_of_nodes()
         used = {node: after[node] - before[node] for node in after if node in before}
@@ -123,14 +123,15 @@ class BenchCluster:
         return {node.id: machine.family_cpu_seconds(process) for node, process in self.running()}
 
     @contextmanager
-    def _started(self, loads: Sequence[LoadSpec]) -> Generator[list[subprocess.Popen[str]]]:
+    def _started(self, loads: Sequence[LoadSpec]) -> Generator[list[Popen[str]]]:
         """Start the load processes, wait until they are connected, and kill them afterwards."""
-        started: list[subprocess.Popen[str]] = []
+        started: list[Popen[str]] = []
         try:
             for load in loads:
                 words = [self.cluster.addresses, json.dumps(asdict(load))]
+                command = [*module_command(load.module), *words]
                 with interrupts_held():
-                    started.append(_start([*module_command(load.module), *words]))
+                    started.append(Popen(command, stdin=PIPE, stdout=PIPE, text=True))
             for process in started:
                 assert process.stdout is not None
                 if process.stdout.readline().strip() != READY:
@@ -143,17 +144,7 @@ class BenchCluster:
                 process.communicate()
 
 
-def _start(command: list[str]) -> subprocess.Popen[str]:
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-
-
-def _write(process: subprocess.Popen[str], words: str) -> None:
-    assert process.stdin is not None
-    process.stdin.write(words)
-    process.stdin.flush()
-
-
-def _outcome(process: subprocess.Popen[str]) -> LoadResult:
+def _outcome(process: Popen[str]) -> LoadResult:
     output, _ = process.communicate()
     if process.returncode:
         raise RuntimeError("a load process failed; its message is above")

@@ -25,23 +25,11 @@ _LEASE: Final = "600s"
 
 
 def killed_leaders(bench: BenchCluster, case: str) -> list[Sample]:
-    gaps = [
-        measure_gap(bench, lambda leader: leader.send(signal.SIGKILL), _start_again)
-        for _ in range(bench.scale.disturbances)
-    ]
-    return _samples(case, gaps)
+    return _gaps(bench, case, signal.SIGKILL, _start_again)
 
 
 def hung_leaders(bench: BenchCluster, case: str) -> list[Sample]:
-    gaps = [
-        measure_gap(
-            bench,
-            lambda leader: leader.send(signal.SIGSTOP),
-            lambda leader: leader.send(signal.SIGCONT),
-        )
-        for _ in range(bench.scale.disturbances)
-    ]
-    return _samples(case, gaps)
+    return _gaps(bench, case, signal.SIGSTOP, lambda leader: leader.send(signal.SIGCONT))
 
 
 def _start_again(leader: NodeProcess) -> None:
@@ -49,7 +37,11 @@ def _start_again(leader: NodeProcess) -> None:
     leader.start()
 
 
-def _samples(case: str, gaps_ms: list[float]) -> list[Sample]:
+def _gaps(
+    bench: BenchCluster, case: str, fault: signal.Signals, heal: Callable[[NodeProcess], None]
+) -> list[Sample]:
+    rounds = range(bench.scale.disturbances)
+    gaps_ms = [measure_gap(bench, lambda leader: leader.send(fault), heal) for _ in rounds]
     picks = {"gap, median": Pick.MEDIAN, "gap, worst": Pick.WORST}
     return [Sample(case, what, "ms", gap, pick) for what, pick in picks.items() for gap in gaps_ms]
 
@@ -119,9 +111,8 @@ async def _under_traffic(
         leader = await asyncio.to_thread(bench.cluster.wait_leader)
         fault_started_at = time.monotonic()
         inject(leader)
-        fault_injected_at = (
-            time.monotonic()
-        )  # The old leader may still answer calls from before this time.
+        # The old leader may still answer calls from before this time.
+        fault_injected_at = time.monotonic()
         await _until(lambda: traffic.first_since(fault_injected_at) is not None)
         await asyncio.to_thread(heal, leader)
         await asyncio.to_thread(bench.cluster.wait_ready, _TIMEOUT_SECONDS)

@@ -5,7 +5,6 @@ import platform
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
@@ -56,16 +55,9 @@ def _first_value(path: str, key: str) -> str:
 
 def _file_system(directory: Path) -> str:
     mounts = (line.split() for line in Path("/proc/self/mounts").read_text().splitlines())
-    return _deepest((mount[1], mount[2]) for mount in mounts if _is_below(directory, mount[1]))
-
-
-def _is_below(directory: Path, place: str) -> bool:
-    return directory.resolve().is_relative_to(place.replace("\\040", " "))
-
-
-def _deepest(mounts: Iterable[tuple[str, str]]) -> str:
     # A later mount hides an earlier one at the same path.
-    return max(enumerate(mounts), key=lambda each: (len(each[1][0]), each[0]))[1][1]
+    kinds = {place.replace("\\040", " "): kind for _, place, kind, *_ in mounts}
+    return kinds[max(filter(directory.resolve().is_relative_to, kinds), key=len)]
 
 
 MB: Final = 1_000_000
@@ -81,7 +73,7 @@ def is_supported() -> bool:
 def cpu_seconds(process: int) -> float:
     """Return the CPU time of a process and its reaped children."""
     fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
-    return sum(int(each) for each in fields[11:15]) / _CLOCK_TICKS
+    return sum(int(ticks) for ticks in fields[11:15]) / _CLOCK_TICKS
 
 
 def waiting_seconds() -> float:
@@ -106,7 +98,7 @@ def family_cpu_seconds(node: int) -> float:
 
 
 def family_memory_bytes(node: int) -> int:
-    return sum(memory_bytes(each)[0] for each in (node, *_children(node, is_history=True)))
+    return sum(memory_bytes(pid)[0] for pid in (node, *_children(node, is_history=True)))
 
 
 def has_children(process: int) -> bool:
@@ -119,20 +111,18 @@ def all_children(node: int) -> list[int]:
 
 
 def _children(process: int, *, is_history: bool) -> list[int]:
-    found: list[int] = []
+    children: list[int] = []
     with suppress(FileNotFoundError, ProcessLookupError):
         for child in Path(f"/proc/{process}/task/{process}/children").read_text().split():
             if (b"raftq.history" in Path(f"/proc/{child}/cmdline").read_bytes()) == is_history:
-                found.append(int(child))
-    return found
+                children.append(int(child))
+    return children
 
 
 def disk_bytes(directory: Path) -> int:
-    return sum(status.st_blocks for status in _statuses(directory)) * _BLOCK_BYTES
-
-
-def _statuses(directory: Path) -> Iterator[os.stat_result]:
+    blocks = 0
     for path in directory.rglob("*"):
         with suppress(FileNotFoundError):  # The file was replaced after it was listed.
             if path.is_file():
-                yield path.stat()
+                blocks += path.stat().st_blocks
+    return blocks * _BLOCK_BYTES

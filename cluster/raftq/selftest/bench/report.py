@@ -57,22 +57,15 @@ class FigureChange:
 def changes(new: BenchRecord, old: BenchRecord) -> list[FigureChange]:
     """Return the figures that both runs have, in the order of the new run."""
     then = {_key(figure): figure.value for figure in old.figures}
-    return [FigureChange(each, then[_key(each)]) for each in new.figures if _key(each) in then]
+    return [FigureChange(now, then[_key(now)]) for now in new.figures if _key(now) in then]
 
 
 def differences(new: BenchRecord, old: BenchRecord) -> list[str]:
     """Describe differences in machine and settings, which make ratios less meaningful."""
-    found = [
-        f"{name} was {old.machine.get(name)}, is {new.machine.get(name)}"
-        for name in _NOTED
-        if old.machine.get(name) != new.machine.get(name)
-    ]
-    names = sorted({*old.settings, *new.settings})
-    return found + [
-        f"{name} was {old.settings.get(name)}, is {new.settings.get(name)}"
-        for name in names
-        if old.settings.get(name) != new.settings.get(name)
-    ]
+    settings = sorted({*old.settings, *new.settings})
+    values = [(name, old.machine.get(name), new.machine.get(name)) for name in _NOTED]
+    values += [(name, old.settings.get(name), new.settings.get(name)) for name in settings]
+    return [f"{name} was {then}, is {now}" for name, then, now in values if then != now]
 
 
 def _key(figure: Figure) -> tuple[str, str, str]:
@@ -83,7 +76,7 @@ def print_record(
     record: BenchRecord, texts: Mapping[str, str], changed: Sequence[FigureChange]
 ) -> None:
     console = _console()
-    ratios = {(each.figure.case, each.figure.what): each for each in changed}
+    ratios = {(change.figure.case, change.figure.what): change for change in changed}
     table = Table(title="raftq bench", title_justify="left", show_edge=False, pad_edge=False)
     for name in ("case", "figure"):
         table.add_column(name)
@@ -146,22 +139,20 @@ def _print_charts(console: Console, record: BenchRecord) -> None:
         for column in ("at", "tasks/s", "p50 ms", "p99 ms"):
             table.add_column(column, justify="right", no_wrap=True)
         for point in points:
-            times = (point.p50_ms, point.p99_ms)
-            table.add_row(
-                short(point.at), short(point.rate), *(short(each) if each else "" for each in times)
-            )
+            times = (short(ms) if ms else "" for ms in (point.p50_ms, point.p99_ms))
+            table.add_row(short(point.at), short(point.rate), *times)
         console.print(table)
 
 
-def print_hot(found: Sequence[HotFunction]) -> None:
+def print_hot(functions: Sequence[HotFunction]) -> None:
     console = _console()
-    for (case, role), group in groupby(found, key=lambda each: (each.case, each.role)):
+    for (case, role), group in groupby(functions, key=lambda hot: (hot.case, hot.role)):
         table = Table(title=f"{case}, {role}", title_justify="left", show_edge=False)
         table.add_column("own %", justify="right", no_wrap=True)
         table.add_column("total %", justify="right", no_wrap=True)
         table.add_column("function", overflow="fold")
-        for each in group:
-            table.add_row(f"{each.own:.1f}", f"{each.total:.1f}", each.function)
+        for hot in group:
+            table.add_row(f"{hot.own:.1f}", f"{hot.total:.1f}", hot.function)
         console.print(table)
 
 

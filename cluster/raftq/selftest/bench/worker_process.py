@@ -26,10 +26,11 @@ _READ_BYTES: Final = 4_096
 def running_worker(settings: WorkerSettings, addresses: str) -> Generator[int]:
     """Start a worker process, yield its pid once it is ready, and drain it afterwards."""
     ours, its = socket.socketpair()
+    words = [msgspec.json.encode(settings).decode(), str(its.fileno()), "bench"]
     with ours:
         with its, interrupts_held():
             process = subprocess.Popen(
-                _command(settings, its.fileno()),
+                [*module_command(_MODULE), *words],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[its.fileno()],
                 env={**os.environ, "RAFTQ_ADDRESSES": addresses},
@@ -48,11 +49,6 @@ def running_worker(settings: WorkerSettings, addresses: str) -> Generator[int]:
         finally:
             process.kill()
             process.wait()
-
-
-def _command(settings: WorkerSettings, parent: int) -> list[str]:
-    words = [msgspec.json.encode(settings).decode(), str(parent), "bench"]
-    return [*module_command(_MODULE), *words]
 
 
 def _wait_ready(process: socket.socket) -> None:
