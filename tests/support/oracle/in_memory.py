@@ -19,9 +19,13 @@ from tests.support.oracle.virtual_loop import VirtualLoop
 import raftq
 from raftq.protocol.commands import Fail
 from raftq.protocol.errors import RaftqError
-from raftq.server.admission.checks import is_command
 from raftq.testing.memory.clients import MemoryCalls
 from raftq.worker.executors.timed_run import Interrupted
+
+try:
+    from raftq.server.admission.checks import is_command
+except ModuleNotFoundError:  # `on_release` runs this module on a released version.
+    from raftq.server.admission import is_command
 
 _SETTLEMENTS = ("Ack", "Fail", "Requeue", "Suspend", "StartWaits")
 """These are names, because a released version lacks one of the classes."""
