@@ -47,14 +47,15 @@ def test_a_backup_from_any_node_under_load_contains_all_acknowledged_tasks(
         for round_ in range(2):
             for node in cluster.nodes:
                 file = tmp_path / f"{round_}-{node.id}"
+                count = len(load.acknowledged) + len(cluster.nodes)  # Some may be in flight.
+                wait_until(lambda count=count: len(load.acknowledged) > count)
                 before = load.acknowledged
                 report = back_up(file, cluster, "--http", node.http)
                 meta, machine = content(file)
                 assert holds(machine, before), "a write acknowledged before is missing"
                 assert (meta.node, report["state_hash"]) == (node.id, machine.state_hash)
                 indexes.append(meta.index)
-    assert indexes == sorted(indexes), "later backups are of later states"
-    assert len(set(indexes)) > 3, "there was load"
+    assert indexes == sorted(set(indexes)), "later backups are of later states"
     assert not list(tmp_path.glob("*.new"))
 
 

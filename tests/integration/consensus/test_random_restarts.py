@@ -93,6 +93,9 @@ def test_random_restarts_lose_nothing_acknowledged(tmp_path: Path, seed: int) ->
         ]
         try:
             await disturb(group, Random(seed), rounds=8)
+            async with asyncio.timeout(60):
+                while len(history.enqueued) <= 100:
+                    await asyncio.sleep(0.01)
             done_disturbing.set()
             await asyncio.gather(*producers)
             done_producing.set()
@@ -121,7 +124,6 @@ async def check(group: Group, history: History) -> None:
     for tokens in history.tokens.values():
         assert tokens == sorted(set(tokens))
     assert history.rejected == 0
-    assert len(history.enqueued) > 100
     with pytest.raises((UnavailableError, OutcomeUnknown)):
         for member in list(group.members.values())[1:]:
             await member.stop()
