@@ -10,7 +10,8 @@ from raftq.protocol.commands import FailItem
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.wire.envelope import call_payload
 
-CHROMIUM = shutil.which("chromium")
+CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+"""The shell renders like the full browser, but opens a page with less CPU time."""
 QUIET = ["--disable-gpu", "--disable-background-networking", "--disable-component-update"]
 TRACEBACK = """TimeoutError: the bank did not answer for customer {}
 

@@ -26,7 +26,7 @@ from tests.support.real_nodes.secured import SecuredCluster, token_line
 
 from raftq.client import Client
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh chromium")
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
 
 
 @pytest.fixture(scope="module")

@@ -29,7 +29,7 @@ from raftq.protocol.commands import FailItem
 from raftq.protocol.placement import in_group
 from raftq.protocol.wire.envelope import call_payload
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh chromium")
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
 SPREAD = ("thumbs", "mail", "videos", "audio")
 
 

@@ -27,7 +27,7 @@ from tests.support.real_nodes.secured import SecuredCluster, token_line
 from raftq.client import Client, UnknownTask
 from raftq.protocol.history import AttemptReport
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh chromium")
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
 LINE_STARTS = """element => {
   const walker = document.createTreeWalker(element, NodeFilter.SHOW_TEXT), starts = [];
   let top = null, position = 0;

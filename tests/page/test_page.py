@@ -21,7 +21,7 @@ from tests.support.real_nodes.secured import SecuredCluster, token_line
 from raftq.client import Client
 from raftq.protocol.wire.envelope import call_payload
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh chromium")
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
