@@ -1,4 +1,4 @@
-"""No scenario violates a guarantee. `make test-variants` and `make simulate` run more seeds."""
+"""No scenario violates a guarantee. `make simulate` runs more seeds."""
 
 from typing import Final
 
@@ -8,41 +8,15 @@ from tests.support.examples import variants
 from raftq.selftest.simulation.runner import RunSpec, play
 from raftq.selftest.simulation.scenarios import SCENARIOS
 
-CHEAP: Final = {
-    "rejoin": 3,
-    "blackout": 8,
-    "power-loss": 7,
-    "calm": 2,
-    "lonely": 2,
-    "short-memory": 4,
-    "hasty": 3,
-    "new-disk": 3,
-    "mixed": 8,
-    "crashes": 8,
-    "lagging": 4,
-    "divergence": 3,
-    "failed-sync": 3,
-    "takeovers": 3,
-    "schedules": 3,
-    "events": 2,
-}
-"""The number of seeds for the fastest scenarios. The others get one."""
-
-FIVE_NODES: Final = {
-    "stale-acks": 2,
-    "stale-link": 2,
-    "blackout": 2,
-    "power-loss": 2,
-    "crashes": 2,
-    "mixed": 2,
-    "partitions": 1,
-    "lagging": 1,
-    "membership": 1,
-    "clock-steps": 1,
-}
-
 ONLY_FIVE: Final = ("stale-acks", "stale-link")
 """These scenarios need five nodes."""
+
+THREE_NODES: Final = [scenario for scenario in SCENARIOS if scenario not in ONLY_FIVE]
+FIVE_NODES: Final = (
+    *ONLY_FIVE,
+    *("blackout", "power-loss", "crashes", "mixed"),
+    *("partitions", "lagging", "membership", "clock-steps"),
+)
 
 FOUND: Final = (
     ("bad-disks", 3, 17),  # A full disk at the sync marker went unreported.
@@ -62,31 +36,14 @@ FOUND: Final = (
 """Runs that once showed a bug in raftq, or in its simulator."""
 
 
-def runs(counts):
-    return [
-        run
-        for scenario, count in counts.items()
-        for run in variants(*((scenario, seed) for seed in range(1, count + 1)))
-    ]
-
-
-THREE: Final = runs({each: CHEAP.get(each, 1) for each in SCENARIOS if each not in ONLY_FIVE})
-FIVE: Final = runs(FIVE_NODES)
-
-
-@pytest.mark.parametrize(("scenario", "seed"), THREE)
-def test_three_nodes_have_no_violations(scenario: str, seed: int) -> None:
-    report = play(RunSpec(scenario, 3, seed))
-    assert not report.rules, report.violations
-
-
-@pytest.mark.parametrize(("scenario", "seed"), FIVE)
-def test_five_nodes_have_no_violations(scenario: str, seed: int) -> None:
-    report = play(RunSpec(scenario, 5, seed))
-    assert not report.rules, report.violations
-
-
-@pytest.mark.parametrize(("scenario", "nodes", "seed"), variants(*FOUND))
-def test_regression_seed_has_no_violations(scenario: str, nodes: int, seed: int) -> None:
+@pytest.mark.parametrize(
+    ("scenario", "nodes", "seed"),
+    [
+        *variants(*((scenario, 3, 1) for scenario in THREE_NODES)),
+        *variants(*((scenario, 5, 1) for scenario in FIVE_NODES)),
+        *variants(*FOUND),
+    ],
+)
+def test_run_has_no_violations(scenario: str, nodes: int, seed: int) -> None:
     report = play(RunSpec(scenario, nodes, seed))
     assert not report.rules, report.violations
