@@ -8,6 +8,9 @@ BIN := .venv/bin
 PIP_INSTALL := (test -x $(BIN)/pip || $(BIN)/python -m ensurepip --default-pip >/dev/null) && \
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements-dev.txt
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock'
+# Each file runs in one process, so that its cluster starts only once. There are more processes than
+# cores because many tests wait.
+PYTEST := $(BIN)/pytest --numprocesses 5 --dist loadfile --no-loadscope-reorder
 
 .PHONY: $(shell sed -n 's/^\([a-z][a-z-]*\):.*/\1/p' Makefile)
 
@@ -18,12 +21,8 @@ help:
 
 setup: .venv/ready ## Create .venv with the pinned development tools.
 
-# Each file runs in one process, so that its cluster starts only once. There are more processes than
-# cores because many tests wait. Compiling first helps if PYTHONDONTWRITEBYTECODE is set, because
-# every process that a test starts would otherwise compile all modules again.
-test: setup ## Run the tests.
-	@$(BIN)/python -m compileall -q cluster client storage
-	$(BIN)/pytest --numprocesses 5 --dist loadfile --no-loadscope-reorder
+test: bytecode ## Run the tests, except for the slow ones.
+	$(PYTEST) -m 'not compose and not slow'
 
 lint: setup ## Run the linters and the type checkers.
 	$(BIN)/ruff check .
@@ -51,9 +50,8 @@ demo-compose: .venv/installed ## Run a job on three nodes in Docker, and kill th
 check: setup ## Run the linters and the tests of the packages that you changed.
 	.ci/check
 
-test-variants: setup ## Run more seeds and cases of the slow tests.
-	@$(BIN)/python -m compileall -q cluster client storage
-	$(BIN)/pytest --numprocesses 2 -m variant
+test-slow: bytecode ## Run the tests that `make test` omits, such as simulations, upgrades and the manual's examples.
+	$(PYTEST) -m slow
 
 test-properties: setup ## Run the property tests on many new random examples.
 	$(BIN)/pytest --numprocesses 2 --timeout 0 --hypothesis-profile thorough tests/property
@@ -142,7 +140,14 @@ judges: test-celery
 page: dashboard
 page-pictures: screenshots
 sim: simulate
+test-variants: test-slow
 worker-chaos: chaos-workers
+
+# If PYTHONDONTWRITEBYTECODE is set, every process of the tests would compile all modules again.
+# Collecting compiles the test modules. The test run itself reports one that cannot be imported.
+bytecode: setup
+	@$(BIN)/python -m compileall -q cluster client storage tests/support
+	@test -z "$$PYTHONDONTWRITEBYTECODE" || PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --collect-only >/dev/null || true
 
 .venv/ready: pyproject.toml requirements-dev.txt | venv
 	@echo "Installing raftq and the development tools into .venv."

@@ -24,6 +24,19 @@ settings.register_profile("thorough", max_examples=2_000, derandomize=False)
 settings.register_profile("quick", max_examples=20)
 
 STARTED_AS_INSTALLED = {"test_starting", "test_stopping", "test_upgrade", "test_rolling_restart"}
+SLOW = (
+    "tests/integration/bridges/",
+    "tests/integration/cli/test_bench.py",
+    "tests/integration/cli/test_dev",
+    "tests/integration/docs/",
+    "tests/integration/examples/",
+    "tests/integration/groups/test_outages.py",
+    "tests/integration/operating/",
+    "tests/integration/testing/",
+    "tests/page/",
+    "tests/property/test_replays.py",
+)
+"""The tests below these paths get the mark `slow`. Most of them run whole programs."""
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -76,6 +89,10 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Run the longest files first, so that they use the cores while other tests wait."""
+    """Mark the slow tests, and run the simulator first to use the cores while others wait."""
+    for item in items:
+        if item.nodeid.startswith(SLOW):
+            item.add_marker(pytest.mark.slow)
     items.sort(key=lambda item: not item.nodeid.startswith("tests/simulation/"))

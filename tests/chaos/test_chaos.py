@@ -51,12 +51,13 @@ def test_guarantees_hold_under_fault(fault: str, tmp_path: Path) -> None:
     assert played["history_gaps"] == 0
 
 
-@pytest.mark.variant
+@pytest.mark.slow
 def test_records_that_a_history_loses_silently_are_detected(tmp_path: Path) -> None:
     code, report = chaos("--fault", "history-lies", "--keep", str(tmp_path))
     assert (code, report["rounds"][0]["rules"]) == (1, ["history-missing"])
 
 
+@pytest.mark.slow
 def test_workers_survive_misbehaving_tasks_and_faults(tmp_path: Path) -> None:
     code, report = chaos("--workers", "--minutes=0.3", "--seed=1", f"--keep={tmp_path}")
     assert (report["violations"], code) == ([], 0), f"evidence: {tmp_path}"
@@ -64,6 +65,7 @@ def test_workers_survive_misbehaving_tasks_and_faults(tmp_path: Path) -> None:
     assert len(report["stories"]) == 4 and all(report["stories"].values())
 
 
+@pytest.mark.slow
 def test_workers_that_are_frozen_or_cut_off_start_no_finished_task(tmp_path: Path) -> None:
     # The run above is too short to reach every fault. This one has only quick tasks, so a worker
     # is always waiting for a grant when the fault starts.
@@ -73,6 +75,7 @@ def test_workers_that_are_frozen_or_cut_off_start_no_finished_task(tmp_path: Pat
     assert {"freeze", "cut"} <= set(report["faults"])
 
 
+@pytest.mark.slow
 def test_groups_continue_without_a_host_and_without_another_group(tmp_path: Path) -> None:
     code, report = chaos("--groups", "--minutes=0.1", "--seed=1", f"--keep={tmp_path}")
     assert (report["violations"], code) == ([], 0), f"evidence: {tmp_path}"
@@ -80,6 +83,7 @@ def test_groups_continue_without_a_host_and_without_another_group(tmp_path: Path
     assert running_groups == [3, 3, 3, 2]
 
 
+@pytest.mark.slow
 def test_lying_fsync_is_detected_and_evidence_is_kept(tmp_path: Path) -> None:
     code, report = chaos("--fault", "fsync-lies", "--keep", str(tmp_path))
     skip_if_left_out(report)
@@ -114,6 +118,7 @@ def test_every_fault_is_explained() -> None:
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.slow
 def test_stopped_run_leaves_no_process_or_mount(
     signal_number: signal.Signals, tmp_path: Path
 ) -> None:

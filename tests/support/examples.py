@@ -16,6 +16,6 @@ def examples(usual: int) -> int:
 
 
 def variants(first, *others):
-    """Return the cases of a slow test: `make test` runs the first, `make test-variants` others."""
+    """Return the cases of a slow test: `make test` runs the first, `make test-slow` the rest."""
     spread = (each if isinstance(each, tuple) else (each,) for each in others)
-    return [first, *(pytest.param(*each, marks=pytest.mark.variant) for each in spread)]
+    return [first, *(pytest.param(*each, marks=pytest.mark.slow) for each in spread)]

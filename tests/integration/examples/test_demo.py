@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 from tests.support.asyncs import asynchronous
-from tests.support.examples import variants
 from tests.support.real_nodes.installations import clusters
 
 from raftq.client import AsyncClient
@@ -23,7 +22,7 @@ FILES = 240
 
 
 @pytest.mark.parametrize(
-    ("victim", "part"), variants(("leader", 0.0), ("leader", 0.9), ("follower", 0.3), ("all", 0.5))
+    ("victim", "part"), [("leader", 0.0), ("leader", 0.9), ("follower", 0.3), ("all", 0.5)]
 )
 def test_nothing_is_lost_or_recorded_twice_whichever_node_is_killed(
     victim: str, part: float

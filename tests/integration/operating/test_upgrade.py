@@ -48,10 +48,7 @@ def compare_states(nodes: list[UpgradableNode]) -> None:
     assert [each for each in seen.items() if len(set(each[1].values())) > 1] == []
 
 
-@pytest.fixture(
-    scope="module",
-    params=[COMMIT, pytest.param(SECOND_COMMIT, marks=pytest.mark.variant), THIRD_COMMIT],
-)
+@pytest.fixture(scope="module", params=[COMMIT, SECOND_COMMIT, THIRD_COMMIT])
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
     return unpack(tmp_path_factory.mktemp("released"), request.param)
 
