@@ -52,7 +52,7 @@ def test_cpu_time_includes_reaped_children() -> None:
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
-    assert float(result.stdout) >= 0.19
+    assert float(result.stdout) > 0.17, "user and system time are each rounded down to 10 ms"
 
 
 def test_memory_reports_current_and_peak_usage() -> None:
