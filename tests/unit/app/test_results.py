@@ -271,13 +271,15 @@ def test_as_completed_yields_jobs_as_they_finish() -> None:
     prepared = Prepared()
     jobs = enqueued(prepared, 4)
     order = [jobs[2], jobs[0], jobs[3], jobs[1]]
-    prepared.end_when_asked(*order)
+    prepared.end_when_asked(order[0])
     came: list[Job[UUID]] = []
     for job in prepared.app.as_completed(jobs, timeout="20s"):
-        asked = len(prepared.access.asked)
+        asked = prepared.access.asked.count(job.id.bytes)
         assert job.result() == job.id
-        assert len(prepared.access.asked) == asked
+        assert prepared.access.asked.count(job.id.bytes) == asked
         came.append(job)
+        # The jobs are polled concurrently, so the next one finishes only after this one has come.
+        prepared.end_when_asked(*order[len(came) :][:1])
     assert came == order
 
 
@@ -285,9 +287,12 @@ def test_as_completed_yields_jobs_as_they_finish() -> None:
 async def test_as_completed_works_with_async_for() -> None:
     prepared = Prepared()
     jobs = await prepared.app.aenqueue_many([prepared.task.draft(each) for each in range(3)])
-    prepared.end_when_asked(*reversed(jobs))
-    came = [job async for job in prepared.app.as_completed(jobs, timeout="20s")]
-    assert came == list(reversed(jobs))
+    order, came = list(reversed(jobs)), []
+    prepared.end_when_asked(order[0])
+    async for job in prepared.app.as_completed(jobs, timeout="20s"):
+        came.append(job)
+        prepared.end_when_asked(*order[len(came) :][:1])
+    assert came == order
 
 
 def test_as_completed_also_yields_failed_and_unknown_jobs() -> None:
