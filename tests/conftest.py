@@ -6,6 +6,7 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+from tests.support import ram_disk
 from tests.support.real_nodes import forked_nodes
 
 # A normal run uses fixed seeds, so that a change fails only for its own faults. The thorough
@@ -70,10 +71,9 @@ def _collect_once():
 
 
 def pytest_configure():
-    """Let the programs that tests start react to Ctrl-C.
-
-    A shell script starts background commands with SIGINT ignored, and their children inherit that.
-    """
+    ram_disk.use_for_temporary_files()
+    # A shell script starts background commands with SIGINT ignored, and their children inherit
+    # that. The programs that tests start must react to Ctrl-C.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
