@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from tests.support import ram_disk
-from tests.support.real_nodes import forked_nodes
+from tests.support.real_nodes import forked_nodes, node_logs
 
 # A normal run uses fixed seeds, so that a change fails only for its own faults. The thorough
 # profile of `make test-properties` explores new examples. A failure prints how to reproduce it.
@@ -38,6 +38,14 @@ SLOW = (
     "tests/property/test_replays.py",
 )
 """The tests below these paths get the mark `slow`. Most of them run whole programs."""
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _release_files(request, tmp_path_factory):
+    """Free the RAM disk, unless a test failed and its files may be needed."""
+    yield
+    if not request.session.testsfailed:
+        ram_disk.release(tmp_path_factory.getbasetemp())
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -87,6 +95,16 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Add the end of the nodes' logs to the report of a failure."""
+    report = yield
+    if report.failed:
+        for log, lines in node_logs.last_lines(getattr(item, "funcargs", None) or {}):
+            report.sections.append((str(log), lines))
+    return report
 
 
 @pytest.hookimpl(tryfirst=True)

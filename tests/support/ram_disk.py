@@ -7,6 +7,7 @@ simulated. The soak test and `raftq chaos` do use the disk.
 """
 
 import os
+import shutil
 import tempfile
 from pathlib import Path
 
@@ -26,3 +27,9 @@ def _is_suitable():
         return False
     disk = os.statvfs(_DIRECTORY)
     return disk.f_bavail * disk.f_frsize >= _FREE_BYTES_MIN and not disk.f_flag & os.ST_NOEXEC
+
+
+def release(directory):
+    """Delete a directory if it occupies memory."""
+    if Path(tempfile.gettempdir()) == _DIRECTORY and directory.is_relative_to(_DIRECTORY):
+        shutil.rmtree(directory, ignore_errors=True)
