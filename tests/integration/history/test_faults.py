@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 from tests.support.compatibility.released import SECOND_COMMIT, UpgradableNode, unpack
-from tests.support.processes import children_of, is_running
+from tests.support.processes import children_of, descendants, is_running
 from tests.support.real_nodes.history import finish, history_pid, node_search, payload, traced
 from tests.support.real_nodes.nodes import call, follower_of, wait_until
 
@@ -21,6 +21,17 @@ from raftq.local_cluster import LocalCluster
 from raftq.protocol.history import AttemptReport
 
 SNAPSHOTS = {"snapshot-entries": "20"}
+LINGERING_WRITER = """
+import time
+from raftq.consensus.background import forked_child
+from raftq.node.main import main
+
+forked_child.die_with = lambda parent: None  # As on macOS.
+kill = forked_child.ForkedChild.kill
+forked_child.ForkedChild.kill = lambda child: time.sleep(1) or kill(child)
+main()
+"""
+"""A node whose snapshot writer has time to finish while the node ends."""
 
 
 @pytest.fixture
@@ -100,6 +111,21 @@ def test_a_snapshot_waits_for_the_history_and_the_queue_does_not(single):
     node.kill()
     node.start()
     assert_has_exactly(node, ids)
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["kill", "stop"])
+def test_the_end_of_a_node_does_not_release_a_snapshot_that_waits_for_the_history(tmp_path, number):
+    cluster = LocalCluster(tmp_path, 1, settings=SNAPSHOTS, program=("-c", LINGERING_WRITER))
+    with cluster, Client(cluster.addresses, timeout=60) as client:
+        (node,) = cluster.nodes
+        ids = stall_until_a_snapshot_is_due(node, client)
+        processes = descendants(node.pid)
+        node.send(number)
+        wait_until(lambda: not any(map(is_running, processes)), "the end of all processes")
+        assert not snapshot_of(node).exists()
+        node.process.wait()
+        node.start()
+        assert_has_exactly(node, ids)
 
 
 def test_a_stalled_history_does_not_keep_the_node_from_stopping(single):

@@ -2,11 +2,12 @@
 
 import os
 from collections.abc import Callable, Collection
+from contextlib import suppress
 
 from raftq.consensus.background.forked_child import ForkedChild
 
 Precondition = Callable[[Callable[[], None]], None]
-"""Starts some work, and calls its argument when that has finished or failed."""
+"""Starts some work, and calls its argument when the job may start."""
 
 
 class DelayedChild(ForkedChild):
@@ -20,8 +21,14 @@ class DelayedChild(ForkedChild):
         reader, writer = os.pipe()
 
         def wait_and_run() -> None:
-            os.read(reader, 1)  # This returns when the parent closes its end.
+            if not os.read(reader, 1):
+                os._exit(1)  # A dying parent closes the pipe before this process is killed.
             job()
+
+        def release() -> None:
+            with suppress(BrokenPipeError):  # The child was stopped in the meantime.
+                os.write(writer, b"\0")
+            os.close(writer)
 
         try:
             super().start(wait_and_run, [*keep, reader])
@@ -30,4 +37,4 @@ class DelayedChild(ForkedChild):
             raise
         finally:
             os.close(reader)
-        self._precondition(lambda: os.close(writer))
+        self._precondition(release)

@@ -47,6 +47,7 @@ class History:
         self.link: Final = None if config is None else HistoryLink(config)
         self.recorder: Final = None if self.link is None else Recorder(replica, self.link)
         self._syncs: set[asyncio.Task[None]] = set()
+        self._is_stopping = False
         self.lost: list[IndexGap] = []
         """The gaps that all members were seen to have at once, which no peer can fill."""
         self.peers_with_history: set[str] = set()
@@ -59,6 +60,7 @@ class History:
 
     async def stop(self, seconds: float) -> None:
         """Write what is left within a time limit, and end the history process."""
+        self._is_stopping = True
         if self.link is not None and self.recorder is not None:
             self.recorder.stop()
             with suppress(HistoryUnavailable):
@@ -94,7 +96,10 @@ class History:
         return answer, self.status
 
     def sync(self, then: Callable[[], None]) -> None:
-        """Make all applied entries durable in the history. Call `then` even if that fails."""
+        """Make all applied entries durable in the history, and call `then` even if that fails.
+
+        A stopping node does not call it, so that the log keeps what the history may lack.
+        """
 
         async def run() -> None:
             with suppress(HistoryUnavailable):
@@ -103,7 +108,7 @@ class History:
         task = self._loop.create_task(run())
         self._syncs.add(task)
         task.add_done_callback(self._syncs.discard)
-        task.add_done_callback(lambda _: then())
+        task.add_done_callback(lambda _: None if self._is_stopping else then())
 
     def add_note(self, topic: str, note: object, count_max: int) -> None:
         if self.link is not None:
