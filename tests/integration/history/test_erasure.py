@@ -166,9 +166,10 @@ def test_erased_tasks_of_every_kind_are_in_no_read_and_no_file(tmp_path):
             assert markers_in_files(node.directory / "history") == READABLE
             assert markers_in_files(node.directory / "journal") == READABLE | ONLY_IN_LOG
         for node in (by_log, by_snapshot):
-            node.kill()
             history = node.directory / "history"
-            shutil.copy(history / "history.sqlite-wal", history / "damaged.sqlite")
+            content = (history / "history.sqlite-wal").read_bytes()  # An exit may delete this file.
+            node.kill()
+            (history / "damaged.sqlite").write_bytes(content)
 
         for task in tasks:
             client.erase(task.id)

@@ -162,7 +162,8 @@ def part_in_process(answer: str) -> str:
 def clean_up_in_thread() -> None:
     """Never finish cleaning up after the time limit."""
     try:
-        time.sleep(0.3)
+        while True:
+            time.sleep(0.01)
     except TimeLimitExceeded:
         while True:
             time.sleep(0.01)

@@ -126,10 +126,9 @@ async def test_thread_is_started_only_if_none_is_idle() -> None:
 @asynchronous
 async def test_waiting_for_a_thread_does_not_count_against_the_time_limit() -> None:
     async with executing("thread", 1) as executor:
-        first = asyncio.create_task(executor.run(*call(tasks.sleep_in_thread, 0.5)))
+        first = asyncio.create_task(executor.run(*call(tasks.sleep_in_thread, 1.5)))
         await turns()
-        task = tasks.sleep_in_thread
-        await executor.run(*call(task, 0.2, timeout_ms=350))
+        await executor.run(*call(tasks.sleep_in_thread, 0.05, timeout_ms=1_000))
         await first
 
 
@@ -293,9 +292,9 @@ async def test_sys_exit_in_a_coroutine_fails_one_attempt_and_not_the_loop() -> N
 async def test_attempt_stalled_by_another_task_does_not_exceed_its_limit() -> None:
     async with executing("async") as executor:
         extending = tasks.extend_and_wait
-        held_up = asyncio.create_task(executor.run(*call(extending, 0.3, 0.1)))
+        held_up = asyncio.create_task(executor.run(*call(extending, 1.0, 0.1)))
         await asyncio.sleep(0.05)
-        await executor.run(*call(tasks.block_in_c, 1.2))
+        await executor.run(*call(tasks.block_in_c, 1.9))
         assert await within(10, held_up) == extending.encode_result("done")
 
 
