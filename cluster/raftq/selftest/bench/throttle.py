@@ -89,7 +89,7 @@ def throttled(nodes: Sequence[int], share: float) -> Generator[None]:
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
         )
-    with process:  # This closes its input, and waits until it has continued the nodes.
+    with process:
         assert process.stdout is not None
         if not process.stdout.readline():
             raise RuntimeError("the throttle did not start; its message is above")
@@ -99,6 +99,8 @@ def throttled(nodes: Sequence[int], share: float) -> Generator[None]:
             if has_failed := process.poll() is not None:
                 for node in nodes:
                     _ThrottledNode(node, share).resume()
+            # It continues the nodes when its input ends. After Ctrl-C, `with` waits only 0.25 s.
+            process.communicate()
         if has_failed:
             raise RuntimeError("the run is invalid: the throttle exited early")
 
