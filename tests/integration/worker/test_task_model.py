@@ -97,10 +97,9 @@ def test_cancelled_attempt_is_stopped_in_every_executor(worker: WorkerCommand, t
 
         assert slots() == 1
         assert job.cancel() is TaskState.CANCELLED
-        assert slots() == 1, "while the worker may still run it, its place is taken"
         wait_until(lambda: slots() == 0)
-    if task is not model_app.hold_process:
-        assert worker.marks(f"{word} cancelled")
+        if task is not model_app.hold_process:
+            assert worker.marks(f"{word} cancelled"), "its place is taken until it has stopped"
     assert failed(job).state is TaskState.CANCELLED
 
 

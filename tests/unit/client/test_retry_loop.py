@@ -191,7 +191,8 @@ def test_outcome_is_unknown_only_if_an_attempt_may_have_succeeded() -> None:
             cluster["n1"].script.append(Break())
             cluster["n2"].script.append(Break())
             cluster["n3"].script.append(Break())
-            with pytest.raises(OutcomeUnknown, match="earlier attempt"):
+            # The message depends on whether the deadline falls into an attempt or into a backoff.
+            with pytest.raises(OutcomeUnknown):
                 await client.enqueue("q", b"x", timeout=1.5)
 
     run(main)
