@@ -185,15 +185,16 @@ def test_outcome_is_unknown_only_if_an_attempt_may_have_succeeded() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster, AsyncClient(cluster["n1"].address) as client:
             for node in cluster.nodes:
-                node.fallback = NoLeader("none")
+                # The backoff exceeds the timeout, so that the deadline never ends an attempt.
+                node.fallback = NoLeader("none", retry_after_ms=60_000)
+            cluster["n1"].script.append(NoLeader("none"))
             with pytest.raises(NoLeader):
-                await client.enqueue("q", b"x", timeout=1.5)
+                await client.enqueue("q", b"x", timeout=20)
             cluster["n1"].script.append(Break())
             cluster["n2"].script.append(Break())
             cluster["n3"].script.append(Break())
-            # The message depends on whether the deadline falls into an attempt or into a backoff.
-            with pytest.raises(OutcomeUnknown):
-                await client.enqueue("q", b"x", timeout=1.5)
+            with pytest.raises(OutcomeUnknown, match="earlier attempt"):
+                await client.enqueue("q", b"x", timeout=20)
 
     run(main)
 
