@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 import msgspec
+from kombu import exceptions
 from kombu.transport import base, virtual
 from kombu.utils.json import loads
 
@@ -108,6 +109,14 @@ class Channel(virtual.Channel):
         self._publisher: MessagePublisher = connection.publisher
         self._receivers: dict[str, _Receiver] = {}
         self._consuming = PerProcess(_Consuming)
+
+    @property
+    def state(self) -> Any:
+        # After kombu has reconnected to repeat a declaration, it publishes on the closed channel.
+        # A connection error makes it try again on a new one, as it does with RabbitMQ.
+        if self.connection is None:
+            raise exceptions.ConnectionError("the channel is closed")
+        return super().state
 
     # ------------------------------------------------------------ exchanges and queues
 

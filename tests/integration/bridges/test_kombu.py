@@ -22,7 +22,8 @@ from tests.support.real_nodes.clusters import ENVIRONMENT, wait_until
 
 from raftq.celery import eta, options
 from raftq.celery.options import IgnoredOptionWarning
-from raftq.client import Client, PayloadTooLarge
+from raftq.celery.queues import DeclaredQueues
+from raftq.client import Client, PayloadTooLarge, UnavailableError
 from raftq.local_cluster import LocalCluster
 from raftq.protocol.limits import BINDINGS_MAX
 
@@ -312,6 +313,23 @@ def test_what_cannot_work_is_rejected(connect, app):
     app.send_task("t", ["x" * 11_700_000])
     with pytest.raises(PayloadTooLarge):
         app.send_task("t", ["x" * 11_800_000])
+
+
+def test_a_publish_survives_an_outage_during_its_declaration(connect, monkeypatch):
+    """kombu reconnects to repeat the declaration, and then publishes on the closed channel."""
+    outages = [UnavailableError("no leader")]
+    declare = DeclaredQueues.declare
+
+    def declare_after_outage(*arguments):
+        if outages:
+            raise outages.pop()
+        declare(*arguments)
+
+    monkeypatch.setattr(DeclaredQueues, "declare", declare_after_outage)
+    connection = connect()
+    send(connection, "q", 1, declare=[Queue("q")], retry=True)
+    assert not outages
+    assert (polled(connection, "q"), connection.default_channel.basic_get("q")) == (1, None)
 
 
 def test_recover_and_multiple_ack_apply_to_unacknowledged_messages(connect):
