@@ -40,7 +40,9 @@ class Dev:
     def wait_started(self) -> None:
         """Read the JSON that it prints once it serves."""
         assert self.process.stdout is not None
-        self.printed = json.loads(self.process.stdout.readline())
+        line = self.process.stdout.readline()
+        assert line, f"raftq dev exited: {self.process.communicate(timeout=60)[1]}"
+        self.printed = json.loads(line)
 
     def nodes(self) -> list[int]:
         """Return the process ids of its nodes."""

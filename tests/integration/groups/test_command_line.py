@@ -10,7 +10,7 @@ from tests.support.real_nodes.installations import clusters, installation, one_p
 from tests.support.real_nodes.shells import Shell
 
 from raftq import Client
-from raftq.local_cluster import LocalCluster, is_free
+from raftq.local_cluster import LocalCluster
 
 SOON = ("--timeout", "2s")
 TOP = ("top", "--once", "--interval", "200ms")
@@ -188,9 +188,7 @@ def test_doctor_finds_settings_that_differ_and_group_add_repairs_them(groups):
 
 
 def test_dev_starts_groups_and_finds_them_again_in_its_directory(tmp_path):
-    base = free_base_port()
-    while not all(is_free(base + step) for step in (101, 111, 121)):
-        base = free_base_port()
+    base = free_base_port(groups=2)
     words = ("dev", "--json", "--nodes=1", f"--base-port={base}", f"--data-dir={tmp_path}")
     for more in (["--groups=2"], []):
         process = start_raftq(*words, *more)

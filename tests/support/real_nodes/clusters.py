@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from io import BytesIO, TextIOWrapper
 
 from raftq.cli.commands import run
-from raftq.local_cluster import free_ports, is_free
+from raftq.local_cluster import _reserve, free_ports
 
 ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.startswith("RAFTQ_")}
 ENVIRONMENT["XDG_CONFIG_HOME"] = os.devnull  # Do not read the developer's own raftq/config.toml.
@@ -89,10 +89,15 @@ def wait_until(condition: Callable[[], object], seconds: float = 30.0) -> None:
         time.sleep(0.02)
 
 
-def free_base_port() -> int:
-    """Return a base port for `raftq dev` whose node ports are free."""
-    steps = [tens + number for tens in (0, 10, 20) for number in (1, 2, 3)]
+def free_base_port(groups: int = 1) -> int:
+    """Return a base port for `raftq dev`, and reserve its nodes' ports against parallel tests."""
+    steps = [
+        100 * group + tens + number
+        for group in range(groups)
+        for tens in (0, 10, 20)
+        for number in (1, 2, 3)
+    ]
     while True:
         base = free_ports(1)[0]
-        if all(is_free(base + step) for step in steps):
+        if all(_reserve(base + step) for step in steps):
             return base
