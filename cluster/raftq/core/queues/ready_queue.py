@@ -27,6 +27,7 @@ from raftq.core.queues.line import ReadyLine
 from raftq.core.queues.number_heap import NumberHeap
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.tasks.id_table import SEQUENCE_MAX
+from raftq.core.tasks.runs import runs_of
 from raftq.protocol import limits
 from raftq.protocol.fields import Priority, TaskState
 from raftq.protocol.options import QueueSettings
@@ -275,11 +276,12 @@ class ReadyQueue:
         if part.times is not None:
             present, virtual = part.times
             self._fair_line(part.priority).restore_time(present, part.fair_key, virtual)
-        for sequence in part.sequences:
-            if part.is_returned:
+        if part.is_returned:
+            for sequence in part.sequences:
                 self.push_front(sequence, part.priority, part.fair_key)
-            else:
-                self.push_back(sequence, part.priority, 1, part.fair_key)
+        else:
+            for first, count in runs_of(part.sequences):
+                self.push_back(first, part.priority, count, part.fair_key)
 
 
 def _parts(

@@ -2,8 +2,9 @@
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
+from raftq.core.queues.ready_queue import LinePart
 from raftq.core.queues.token_bucket import Bucket
 from raftq.core.snapshots.chunks import (
     BindingsChunk,
@@ -56,7 +57,8 @@ from raftq.core.snapshots.durable_rows import durable_of
 from raftq.core.state.table import Table
 from raftq.core.state.unique_keys import Holder
 from raftq.core.tasks.durable import shared
-from raftq.core.tasks.packed_rows import ROW_BYTES, unpack
+from raftq.core.tasks.packed_rows import ROW_BYTES, Columns, unpack
+from raftq.core.tasks.runs import runs_of
 from raftq.core.tasks.task import (
     BLOCKED,
     CANCELLED,
@@ -71,11 +73,14 @@ from raftq.core.tasks.task import (
     is_final,
     resuming_number,
 )
+from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.versions import ENTRY_VERSION_7
 from raftq.protocol.wire.codec import MALFORMED
 
+_ROWS_AT_ONCE: Final = 512
+"""The packed rows that are validated and copied in one step, before the event loop can run."""
 _TaskPartsChunk: TypeAlias = (
     DurableChunk
     | DurableRowsChunk
@@ -173,9 +178,7 @@ def _load_chunk(table: Table, chunk: Chunk) -> None:
         case PackedChunk():
             _load_packed(table, chunk)
         case LineChunk(queue=name, part=part):
-            for line_number in part.sequences:
-                _in_line(table, name, table.debounced.by_line_number.get(line_number, line_number))
-            table.queues[name].restore_part(part)
+            _load_line(table, name, part)
         case OutcomesChunk(sequences=sequences):
             for sequence in sequences:
                 table.outcomes.add([_outcome(table, sequence)])
@@ -369,7 +372,20 @@ def _bucket(row: tuple[int, int] | None) -> Bucket | None:
     return None if row is None else Bucket(*row)
 
 
-def _in_line(table: Table, queue: str, sequence: int) -> TaskRecord:
+def _load_line(table: Table, name: str, part: LinePart) -> None:
+    queue, inherited = table.queues[name], table.debounced.by_line_number
+    has_own_numbers = not inherited or inherited.keys().isdisjoint(part.sequences)
+    for first, count in runs_of(part.sequences):
+        if has_own_numbers and table.tasks.rows.are_ready_in(queue.number, first, count):
+            table.work += 2 + count // 5
+            table.may_pause()
+        else:
+            for line_number in range(first, first + count):
+                _check_in_line(table, name, inherited.get(line_number, line_number))
+    queue.restore_part(part)
+
+
+def _check_in_line(table: Table, queue: str, sequence: int) -> None:
     table.work += 2
     table.may_pause()
     task = table.tasks.get_if_kept(sequence)
@@ -377,7 +393,6 @@ def _in_line(table: Table, queue: str, sequence: int) -> TaskRecord:
         raise ValueError(
             f"queue {queue} lists task {sequence}, which is not one of its ready tasks"
         )
-    return task
 
 
 def _outcome(table: Table, sequence: int) -> TaskRecord:
@@ -391,11 +406,35 @@ def _outcome(table: Table, sequence: int) -> TaskRecord:
 def _load_packed(table: Table, chunk: PackedChunk) -> None:
     if len(chunk.rows) != len(chunk.sequences) * ROW_BYTES:
         raise ValueError(f"{len(chunk.sequences)} packed rows have {len(chunk.rows)} bytes")
-    names = table.queue_names
-    rows = memoryview(chunk.rows)
-    for at, sequence in enumerate(chunk.sequences):
-        row = rows[at * ROW_BYTES : (at + 1) * ROW_BYTES]
-        _index(table, unpack(row, sequence, names, table.tasks.names.labels))
+    if not len(table.tasks):
+        waiting = sum(each.counts[READY] + each.counts[SCHEDULED] for each in table.queues.values())
+        table.tasks.ids.reserve(min(waiting, limits.TASKS_LIVE_MAX))  # The counts are unchecked.
+    for begin in range(0, len(chunk.sequences), _ROWS_AT_ONCE):
+        sequences = chunk.sequences[begin : begin + _ROWS_AT_ONCE]
+        rows = chunk.rows[begin * ROW_BYTES : (begin + _ROWS_AT_ONCE) * ROW_BYTES]
+        if columns := table.tasks.restore_rows(sequences, rows):
+            _index_columns(table, sequences, columns)
+            continue
+        for at, sequence in enumerate(sequences):  # This finds out which row is wrong, and how.
+            row = memoryview(rows)[at * ROW_BYTES : (at + 1) * ROW_BYTES]
+            _index(table, unpack(row, sequence, table.queue_names, table.tasks.names.labels))
+
+
+def _index_columns(table: Table, sequences: list[int], columns: Columns) -> None:
+    """Do what `_index` does for each of some rows that the task store has already copied."""
+    if sequences[-1] > table.last_sequence:
+        raise ValueError(f"task {sequences[-1]} is above the last sequence number")
+    for at, start_ms in columns.starts:
+        table.start_timers.add(start_ms, sequences[at])
+    bytes_by_queue = dict.fromkeys(columns.queue_numbers, 0)
+    for number, payload_bytes in zip(columns.queue_numbers, columns.payload_bytes, strict=True):
+        bytes_by_queue[number] += payload_bytes
+    for number, payload_bytes in bytes_by_queue.items():
+        table.queues[table.queue_names[number]].payload_bytes += payload_bytes
+        table.live_payload_bytes += payload_bytes
+    table.live_tasks += len(sequences)
+    table.work += 2 * len(sequences)
+    table.may_pause()
 
 
 def _index(table: Table, task: TaskRecord) -> None:

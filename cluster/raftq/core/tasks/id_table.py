@@ -60,6 +60,15 @@ class IdTable:
     def buckets(self) -> int:
         return len(self._tags)
 
+    def reserve(self, count: int) -> None:
+        """Grow the table if it is empty, so that adding `count` ids splits no bucket."""
+        if self._count:
+            return
+        for _ in range(len(self._tags), count // self._records_per_bucket + 1):
+            self._tags.append(bytearray())
+            self._records.append(array("Q"))
+        self._mask = (1 << (len(self._tags) - 1).bit_length()) - 1
+
     def find(self, task_id: bytes) -> int:
         number = hash(task_id) & _HASH_MASK
         bucket = number & self._mask

@@ -9,7 +9,7 @@ Otherwise a few long-lived tasks among many short-lived ones would pin every chu
 
 from collections.abc import Iterator, Mapping, Sequence
 from struct import Struct
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from raftq.core.tasks.task import READY, SCHEDULED, Label, TaskRecord
 from raftq.protocol import limits
@@ -24,6 +24,9 @@ _QUEUE_MASK: Final = 2**QUEUE_BITS - 1
 _Fields: TypeAlias = tuple[bytes, int, int, int, int, int, int, int]
 ROW_BYTES: Final = _ROW.size
 _STATE_AT: Final = 16
+_NUMBERS_AT: Final = 20
+_NUMBERS: Final = Struct(f"<{_NUMBERS_AT}xI{ROW_BYTES - _NUMBERS_AT - 4}x")
+"""Reads only the label and queue numbers of a row."""
 LENGTH_BITS: Final = 24
 """The low bits of the last field hold the payload length, and the others the delay."""
 _LENGTH_MASK: Final = 2**LENGTH_BITS - 1
@@ -80,6 +83,38 @@ def unpack(
         _STATES[state],
         labels[numbers >> QUEUE_BITS],
     )
+
+
+class Columns(NamedTuple):
+    """The fields from which the indexes of some rows are rebuilt, with one item for each row."""
+
+    ids: Sequence[bytes]
+    queue_numbers: Sequence[int]
+    payload_bytes: Sequence[int]
+    starts: Sequence[tuple[int, int]]
+    """The position and the start time of only those rows that are scheduled."""
+
+
+def columns_of(
+    rows: bytes, queue_names: Sequence[str], labels: Mapping[int, Label]
+) -> Columns | None:
+    """Return the columns of one or more rows of a dump, or None if `pack` cannot have made them."""
+    ids, states, priorities, _, numbers, _, times, rests = zip(*_ROW.iter_unpack(rows), strict=True)
+    delay_ms_max = max(rests) >> LENGTH_BITS
+    if max(priorities) > limits.PRIORITY_MAX or delay_ms_max > limits.DELAY_MS_MAX:
+        return None
+    if states.count(_READY) + (scheduled := states.count(_SCHEDULED)) != len(states):
+        return None
+    for each in dict.fromkeys(numbers):
+        if each & _QUEUE_MASK >= len(queue_names) or each >> QUEUE_BITS not in labels:
+            return None
+    starts = [
+        (at, times[at] + (rests[at] >> LENGTH_BITS))
+        for at, state in enumerate(states if scheduled else ())
+        if state == _SCHEDULED
+    ]
+    lengths = [rest & _LENGTH_MASK for rest in rests] if delay_ms_max else rests
+    return Columns(ids, [each & _QUEUE_MASK for each in numbers], lengths, starts)
 
 
 class Rows:
@@ -168,15 +203,19 @@ class Rows:
 
     def restore(self, task: TaskRecord, queue_number: int, label_number: int) -> None:
         """Add an untouched task from a dump. Sequence numbers must ascend from call to call."""
-        self._restore(task.sequence, pack(task, queue_number, label_number))
+        self.restore_run(task.sequence, pack(task, queue_number, label_number))
 
-    def _restore(self, sequence: int, row: bytes) -> None:
-        number = sequence >> self._shift
-        if number != self._newest:
-            self._start_chunk(number)
-        at = (sequence & self._mask) * ROW_BYTES
-        self._chunks[number][at : at + ROW_BYTES] = row
-        self._used[number] += 1
+    def restore_run(self, sequence: int, rows: bytes) -> None:
+        """Add the valid rows of consecutive tasks, which start at `sequence`; see `restore`."""
+        while rows:
+            number, offset = sequence >> self._shift, sequence & self._mask
+            if number != self._newest:
+                self._start_chunk(number)
+            count = min(len(rows) // ROW_BYTES, self._mask + 1 - offset)
+            at, size = offset * ROW_BYTES, count * ROW_BYTES
+            self._chunks[number][at : at + size] = rows[:size]
+            self._used[number] += count
+            sequence, rows = sequence + count, rows[size:]
 
     def _start_chunk(self, number: int) -> None:
         """Allocate the next chunk. The previous one may already be empty or sparse."""
@@ -233,6 +272,21 @@ class Rows:
             return False
         at = (sequence & self._mask) * ROW_BYTES
         return chunk.startswith(task_id, at) and chunk[at + _STATE_AT] != _FREE
+
+    def are_ready_in(self, queue_number: int, sequence: int, count: int) -> bool:
+        """Return whether `count` consecutive tasks are all ready rows of one queue."""
+        while count:
+            offset = sequence & self._mask
+            length = min(count, self._mask + 1 - offset)
+            chunk = self._chunks.get(sequence >> self._shift, b"")
+            rows = chunk[offset * ROW_BYTES : (offset + length) * ROW_BYTES]
+            if rows[_STATE_AT::ROW_BYTES].count(_READY) != length:
+                return False
+            for (numbers,) in _NUMBERS.iter_unpack(rows):
+                if numbers & _QUEUE_MASK != queue_number:
+                    return False
+            sequence, count = sequence + length, count - length
+        return True
 
     def read(self, sequence: int) -> TaskRecord:
         """Return a copy of a row as an object."""

@@ -7,13 +7,14 @@ again. The representation is invisible in replies, dumps and the state hash.
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import islice
-from operator import attrgetter
+from itertools import groupby, islice
+from operator import attrgetter, lt
 from typing import Final
 
 from raftq.core.tasks import id_table, packed_rows
 from raftq.core.tasks.names import Names
 from raftq.core.tasks.queue_index import QueueIndex
+from raftq.core.tasks.runs import runs_of
 from raftq.core.tasks.task import READY, TaskRecord, is_untouched
 from raftq.core.tasks.tombstones import Tombstones
 from raftq.protocol.options import NewTask
@@ -115,6 +116,30 @@ class TaskStore:
             raise ValueError(f"the snapshot contains task {task.id.hex()} twice")
         if self.rows.sparse_chunks:
             self._unpack_sparse()
+
+    def restore_rows(self, sequences: list[int], rows: bytes) -> packed_rows.Columns | None:
+        """Copy rows of a dump, with the effect of `restore` for each, and return their columns.
+
+        If a row is irregular or out of order, this changes nothing and returns None.
+        """
+        if not all(map(lt, [self._last_restored, *sequences], sequences)):
+            return None
+        columns = packed_rows.columns_of(rows, self._queue_names, self.names.labels)
+        if columns is None:
+            return None
+        self._last_restored = sequences[-1]
+        begin, size = 0, packed_rows.ROW_BYTES
+        for first, count in runs_of(sequences):
+            end = begin + count
+            self.rows.restore_run(first, rows[begin * size : end * size])
+            if not self.ids.add(first, columns.ids[begin:end]):
+                raise ValueError("the snapshot contains a task id twice")
+            for number, group in groupby(columns.queue_numbers[begin:end]):
+                length = len(list(group))
+                self.by_queue.add(self._queue_names[number], sequences[begin], length)
+                begin += length
+        self._unpack_sparse()
+        return columns
 
     def add_finished(self, task: TaskRecord) -> None:
         """Store an evicted task again. Its id and its sequence number must not be in use."""
