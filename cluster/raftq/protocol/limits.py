@@ -316,6 +316,10 @@ ENTRY_BYTES_TARGET: Final = 256 * KIB
 """The size at which an entry takes no more commands, so that applying it stays quick."""
 ENTRY_COMMANDS_MAX: Final = 2_000
 ENTRIES_IN_FLIGHT_MAX: Final = 4
+"""Uncommitted entries at which the leader collects further commands until they fill an entry."""
+BYTES_IN_FLIGHT_MAX: Final = 4 * MIB
+"""Bytes of uncommitted entries above which the leader holds back full entries too. Divided by the
+round-trip time to a follower, this bounds the throughput of bulk enqueues."""
 PROPOSALS_WAITING_MAX: Final = 50_000
 """Commands waiting for a log entry before more are rejected; twice as many for lease, ack, fail,
 requeue and extend."""

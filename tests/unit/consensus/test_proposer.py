@@ -146,6 +146,40 @@ def test_a_bounded_number_of_entries_is_in_flight(monkeypatch: pytest.MonkeyPatc
     run(body)
 
 
+@pytest.fixture
+def three_full_entries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Allow one small entry or three full ones in flight, and return the names of five commands."""
+    monkeypatch.setattr(limits, "ENTRIES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(limits, "ENTRY_BYTES_TARGET", 50)
+    monkeypatch.setattr(limits, "BYTES_IN_FLIGHT_MAX", 150)
+    return [letter * 50 for letter in "abcde"]
+
+
+def test_full_entries_are_limited_by_the_bytes_in_flight(three_full_entries: list[str]) -> None:
+    async def body(bench: Bench) -> None:
+        bench.submit(*three_full_entries, "small")
+        for committed, sent in enumerate([3, 4, 5, 5, 5]):
+            bench.proposer.flush()
+            assert bench.names() == [[name] for name in three_full_entries[:sent]]
+            bench.commit(committed)
+        bench.proposer.flush()
+        assert bench.names()[-1] == ["small"]
+
+    run(body)
+
+
+def test_bytes_of_an_earlier_term_are_not_in_flight(three_full_entries: list[str]) -> None:
+    async def body(bench: Bench) -> None:
+        for term in (1, 2):
+            replies = bench.submit(*three_full_entries)
+            bench.proposer.flush()
+            assert len(bench.entries) == 3 * term
+            bench.proposer.lose_leadership()
+            assert all(reply.exception() for reply in replies)
+
+    run(body)
+
+
 def test_too_many_waiting_commands_are_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -77,6 +77,8 @@ class Proposer:
         self._waiting: deque[_Waiting] = deque()
         self._waiting_bytes = 0
         self._in_flight: dict[int, list[_Waiting]] = {}
+        self._entry_bytes: dict[int, int] = {}
+        """The size of each entry in flight."""
         self._number = 0
 
     @property
@@ -111,11 +113,20 @@ class Proposer:
         return future
 
     def flush(self) -> None:
-        """Propose the waiting commands, up to the limit on entries in flight."""
-        while self._waiting and len(self._in_flight) < limits.ENTRIES_IN_FLIGHT_MAX:
+        """Propose the waiting commands, up to the limits on entries and bytes in flight."""
+        while self._waiting and (
+            len(self._in_flight) < limits.ENTRIES_IN_FLIGHT_MAX or self._may_send_full_entry()
+        ):
             batch = self._take()
             if batch:  # Skip the fsync if all callers have cancelled.
                 self._send(batch)
+
+    def _may_send_full_entry(self) -> bool:
+        """A full entry gains nothing by waiting, and a slow link needs many of them in flight."""
+        return (
+            self._waiting_bytes >= limits.ENTRY_BYTES_TARGET
+            and sum(self._entry_bytes.values()) < limits.BYTES_IN_FLIGHT_MAX
+        )
 
     def send_time(self) -> None:
         """Propose an empty entry to advance the time, unless another entry will do so."""
@@ -155,6 +166,7 @@ class Proposer:
         self._number += 1
         number = self._number
         self._in_flight[number] = batch
+        self._entry_bytes[number] = len(entry)
         self._propose(entry, partial(self._resolve, number))
 
     def _send_step(self, version: int, wall_at_ms: int) -> None:
@@ -186,7 +198,7 @@ class Proposer:
                 else:
                     item.future.set_result(answer(reply))
         # Delete it last, so that the remaining callers get an error if reading a payload fails.
-        del self._in_flight[number]
+        del self._in_flight[number], self._entry_bytes[number]
         if self._waiting:
             self._wake()
 
@@ -195,7 +207,7 @@ class Proposer:
         waiting, self._waiting = list(self._waiting), deque()
         self._waiting_bytes = 0
         _fail(waiting, lambda: NotLeader("this node lost leadership"))
-        in_flight, self._in_flight = self._in_flight, {}
+        in_flight, self._in_flight, self._entry_bytes = self._in_flight, {}, {}
         for batch in in_flight.values():
             _fail(
                 batch, lambda: LeadershipLost("leadership was lost while the entry was in flight")
