@@ -52,10 +52,9 @@ class Registry(Mapping[str, Task[..., Any]]):
 
     def resolve_task(self, packed: Envelope) -> Task[..., Any]:
         module = packed.extras.module
-        if module is not None:
-            for task in self._named.get(packed.name, ()):
-                if task._module == module:
-                    return task
+        for task in self._named.get(packed.name, ()):
+            if task._module == module:
+                return task
         return self.named(packed.name)
 
     def named(self, name: str) -> Task[..., Any]:

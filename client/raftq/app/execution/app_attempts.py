@@ -44,6 +44,13 @@ class CallReader(Protocol):
     def _read_packed(self, packed: Envelope, queue: str | None = None) -> Invocation: ...
 
 
+def is_complete(packed: Envelope) -> bool:
+    """Return whether `complete_call` has nothing to do for a call."""
+    extras = packed.extras
+    has_parents = extras.takes is not None or extras.failure_of is not None
+    return not (has_parents or extras.is_json or packed.name == WHEN_FAILED)
+
+
 async def complete_call(
     app: CallReader, client: AsyncClient, run: Run, packed: Envelope
 ) -> Envelope:
@@ -79,7 +86,7 @@ async def complete_call(
 
 
 def read_call(app: CallReader, run: Run, packed: Envelope, takes_results: bool) -> Invocation:
-    """Decode a complete call, and give `run` the task's secrets, log setting and backoff.
+    """Decode a complete call, and configure `run` for it.
 
     Raises:
         UnknownTaskName, UnreadablePayload, InvalidArguments: This App cannot decode it.
@@ -98,13 +105,18 @@ def read_call(app: CallReader, run: Run, packed: Envelope, takes_results: bool) 
         raise
     except Exception as error:
         raise failed(error) from error
+    configure_run(run, invocation)
+    return invocation
+
+
+def configure_run(run: Run, invocation: Invocation) -> None:
+    """Give `run` the task's secrets, log setting and backoff."""
     run.secrets, run.keeps_log = invocation.secrets, invocation.task._keeps_logs
     if invocation.has_backoff:
         run.pause_ms = default_retry_delay
     elif (own := invocation.task._policy.fixed) is not None and own.backoff is not None:
         # A task that was enqueued by name does not carry its declared backoff.
         run.pause_ms = partial(pause_ms, own.backoff)
-    return invocation
 
 
 def make_context(
@@ -121,7 +133,7 @@ def make_context(
         run.token,
         control,
         invocation.headers,
-        invocation.task.app,
+        invocation.task._declarer._owner,
         invocation.secrets,
         write_log or run.write_log,
         run,

@@ -10,7 +10,8 @@ def isolated_context(base: Context | None = None) -> Context:
     A plain copy would share the decimal context, which `getcontext().prec = 3` changes in place.
     """
     context = copy_context() if base is None else base.copy()
-    context.run(_copy_decimal_context)
+    if context:  # An empty one gets a new decimal context on first use.
+        context.run(_copy_decimal_context)
     return context
 
 

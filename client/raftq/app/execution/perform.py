@@ -17,6 +17,7 @@ from raftq.app.hooks import Hook, entered
 from raftq.app.running.context import Context, running_as
 from raftq.app.running.durable.drivers import run_blocking
 from raftq.app.running.durable.ending import end_run
+from raftq.app.serialization.round_trip import KEPT
 from raftq.app.tasks.task import Invocation
 from raftq.client.thread_bridge import wait_for_lock
 
@@ -37,7 +38,7 @@ def perform(invocation: Invocation, context: Context) -> bytes | None:
                 if run.has_steps or task.version or run._journal:
                     run_blocking(context._journal.start(run, task.version))
             result = task.function(*invocation.args, **invocation.kwargs)
-            if result is not None and inspect.isawaitable(result):
+            if type(result) not in KEPT and inspect.isawaitable(result):
                 if not inspect.iscoroutine(result):
                     problem = "is an awaitable, which is never awaited: make it async def"
                     raise UnstorableResult(task.name, problem)

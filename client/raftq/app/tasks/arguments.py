@@ -6,13 +6,15 @@ enqueue. An argument that only changes its type causes one warning.
 """
 
 import inspect
+import operator
 import sys
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, get_type_hints
+from itertools import takewhile
+from typing import Any, Final, get_type_hints
 
 import msgspec
 
@@ -39,6 +41,8 @@ from raftq.app.tasks.options import CALL_OPTIONS, documented_name
 from raftq.client.arguments.error_messages import translate_option_name
 from raftq.protocol import limits
 from raftq.protocol.wire.envelope import HIDDEN, MSGPACK
+
+_BUILTIN_TYPES: Final = (int, str, bytes, float, bool, Any)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +150,11 @@ class Arguments:
     ) -> tuple[list[object], dict[str, object]]:
         """Decode arguments. With `is_json` they are JSON values in MessagePack, for any
         serializer. So are those at the positions and keywords in `edited`."""
+        if not (kwargs or skipped or is_json or edited) and len(args) in self._builtin_counts:
+            try:
+                return [*map(operator.call, self._builtin_decoders, args)], {}
+            except Exception:
+                pass  # The general path removes type tags, and reports an invalid argument.
         self._check_signature(args, kwargs, skipped)
         positional: list[object] = []
         named: dict[str, object] = {}
@@ -335,6 +344,21 @@ class Arguments:
     @cached_property
     def _parameters(self) -> dict[str, Parameter]:
         return {name: self._parameter(name) for name in self.signature.parameters}
+
+    @cached_property
+    def _builtin_decoders(self) -> list[Callable[[bytes], object]]:
+        """The decoders of the leading parameters that have types such as int and str.
+
+        They run no validators, so it is harmless to call them twice.
+        """
+        parameters = map(self._parameters.__getitem__, self._positional)
+        builtin = takewhile(lambda parameter: parameter.annotation in _BUILTIN_TYPES, parameters)
+        return [parameter.typed.decode for parameter in builtin]
+
+    @cached_property
+    def _builtin_counts(self) -> range:
+        """The valid numbers of positional arguments that `_builtin_decoders` covers."""
+        return range(self._counts.start, min(self._counts.stop, len(self._builtin_decoders) + 1))
 
     @cached_property
     def _result(self) -> Parameter:

@@ -498,7 +498,7 @@ class Task(Enqueueable[P, R]):
             InvalidArguments: The arguments do not match the function.
             UnreadablePayload: The payload was not written for this task.
         """
-        extras = packed.extras
+        extras, policy, arguments = packed.extras, self._policy, self._arguments
         if extras.is_json:
             is_mine = packed.name in (self.name, f"{self._module}.{self.name}")
         else:
@@ -514,7 +514,7 @@ class Task(Enqueueable[P, R]):
         named = {key: read(raw) for key, raw in call.kwargs.items()} if call.kwargs else {}
         positional = [*map(read, call.args)]
         try:
-            args, kwargs = self._arguments.decode(
+            args, kwargs = arguments.decode(
                 positional, named, skipped, extras.is_json, extras.edited
             )
         except InvalidArguments as error:
@@ -525,15 +525,13 @@ class Task(Enqueueable[P, R]):
             mask = SecretMask([*map(json_value, stored), *texts])
             raise InvalidArguments(mask.text(error.message), error.argument) from None
         secrets = NO_SECRETS
-        if extras.secret or self._arguments.secret_names:
-            places = [*extras.secret, *self._arguments.secret_places(args, kwargs, skipped)]
+        if extras.secret or arguments.secret_names:
+            places = [*extras.secret, *arguments.secret_places(args, kwargs, skipped)]
             values = _values_at(places, args, kwargs)
-            secrets = SecretMask([*values, *self._arguments.secret_defaults()])
-        timeout_ms = (
-            self._policy.timeout_ms if extras.timeout_ms is None else extras.timeout_ms or None
-        )
-        has_backoff = extras.has_backoff or (self._policy.has_backoff and not extras.is_json)
-        is_check = queue is not None and queue == self._policy.check_queue
+            secrets = SecretMask([*values, *arguments.secret_defaults()])
+        timeout_ms = policy.timeout_ms if extras.timeout_ms is None else extras.timeout_ms or None
+        has_backoff = extras.has_backoff or (policy.has_backoff and not extras.is_json)
+        is_check = bool(policy.forwarded) and queue is not None and queue == policy.check_queue
         if is_check and self._checker is None:
             self._validate()
         task = self._checker if is_check and self._checker is not None else self

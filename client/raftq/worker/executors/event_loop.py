@@ -27,6 +27,7 @@ from raftq.app.running.context import current
 from raftq.app.tasks.task import Invocation
 from raftq.client.interrupts import thread_traceback
 from raftq.common import started_programs
+from raftq.worker.executors.direct_attempts import OnEnded, Resume
 from raftq.worker.executors.thread_bridge import BatchedBridge, LoopBridge
 from raftq.worker.executors.timed_run import GRACE_SECONDS, TimedRun
 
@@ -86,13 +87,13 @@ class LoopExecutor:
 
     async def run(self, run: Run, invocation: Invocation) -> bytes | None:
         """Run a task. See `TimedRun.wait` for the exceptions."""
-        started = _LoopRun(self, self._worker_loop, run, invocation, self._grace_seconds)
+        return await self.start(run, invocation)()
+
+    def start(self, run: Run, invocation: Invocation, on_ended: OnEnded | None = None) -> Resume:
+        """Start a task, as `run` does. The caller must resume it, unless it reports a success."""
+        started = _LoopRun(self, self._worker_loop, run, invocation, self._grace_seconds, on_ended)
         self.to_tasks.call(started.start)
-        try:
-            return await started.timed.wait()
-        finally:
-            if started.programs:
-                await started_programs.wait_or_kill(started.programs, self._grace_seconds)
+        return started.wait
 
     def _work(self) -> None:
         asyncio.set_event_loop(self.loop)
@@ -141,8 +142,10 @@ class _LoopRun:
         run: Run,
         invocation: Invocation,
         grace_seconds: float,
+        on_ended: OnEnded | None,
     ) -> None:
         self._executor = executor
+        self._grace_seconds = grace_seconds
         self.timed = TimedRun(
             worker_loop,
             run,
@@ -150,6 +153,7 @@ class _LoopRun:
             grace_seconds,
             self._interrupt,
             self._force_stop,
+            on_ended=on_ended,
         )
         self._context = make_context(run, invocation, self.timed)
         self._run = run
@@ -166,6 +170,13 @@ class _LoopRun:
         self._was_forced = False
         self.programs: list[started_programs.Program] = []
         """The subprocesses that the attempt had started when it was cancelled."""
+
+    async def wait(self) -> bytes | None:
+        try:
+            return await self.timed.wait()
+        finally:
+            if self.programs:
+                await started_programs.wait_or_kill(self.programs, self._grace_seconds)
 
     def start(self) -> None:
         """Start the attempt. This is called on the task loop."""

@@ -8,7 +8,6 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from queue import SimpleQueue
@@ -26,6 +25,7 @@ from raftq.app.execution.thread_interrupts import interrupt_run
 from raftq.app.tasks.task import Invocation
 from raftq.client.interrupts import clear_in_thread, thread_traceback
 from raftq.common import started_programs
+from raftq.worker.executors.direct_attempts import OnEnded, Resume
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.timed_run import GRACE_SECONDS, TimedRun
 
@@ -49,8 +49,8 @@ class ThreadExecutor:
         self._size = size
         self._grace_seconds = grace_seconds
         self._runs: SimpleQueue[_ThreadRun | None] = SimpleQueue()
-        self._unfinished = 0
-        """The number of unfinished attempts, which is at least the number of busy threads."""
+        self._unfinished: set[_ThreadRun] = set()
+        """There are at least as many unfinished attempts as busy threads."""
         self._threads: list[threading.Thread] = []
         started_programs.track_multiprocessing()
 
@@ -60,29 +60,21 @@ class ThreadExecutor:
         Raises:
             RequeueTask: The pool is empty and no thread can be started.
         """
-        self._unfinished += 1
-        try:
-            if len(self._threads) < min(self._unfinished, self._size):
-                self._start_thread()
-            started = _ThreadRun(
-                self._worker_loop, run, invocation, self._grace_seconds, self._lend
-            )
-            self._runs.put(started)
-            try:
-                return await started.timed.wait()
-            finally:
-                if started.programs:
-                    await started_programs.wait_or_kill(started.programs, self._grace_seconds)
-        except StillRunning:
-            self._unfinished += 1  # Its thread stays busy until the process exits.
-            raise
-        finally:
-            self._unfinished -= 1
+        return await self.start(run, invocation)()
+
+    def start(self, run: Run, invocation: Invocation, on_ended: OnEnded | None = None) -> Resume:
+        """Start a task, as `run` does. The caller must resume it, unless it reports a success."""
+        if len(self._threads) <= len(self._unfinished) and len(self._threads) < self._size:
+            self._start_thread()
+        started = _ThreadRun(self, run, invocation, on_ended)
+        self._unfinished.add(started)
+        self._runs.put(started)
+        return started.wait
 
     def _lend(self, is_waiting: bool) -> None:
         """Allow one extra thread for as long as another one is waiting."""
         self._size += 1 if is_waiting else -1
-        if is_waiting and len(self._threads) < min(self._unfinished, self._size):
+        if is_waiting and len(self._threads) < min(len(self._unfinished), self._size):
             with suppress(RequeueTask):
                 self._start_thread()
         elif len(self._threads) > self._size:
@@ -118,16 +110,19 @@ class ThreadExecutor:
 
 class _ThreadRun:
     def __init__(
-        self,
-        worker_loop: LoopBridge,
-        run: Run,
-        invocation: Invocation,
-        grace_seconds: float,
-        lend: Callable[[bool], None],
+        self, executor: ThreadExecutor, run: Run, invocation: Invocation, on_ended: OnEnded | None
     ) -> None:
-        limit = limit_seconds(invocation)
+        self._executor = executor
+        self._on_ended = on_ended
         self.timed = TimedRun(
-            worker_loop, run, limit, grace_seconds, self._interrupt, self._force_stop, lend
+            executor._worker_loop,
+            run,
+            limit_seconds(invocation),
+            executor._grace_seconds,
+            self._interrupt,
+            self._force_stop,
+            executor._lend,
+            on_ended and self._report,
         )
         self._context = make_context(run, invocation, self.timed)
         self._run = run
@@ -143,6 +138,29 @@ class _ThreadRun:
         self._can_escalate = False
         """Whether the attempt has only received `LimitReached` so far, and can still get
         `Interrupted`."""
+
+    def _report(self, result: bytes | None, has_succeeded: bool) -> None:
+        on_ended, self._on_ended = self._on_ended, None
+        assert on_ended is not None
+        if has_succeeded:
+            self._executor._unfinished.discard(self)
+        on_ended(result, has_succeeded)
+
+    async def wait(self) -> bytes | None:
+        self._on_ended, is_stuck = None, False
+        try:
+            return await self.timed.wait()
+        except StillRunning:
+            is_stuck = True  # Its thread stays busy until the process exits.
+            raise
+        finally:
+            try:
+                if self.programs:
+                    grace_seconds = self._executor._grace_seconds
+                    await started_programs.wait_or_kill(self.programs, grace_seconds)
+            finally:
+                if not is_stuck:
+                    self._executor._unfinished.discard(self)
 
     def execute(self, native_id: int) -> None:
         result: bytes | None = None

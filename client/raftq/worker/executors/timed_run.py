@@ -18,6 +18,7 @@ from raftq.app.execution.failures import after_time_limit, time_limit_text
 from raftq.app.execution.outcomes import Interrupted, RunCrashed, StillRunning
 from raftq.app.execution.run import Run
 from raftq.protocol.options import NewTask
+from raftq.worker.executors.direct_attempts import OnEnded
 from raftq.worker.executors.thread_bridge import LoopBridge
 
 GRACE_SECONDS: Final = 5.0
@@ -85,6 +86,7 @@ class TimedRun:
             stronger measure, or the code's traceback if nothing can stop it.
         lend: Called with True when the attempt waits for other tasks, so that the executor can add
             capacity, and with False when it resumes.
+        on_ended: Called when the attempt has ended, unless `wait` was called before.
     """
 
     def __init__(
@@ -96,6 +98,7 @@ class TimedRun:
         interrupt: Callable[[], bool],
         force_stop: Callable[[], str | None],
         lend: Callable[[bool], None] = lend_nothing,
+        on_ended: OnEnded | None = None,
     ) -> None:
         self._loop = worker_loop.loop
         self._worker_loop = worker_loop
@@ -108,7 +111,8 @@ class TimedRun:
         self._lending: Lending | None = None
         self._deadline: float | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._finished: asyncio.Future[None] = self._loop.create_future()
+        self._on_ended = on_ended
+        self._finished: asyncio.Future[None] | None = None
         self._result: bytes | None = None
         self._error: BaseException | None = None
         self._has_finished = False
@@ -164,7 +168,7 @@ class TimedRun:
             self._deadline = time.monotonic() + self._limit_seconds
 
     def finish(self, result: bytes | None, error: BaseException | None) -> None:
-        self._worker_loop.call(lambda: self.end(result, error))
+        self._worker_loop.call(partial(self.end, result, error))
 
     # ------------------------------------------------------------ on the worker's loop
 
@@ -180,14 +184,14 @@ class TimedRun:
             CancelledError: It was cancelled and finished without a result.
             BaseException: Any other error that the executor reported.
         """
-        was_cancelled = False
+        was_cancelled, self._on_ended = False, None
         while not self._has_finished:
+            self._finished = self._loop.create_future()
             try:
                 await self._finished
             except asyncio.CancelledError:
                 if was_cancelled:
                     raise
-                self._finished = self._loop.create_future()
                 if not self._has_finished:
                     was_cancelled = True
                     self.is_unwanted = True
@@ -214,7 +218,10 @@ class TimedRun:
             self._error = after_time_limit(error, self._exceeded_seconds, self._run.secrets)
         if self._timer is not None:
             self._timer.cancel()
-        if not self._finished.done():
+        if (on_ended := self._on_ended) is not None:
+            self._on_ended = None
+            on_ended(result, error is None and self._exceeded_seconds is None)
+        elif self._finished is not None and not self._finished.done():
             self._finished.set_result(None)
 
     def restart_clock(self) -> None:

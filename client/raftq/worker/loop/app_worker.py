@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Final
 
 from raftq.app.application.app import App
@@ -15,6 +16,8 @@ from raftq.app.execution.app_attempts import (
     UNREADABLE,
     apply_retry_rules,
     complete_call,
+    configure_run,
+    is_complete,
     read_call,
     resolve_prepared,
 )
@@ -27,6 +30,7 @@ from raftq.app.hooks.lifespan import open_in_worker
 from raftq.app.serialization import envelope
 from raftq.app.serialization.serializer import Serializer
 from raftq.app.tasks.batch import BatchTask
+from raftq.app.tasks.task import Invocation
 from raftq.client.async_client import AsyncClient
 from raftq.client.consuming.foreign import FRAMEWORKS, PassedOn
 from raftq.protocol import limits
@@ -35,6 +39,7 @@ from raftq.protocol.errors import RaftqError
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.requeue_reason import to_progress
 from raftq.worker.executors.child_process import ChildOptions
+from raftq.worker.executors.direct_attempts import OnEnded, Resume
 from raftq.worker.executors.event_loop import LoopExecutor
 from raftq.worker.executors.processes import ProcessExecutor
 from raftq.worker.executors.thread_bridge import LoopBridge
@@ -83,6 +88,7 @@ class AppWorker:
             "thread": self._threads.run,
             "process": self._processes.run,
         }
+        self._starters = {"async": self._loops.start, "thread": self._threads.start}
         self._passed_on = PassedOn()
         self._failures = FailureHooks(app.hooks)
         self.worker: Final = Worker(
@@ -101,6 +107,8 @@ class AppWorker:
             batches=plan.batches,
             spread=app.spread,
         )
+        if not settings.log_runs:
+            self.worker._start_directly = self._start_directly
         self._discovery = (
             QueueDiscovery(app, client, plan.queues, self.worker.follow)
             if plan.is_open and isinstance(app, OpenQueueApp)
@@ -133,6 +141,24 @@ class AppWorker:
                 "task_dead", extra={**run._log_fields, "error": item.error.partition("\n")[0]}
             )
         self._failures.notify(run, item, is_dead)
+
+    def _start_directly(self, run: Run, on_ended: OnEnded) -> Resume | None:
+        """Start a call that needs no request to the cluster, and no work after it has succeeded."""
+        try:
+            packed = envelope.unpack(run.payload)
+            if not is_complete(packed) or packed.extras.serializer in FRAMEWORKS:
+                return None
+            task = self._app._resolve_task(packed)
+            start = self._starters.get(task.execution)
+            if start is None or task._checker is not None or isinstance(task, BatchTask):
+                return None
+            invocation = task._read(packed, run.queue)
+            run.name, run.pause_ms = packed.name, self._app._pause_ms
+            configure_run(run, invocation)
+            resume = start(run, invocation, on_ended)
+        except (Exception, SystemExit, asyncio.CancelledError):
+            return None  # Nothing has started. `_run` meets the same problem and reports it.
+        return partial(_with_retry_rules, resume, run, invocation, packed.extras)
 
     async def _run(self, run: Run) -> bytes | None:
         run.pause_ms = self._app._pause_ms
@@ -174,6 +200,16 @@ class AppWorker:
         if invocation.is_check:
             await resolve_prepared(self._client, run, invocation, result)
         return result
+
+
+async def _with_retry_rules(
+    resume: Resume, run: Run, invocation: Invocation, extras: envelope.Extras
+) -> bytes | None:
+    try:
+        return await resume()
+    except RunFailed as error:
+        apply_retry_rules(error, run, invocation, extras)
+        raise
 
 
 class UnreadableTasks:

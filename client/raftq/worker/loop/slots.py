@@ -35,11 +35,14 @@ class AttemptLease(HeldLease):
 
     run: Run
     task: "asyncio.Task[None] | None" = None
-    """Runs the handler. None while the lease is prefetched."""
+    """Runs the handler. None while the lease is prefetched, or its attempt is direct."""
     must_begin: bool = False
     """See `LeasedTask`."""
     received_at: float = 0.0
     """The event loop's time when the lease arrived."""
+    started_at: float = 0.0
+    is_direct: bool = False
+    """Whether the attempt was started without an asyncio task."""
 
     def renew(self, held_until: float) -> None:
         self.held_until = self.run.held_until = held_until

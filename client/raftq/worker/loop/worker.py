@@ -11,8 +11,9 @@ import os
 import signal
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
+from operator import attrgetter
 from typing import Final
 from uuid import UUID
 
@@ -49,6 +50,7 @@ from raftq.protocol.history import AttemptReport
 from raftq.protocol.options import WorkerDescription
 from raftq.protocol.placement import token_group
 from raftq.protocol.replies import LeasedTask, SettledTask
+from raftq.worker.executors.direct_attempts import Resume, StartDirectly
 from raftq.worker.loop.batch_polls import BatchQueue, poll_batches
 from raftq.worker.loop.outcome_wait import QUICK_SECONDS, OutcomeWait
 from raftq.worker.loop.prefetch import PREFETCH_HOLD_SECONDS, PrefetchBuffer, PrefetchEstimator
@@ -57,6 +59,7 @@ from raftq.worker.loop.stop_state import StopState
 
 _log = logging.getLogger(__name__)
 
+_MUST_BEGIN: Final = attrgetter("must_begin")
 _CANCEL_SECONDS: Final = 2.0
 """How long cancelled handlers may clean up before their tasks are requeued anyway."""
 _SETTLE_SECONDS: Final = 5.0
@@ -167,6 +170,8 @@ class Worker:
             client, lease_seconds, clock, self._on_lost, self._on_removed
         )
         self._waits = SlotLender(self._slots, self._leases, self._on_slot_free)
+        self._awaiting: set[int] = set()
+        """The tokens of the attempts that wait for other tasks."""
         self._stop = StopState()
 
         terms = LeaseTerms(self.name, lease_seconds, takes_steps, clock, takes_failures)
@@ -196,6 +201,10 @@ class Worker:
         )
         self._waiting = self._prefetched.leases
         self._running: set[asyncio.Task[None]] = set()
+        self._direct: dict[AttemptLease, Resume] = {}
+        """The attempts that run without an asyncio task."""
+        self._start_directly: StartDirectly | None = None
+        """For `raftq worker`: tried before the handler."""
         self._deferred_failures: list[FailItem] = []
         """Failures of attempts that cannot be stopped. They are recorded last, at shutdown."""
         self._is_requeueing = False
@@ -309,14 +318,15 @@ class Worker:
         leases = [lease for lease in leases if lease.token not in self._leases]
         new = self._hold(leases, requested_at, now)
         if estimator := self._prefetched.estimator:
-            if any(lease.must_begin for lease in leases):
+            if any(map(_MUST_BEGIN, leases)):
                 estimator.reset(now)  # The next task probably cannot be prefetched either.
-            elif not self._running and len(new) >= self._slots.asked:
+            elif not (self._running or self._direct) and len(new) >= self._slots.asked:
                 estimator.record_starvation(now)
         self._slots.answered(share, len(new))
         if (suspect := self._isolation.add(leases)) is None:
             self._buffer(new)
-            if new and self._outcome_wait.is_worthwhile and len(self._running) == 1:
+            is_alone = len(self._running) + len(self._direct) == 1
+            if new and self._outcome_wait.is_worthwhile and is_alone:
                 await self._outcome_wait.wait()
             return
         *others, held = new
@@ -332,13 +342,14 @@ class Worker:
             AttemptLease(task.token, run=Run._of(task), must_begin=task.must_begin, received_at=now)
             for task in leases
         ]
+        report_progress, on_waiting = self._leases.report_progress, self._on_waiting
         for held in new:
             self._leases.add(held, requested_at)
             self._keeper.hold(held.token)
             # The callbacks take the token. A reference to the lease would form a cycle per task,
             # which only the garbage collector could free.
-            held.run.tell = partial(self._leases.report_progress, held.token)
-            held.run.wait_for = partial(self._on_waiting, held.token)
+            held.run.tell = partial(report_progress, held.token)
+            held.run.wait_for = partial(on_waiting, held.token)
         return new
 
     async def _on_batch(
@@ -375,7 +386,8 @@ class Worker:
         self._start_next()
 
     def _free_slots(self) -> int:
-        return self._concurrency + self._waits.lent + self._batch_items - len(self._running)
+        running = len(self._running) + len(self._direct)
+        return self._concurrency + self._waits.lent + self._batch_items - running
 
     def _on_waiting(self, token: int, task_ids: Sequence[UUID]) -> None:
         if WAITS_FOR_GROUP in task_ids and not (self._spread and self._spread.has_groups):
@@ -384,6 +396,10 @@ class Worker:
         if not (task_ids and (held := self._leases.get(token)) and held.run._group):
             self._waits.set_awaited(token, task_ids)
         self._isolation.set_awaited(token, task_ids)
+        if task_ids:
+            self._awaiting.add(token)
+        else:
+            self._awaiting.discard(token)
 
     def _requeue(self, held: AttemptLease, delay_seconds: float = 0) -> None:
         self._release_slot(held.run)
@@ -391,31 +407,66 @@ class Worker:
 
     def _start_next(self) -> None:
         """Start buffered leases while slots are free. Attempts that wait for tasks occupy none."""
-        while self._waiting and self._free_slots() > 0:
-            self._start(self._waiting.popleft())
+        if self._waiting:
+            for _ in range(min(self._free_slots(), len(self._waiting))):
+                self._start(self._waiting.popleft())
 
     def _start(self, held: AttemptLease) -> None:
+        held.started_at = now = self._loop.time()
         # The current context may be that of another handler, which has just lent its slot.
-        task = self._loop.create_task(self._handle(held), context=isolated_context(self._variables))
-        held.task = task
-        self._running.add(task)
+        context, start = isolated_context(self._variables), self._start_directly
         if held.run._group is not None:
             self._batch_items += 1
-        task.add_done_callback(partial(self._on_handler_done, held, self._loop.time()))
+        elif start is not None and not self._needs_confirmation(held, now):
+            resume = context.run(start, held.run, partial(self._on_direct_ended, held))
+            if resume is not None:
+                self._direct[held], held.is_direct = resume, True
+                self._count_run()
+                return
+        self._create_task(held, partial(self._call_handler, held), context)
 
-    def _on_handler_done(
-        self, held: AttemptLease, started_at: float, task: "asyncio.Task[None]"
+    def _create_task(self, held: AttemptLease, attempt: Resume, context: Context) -> None:
+        held.task = task = self._loop.create_task(self._handle(held, attempt), context=context)
+        self._running.add(task)
+        task.add_done_callback(partial(self._on_handler_done, held))
+
+    def _resume(self, held: AttemptLease) -> None:
+        """Give a direct attempt an asyncio task. Do not cancel that before it has begun."""
+        self._create_task(held, self._direct.pop(held), isolated_context(self._variables))
+
+    async def _resume_all(self) -> None:
+        if self._direct:
+            for held in list(self._direct):
+                self._resume(held)
+            await asyncio.sleep(0)
+
+    def _on_direct_ended(
+        self, held: AttemptLease, result: bytes | None, has_succeeded: bool
     ) -> None:
-        now = self._loop.time()
-        self._outcome_wait.is_worthwhile = now - started_at < QUICK_SECONDS
-        if held.run._group is not None:
-            self._batch_items -= 1
-        elif self._prefetched.estimator is not None:
-            self._prefetched.estimator.record_attempt(started_at, now)
+        if held not in self._direct:
+            return  # Its asyncio task is about to begin.
+        if has_succeeded and not held.run.follow_ups:
+            del self._direct[held]
+            self._settle(held, success(held.run, result))
+            self._on_attempt_ended(held)
+        else:
+            self._resume(held)
+
+    def _on_handler_done(self, held: AttemptLease, task: "asyncio.Task[None]") -> None:
         self._running.discard(task)
         if held.run.is_cancelled and not held.is_settling and task.cancelled():  # It never started.
             self._settle(held, RequeueItem(held.token))
-        self._on_waiting(held.token, ())
+        self._on_attempt_ended(held)
+
+    def _on_attempt_ended(self, held: AttemptLease) -> None:
+        now = self._loop.time()
+        self._outcome_wait.is_worthwhile = now - held.started_at < QUICK_SECONDS
+        if held.run._group is not None:
+            self._batch_items -= 1
+        elif self._prefetched.estimator is not None:
+            self._prefetched.estimator.record_attempt(held.started_at, now)
+        if held.token in self._awaiting:
+            self._on_waiting(held.token, ())
         self._release_slot(held.run)
         if self._on_activity is not None:
             self._on_activity()
@@ -425,20 +476,29 @@ class Worker:
         if not self._stop.stopping.is_set():
             self._start_next()
 
-    async def _handle(self, held: AttemptLease) -> None:
-        """Run the handler and queue its outcome, unless the lease is lost or being requeued."""
-        run = held.run
+    def _count_run(self) -> None:
         self.runs_total += 1
         if self._on_activity is not None:
             self._on_activity()
+
+    def _needs_confirmation(self, held: AttemptLease, now: float) -> bool:
+        # A task that waited for long may have been cancelled since the last extension.
+        is_old = now - held.received_at > PREFETCH_HOLD_SECONDS
+        return is_old or self._leases.needs_confirmation(held)
+
+    async def _call_handler(self, held: AttemptLease) -> bytes | None:
+        self._count_run()
+        if self._needs_confirmation(held, self._loop.time()):
+            await self._confirm(held)
+            if held.run.lost.is_set():
+                raise asyncio.CancelledError
+        return await self._handler(held.run)
+
+    async def _handle(self, held: AttemptLease, attempt: Resume) -> None:
+        """Await an attempt and queue its outcome, unless the lease is lost or being requeued."""
+        run = held.run
         try:
-            # A task that waited for long may have been cancelled since the last extension.
-            has_waited = self._loop.time() - held.received_at > PREFETCH_HOLD_SECONDS
-            if has_waited or self._leases.needs_confirmation(held):
-                await self._confirm(held)
-                if run.lost.is_set():
-                    raise asyncio.CancelledError
-            outcome: Settlement = success(run, await self._handler(run))
+            outcome: Settlement = success(run, await attempt())
         except StillRunning as error:
             held.is_settling = True
             self._give_up(run, failure(run, error))
@@ -528,7 +588,11 @@ class Worker:
             self.lost_total += 1
             _log.warning("lease_lost", extra=run._log_fields)
         run.lost.set()
-        if held.task is not None:
+        if held in self._direct:
+            self._resume(held)
+        if held.task is not None and held.is_direct:
+            self._loop.call_soon(held.task.cancel)  # It must begin, or nothing stops the attempt.
+        elif held.task is not None:
             held.task.cancel()
         else:
             if held in self._waiting:  # Otherwise it waits to run in isolation.
@@ -555,6 +619,7 @@ class Worker:
         """Wait until every attempt has finished and is recorded, or until the worker is stopped."""
         while self._waiting:
             self._requeue(self._waiting.pop())
+        await self._resume_all()
         draining = asyncio.create_task(self._stop.draining.wait())
         try:
             while not (draining.done() or extender.done()):
@@ -567,6 +632,7 @@ class Worker:
     async def _shut_down(self) -> None:
         """Wait for handlers up to the drain timeout, record outcomes, and requeue the rest."""
         give_up_at = asyncio.get_running_loop().time() + self._drain_seconds
+        await self._resume_all()
         if tokens := self._prefetched.close():
             await self._leases.requeue(_SETTLE_SECONDS, tokens)
         if self._running:
