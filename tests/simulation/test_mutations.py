@@ -29,6 +29,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "leader-gate": ("blackout", 3, 0),
     "snapshot-commit": ("divergence", 3, 0),
     "snapshot-pause": ("slow-snapshots", 3, 0),
+    "snapshot-once": ("rebuild", 3, 1),
     "batch-size": ("calm", 3, 0),
     "connection-epoch": ("stale-link", 5, 9),
     "pre-vote": ("rejoin", 3, 0),

@@ -341,7 +341,7 @@ PAYLOAD_CACHE_BYTES: Final = 8 * MIB
 """Payloads in memory, of the newest and the most recently read tasks."""
 PAYLOAD_CHUNK_BYTES: Final = 64 * KIB
 """Payload bytes in one snapshot chunk, which is read as a whole."""
-SNAPSHOT_BYTES_PER_TURN: Final = 4 * MIB
+SNAPSHOT_BYTES_PER_TURN: Final = 512 * KIB
 """Snapshot bytes that are sent to one follower in one event-loop iteration."""
 SNAPSHOT_PART_BYTES: Final = 256 * KIB
 """Snapshot bytes in one message to a follower."""

@@ -8,6 +8,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from pathlib import Path
 
+from raftq.protocol.errors import CorruptRecord
 from raftq.storage.files import Files
 from raftq.storage.record import (
     HEAD_BYTES,
@@ -20,17 +21,52 @@ from raftq.storage.record import (
 from raftq.storage.record_chain import ChainFormat, read_open_chain
 
 
+class ChunkPositions:
+    """Where the keyed chunks of one file are, in 20 bytes for each."""
+
+    def __init__(self, kind: ChainFormat, path: Path) -> None:
+        self._kind = kind
+        self._path = path
+        self.keys: array[int] = array("Q")
+        self.offsets: array[int] = array("Q")
+        self.seeds: array[int] = array("I")
+        self.end = 0
+        self._seed = 0
+
+    def add_record(self, record: Record) -> bool:
+        """Take the file's next record, and return whether it is a keyed chunk."""
+        seed, self._seed = self._seed, record.checksum
+        if record.tag == SNAPSHOT_CHUNK and record.term:
+            self.add(record.term, record.offset, record.end, seed)
+            return True
+        if self.keys:
+            raise self._out_of_order(record.offset)
+        return False
+
+    def add(self, key: int, offset: int, end: int, seed: int) -> None:
+        if self.keys and (key <= self.keys[-1] or offset != self.end):
+            raise self._out_of_order(offset)
+        self.keys.append(key)
+        self.offsets.append(offset)
+        self.seeds.append(seed)
+        self.end = end
+
+    def start_after(self, record: Record) -> bool:
+        """Return whether the keyed chunks follow this record, whose checksum covers its file."""
+        return bool(self.keys) and (self.offsets[0], self.seeds[0]) == (record.end, record.checksum)
+
+    def _out_of_order(self, offset: int) -> CorruptRecord:
+        return self._kind.damaged(self._path, offset, "the chunks are out of order")
+
+
 class ChunkIndex:
-    """An open chain of records, with an index that takes 20 bytes for each keyed chunk."""
+    """An open chain of records, with an index of its keyed chunks."""
 
     def __init__(self, kind: ChainFormat, files: Files, path: Path) -> None:
         self._kind = kind
         self._path = path
         self._file = files.open_read(path)
-        self._keys: array[int] = array("Q")
-        self._offsets: array[int] = array("Q")
-        self._seeds: array[int] = array("I")
-        self._end = 0
+        self._positions = ChunkPositions(kind, path)
 
     @property
     def descriptor(self) -> int:
@@ -39,21 +75,24 @@ class ChunkIndex:
 
     @property
     def keyed_bytes(self) -> int:
-        return self._end - self._offsets[0] if self._offsets else 0
+        positions = self._positions
+        return positions.end - positions.offsets[0] if positions.offsets else 0
 
     def close(self) -> None:
         self._file.close()
 
-    def read_all(self) -> Iterator[Record]:
-        """Yield the metadata record and the unkeyed chunks, verifying and indexing the whole
-        file."""
-        seed = 0
+    def read_all(self, verified: ChunkPositions | None = None) -> Iterator[Record]:
+        """Yield the metadata record and the unkeyed chunks, verifying and indexing the whole file.
+
+        Args:
+            verified: The keyed chunks of a file that was just verified. They are not read again.
+        """
         for record in read_open_chain(self._kind, self._file, self._path):
-            if record.tag == SNAPSHOT_CHUNK and record.term:
-                self._add(record.term, record.offset, record.end, seed)
-            else:
+            if not self._positions.add_record(record):
                 yield record
-            seed = record.checksum
+                if verified is not None and verified.start_after(record):
+                    self._positions = verified
+                    return
 
     def read_heads(self) -> Iterator[None]:
         """Build the index from the record headers alone, yielding after each record.
@@ -68,7 +107,7 @@ class ChunkIndex:
             if head.tag == SNAPSHOT_END:
                 return
             if head.tag == SNAPSHOT_CHUNK and head.term:
-                self._add(head.term, offset, offset + head.length, seed)
+                self._positions.add(head.term, offset, offset + head.length, seed)
             offset, seed = offset + head.length, head.checksum
             yield
 
@@ -78,24 +117,17 @@ class ChunkIndex:
         except OSError as error:
             raise self._kind.damaged(self._path, offset, str(error)) from error
 
-    def _add(self, key: int, offset: int, end: int, seed: int) -> None:
-        if self._keys and (key <= self._keys[-1] or offset != self._end):
-            raise self._kind.damaged(self._path, offset, "the chunks are out of order")
-        self._keys.append(key)
-        self._offsets.append(offset)
-        self._seeds.append(seed)
-        self._end = end
-
     def position_of(self, key: int) -> int:
         """Return the position of the chunk that covers a key, or -1 if there is none."""
-        return bisect_right(self._keys, key) - 1
+        return bisect_right(self._positions.keys, key) - 1
 
     def read(self, position: int) -> bytes:
         """Return a chunk. If this raises CorruptRecord, the node must stop."""
-        offset, is_last = self._offsets[position], position + 1 == len(self._offsets)
-        end = self._end if is_last else self._offsets[position + 1]
+        chunks = self._positions
+        offset, is_last = chunks.offsets[position], position + 1 == len(chunks.offsets)
+        end = chunks.end if is_last else chunks.offsets[position + 1]
         data = self._read_at(offset, end - offset)
-        record = read_record(data, 0, self._seeds[position])
-        if record is None or record.end != end - offset or record.term != self._keys[position]:
+        record = read_record(data, 0, chunks.seeds[position])
+        if record is None or record.end != end - offset or record.term != chunks.keys[position]:
             raise self._kind.damaged(self._path, offset, "a record is unreadable")
         return record.body

@@ -22,7 +22,7 @@ _FILE_MODE: Final = 0o600
 _READ_BYTES: Final = 64 * MIB
 """The size of one read. Most files fit, so they need no concatenation."""
 _READ_AHEAD_BYTES: Final = 32 * MIB
-"""At least 150 ms of a snapshot transfer."""
+"""About 100 ms of a fast snapshot transfer."""
 SYNC_INTERVAL_BYTES: Final = 8 * MIB
 """Large files are synced at this interval, because the journal's fsync waits for all pending
 writes: 140 to 170 ms after a 250 MB snapshot that is synced only at its end, and 25 to 30 ms with

@@ -1,10 +1,12 @@
-"""Writes a snapshot that arrives in parts from the leader.
+"""Verifies and writes a snapshot that arrives in parts from the leader.
 
 The partial file exists only during the transfer, and never uses the journal's reserve of disk
 space. One descriptor writes and syncs all parts, so no I/O error is lost between them.
 
 The file is synced while it arrives. One sync of 300 MB at the end would occupy the disk for 400 ms.
 It would delay the journals of other nodes on that disk, and can pause a whole virtual CPU.
+It is also verified and indexed while it arrives, because reading gigabytes back would block the
+event loop for seconds.
 """
 
 import errno
@@ -13,7 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from raftq.protocol import limits
+from raftq.protocol.errors import CorruptRecord
+from raftq.storage.chunk_index import ChunkPositions
 from raftq.storage.files import SYNC_INTERVAL_BYTES, Files, WritableFile, check_journal_reserve
+from raftq.storage.record_chain import ChainFormat, IncomingChain
 from raftq.storage.sync_job import sync_failed
 
 _SUFFIX: Final = ".1.tmp"
@@ -23,13 +28,21 @@ continues to vote."""
 
 
 class ReceivedSnapshot:
-    """The incoming file that may replace `current`. If it raises SyncFailed, the node must stop."""
+    """The incoming file that may replace `current`.
 
-    def __init__(self, files: Files, current: Path) -> None:
+    If it raises SyncFailed or UnsupportedFormat, the node must stop. If it raises CorruptRecord,
+    the file has been discarded.
+    """
+
+    def __init__(self, kind: ChainFormat, files: Files, current: Path) -> None:
+        self._kind = kind
         self._files = files
         self.path: Final = current.with_name(current.name + _SUFFIX)
         self._file: WritableFile | None = None
         self._size_bytes = self._unsynced_bytes = 0
+        self._chain = IncomingChain(kind, self.path)
+        self.positions = ChunkPositions(kind, self.path)
+        """The keyed chunks that have been verified."""
         self._needs_bytes = 0
         """The free space needed to get as far as the last transfer that ran out of space."""
 
@@ -41,22 +54,29 @@ class ReceivedSnapshot:
         """Start a new transfer, discarding any earlier partial file."""
         self.discard()
         self._size_bytes = self._unsynced_bytes = 0
+        self._chain = IncomingChain(self._kind, self.path)
+        self.positions = ChunkPositions(self._kind, self.path)
         try:
             self._file = self._files.open_append(self.path)
         except OSError as error:
             self._abandon(error)
 
     def add(self, part: bytes) -> None:
-        """Write the next part, or abandon the transfer if there is no space. This may block."""
+        """Verify and write the next part, or abandon the transfer for lack of space. May block."""
         assert self._file is not None, "begin first"
         self._size_bytes += len(part)
         try:
+            for record in self._chain.add(part):
+                self.positions.add_record(record)
             check_journal_reserve(self._files, self.path, len(part))
             self._file.write(part)
             self._unsynced_bytes += len(part)
             if self._unsynced_bytes >= SYNC_INTERVAL_BYTES:
                 self._file.sync()
                 self._unsynced_bytes = 0
+        except CorruptRecord:
+            self.discard()
+            raise
         except OSError as error:
             self._needs_bytes = self._size_bytes + limits.JOURNAL_RESERVE_BYTES
             self._abandon(error)
@@ -69,7 +89,11 @@ class ReceivedSnapshot:
         """Sync the file's contents, blocking; return False if the transfer had to be abandoned."""
         assert self._file is not None, "begin first"
         try:
+            self._chain.finish()
             self._file.sync()
+        except CorruptRecord:
+            self.discard()
+            raise
         except OSError as error:
             self._abandon(error)
             return False

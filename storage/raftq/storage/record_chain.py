@@ -99,21 +99,96 @@ def read_chain(kind: ChainFormat, files: Files, path: Path) -> Iterator[Record]:
 
 def read_open_chain(kind: ChainFormat, file: ReadableFile, path: Path) -> Iterator[Record]:
     """Like `read_chain`, but for an open file. `path` is only used in errors."""
-    reader = _Reader(kind, file, path)
-    header = reader.next_record(0)
-    if header.tag != kind.header:
-        raise kind.damaged(path, 0, f"this is not a {kind.name}")
-    check_format(path, header.term, kind.readable)
-    record = reader.next_record(header.checksum)
-    if record.tag != SNAPSHOT_META:
-        raise kind.damaged(path, header.end, f"the {kind.name} has no description")
-    count = 0
-    while record.tag != SNAPSHOT_END:
-        yield record
-        record = reader.next_record(record.checksum)
-        count += 1
-    if record.number != count - 1 or not reader.is_at_end():
-        raise kind.damaged(path, reader.offset, f"the {kind.name} does not end where it should")
+    reader, chain = _Reader(kind, file, path), _Chain(kind, path)
+    while not chain.is_complete:
+        record = reader.next_record(chain.seed)
+        if chain.add(record):
+            yield record
+    if not reader.is_at_end():
+        raise chain.wrong_end()
+
+
+class IncomingChain:
+    """Verifies a file that arrives in parts. Its methods raise the errors of `read_chain`."""
+
+    def __init__(self, kind: ChainFormat, path: Path) -> None:
+        self._chain = _Chain(kind, path)
+        self._parts: list[bytes] = []
+        """The bytes after the last whole record."""
+        self._missing_bytes = HEAD_BYTES
+        """How many more bytes complete the next header or record."""
+
+    def add(self, part: bytes) -> list[Record]:
+        """Return the metadata record and the chunks that a part completes."""
+        self._parts.append(part)
+        self._missing_bytes -= len(part)
+        if self._missing_bytes > 0:
+            return []
+        chain, data = self._chain, b"".join(self._parts)
+        position, records = 0, list[Record]()
+        while position + (length := self._next_length(data, position)) <= len(data):
+            record = read_record(data, position, chain.seed)
+            if record is None:
+                raise chain.unreadable()
+            position += length
+            record = record._replace(offset=chain.end, end=chain.end + length)
+            if chain.add(record):
+                records.append(record)
+        rest = data[position:]
+        self._parts, self._missing_bytes = [rest], length - len(rest)
+        return records
+
+    def _next_length(self, data: bytes, position: int) -> int:
+        """Return the length of the record at a position, or of a header if that is incomplete."""
+        if len(data) - position < HEAD_BYTES:
+            return HEAD_BYTES
+        lengths = read_lengths(data, position, self._chain.seed)
+        if lengths is None:
+            raise self._chain.unreadable()
+        return lengths[0]
+
+    def finish(self) -> None:
+        """Check that the file ends with its end record."""
+        if not self._chain.is_complete or any(self._parts):
+            raise self._chain.wrong_end()
+
+
+class _Chain:
+    """Checks that a file's records, whose checksums are valid, come in the right order."""
+
+    def __init__(self, kind: ChainFormat, path: Path) -> None:
+        self._kind = kind
+        self._path = path
+        self._count = 0
+        self.seed = 0
+        """The seed of the next record."""
+        self.end = 0
+        self.is_complete = False
+
+    def add(self, record: Record) -> bool:
+        """Check the next record, and return whether it is the metadata or a chunk."""
+        kind, position = self._kind, self._count
+        if self.is_complete:
+            raise self.wrong_end()
+        self._count, self.seed, self.end = position + 1, record.checksum, record.end
+        if position == 0:
+            if record.tag != kind.header:
+                raise kind.damaged(self._path, 0, f"this is not a {kind.name}")
+            check_format(self._path, record.term, kind.readable)
+            return False
+        if position == 1 and record.tag != SNAPSHOT_META:
+            raise kind.damaged(self._path, record.offset, f"the {kind.name} has no description")
+        self.is_complete = record.tag == SNAPSHOT_END
+        if self.is_complete and record.number != position - 2:
+            raise self.wrong_end()
+        return not self.is_complete
+
+    def unreadable(self) -> CorruptRecord:
+        return self._kind.damaged(self._path, self.end, "a record is unreadable")
+
+    def wrong_end(self) -> CorruptRecord:
+        problem = f"the {self._kind.name} does not end where it should"
+        return self._kind.damaged(self._path, self.end, problem)
 
 
 def decode_description(kind: ChainFormat, path: Path, record: Record, type_: type[T]) -> T:

@@ -12,7 +12,7 @@ import msgspec
 
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.versions import SNAPSHOT_FORMAT_VERSION, SNAPSHOT_FORMATS_READABLE
-from raftq.storage.chunk_index import ChunkIndex
+from raftq.storage.chunk_index import ChunkIndex, ChunkPositions
 from raftq.storage.files import Files, write_large
 from raftq.storage.received_snapshot import ReceivedSnapshot
 from raftq.storage.record import FILE_HEADER, Record, corrupt
@@ -58,7 +58,9 @@ class SnapshotStore:
         self._files = files
         self._directory = directory
         self.current: Final = directory / SNAPSHOT_NAME
-        self.received: Final = ReceivedSnapshot(files, self.current)
+        self.received: Final = ReceivedSnapshot(_FORMAT, files, self.current)
+        self._adopted: ChunkPositions | None = None
+        """The keyed chunks of a received snapshot, until it is loaded."""
         try:
             for name in files.names(directory):
                 if name.startswith(self.current.name + "."):
@@ -101,23 +103,20 @@ class SnapshotStore:
     def adopt(self) -> bool:
         """Make the fully received snapshot current; return False if it was abandoned. This blocks.
 
-        The file is synced and verified first, so that neither a power loss nor a peer with a bad
-        disk can destroy this node's snapshot.
+        The file was verified while it arrived and is synced first, so that neither a peer with a
+        bad disk nor a power loss can destroy this node's snapshot.
 
         Raises:
             SyncFailed: The node must stop.
-            CorruptRecord: The received file is corrupt. The current snapshot is unchanged.
+            CorruptRecord: The received file is incomplete. The current snapshot is unchanged.
         """
         if not self.received.finish():
             return False
         try:
-            self._verify(self.received.path)
             self._make_current(self.received.path)
         except OSError as error:
             raise sync_failed(self.received.path, error) from error
-        except CorruptRecord:
-            self.received.discard()
-            raise
+        self._adopted = self.received.positions
         return True
 
     def _verify(self, path: Path) -> None:
@@ -150,7 +149,8 @@ class SnapshotStore:
 
         This call and its chunks raise CorruptRecord or UnsupportedFormat if it is unreadable.
         """
-        return _load(self._files, self.current)
+        verified, self._adopted = self._adopted, None
+        return _load(self._files, self.current, verified)
 
     def open_current(self) -> tuple[SnapshotMeta, ChunkIndex]:
         """Open the current snapshot, which must exist and was verified when it was written."""
@@ -178,12 +178,12 @@ def read_snapshot(files: Files, directory: Path) -> OpenSnapshot | None:
     return _load(files, directory / SNAPSHOT_NAME) or _load(files, directory / _ASIDE)
 
 
-def _load(files: Files, path: Path) -> OpenSnapshot | None:
+def _load(files: Files, path: Path, verified: ChunkPositions | None = None) -> OpenSnapshot | None:
     if path.name not in files.names(path.parent):
         return None
     index = ChunkIndex(_FORMAT, files, path)
     try:
-        records = index.read_all()
+        records = index.read_all(verified)
         meta = decode_meta(path, next(records))
     except BaseException:
         index.close()

@@ -5,13 +5,20 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from pysyncobj import SyncObjConf
 from tests.support.asyncs import turns
 from tests.support.real_nodes.replicas import WAIT_SECONDS, Group, Member, run_group, until
 from tests.support.state_machine.machines import task_id
 
-from raftq.consensus.peers.messages import PeerMessage, encode_frame
+from raftq.consensus.peers.messages import (
+    AppendEntries,
+    AppendEntriesResponse,
+    PeerMessage,
+    SnapshotPart,
+    encode_frame,
+)
 from raftq.consensus.replica.raft_replica import RaftReplica
 from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, Enqueue, Lease
@@ -204,6 +211,45 @@ def test_a_snapshot_arrives_though_its_follower_cannot_take_it_at_once(
         assert pauses
 
     run_group(tmp_path, body, snapshot_entries=10, snapshot_bytes=1_000)
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # PySyncObj never closes the file.
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_snapshot_is_sent_again_only_if_it_arrived_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
+) -> None:
+    async def body(group: Group) -> None:
+        behind = follower_of(group, await group.leader())
+        await behind.stop()
+        for number in range(12):
+            await group.propose(enqueue(number))
+        leader = (await group.leader()).running
+        leader.request_snapshot()
+        await until(lambda: leader.log.first_index > 10, "a compacted log")
+        await group.propose(enqueue(12))
+        send, transfers, keeps_log = leader.router.send, list[SnapshotPart](), list[bool]()
+
+        def send_and_count(peer: str, message: PeerMessage) -> bool:
+            if isinstance(message, SnapshotPart) and message.offset == 0:
+                transfers.append(message)
+                if is_damaged and len(transfers) == 1:
+                    message = msgspec.structs.replace(message, data=message.data[::-1])
+            if isinstance(message, AppendEntries) and message.entries and transfers:
+                keeps_log.append(leader.router.is_sending_snapshot)
+            is_sent = send(peer, message)
+            if isinstance(message, SnapshotPart) and message.is_last:
+                late = AppendEntriesResponse(message.term, 2, success=False, reset=True)
+                asyncio.get_running_loop().call_soon(leader.router.on_message, peer, late)
+            return is_sent
+
+        monkeypatch.setattr(leader.router, "send", send_and_count)
+        await behind.start()
+        await group.equal()
+        assert len(transfers) == 1 + is_damaged
+        assert any(keeps_log), "a new snapshot must wait until the follower has the log too"
+        await until(lambda: not leader.router.is_sending_snapshot, "the end of the transfer")
+
+    run_group(tmp_path, body)
 
 
 def pause_every(leader: RaftReplica, patch: pytest.MonkeyPatch, parts: int) -> list[str]:

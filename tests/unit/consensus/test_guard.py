@@ -338,6 +338,24 @@ def test_only_a_snapshot_that_was_installed_is_acknowledged(
     assert follower.guard.rejected["snapshot_not_installed"] == (not succeeds)
 
 
+@pytest.mark.parametrize(
+    ("snapshot", "next_index"),
+    [(part(is_last=True), 51), (part(index=4, snapshot_term=3), 5)],
+    ids=["installed", "not-needed"],
+)
+def test_conflict_hint_is_dropped_once_a_snapshot_is_acknowledged(
+    follower: Bench, snapshot: SnapshotPart, next_index: int
+) -> None:
+    follower.guard = Guard(
+        _Installing(follower, succeeds=True), follower.log, follower.wire, follower.progress
+    )
+    follower.receive(append(4, TERM, TERM))
+    assert follower.answers() == [ask(3)]
+    follower.receive(snapshot)
+    follower.receive(append(70, TERM, TERM))
+    assert follower.answers()[-1] == ask(next_index)
+
+
 def test_a_follower_that_drops_entries_for_its_disk_still_learns_the_leader(
     follower: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,12 +25,14 @@ from raftq.protocol.versions import SNAPSHOT_FORMAT_VERSION, SNAPSHOT_FORMATS_RE
 from raftq.selftest.memory_files import Keep, MemoryFiles
 from raftq.storage.record import (
     FILE_HEADER,
+    HEAD_BYTES,
     SNAPSHOT_CHUNK,
     SNAPSHOT_END,
     SNAPSHOT_META,
     checksum_of,
     encode_record,
 )
+from raftq.storage.record_chain import Chunk, KeyedChunk
 from raftq.storage.snapshots import SnapshotMeta, SnapshotStore, has_snapshot
 
 DIRECTORY = Path("/data/snapshots")
@@ -139,24 +141,71 @@ def test_a_snapshot_that_was_used_outlives_a_failed_sync_and_the_next_start() ->
     assert search_after_failed_syncs(run, start_again) is None
 
 
-def test_a_damaged_received_snapshot_does_not_replace_the_current_one() -> None:
+_KEYED: list[Chunk] = [b"state", KeyedChunk(1, b"first"), KeyedChunk(5, b"second")]
+
+
+def _encoded(chunks: list[Chunk]) -> bytes:
+    disk = MemoryFiles()
+    SnapshotStore(disk, DIRECTORY).write(_meta(20), chunks)
+    return disk.read(CURRENT)
+
+
+def _adopt(store: SnapshotStore, content: bytes, part_bytes: int) -> None:
+    store.received.begin()
+    for offset in range(0, len(content), part_bytes):
+        store.received.add(content[offset : offset + part_bytes])
+    assert store.adopt()
+
+
+@pytest.mark.parametrize("part_bytes", [7, 1_000])
+def test_a_damaged_received_snapshot_does_not_replace_the_current_one(part_bytes: int) -> None:
     disk = MemoryFiles()
     store = SnapshotStore(disk, DIRECTORY)
     store.write(_meta(10), _chunks(10))
-    _receive(store, 20)
-    disk.flip_bit(store.received.path, 900)
-    with pytest.raises(CorruptRecord):
-        store.adopt()
-    assert disk.names(DIRECTORY) == [CURRENT.name]
+    whole = _encoded(_KEYED)
+    flipped = [whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :] for at in range(len(whole))]
+    truncated = [whole[:at] for at in range(len(whole))]
+    another_end = encode_record(checksum_of(whole[-HEAD_BYTES:]), SNAPSHOT_END, 4, 0)
+    extended = [whole + b"x", whole + whole, whole + another_end]
+    disordered = [_encoded([*_KEYED, b"state"]), _encoded([*_KEYED, KeyedChunk(2, b"")])]
+    for content in flipped + truncated + extended + disordered:
+        with pytest.raises(CorruptRecord):
+            _adopt(store, content, part_bytes)
+        assert disk.names(DIRECTORY) == [CURRENT.name]
     assert _last_index(disk) == 10
+
+
+@pytest.mark.parametrize("part_bytes", [1, HEAD_BYTES, 50, 1_000])
+def test_a_received_snapshot_is_loaded_whatever_the_size_of_its_parts(part_bytes: int) -> None:
+    store = SnapshotStore(MemoryFiles(), DIRECTORY)
+    _adopt(store, _encoded(_KEYED), part_bytes)
+    loaded = store.load()
+    assert loaded is not None and list(loaded.chunks) == [b"state"]
+    keyed = loaded.keyed
+    assert [keyed.read(keyed.position_of(key)) for key in (4, 5)] == [b"first", b"second"]
+
+
+def test_payloads_of_a_received_snapshot_are_read_only_when_used_or_at_the_next_start() -> None:
+    disk = MemoryFiles()
+    store = SnapshotStore(disk, DIRECTORY)
+    content = _encoded(_KEYED)
+    _adopt(store, content, 100)
+    disk.flip_bit(CURRENT, 8 * content.index(b"second"))
+    loaded = store.load()
+    assert loaded is not None and list(loaded.chunks) == [b"state"]
+    with pytest.raises(CorruptRecord):
+        loaded.keyed.read(1)
+    with pytest.raises(CorruptRecord):
+        load_all(SnapshotStore(disk, DIRECTORY))
 
 
 def _receive_parts(store: SnapshotStore, size_bytes: int) -> None:
     """Receive parts until they add up to a size, or the transfer is abandoned."""
+    content = _encoded([bytes(size_bytes - len(_encoded([b""])))])
     store.received.begin()
-    for _ in range(size_bytes // limits.SNAPSHOT_PART_BYTES):
+    for offset in range(0, size_bytes, limits.SNAPSHOT_PART_BYTES):
         if store.received.is_arriving:
-            store.received.add(bytes(limits.SNAPSHOT_PART_BYTES))
+            store.received.add(content[offset : offset + limits.SNAPSHOT_PART_BYTES])
 
 
 def test_a_received_snapshot_is_synced_every_8_mib() -> None:

@@ -65,7 +65,8 @@ class Guard:
         self._snapshots = SnapshotReceiver()
         self._progress = progress
         self._conflict_hints: dict[str, tuple[int, int]] = {}
-        """On a follower, the term and the lowest index that it has requested from a leader."""
+        """On a follower, the term and the lowest index that it has requested from a leader since
+        it last acknowledged entries or a snapshot."""
         self._held_updates: dict[str, AppendEntries] = {}
         """The queue of commit updates for `flush_commit_updates`, at most one per follower."""
         self._votes_seen: set[tuple[int, str]] = set()
@@ -165,6 +166,8 @@ class Guard:
             if installed != self._installing:
                 self.rejected["snapshot_not_installed"] += 1
                 ack = AppendEntriesResponse(ack.term, ack.next_index, success=False, reset=True)
+        if ack.success:
+            self._conflict_hints.pop(peer, None)
         self._durable_acks.outgoing(peer, ack)
 
     # ------------------------------------------------------------ incoming
@@ -236,7 +239,6 @@ class Guard:
             case RejectAppend(next_index=next_index):
                 self._reject_append(peer, message, next_index)
             case Acknowledge(last_index=last_index):
-                self._conflict_hints.pop(peer, None)
                 commit_index = min(message.commit_index, last_index)
                 self._raft.follow_leader(peer, message.term, commit_index)
                 self._reply(peer, last_index + 1, success=True, reset=False)
@@ -309,8 +311,5 @@ class Guard:
             self._raft.discard_snapshot()
 
     def _reply(self, peer: str, next_index: int, *, success: bool, reset: bool) -> None:
-        if self._raft.is_leader:
-            return
-        self._durable_acks.outgoing(
-            peer, AppendEntriesResponse(self._raft.term, next_index, success, reset)
-        )
+        if not self._raft.is_leader:
+            self._send_ack(peer, AppendEntriesResponse(self._raft.term, next_index, success, reset))

@@ -13,6 +13,8 @@ class FollowerProgress:
     sent_index: int | None = None
     """The highest index that was sent since the follower last asked for a resend."""
     sent_commit_index: int | None = None
+    catch_up_index: int = 0
+    """The leader's last index when the follower had installed a snapshot. The router sets it."""
 
     # Heartbeats in this term. The elector maintains these.
     answered_round: int = 0
@@ -21,15 +23,13 @@ class FollowerProgress:
 
     # Flow control. The router and the engine maintain these.
     is_congested: bool = False
-    snapshot_burst_bytes: int = 0
-    """Snapshot bytes that were sent since the transfer last yielded to the event loop."""
     is_sendable: bool = False
     """Whether the engine may send to the follower."""
     resume_index: int = 0
     """The next index of a paused follower that does not count, which PySyncObj discards."""
 
     def reset_replication(self) -> None:
-        self.match_index = 0
+        self.match_index = self.catch_up_index = 0
         self.sent_index = self.sent_commit_index = None
 
 

@@ -8,7 +8,43 @@ and the leader starts again.
 
 from dataclasses import dataclass
 
-from raftq.consensus.peers.messages import SnapshotPart
+from raftq.consensus.peers.messages import (
+    AppendEntriesResponse,
+    HeartbeatResponse,
+    PeerMessage,
+    SnapshotPart,
+)
+
+
+@dataclass(slots=True)
+class Transfer:
+    """A leader's view of one snapshot, from its first part until the follower has installed it.
+
+    After the last part the leader sends no entries, which the follower would drop while it
+    installs. A rejection that arrives then answers a message from before the snapshot, and acting
+    on it would send the snapshot again. The transfer ends with an ack that covers the snapshot.
+    A follower does not report a snapshot that it has discarded, so the response to a later
+    heartbeat ends the transfer too.
+    """
+
+    term: int
+    snapshot_index: int
+    burst_bytes: int = 0
+    """The bytes that were sent since the transfer last yielded to the event loop."""
+    last_round: int | None = None
+    """The last heartbeat round before the last part, once that part has been sent."""
+
+    @property
+    def is_sent(self) -> bool:
+        return self.last_round is not None
+
+    def is_ended_by(self, message: PeerMessage) -> bool:
+        if isinstance(message, AppendEntriesResponse):
+            is_current = message.success and message.term == self.term
+            return is_current and message.next_index > self.snapshot_index
+        if isinstance(message, HeartbeatResponse) and self.last_round is not None:
+            return message.round > self.last_round
+        return False
 
 
 @dataclass(slots=True)
@@ -58,10 +94,6 @@ class SnapshotSender:
         if is_last:
             del self._streams[peer]
         return part
-
-    @property
-    def is_sending(self) -> bool:
-        return bool(self._streams)
 
     def discard(self, peer: str) -> None:
         self._streams.pop(peer, None)

@@ -2,7 +2,8 @@
 
 Incoming Raft messages pass link → elector → guard → engine, and outgoing ones engine → elector →
 guard → link. The router also does flow control. Replication to a peer is suspended while there is
-no link, while the link is congested, and while the snapshot that the peer needs is being written.
+no link, while the link is congested, while the snapshot that the peer needs is being written, and
+while the peer installs it.
 """
 
 from collections.abc import Callable, Mapping
@@ -38,11 +39,13 @@ from raftq.consensus.peers.messages import (
 from raftq.consensus.raft.elector import Elector
 from raftq.consensus.raft.message_guard import Guard
 from raftq.consensus.raft.progress import ProgressTracker
-from raftq.consensus.raft.snapshot_stream import SnapshotSender
+from raftq.consensus.raft.snapshot_stream import SnapshotSender, Transfer
 from raftq.consensus.syncobj.engine import Engine
 from raftq.protocol import limits
 
 _PAUSE_SECONDS: Final = 0.1
+_INSTALL_SECONDS_MAX: Final = 60.0
+"""After this long, entries are sent to a peer that has been silent since its snapshot."""
 _REPLICATION_MESSAGES: Final = (AppendEntries, AppendEntriesResponse)
 _OTHER_RAFT_MESSAGES: Final = (SnapshotPart, RequestVote, RequestVoteResponse, TimeoutNow)
 _MEMBERSHIP_MESSAGES: Final = (NotMember, ProbationProven, ProbationEnded, ProblemReport)
@@ -72,6 +75,7 @@ class MessageRouter:
         self._wake = wake
         self._stop_with = stop_with
         self._snapshot_sender = SnapshotSender(boot_id)
+        self._transfers: dict[str, Transfer] = {}
         self._paused: dict[str, float] = {}
         """The end times of the pauses, in the order in which they started."""
         self._progress = progress
@@ -134,9 +138,7 @@ class MessageRouter:
 
     def _reset_connection(self, peer: str) -> None:
         self._guard.on_connection_changed(peer)
-        self._snapshot_sender.discard(peer)
-        self._progress[peer].snapshot_burst_bytes = 0
-        self._engine.reset_transfer(peer)
+        self._abandon_transfer(peer)
 
     def on_message(self, peer: str, message: PeerMessage) -> None:
         if self.is_silent:
@@ -149,6 +151,8 @@ class MessageRouter:
 
     def _route(self, peer: str, message: PeerMessage) -> bool:
         """Pass a message to its component, and return whether coordination must follow."""
+        if peer in self._transfers and not self._passes_transfer(peer, message):
+            return False
         if isinstance(message, _REPLICATION_MESSAGES):
             if not self.is_installing:
                 self._receive_raft_message(peer, message)
@@ -203,33 +207,72 @@ class MessageRouter:
         self._guard.outgoing(peer, self._elector.tag(message))
 
     def snapshot_chunk(self, peer: str, term: int, chunk: tuple[bytes, bool, bool]) -> None:
-        if not self._divergence.may_send_snapshot():
-            self._snapshot_sender.discard(peer)
-            self._engine.reset_transfer(peer)
+        data, is_first, is_last = chunk
+        index, _ = snapshot = self._snapshot_identity()
+        if is_first or peer not in self._transfers:
+            self._transfers[peer] = Transfer(term, index)
+        transfer = self._transfers[peer]
+        # After a newer snapshot, the log no longer continues the one that is being sent.
+        if transfer.snapshot_index != index or not self._divergence.may_send_snapshot():
+            self._abandon_transfer(peer)
             self.pause(peer)
             return
-        part = self._snapshot_sender.part(peer, term, chunk, self._snapshot_identity())
-        self.send(peer, part)
-        progress = self._progress[peer]
-        progress.snapshot_burst_bytes += len(part.data)
-        if progress.snapshot_burst_bytes >= limits.SNAPSHOT_BYTES_PER_TURN:
+        self.send(peer, self._snapshot_sender.part(peer, term, chunk, snapshot))
+        transfer.burst_bytes += len(data)
+        if is_last:
+            transfer.last_round = self._elector.heartbeat_round
+            self._engine.end_transfer(peer, index + 1)
+            self._hold_back(peer, _INSTALL_SECONDS_MAX)
+        elif transfer.burst_bytes >= limits.SNAPSHOT_BYTES_PER_TURN:
             # The engine would keep sending for a whole heartbeat interval and block the loop.
-            progress.snapshot_burst_bytes = 0
+            transfer.burst_bytes = 0
             self._hold_back(peer, 0.0)
+            self._wake()
+
+    def _passes_transfer(self, peer: str, message: PeerMessage) -> bool:
+        """Return whether to handle a message from a peer that is being sent a snapshot."""
+        transfer = self._transfers[peer]
+        if not transfer.is_ended_by(message):
+            return not (transfer.is_sent and isinstance(message, AppendEntriesResponse))
+        self._drop_transfer(peer)
+        self._engine.end_transfer(peer, transfer.snapshot_index + 1)
+        self._progress[peer].catch_up_index = self._engine.log.last_index
+        self._paused.pop(peer, None)
+        self._resume_replication(peer)
+        return True
+
+    def _abandon_transfer(self, peer: str) -> None:
+        self._drop_transfer(peer)
+        self._engine.reset_transfer(peer)
+
+    def _drop_transfer(self, peer: str) -> None:
+        self._transfers.pop(peer, None)
+        self._snapshot_sender.discard(peer)
+
+    def on_role_changed(self) -> None:
+        """Stop waiting for the transfers of an earlier term, which the engine has abandoned."""
+        for peer in list(self._transfers):
+            self._drop_transfer(peer)
+            if peer in self._paused:
+                self._paused[peer] = self._clock()
 
     def pause(self, peer: str) -> None:
         """Briefly suspend replication to a peer whose snapshot is still being written."""
         self._hold_back(peer, _PAUSE_SECONDS)
 
     def _hold_back(self, peer: str, seconds: float) -> None:
-        """Suspend replication to a peer until the first timer tick after a delay."""
+        """Suspend replication to a peer until the first coordination after a delay."""
         self._paused[peer] = self._clock() + seconds
         self._engine.set_sendable(peer, False)
 
     @property
     def is_sending_snapshot(self) -> bool:
-        """Whether a snapshot transfer is in progress, which a new snapshot would abort."""
-        return self._snapshot_sender.is_sending
+        """Whether a peer receives a snapshot or the log after it. A new snapshot would make that
+        peer start again."""
+        return bool(self._transfers) or (
+            self._engine.is_leader
+            and any(peer.match_index < peer.catch_up_index for peer in self._progress.values())
+        )
 
     # ------------------------------------------------------------ to the links
 
@@ -244,6 +287,8 @@ class MessageRouter:
     def resume(self, now: float) -> None:
         for peer in [peer for peer, until in self._paused.items() if until <= now]:
             del self._paused[peer]
+            if peer in self._transfers and self._transfers[peer].is_sent:
+                self._drop_transfer(peer)
             self._resume_replication(peer)
 
     def _resume_replication(self, peer: str) -> None:

@@ -571,6 +571,8 @@ class RaftReplica:
                 self.router.resume_install()
                 self.wake()
                 return
+            if self.router.has_paused:
+                self.router.resume(self._now())
             self._write_entries()
             if not self.failed.done():
                 self._tick()
@@ -641,7 +643,6 @@ class RaftReplica:
     def _run_periodic_checks(self) -> None:
         now = self._now()
         leadership = self.leadership
-        self.router.resume(now)
         self._retry_on_full_disk(now)
         self.log.remove_dropped_segment()
         self.health.tick()
@@ -726,6 +727,7 @@ class RaftReplica:
 
     def _on_role_changed(self) -> None:
         """Called by the engine in the middle of its work."""
+        self.router.on_role_changed()
         if self._is_running:
             self.wake()
         if self.engine.is_leader:

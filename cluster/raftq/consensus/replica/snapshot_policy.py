@@ -14,7 +14,7 @@ _FACTOR_FOR_LIVE_BYTES: Final = 4
 """How much larger a log of unfinished tasks may grow. A snapshot would free nothing, and would
 rewrite a burst of tasks repeatedly while it arrives."""
 _FACTOR_DURING_TRANSFER: Final = 4
-"""How much larger the log may grow while the previous snapshot is being sent to a peer."""
+"""How much larger the log may grow while a peer catches up from the previous snapshot."""
 
 
 def snapshot_is_due(

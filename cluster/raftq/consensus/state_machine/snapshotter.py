@@ -209,6 +209,13 @@ class Snapshotter:
         Raises:
             SyncFailed: The disk failed, so this node must stop.
         """
+        try:
+            return self._store_part(part, is_first=is_first) and is_last and self._store.adopt()
+        except CorruptRecord as error:
+            _log.warning("snapshot_refused", extra={"reason": error.message})
+            return False
+
+    def _store_part(self, part: bytes, *, is_first: bool) -> bool:
         received = self._store.received
         if is_first:
             received.begin()
@@ -219,8 +226,7 @@ class Snapshotter:
         if not received.is_arriving:
             self._receive_retry_at = self._clock() + limits.SNAPSHOT_AGAIN_AFTER_MS / 1_000
             _log.warning("snapshot_refused", extra={"reason": "no room on the disk"})
-            return False
-        return is_last and self._adopt()
+        return received.is_arriving
 
     def may_receive(self) -> bool:
         """Return whether a snapshot sent now might fit on the disk.
@@ -230,13 +236,6 @@ class Snapshotter:
         """
         received = self._store.received
         return self._clock() >= self._receive_retry_at or received.has_more_space()
-
-    def _adopt(self) -> bool:
-        try:
-            return self._store.adopt()
-        except CorruptRecord as error:
-            _log.warning("snapshot_refused", extra={"reason": error.message})
-            return False
 
     def discard_received(self) -> None:
         """Delete a partly received snapshot that will not be completed."""

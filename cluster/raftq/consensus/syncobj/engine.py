@@ -292,6 +292,10 @@ class Engine:
         """Restart any snapshot transfer to a peer, because the parts sent so far may be lost."""
         self._followers.reset_transfer(peer)
 
+    def end_transfer(self, peer: str, next_index: int) -> None:
+        """End the snapshot transfer to a peer, and continue with the entry at `next_index`."""
+        self._followers.end_transfer(peer, next_index)
+
     def replicate(self) -> None:
         """As a leader, send each follower the entries that it lacks and the commit index."""
         self._followers.send()

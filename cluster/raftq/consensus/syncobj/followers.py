@@ -68,6 +68,14 @@ class Followers:
         self.raft.end_transmission(self.node(peer))
         self._progress[peer].resume_index = 0
 
+    def end_transfer(self, peer: str, next_index: int) -> None:
+        """Close a peer's snapshot file, and continue with an entry when the peer is sendable."""
+        self.reset_transfer(peer)
+        if self._progress[peer].is_sendable:
+            self.set_next_index(peer, next_index)
+        else:
+            self._progress[peer].resume_index = next_index
+
     def reset_transfers(self) -> None:
         """Abandon the transfers of an earlier term."""
         for peer in self._nodes:

@@ -1,5 +1,6 @@
 """Checks invariants after each step of every node, and records events for the later checks."""
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final, TypeAlias
 
@@ -62,6 +63,8 @@ class Observer:
         self.denials = DenialTracker()
         self.moves: dict[int, list[tuple[TaskState, str, list[bytes]]]] = {}
         """Task state changes by log index, which are the same on every node."""
+        self.transfers: Counter[str] = Counter()
+        """How many snapshot transfers have been started to each node."""
         self._snapshots = SnapshotHistory()
 
     def moves_in_order(self) -> Iterator[Move]:

@@ -7,6 +7,7 @@ from typing import cast
 from raftq.consensus.clocks.leader_clock import LeaderClock
 from raftq.consensus.raft.member_list import MemberList
 from raftq.consensus.raft.raft_log import RaftLog
+from raftq.consensus.replica.message_router import MessageRouter
 from raftq.consensus.syncobj.engine import Engine
 from raftq.core.commands import settle as settle_module
 from raftq.core.state.table import Table
@@ -36,6 +37,10 @@ def patches(observer: Observer) -> list[Patch]:
     )
     stamp = cast(Callable[[LeaderClock], tuple[int, int]], original(LeaderClock, "stamp"))
     delete = cast(Callable[[RaftLog, int], None], original(RaftLog, "truncate_from"))
+    send_chunk = cast(
+        Callable[[MessageRouter, str, int, tuple[bytes, bool, bool]], None],
+        original(MessageRouter, "snapshot_chunk"),
+    )
 
     def watched_run_out(table: Table, task: TaskRecord) -> None:
         observer.on_expired(task)
@@ -63,6 +68,13 @@ def patches(observer: Observer) -> list[Patch]:
         observer.on_list_proposed(engine)
         propose(engine, members, done)
 
+    def watched_chunk(
+        router: MessageRouter, peer: str, term: int, chunk: tuple[bytes, bool, bool]
+    ) -> None:
+        _, is_first, _ = chunk
+        observer.transfers[peer] += is_first
+        send_chunk(router, peer, term, chunk)
+
     return [
         *observer.denials.patches(),
         (settle_module, "run_out", watched_run_out),
@@ -71,4 +83,5 @@ def patches(observer: Observer) -> list[Patch]:
         (RaftLog, "truncate_from", watched_delete),
         (Engine, "propose_members", watched_propose),
         (SnapshotStore, "_make_current", watched_make_current),
+        (MessageRouter, "snapshot_chunk", watched_chunk),
     ]

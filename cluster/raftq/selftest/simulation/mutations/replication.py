@@ -19,12 +19,14 @@ from raftq.consensus.raft.durable_acks import DurableAcks
 from raftq.consensus.raft.message_guard import Guard
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.consensus.raft.snapshot_stream import SnapshotReceiver, SnapshotSender
+from raftq.consensus.replica import message_router as router_module
 from raftq.consensus.replica.message_router import MessageRouter
 from raftq.consensus.syncobj import engine as engine_module
 from raftq.consensus.syncobj.messages import to_pysyncobj
 from raftq.selftest.patching import Patch, original
 from raftq.selftest.simulation.mutations.mutation import Inside, Mutation
-from raftq.storage.snapshots import SnapshotStore
+from raftq.storage.record import Record
+from raftq.storage.record_chain import IncomingChain
 
 
 def _append_filter() -> list[Patch]:
@@ -157,13 +159,17 @@ def _snapshot_stream() -> list[Patch]:
     def accept(self: Inside, peer: str, part: SnapshotPart) -> bool:
         return True
 
-    def verify(self: Inside, path: object) -> None:
+    def add(self: Inside, part: bytes) -> list[Record]:
+        return []
+
+    def finish(self: Inside) -> None:
         """Accept any file."""
 
     return [
         (SnapshotSender, "part", part),
         (SnapshotReceiver, "accept", accept),
-        (SnapshotStore, "_verify", verify),
+        (IncomingChain, "add", add),
+        (IncomingChain, "finish", finish),
     ]
 
 
@@ -172,6 +178,19 @@ def _snapshot_pause() -> list[Patch]:
         """Let PySyncObj ask again at once."""
 
     return [(MessageRouter, "pause", pause)]
+
+
+def _snapshot_once() -> list[Patch]:
+    send_ack = cast(
+        "Callable[[Inside, str, AppendEntriesResponse], None]", original(Guard, "_send_ack")
+    )
+
+    def keep_hint(self: Inside, peer: str, ack: AppendEntriesResponse) -> None:
+        hints = dict(self._conflict_hints)
+        send_ack(self, peer, ack)
+        self._conflict_hints = hints
+
+    return [(Guard, "_send_ack", keep_hint), (router_module, "_INSTALL_SECONDS_MAX", 0.0)]
 
 
 def _batch_size() -> list[Patch]:
@@ -256,6 +275,12 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a follower is offered the snapshot that is being written",
         _snapshot_pause,
         ("slow-snapshots", "lagging"),
+    ),
+    "snapshot-once": Mutation(
+        "a leader sends entries while a snapshot is installed, and the conflict hint outlives it",
+        _snapshot_once,
+        ("rebuild",),
+        rule="one-transfer",
     ),
     "batch-size": Mutation(
         "an entry may be larger than PySyncObj's batch", _batch_size, ("calm", "crashes")

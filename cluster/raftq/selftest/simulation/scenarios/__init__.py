@@ -154,6 +154,11 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
         "nodes and workers freeze", random_faults.freezes, replace(_PLAN, load=Load(lease=1.0))
     ),
     "new-disk": Scenario("a follower comes back with an empty disk", membership.new_disk, _PLAN),
+    "rebuild": Scenario(
+        "an empty follower receives one snapshot",
+        catching_up.rebuild,
+        SimPlan(settings=_BUSY_LOG, load=_BACKLOG),
+    ),
     "mixed": Scenario(
         "everything at once",
         random_faults.mixed,

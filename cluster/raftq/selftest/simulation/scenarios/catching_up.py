@@ -6,6 +6,7 @@ from raftq.selftest.memory_files import Keep
 from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.harness.node import SimNode
 from raftq.selftest.simulation.scenarios.cluster_faults import (
+    caught_up,
     others,
     separate,
     the_leader,
@@ -32,6 +33,23 @@ async def lagging_power(cluster: SimCluster) -> None:
         for victim in victims:
             victim.start()
         await asyncio.sleep(cluster.random.uniform(0.2, 0.8))
+
+
+async def rebuild(cluster: SimCluster) -> None:
+    """A follower is rebuilt from an empty disk, which takes one transfer if nothing fails."""
+    await asyncio.sleep(1.5)
+    leader = await the_leader(cluster)
+    if leader is None:
+        return
+    node = others(cluster, leader)[0]
+    node.kill()
+    node.wipe()
+    before = cluster.observer.transfers[node.node_id]
+    node.start()
+    await caught_up(cluster, node)
+    transfers = cluster.observer.transfers[node.node_id] - before
+    text = f"rebuilding {node.name} took {transfers} snapshot transfers instead of one"
+    cluster.expect(transfers == 1, "one-transfer", text)
 
 
 async def divergence(cluster: SimCluster) -> None:
