@@ -48,6 +48,8 @@ _NO_LOCK: Final = -1
 
 _STOP_SECONDS: Final = 2.0
 """After a failed sync, a node must stop within this virtual time."""
+CLOCK_DRIFT: Final = 0.02
+"""How much faster or slower than real time a node's monotonic clock may run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +119,7 @@ class SimNode:
         self.disk = SimDisk(world, name)
         self.disk.on_power_cut = self._on_cut
         self.disk.on_failed_sync = self._on_failed_sync
-        self.clock = SimClock(world, name, drift=0.02)
+        self.clock = SimClock(world, name, drift=CLOCK_DRIFT)
         self.process: SimProcess | None = None
         self.replica: ObservedReplica | None = None
         self.server: Server | None = None

@@ -6,7 +6,7 @@ from typing import Any, Final, TypeAlias
 
 from google_crc32c import value as crc32c
 
-from raftq.consensus.clocks.leader_clock import GRACE_MS, LeaderClock
+from raftq.consensus.clocks.leader_clock import CARRIED_PACE, GRACE_MS, LeaderClock
 from raftq.consensus.peers.messages import Memory
 from raftq.consensus.raft.raft_log import RaftLog
 from raftq.consensus.syncobj.engine import Engine
@@ -30,7 +30,7 @@ from raftq.selftest.observations import (
 from raftq.selftest.simulation.environment.world import WALL_AT_MS, World
 from raftq.selftest.simulation.harness.denials import DenialTracker
 from raftq.selftest.simulation.harness.disk_checks import SnapshotHistory
-from raftq.selftest.simulation.harness.node import ObservedReplica, SimNode
+from raftq.selftest.simulation.harness.node import CLOCK_DRIFT, ObservedReplica, SimNode
 from raftq.selftest.simulation.harness.scraper import Scraper
 from raftq.storage.snapshots import SnapshotMeta
 
@@ -66,6 +66,7 @@ class Observer:
         self.transfers: Counter[str] = Counter()
         """How many snapshot transfers have been started to each node."""
         self._snapshots = SnapshotHistory()
+        self._applied_at_ms = self._idle_ms_max = 0.0
 
     def moves_in_order(self) -> Iterator[Move]:
         for index, moved in sorted(self.moves.items()):
@@ -84,9 +85,16 @@ class Observer:
         self._violate("time-back", text)
 
     def on_time(self, node: str, wall_now_ms: int) -> None:
-        """Check that wall time is not ahead of real time, which would start tasks early."""
+        """Check that wall time is not ahead of real time, which would start tasks early.
+
+        Between entries, a monotonic clock advances wall time. The fastest simulated clocks gain
+        more than `CARRIED_PACE` makes up for, which matters after seconds without an entry.
+        """
+        self._idle_ms_max = max(self._idle_ms_max, self.world.now_ms - self._applied_at_ms)
+        self._applied_at_ms = self.world.now_ms
+        gained_ms = self._idle_ms_max * (CARRIED_PACE * (1 + CLOCK_DRIFT) - 1)
         ahead_ms = wall_now_ms - WALL_AT_MS - self.world.now_ms
-        if ahead_ms > self.wall_error_ms:
+        if ahead_ms > max(self.wall_error_ms, gained_ms):
             text = f"wall time of {node} is {ahead_ms:.0f} ms ahead (at {self.world.now_ms:.1f} ms)"
             self._violate("time-ahead", text)
 
