@@ -7,6 +7,7 @@ so a batch has exactly the effect of creating its tasks one by one, including th
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby, islice
+from typing import TypeAlias
 
 from google_crc32c import value as crc32c
 from msgspec import structs
@@ -37,10 +38,14 @@ from raftq.core.tasks.task import (
 from raftq.protocol import limits
 from raftq.protocol.commands import Enqueue, EnqueuePart
 from raftq.protocol.errors import RaftqError
-from raftq.protocol.fields import FINISHED_STATES, TERMINAL_STATES, OnParentFailure, TaskState
+from raftq.protocol.fields import FINISHED_STATES, OnParentFailure, TaskState
 from raftq.protocol.options import NewTask, TaskOptions
 from raftq.protocol.replies import Enqueued, EnqueuedTask, Rejected
 from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_WITH_NAMES
+
+_KnownParents: TypeAlias = dict[bytes, TaskRecord]
+"""The parents that one enqueue has converted to objects, by id, so that its other tasks need not
+look them up. Tasks are evicted only after the command, so the objects stay current."""
 
 
 def enqueue(table: Table, command: Enqueue) -> Created | Enqueued | Rejected:
@@ -208,6 +213,7 @@ def _push_new(
 def _create_all(table: Table, new: Sequence[PlannedTask]) -> list[TaskRecord]:
     """Create tasks in order, batching consecutive tasks of one queue."""
     created: list[TaskRecord] = []
+    known_parents: _KnownParents = {}
     for queue, is_plain, group in _runs(new):
         first = table.last_sequence + 1
         if is_plain:
@@ -219,7 +225,7 @@ def _create_all(table: Table, new: Sequence[PlannedTask]) -> list[TaskRecord]:
             for batch in _batches(group, table.wall_now_ms):
                 if (holder := batch[0].cancels) is not None:
                     task_end.cancel(table, holder)
-                _create_batch(table, queue, [each.task for each in batch])
+                _create_batch(table, queue, [each.task for each in batch], known_parents)
                 table.may_pause()
         for sequence, each in enumerate(group, first):
             if each.task.not_before_at_ms > table.wall_now_ms and not each.task.delay_ms:
@@ -229,13 +235,15 @@ def _create_all(table: Table, new: Sequence[PlannedTask]) -> list[TaskRecord]:
     return created
 
 
-def _create_batch(table: Table, queue: str, new: Sequence[NewTask]) -> None:
+def _create_batch(
+    table: Table, queue: str, new: Sequence[NewTask], known_parents: _KnownParents
+) -> None:
     if new[0].options is None or new[0].options.debounce_key is None:
-        _create_objects(table, queue, new)
+        _create_objects(table, queue, new, known_parents)
         return
     stored, debounced, position = debounce.supersede(table, queue, new[0])
     if position is None:
-        _create_objects(table, queue, [stored])
+        _create_objects(table, queue, [stored], known_parents)
     else:
         (task,) = _store_objects(table, table.queue_of(queue), [stored])
         debounce.take_position(table, task, position)
@@ -293,7 +301,9 @@ def _may_finish_a_task(planned: PlannedTask, now_ms: int) -> bool:
     return has_expired or replaces or bool(options.depends_on)
 
 
-def _create_objects(table: Table, queue_name: str, new: Sequence[NewTask]) -> None:
+def _create_objects(
+    table: Table, queue_name: str, new: Sequence[NewTask], known_parents: _KnownParents
+) -> None:
     """Create tasks with options. There must be no pause until all of them have a place."""
     queue = table.queue_of(queue_name)
     ready: list[TaskRecord] = []
@@ -310,7 +320,7 @@ def _create_objects(table: Table, queue_name: str, new: Sequence[NewTask]) -> No
         if ready:
             _place_ready(table, queue, ready)
             ready = []
-        _place_object(table, task, extras)
+        _place_object(table, task, extras, known_parents)
     if ready:
         _place_ready(table, queue, ready)
 
@@ -354,13 +364,15 @@ def _extras(options: TaskOptions | None, now_ms: int) -> TaskExtras:
     return extras
 
 
-def _place_object(table: Table, task: TaskRecord, extras: TaskExtras) -> None:
+def _place_object(
+    table: Table, task: TaskRecord, extras: TaskExtras, known_parents: _KnownParents
+) -> None:
     """Hash a new task and give it its first state, whichever options it has."""
     options = extras.options
     if options.check_queue is not None:
         table.queue_of(options.check_queue)  # The limit on queues may be reached later.
     table.hash = fold_new_object(table.hash, task, options)
-    if not _link_to_parents(table, task, options):
+    if not _link_to_parents(table, task, options, known_parents):
         task_end.end(table, task, CANCELLED)
     elif table.entry_version >= ENTRY_VERSION_6 and task_end.has_failed_parent(table, task):
         task_end.cancel_resumably(table, task)
@@ -384,37 +396,56 @@ def _place_ready(table: Table, queue: ReadyQueue, tasks: Sequence[TaskRecord]) -
     table.note(READY, queue.name, [task.id for task in tasks], [task.label for task in tasks])
 
 
-def _link_to_parents(table: Table, task: TaskRecord, options: TaskOptions) -> bool:
+def _link_to_parents(
+    table: Table, task: TaskRecord, options: TaskOptions, known_parents: _KnownParents
+) -> bool:
     """Link a new task to its parents, and return whether it can still run."""
     extras, tasks = task.extras, table.tasks
     if not options.depends_on or extras is None:
         return True
     table.work += len(options.depends_on)
-    linked = [tasks.get(tasks.find(each)) for each in options.depends_on]
-    table.history_events.append(Linked(task, linked))
-    parents: list[TaskRecord] = []
-    for parent_id in options.depends_on:
-        # Read one parent at a time, because `own` may convert other rows to objects.
-        parent = tasks.get(tasks.find(parent_id))
-        tasks.own(parent)
-        parents.append(parent)
-        may_resume = task_end.may_resume(table, parent, extras)
-        if may_resume or _is_waited_for(parent, options.on_parent_failure):
-            extras.waits_for.add(parent.sequence)
-        elif parent.state is not DONE and options.on_parent_failure is not OnParentFailure.RUN:
-            return False
-    for parent in parents:
+    parents = list(filter(None, map(known_parents.get, options.depends_on)))
+    are_known = len(parents) == len(options.depends_on)
+    if not are_known:
+        parents = [
+            known_parents.get(each) or tasks.get(tasks.find(each)) for each in options.depends_on
+        ]
+    table.history_events.append(Linked(task, parents))
+    sequences = [parent.sequence for parent in parents]
+    if are_known and FINISHED_STATES.isdisjoint([parent.state for parent in parents]):
+        extras.waits_for.update(sequences)
+    elif not _wait_for_each(table, extras, sequences, known_parents):
+        return False
+    child = task.sequence
+    for parent in map(tasks.objects.__getitem__, sequences):
         if parent.children is None:
             parent.children = set()
-        parent.children.add(task.sequence)
-    extras.parents = sorted([parent.sequence for parent in parents], reverse=True)
+        parent.children.add(child)
+    extras.parents = sorted(sequences, reverse=True)
     table.work += len(parents)
     table.mix(*sorted(extras.waits_for))
     return True
 
 
+def _wait_for_each(
+    table: Table, extras: TaskExtras, sequences: list[int], known_parents: _KnownParents
+) -> bool:
+    """Convert parents to objects and wait for them. Stop and return False at one that failed."""
+    for sequence in sequences:
+        # Read one parent at a time, because `own` may convert other rows to objects.
+        parent = table.tasks.get(sequence)
+        table.tasks.own(parent)
+        known_parents[parent.id] = parent
+        policy = extras.options.on_parent_failure
+        if _is_waited_for(parent, policy) or task_end.may_resume(table, parent, extras):
+            extras.waits_for.add(sequence)
+        elif parent.state is not DONE and policy is not OnParentFailure.RUN:
+            return False
+    return True
+
+
 def _is_waited_for(parent: TaskRecord, policy: OnParentFailure) -> bool:
     """Return whether a task must wait for a parent. If not, the parent has finished."""
-    if parent.state in TERMINAL_STATES:
-        return False
-    return not (parent.state is DEAD and policy is not OnParentFailure.WAIT)
+    if parent.state is DEAD:
+        return policy is OnParentFailure.WAIT
+    return parent.state not in FINISHED_STATES

@@ -3,6 +3,7 @@
 Nothing is changed here. `enqueue` carries out the plan without validating it again.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 from uuid import UUID
@@ -114,7 +115,7 @@ class _Planner:
         self._keys: dict[str, EnqueuedTask] = {}
         """The response for the holder of each unique key that this enqueue has requested so far.
         For a new task the state is a placeholder."""
-        self._children: dict[bytes, int] = {}
+        self._children: Counter[bytes] = Counter()
         """The number of children of each parent, including those planned so far."""
 
     def add(self, queue: str, new: NewTask) -> EnqueuedTask | int:
@@ -143,8 +144,8 @@ class _Planner:
                     self._ids[new.id] = found.id
                     return found
                 cancels = found
-            for parent_id in options.depends_on:
-                self._children[parent_id] += 1
+            if options.depends_on:
+                self._children.update(options.depends_on)
         self._ids[new.id] = new.id
         self.new.append(PlannedTask(queue, new, cancels))
         return len(self.new) - 1
@@ -152,17 +153,18 @@ class _Planner:
     def _with_parents(self, child_id: bytes, options: TaskOptions) -> TaskOptions:
         """Validate the parents, and resolve the ids of those that were deduplicated."""
         self._table.work += len(options.depends_on)
-        parents = [self._ids.get(each, each) for each in options.depends_on]
+        parents = list(map(self._ids.get, options.depends_on, options.depends_on))
         if len(set(parents)) < len(parents):
             raise InvalidRequest("depends_on names a task twice")
+        children, children_max = self._children, limits.CHILDREN_MAX
         for parent_id in parents:
             if parent_id == child_id:
                 raise InvalidRequest("a task depends on itself")
-            if parent_id not in self._children:
-                self._children[parent_id] = self._children_of(parent_id)
-            if self._children[parent_id] >= limits.CHILDREN_MAX:
+            if (count := children.get(parent_id)) is None:
+                count = children[parent_id] = self._children_of(parent_id)
+            if count >= children_max:
                 raise InvalidRequest(
-                    f"{limits.CHILDREN_MAX} tasks depend on {UUID(bytes=parent_id)} already"
+                    f"{children_max} tasks depend on {UUID(bytes=parent_id)} already"
                 )
         return structs.replace(options, depends_on=parents)
 

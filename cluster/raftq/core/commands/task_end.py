@@ -98,7 +98,8 @@ def has_failed_parent(table: Table, child: TaskRecord) -> bool:
     assert child.extras is not None
     waits_for, objects = child.extras.waits_for, table.tasks.objects
     table.work += len(waits_for) // 5
-    return any(blocks_resuming(objects[each], child) for each in waits_for)
+    finished = [each for each in waits_for if objects[each].state in FINISHED_STATES]
+    return any(blocks_resuming(objects[each], child) for each in finished)
 
 
 def cancel_resumably(table: Table, task: TaskRecord) -> None:
