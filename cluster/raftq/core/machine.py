@@ -312,7 +312,7 @@ class Machine:
 
     def queue_of_lease(self, token: int) -> str | None:
         """Return the queue of a fencing token's task, or None if the token can change nothing."""
-        task = self._table.by_token.get(token) or self._table.tasks.tombstones.task_of(token)
+        task = self._table.by_token.get(token) or self._table.tasks.settled_by(token)
         return None if task is None else task.queue
 
     def add_worker_hints(self, reply: Leased, *, isolates: bool) -> None:

@@ -11,7 +11,7 @@ from tests.support.state_machine.slow_model import SlowModel
 
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
-from raftq.core.tasks import id_table, packed_rows
+from raftq.core.tasks import id_table, packed_outcomes, packed_rows
 from raftq.protocol.commands import Command
 from raftq.protocol.fields import TaskState
 from raftq.protocol.replies import CommandReply, QueueStatus, Rejected, Settled
@@ -65,19 +65,23 @@ def comparable(reply: CommandReply) -> CommandReply:
 def lay_out(which: int) -> None:
     """Choose the production memory layout for the next state machine, or a tiny one.
 
-    With the tiny layout, chunks of rows are constantly created and freed, rows become objects, and
-    the id table is resized. None of that may be observable.
+    With the tiny layout, chunks of rows are constantly created and freed, rows become objects,
+    outcomes are packed at once, and the id table is resized. None of that may be observable.
     """
     # These are Final in production. The test restores them.
     setattr(packed_rows, "ROWS_PER_CHUNK", (1_024, 4)[which])  # noqa: B010
     setattr(packed_rows, "SPARSE_ROWS", (64, 2)[which])  # noqa: B010
     setattr(id_table, "RECORDS_PER_BUCKET", (64, 1)[which])  # noqa: B010
+    setattr(packed_outcomes, "OUTCOMES_PER_BLOCK", (256, 1)[which])  # noqa: B010
+    setattr(packed_outcomes, "NEWEST_AS_OBJECTS", (256, 0)[which])  # noqa: B010
 
 
 def restore_layout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Undo the changes of `lay_out` after a test."""
     for name in ("ROWS_PER_CHUNK", "SPARSE_ROWS"):
         monkeypatch.setattr(packed_rows, name, getattr(packed_rows, name))
+    for name in ("OUTCOMES_PER_BLOCK", "NEWEST_AS_OBJECTS"):
+        monkeypatch.setattr(packed_outcomes, name, getattr(packed_outcomes, name))
     monkeypatch.setattr(id_table, "RECORDS_PER_BUCKET", id_table.RECORDS_PER_BUCKET)
 
 

@@ -50,8 +50,9 @@ def test_a_hundred_thousand_cycles_leave_nothing_but_their_outcomes(
     driver.machine.check_invariants()
     table = _table(driver)
     assert driver.machine.queue("q").counts["done"] == 100_000
-    assert len(table.tasks) == len(table.outcomes) == len(table.by_token) == 1_000
-    assert len(table.tasks.objects) == 1_000 and len(table.tasks.rows) == 0
+    assert len(table.tasks) == len(table.outcomes) == 1_000 and len(table.tasks.rows) == 0
+    objects = 1_000 - len(table.tasks.packed_outcomes)
+    assert len(table.tasks.objects) == len(table.by_token) == objects
     assert len(table.tasks.tombstones) == 5_000
     assert table.tasks.rows.chunk_bytes <= ROWS_PER_CHUNK * ROW_BYTES
     assert table.tasks.ids.buckets <= 6_000 * 4 // RECORDS_PER_BUCKET + 1

@@ -135,7 +135,7 @@ def _miscounts_live_bytes(table: Table) -> None:
 
 
 def _outcome_is_kept_for_ever(table: Table) -> None:
-    table.outcomes = type(table.outcomes)()
+    table.outcomes = type(table.outcomes)(table.tasks.packed_outcomes)
 
 
 def _token_of_an_evicted_task(table: Table) -> None:

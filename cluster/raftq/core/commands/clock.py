@@ -36,6 +36,8 @@ def advance(table: Table, lease_advance_ms: int, wall_at_ms: int) -> None:
     if table.held:
         recall.release_held(table)
     task_end.evict_old(table)
+    if table.outcomes.can_pack:
+        task_end.pack_outcomes(table)
     if table.tasks.eviction_candidates and table.entry_version >= ENTRY_VERSION_6:
         deleted_queues.evict_unreferenced(table)
     if table.values.by_key:

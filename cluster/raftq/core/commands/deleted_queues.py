@@ -31,11 +31,11 @@ def evict_unreferenced(table: Table) -> None:
 def evict_by_scan(table: Table) -> None:
     """Evict deleted queues as entries of version 5 do, by scanning all tasks and tombstones.
 
-    A packed row refers only to the queue in which it waits, and that queue is not deleted.
+    A waiting row refers only to the queue in which it waits, and that queue is not deleted.
     """
     named: set[str | None] = {name for name, _ in table.queue_timers.rows()}
     named.update(table.became_ready, (task.queue for task in table.to_notify))
-    for task in table.tasks.objects.values():
+    for task in table.tasks.objects_and_outcomes():
         named.update((task.queue, task.moved_from))
         if task.extras is not None:
             named.update((task.extras.home_queue, task.extras.options.check_queue))

@@ -40,6 +40,7 @@ def erase(table: Table, command: Erase) -> Done | Rejected:
                 "result for replays; cancel that task, or try again when it has finished"
             )
             return Rejected(Conflict.code, text)
+        table.tasks.own(task)
         child_outcomes.unpin(table, task.id)
         table.held.pop(task.id, None)
         if task.is_kept:

@@ -29,7 +29,7 @@ _CANCELLED: Final = SettledTask(CANCELLED, TaskCancelled.code)
 
 def task_of(table: Table, token: int) -> TaskRecord | None:
     """Return the task (or tombstone stub) whose newest lease has this token and did not expire."""
-    return table.by_token.get(token) or table.tasks.tombstones.task_of(token)
+    return table.by_token.get(token) or table.tasks.settled_by(token)
 
 
 def extend(table: Table, item: ExtendItem) -> SettledTask:

@@ -10,6 +10,7 @@ from raftq.core.queues.ready_queue import ReadyQueue
 from raftq.core.state.history_events import AttemptEnded, StepsDropped
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
+from raftq.core.tasks.packed_outcomes import OUTCOMES_PER_BLOCK
 from raftq.core.tasks.task import (
     CANCELLED,
     DEAD,
@@ -78,7 +79,7 @@ def _drop_contents(table: Table, task: TaskRecord, acked: LeaseRecord | None) ->
         table.work += len(durable.children or ())
         table.durable.remove(task.sequence, durable)
         for task_id in durable.pinned or ():
-            _keep_if_unneeded(table, table.tasks.objects[table.tasks.find(task_id)])
+            _keep_if_unneeded(table, table.tasks.get(table.tasks.find(task_id)))
         table.history_events.append(StepsDropped(task, durable))
         task.durable = None
 
@@ -345,6 +346,15 @@ def keep_outcomes(table: Table, tasks: Sequence[TaskRecord], queue: ReadyQueue) 
     keep_ms = own_ms or queue.settings.result_ttl_ms
     since_ms = table.lease_now_ms if table.entry_version >= ENTRY_VERSION_WITH_IDEMPOTENCY else None
     table.outcomes.add(tasks, max(keep_ms, limits.RETRY_MEMORY_MS), since_ms)
+
+
+def pack_outcomes(table: Table) -> None:
+    """Pack the outcomes that have accumulated. Call this only between commands."""
+    # `to_notify` may refer to a retained task, and must see the children that it gets later.
+    while table.outcomes.can_pack and not table.to_notify:
+        table.outcomes.pack_block()
+        table.work += OUTCOMES_PER_BLOCK
+        table.may_pause()
 
 
 def evict_old(table: Table) -> None:

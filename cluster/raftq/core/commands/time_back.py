@@ -83,10 +83,10 @@ def _set_task_back(table: Table, task: TaskRecord, step: _Step) -> None:
         # A packed row stores the start as a bounded offset from the enqueue.
         enqueued_at_ms = max(enqueued_at_ms, start_ms - limits.DELAY_MS_MAX)
     task.not_before_at_ms, task.enqueued_at_ms = start_ms, enqueued_at_ms
-    if task.sequence not in table.tasks.objects:
-        table.tasks.rows.write_times(task)
-        return
     task.finished_at_ms = step.moved(task.finished_at_ms)
+    if task.sequence not in table.tasks.objects:
+        table.tasks.write_times(task)
+        return
     task.ready_at_ms = step.moved(task.ready_at_ms)
     if task.lease is not None:
         task.lease = structs.replace(task.lease, granted_at_ms=step.moved(task.lease.granted_at_ms))

@@ -84,10 +84,10 @@ def _shift_task(table: Table, task: TaskRecord, by_ms: int) -> None:
     task.enqueued_at_ms += by_ms
     if was_delayed:  # A row stores the start as a non-negative offset from the enqueue.
         task.enqueued_at_ms = min(task.enqueued_at_ms, start_ms)
-    if task.sequence not in table.tasks.objects:
-        table.tasks.rows.write_times(task)
-        return
     task.finished_at_ms = _shifted(task.finished_at_ms, by_ms)
+    if task.sequence not in table.tasks.objects:
+        table.tasks.write_times(task)
+        return
     task.ready_at_ms = _shifted(task.ready_at_ms, by_ms)
     if task.lease is not None:
         granted_at_ms = _shifted(task.lease.granted_at_ms, by_ms)

@@ -100,7 +100,8 @@ def _indexed_queue(table: Table, wanted: TaskFilter, with_rows: bool) -> str | N
     """Return the queue whose index a search should use, or None if a scan visits fewer tasks."""
     if wanted.queue is None or with_rows:
         return wanted.queue
-    is_smaller = table.tasks.by_queue.count(wanted.queue) <= len(table.tasks.objects)
+    scanned = len(table.tasks.objects) + len(table.tasks.packed_outcomes)
+    is_smaller = table.tasks.by_queue.count(wanted.queue) <= scanned
     return wanted.queue if is_smaller else None
 
 

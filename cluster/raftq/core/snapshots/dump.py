@@ -94,7 +94,7 @@ def _payloads(table: Table) -> Iterator[tuple[int, bytes]]:
     """Yield (sequence, payload). Further copies of a published task get an empty payload."""
     has_copies = table.entry_version >= ENTRY_VERSION_WITH_TOPICS
     last_id = last = b""
-    for task in table.tasks:
+    for task in table.tasks.rows_and_objects():
         if task.payload_bytes:
             payload = table.payloads.payload(task.sequence, task.id, task.payload_crc)
             is_shared = has_copies and are_siblings(task.id, last_id) and payload == last
@@ -154,7 +154,7 @@ def _head_of(table: Table) -> HeadChunk:
 
 
 def _dump_packed(table: Table) -> Iterator[PackedChunk]:
-    untouched = (task for task in table.tasks if is_untouched(task))
+    untouched = (task for task in table.tasks.rows_and_objects() if is_untouched(task))
     number_of = table.tasks.names.number_of
     while tasks := list(islice(untouched, _PACKED_PER_CHUNK)):
         rows = [
@@ -166,7 +166,7 @@ def _dump_packed(table: Table) -> Iterator[PackedChunk]:
 def _dump_tasks(table: Table) -> Iterator[TasksChunk]:
     tasks: list[TaskRecord] = []
     size = 0
-    for task in table.tasks.all_objects():
+    for task in table.tasks.objects_and_outcomes():
         if not is_untouched(task):
             tasks.append(task)
             size += size_of(task)
@@ -238,11 +238,10 @@ def _dump_optional(table: Table) -> Iterator[Chunk]:
 def _dump_outcomes(table: Table) -> Iterator[Chunk]:
     usual, timed = table.outcomes.usual(), table.outcomes.timed()
     if table.entry_version < ENTRY_VERSION_WITH_IDEMPOTENCY:
-        yield from map(OutcomesChunk, _parts(task.sequence for task in usual))
+        yield from map(OutcomesChunk, _parts(sequence for sequence, _ in usual))
         yield from map(TimedOutcomesChunk, _parts((at_ms, task.sequence) for at_ms, task in timed))
         return
-    dated = ((task.sequence, task.retained_since_ms) for task in usual)
-    yield from map(DatedOutcomesChunk, _parts(dated))
+    yield from map(DatedOutcomesChunk, _parts(usual))
     dated_timed = ((at_ms, task.sequence, task.retained_since_ms) for at_ms, task in timed)
     yield from map(DatedTimedOutcomesChunk, _parts(dated_timed))
     yield from map(TombstonesChunk, table.tasks.tombstones.rows())

@@ -67,7 +67,11 @@ def _check_results(values: Values) -> None:
 
 
 def _check_index(index: TaskStore, tasks: list[TaskRecord]) -> None:
-    assert len(tasks) == len(index) == len(index.rows) + len(index.objects), "tasks are miscounted"
+    stored = len(index.rows) + len(index.objects) + len(index.packed_outcomes)
+    assert len(tasks) == len(index) == stored, "tasks are miscounted"
+    for task in index.packed_outcomes:
+        found = index.settled_by(task.token)
+        assert found is not None and found.id == task.id, "an outcome is not found by its token"
     sequences = [task.sequence for task in tasks]
     last = sequences[-1] if sequences else 0
     assert index.sequences_after(0, last, last) == sequences, "a search would miss a task"
@@ -75,7 +79,7 @@ def _check_index(index: TaskStore, tasks: list[TaskRecord]) -> None:
         assert before.sequence < after.sequence, "a task is kept twice"
     for task in tasks:
         assert index.find(task.id) == task.sequence, "a task is not found by its id"
-        assert is_untouched(task) or task.sequence in index.objects, "a packed row loses data"
+        assert is_untouched(task) or task.sequence not in index.rows, "a packed row loses data"
         assert not (task.ready_at_ms and is_untouched(task)), "a packed row loses the ready time"
     tombstones = b"".join(index.tombstones.rows())
     assert len(tombstones) == TOMBSTONE_BYTES * len(index.tombstones), "tombstones are miscounted"
@@ -156,7 +160,11 @@ def _check_timers(table: Table, tasks: list[TaskRecord]) -> None:
     assert scheduled == [task.sequence for task in tasks if task.state is SCHEDULED], "no timer"
     ends = sum(task.extras is not None and task.extras.wait_timer_ms > 0 for task in tasks)
     assert table.wait_timers.live == ends, "an expiry has no timer"
-    assert len(table.outcomes) == sum(task.is_kept for task in tasks), "outcomes are miscounted"
+    kept = [task.sequence for task in tasks if task.is_kept]
+    assert len(table.outcomes) == len(kept), "outcomes are miscounted"
+    retained = [sequence for sequence, _ in table.outcomes.usual()]
+    retained += [task.sequence for _, task in table.outcomes.timed()]
+    assert sorted(retained) == kept, "another task is retained"
     assert all(map(table.tasks.find, table.held)), "a held task was evicted"
 
 

@@ -5,7 +5,8 @@ Invariants:
 - A waiting task is in exactly one *place*: a ready line, the start timers, the queue of an order
   key, parked at a limit key, or blocked on its parents or a confirmation. `take_out` removes it
   from its place, and the `put_*` methods give it a new one.
-- `by_token` holds the newest token of each task, unless that lease expired, and no other token.
+- `by_token` holds the newest token of each task that is an object, unless that lease expired, and
+  no other token.
 - Every state transition is counted through `count`, added to `events` and folded into `hash`.
   `change` does all three for one task. The fast paths in `commands.enqueue`, `commands.lease` and
   `commands.settle` do the same themselves and assign `hash` directly, and commands fold in their
@@ -179,13 +180,13 @@ class Table:
         self.written: list[str] = []
         """The keys of the key-value store that the current entry wrote."""
         self.tasks = TaskStore(self.queue_names)
-        self.by_token: dict[int, TaskRecord] = {}
+        self.by_token = self.tasks.by_token
         self.queues: dict[str, ReadyQueue] = {}
         self.lease_timers = LeaseTimers(self.by_token)
         self.start_timers = StartTimers()
         self.wait_timers: Timers[TaskRecord] = Timers(_wait_due)
         """The expiries and confirmation deadlines of waiting tasks."""
-        self.outcomes = KeptOutcomes()
+        self.outcomes = KeptOutcomes(self.tasks.packed_outcomes)
         self.held: OrderedDict[bytes, int] = OrderedDict()
         """The stored tasks that must not be evicted before a wall time, earliest first."""
         self.evicted_ids = EvictedIds()

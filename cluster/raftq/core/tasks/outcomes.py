@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Final
 
+from raftq.core.tasks import packed_outcomes
 from raftq.core.tasks.task import TaskRecord
 from raftq.protocol import limits
 
@@ -19,20 +20,32 @@ class KeptOutcomes:
     The count limit never evicts a recent outcome: at full speed it is reached within seconds, and a
     retried enqueue would then run its task again. The count and size limits evict from the FIFO
     queue first.
+
+    The FIFO queue has three parts. Tasks are added and evicted as objects at its ends, and most of
+    them are in the packed blocks in between.
     """
 
-    def __init__(self) -> None:
-        self._kept: deque[TaskRecord] = deque()
+    def __init__(self, blocks: packed_outcomes.PackedOutcomes) -> None:
+        self._oldest: deque[TaskRecord] = deque()
+        """Empty only if the whole FIFO queue is."""
+        self._blocks = blocks
+        self._newest: list[TaskRecord] = []
+        self._block_size = packed_outcomes.OUTCOMES_PER_BLOCK
+        self._pack_at = self._block_size + packed_outcomes.NEWEST_AS_OBJECTS
+        self.can_pack = False
+        """Whether enough new tasks have accumulated for `pack_block`."""
         self._timed: list[tuple[int, int, TaskRecord]] = []
         """A heap of (eviction time, sequence, task)."""
         self.result_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._kept) + len(self._timed)
+        return len(self._oldest) + self._blocks.retained + len(self._newest) + len(self._timed)
 
-    def usual(self) -> Iterator[TaskRecord]:
-        """Yield the tasks with the default retention, oldest first."""
-        return iter(self._kept)
+    def usual(self) -> Iterator[tuple[int, int | None]]:
+        """Yield (sequence, `retained_since_ms`) for the FIFO queue, oldest first."""
+        yield from ((task.sequence, task.retained_since_ms) for task in self._oldest)
+        yield from self._blocks.retentions()
+        yield from ((task.sequence, task.retained_since_ms) for task in self._newest)
 
     def timed(self) -> Iterator[tuple[int, TaskRecord]]:
         """Yield (eviction time, task) for the tasks with a custom TTL, earliest first."""
@@ -51,10 +64,30 @@ class KeptOutcomes:
             if task.result is not None or task.progress is not None or task.history is not None:
                 self.result_bytes += outcome_bytes(task)
         if keep_ms == limits.RESULT_RETENTION_MS:
-            self._kept.extend(tasks)
+            self._newest.extend(tasks)
+            self.can_pack = len(self._newest) >= self._pack_at
+            if not self._oldest:
+                self._refill()
         else:
             for task in tasks:
                 self.add_timed(task.finished_at_ms + keep_ms, task)
+
+    def pack_block(self) -> None:
+        """Pack one block. A reference to one of its tasks then refers to a copy."""
+        self._blocks.push(self._take_block())
+
+    def _take_block(self) -> list[TaskRecord]:
+        tasks = self._newest[: self._block_size]
+        del self._newest[: self._block_size]
+        self.can_pack = len(self._newest) >= self._pack_at
+        return tasks
+
+    def _refill(self) -> None:
+        """Move the next tasks to the front of the FIFO queue, if that is empty."""
+        while self._blocks.retained and not self._oldest:
+            self._oldest.extend(self._blocks.pop())
+        if self._newest and not self._oldest:
+            self._oldest.extend(self._take_block())
 
     def add_timed(self, at_ms: int, task: TaskRecord) -> None:
         """Retain a task until `at_ms`. Its size must already be counted."""
@@ -65,11 +98,15 @@ class KeptOutcomes:
         self.add_timed(at_ms, task)
 
     def remove(self, task: TaskRecord) -> None:
-        """Stop retaining one task. This scans all outcomes."""
+        """Stop retaining one task, which must be an object. This scans all outcomes."""
         self.result_bytes -= outcome_bytes(task)
-        if task in self._kept:
-            self._kept.remove(task)
-        else:
+        if task in self._oldest:
+            self._oldest.remove(task)
+            self._refill()
+        elif task in self._newest:
+            self._newest.remove(task)
+            self.can_pack = len(self._newest) >= self._pack_at
+        elif not self._blocks.remove(task):
             self._timed = [row for row in self._timed if row[2] is not task]
             heapify(self._timed)
 
@@ -83,15 +120,17 @@ class KeptOutcomes:
 
     def next_ms(self) -> int | None:
         due_times: list[int] = []
-        if self._kept:
-            due_times.append(self._kept[0].finished_at_ms + limits.RESULT_RETENTION_MS)
+        if self._oldest:
+            due_times.append(self._oldest[0].finished_at_ms + limits.RESULT_RETENTION_MS)
         if self._timed:
             due_times.append(self._timed[0][0])
         return min(due_times, default=None)
 
     def pop_old(self, wall_now_ms: int, count_max: int) -> list[TaskRecord]:
         """Remove and return up to `count_max` outcomes that exceed one of the bounds."""
-        kept, timed = self._kept, self._timed
+        kept, timed = self._oldest, self._timed
+        excess = len(kept) + self._blocks.retained + len(self._newest) + len(timed)
+        excess -= limits.RESULTS_KEPT_MAX
         popped: list[TaskRecord] = []
         while len(popped) < count_max and (kept or timed):
             if timed and timed[0][0] <= wall_now_ms:
@@ -99,7 +138,7 @@ class KeptOutcomes:
             else:
                 task = kept[0] if kept else timed[0][2]
                 age_ms = wall_now_ms - task.finished_at_ms
-                is_one_too_many = len(kept) + len(timed) > limits.RESULTS_KEPT_MAX
+                is_one_too_many = len(popped) < excess
                 if not (
                     (kept and age_ms >= limits.RESULT_RETENTION_MS)
                     or (is_one_too_many and age_ms >= limits.RETRY_MEMORY_MS)
@@ -107,6 +146,8 @@ class KeptOutcomes:
                 ):
                     break
                 _ = kept.popleft() if kept else heappop(timed)
+                if not kept:
+                    self._refill()
             self.result_bytes -= outcome_bytes(task)
             popped.append(task)
         return popped

@@ -288,12 +288,13 @@ class Rows:
             sequence, count = sequence + length, count - length
         return True
 
-    def read(self, sequence: int) -> TaskRecord:
-        """Return a copy of a row as an object."""
-        row: _Fields = _unpack_from(
-            self._chunks[sequence >> self._shift], (sequence & self._mask) * ROW_BYTES
-        )
-        return self._task(sequence, row)
+    def read(self, sequence: int) -> TaskRecord | None:
+        """Return a copy of a row as an object, or None if the task has no row."""
+        chunk = self._chunks.get(sequence >> self._shift)
+        if chunk is None:
+            return None
+        row: _Fields = _unpack_from(chunk, (sequence & self._mask) * ROW_BYTES)
+        return None if row[1] == _FREE else self._task(sequence, row)
 
     def read_run(self, first_sequence: int, count: int) -> list[TaskRecord]:
         """Return up to `count` consecutive tasks, stopping at a free row or the chunk's end."""
@@ -348,7 +349,7 @@ class Rows:
             yield from self._in_chunk(number)
 
     def _in_chunk(self, number: int) -> Iterator[TaskRecord]:
-        states = self._chunks[number][_STATE_AT::ROW_BYTES]
-        for offset, state in enumerate(states):
-            if state != _FREE:
-                yield self.read(number << self._shift | offset)
+        rows = _ROW.iter_unpack(bytes(self._chunks[number]))
+        for sequence, row in enumerate(rows, number << self._shift):
+            if row[1] != _FREE:
+                yield self._task(sequence, row)

@@ -1,8 +1,9 @@
 """All stored tasks, indexed by sequence number and by id.
 
 A simple waiting task is a packed row. A task that needs more than a row can hold (options, a lease,
-failures, a result) is an object. A row becomes an object when it is leased, and never becomes a row
-again. The representation is invisible in replies, dumps and the state hash.
+failures, a result) is an object. A row becomes an object when it is leased. After it has finished,
+a simple task is packed again, among the outcomes. The representation is invisible in replies, dumps
+and the state hash.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,6 +14,7 @@ from typing import Final
 
 from raftq.core.tasks import id_table, packed_rows
 from raftq.core.tasks.names import Names
+from raftq.core.tasks.packed_outcomes import PackedOutcomes
 from raftq.core.tasks.queue_index import QueueIndex
 from raftq.core.tasks.runs import runs_of
 from raftq.core.tasks.task import READY, TaskRecord, is_untouched
@@ -42,8 +44,12 @@ class TaskStore:
             queue_names, self.names.labels, packed_rows.ROWS_PER_CHUNK, packed_rows.SPARSE_ROWS
         )
         self.objects: dict[int, TaskRecord] = {}
+        self.by_token: dict[int, TaskRecord] = {}
+        """Objects by their newest fencing token. Commands update it."""
+        self.packed_outcomes = PackedOutcomes(self.objects, self.by_token)
         self._blocks: dict[int, int] = {}
-        """The number of objects in each block of sequence numbers, so that scans can skip gaps."""
+        """The number of objects and packed outcomes in each block of sequence numbers, so that
+        scans can skip gaps."""
         self.ids = id_table.IdTable(self._is_id_of, id_table.RECORDS_PER_BUCKET)
         self.by_queue = QueueIndex()
         self._queue_names = queue_names
@@ -74,9 +80,10 @@ class TaskStore:
         if sequence > id_table.SEQUENCE_MAX:
             return self.tombstones.is_id_of(sequence, task_id)
         task = self.objects.get(sequence)
-        if task is None:
-            return self.rows.is_id_of(sequence, task_id)
-        return task.id == task_id
+        if task is not None:
+            return task.id == task_id
+        is_in_row = self.rows.is_id_of(sequence, task_id)
+        return is_in_row or self.packed_outcomes.is_id_of(sequence, task_id)
 
     def add_ids(self, first_sequence: int, ids: Sequence[bytes]) -> bool:
         """Register the ids of new consecutive tasks. If any is known, add none and return False.
@@ -150,7 +157,14 @@ class TaskStore:
 
     def get(self, sequence: int) -> TaskRecord:
         """Return a task. It may be a copy of a row, so call `own` before changing it."""
-        return self.objects.get(sequence) or self.rows.read(sequence)
+        task = (
+            self.objects.get(sequence)
+            or self.rows.read(sequence)
+            or self.packed_outcomes.get(sequence)
+        )
+        if task is None:
+            raise KeyError(sequence)
+        return task
 
     def get_by_id(self, task_id: bytes) -> TaskRecord | None:
         """Return a task for reading, or the stub from its tombstone if it was evicted."""
@@ -161,9 +175,11 @@ class TaskStore:
 
     def get_if_kept(self, sequence: int) -> TaskRecord | None:
         task = self.objects.get(sequence)
-        if task is None and sequence in self.rows:
-            return self.rows.read(sequence)
-        return task
+        return task or self.rows.read(sequence) or self.packed_outcomes.get(sequence)
+
+    def settled_by(self, token: int) -> TaskRecord | None:
+        """Return the packed outcome or the tombstone's stub for a token that `by_token` lacks."""
+        return self.packed_outcomes.task_of(token) or self.tombstones.task_of(token)
 
     def sequences_after(
         self, after: int, until: int, count_max: int, *, with_rows: bool = True
@@ -175,23 +191,25 @@ class TaskStore:
 
     def sequences_before(self, before: int, *, with_rows: bool) -> Iterator[int]:
         """Yield the sequence numbers below `before`, descending. Tasks may change meanwhile."""
-        blocks = set(self._blocks)
+        blocks, outcomes = set(self._blocks), self.packed_outcomes
         if with_rows:
             blocks.update([each >> _BLOCK_SHIFT for each in self.rows.chunk_starts()])
         for number in sorted(blocks, reverse=True):
             begin = number << _BLOCK_SHIFT
             for each in reversed(range(begin, min(begin + _BLOCK_SIZE, before))):
-                if each in self.objects or (with_rows and each in self.rows):
+                if each in self.objects or (with_rows and each in self.rows) or each in outcomes:
                     yield each
 
     def _objects_after(self, after: int, until: int) -> Iterator[int]:
+        """Yield the sequence numbers of objects and packed outcomes."""
         first, objects = after + 1 >> _BLOCK_SHIFT, self.objects
         for number in sorted([each for each in self._blocks if each >= first]):
             begin = number << _BLOCK_SHIFT
             if begin > until:
                 return
-            end = min(begin + _BLOCK_SIZE, until + 1)
-            yield from [each for each in range(max(begin, after + 1), end) if each in objects]
+            begin, end = max(begin, after + 1), min(begin + _BLOCK_SIZE, until + 1)
+            found = [each for each in range(begin, end) if each in objects]
+            yield from sorted(found + self.packed_outcomes.sequences_between(begin, end))
 
     def enter_run(self, tasks: Sequence[TaskRecord]) -> None:
         """Store new consecutive tasks of one queue as objects, after `add_ids`."""
@@ -221,11 +239,19 @@ class TaskStore:
     def own(self, task: TaskRecord) -> None:
         """Replace a task's row with the object that was just read from it, so it can be changed."""
         sequence = task.sequence
-        if sequence not in self.objects:
-            self._store_object(task)
-            self.rows.remove(sequence)
-            if self.rows.sparse_chunks:
-                self._unpack_sparse()
+        if sequence in self.objects:
+            return
+        if task.is_kept:
+            self.packed_outcomes.own(task)
+            return
+        self._store_object(task)
+        self.rows.remove(sequence)
+        if self.rows.sparse_chunks:
+            self._unpack_sparse()
+
+    def write_times(self, task: TaskRecord) -> None:
+        """Store the changed times of a copy in the row that it was read from."""
+        (self.packed_outcomes if task.is_kept else self.rows).write_times(task)
 
     def own_run(self, tasks: Sequence[TaskRecord]) -> None:
         self.objects.update([(task.sequence, task) for task in tasks])
@@ -326,4 +352,12 @@ class TaskStore:
         return sorted(self.objects.values(), key=_sequence)
 
     def __iter__(self) -> Iterator[TaskRecord]:
+        return merge(self.rows, self.all_objects(), self.packed_outcomes, key=_sequence)
+
+    def rows_and_objects(self) -> Iterator[TaskRecord]:
+        """Yield all tasks but the packed outcomes, by ascending sequence number."""
         return merge(self.rows, self.all_objects(), key=_sequence)
+
+    def objects_and_outcomes(self) -> Iterator[TaskRecord]:
+        """Yield all tasks but the waiting rows, by ascending sequence number."""
+        return merge(self.all_objects(), self.packed_outcomes, key=_sequence)
