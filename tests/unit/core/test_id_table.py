@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from raftq.core.tasks.id_table import SEQUENCE_MAX, IdTable
+from raftq.core.tasks.id_table import SEQUENCE_MAX, IdTable, StagedIds
 
 RECORDS_PER_BUCKET = 4
 
@@ -160,3 +160,31 @@ def test_tag_bits_select_the_bucket_when_the_record_bits_are_not_enough(
     table.remove(list(zip(task_ids[:990], range(1, 991), strict=True)))
     assert table.buckets <= 761, "one bucket goes for each task that leaves"
     assert [table.find(task_id) for task_id in task_ids[990:]] == list(range(991, 1_001))
+
+
+class CollidingId(bytes):
+    def __hash__(self) -> int:
+        return 7
+
+
+def filled_with(task_ids: list[bytes]) -> IdTable:
+    table = IdTable(lambda sequence, each: task_ids[sequence - 1] == each, RECORDS_PER_BUCKET)
+    staged = StagedIds()
+    staged.add(range(1, len(task_ids) + 1), task_ids)
+    assert sum(table.fill(staged, lambda sequence: task_ids[sequence - 1])) == len(table)
+    return table
+
+
+@pytest.mark.parametrize("count", [0, 5, 3_000])
+def test_filled_table_finds_every_id_and_keeps_growing(count: int) -> None:
+    task_ids = [CollidingId(b"a"), CollidingId(b"b"), *(b"%d" % each for each in range(count))]
+    table = filled_with(task_ids)
+    later = [b"later %d" % each for each in range(100)]
+    task_ids += later
+    assert table.add(len(table) + 1, later)
+    assert list(map(table.find, task_ids)) == list(range(1, len(task_ids) + 1))
+
+
+def test_filling_a_table_with_one_id_twice_is_rejected() -> None:
+    with pytest.raises(ValueError, match="twice"):
+        filled_with([b"a", b"b", b"a"])

@@ -106,4 +106,4 @@ def test_loading_a_ready_task_takes_few_calls() -> None:
     chunks = [chunk for key, chunk in driver.machine.dump_keyed() if not key]
     with cProfile.Profile() as profile:
         Machine.load(chunks)
-    assert pstats.Stats(profile).total_calls < 5 * 5_000
+    assert pstats.Stats(profile).total_calls < 6 * 5_000

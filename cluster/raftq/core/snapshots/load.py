@@ -73,7 +73,6 @@ from raftq.core.tasks.task import (
     is_final,
     resuming_number,
 )
-from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.versions import ENTRY_VERSION_7
@@ -104,7 +103,10 @@ def load(table: Table, chunks: Iterable[bytes]) -> None:
                 is_counted = True
             elif isinstance(chunk, HeadChunk):
                 heads.append(chunk)
+            if not isinstance(chunk, PackedChunk):
+                _index_ids(table)
             _load_chunk(table, chunk)
+        _index_ids(table)
         if len(heads) != 1:
             raise ValueError(f"expected one head chunk, found {len(heads)}")
         if table.entry_version >= ENTRY_VERSION_7 and not is_counted:
@@ -406,15 +408,13 @@ def _outcome(table: Table, sequence: int) -> TaskRecord:
 def _load_packed(table: Table, chunk: PackedChunk) -> None:
     if len(chunk.rows) != len(chunk.sequences) * ROW_BYTES:
         raise ValueError(f"{len(chunk.sequences)} packed rows have {len(chunk.rows)} bytes")
-    if not len(table.tasks):
-        waiting = sum(each.counts[READY] + each.counts[SCHEDULED] for each in table.queues.values())
-        table.tasks.ids.reserve(min(waiting, limits.TASKS_LIVE_MAX))  # The counts are unchecked.
     for begin in range(0, len(chunk.sequences), _ROWS_AT_ONCE):
         sequences = chunk.sequences[begin : begin + _ROWS_AT_ONCE]
         rows = chunk.rows[begin * ROW_BYTES : (begin + _ROWS_AT_ONCE) * ROW_BYTES]
         if columns := table.tasks.restore_rows(sequences, rows):
             _index_columns(table, sequences, columns)
             continue
+        _index_ids(table)
         for at, sequence in enumerate(sequences):  # This finds out which row is wrong, and how.
             row = memoryview(rows)[at * ROW_BYTES : (at + 1) * ROW_BYTES]
             _index(table, unpack(row, sequence, table.queue_names, table.tasks.names.labels))
@@ -426,15 +426,20 @@ def _index_columns(table: Table, sequences: list[int], columns: Columns) -> None
         raise ValueError(f"task {sequences[-1]} is above the last sequence number")
     for at, start_ms in columns.starts:
         table.start_timers.add(start_ms, sequences[at])
-    bytes_by_queue = dict.fromkeys(columns.queue_numbers, 0)
-    for number, payload_bytes in zip(columns.queue_numbers, columns.payload_bytes, strict=True):
-        bytes_by_queue[number] += payload_bytes
-    for number, payload_bytes in bytes_by_queue.items():
+    for number, positions in columns.queues:
+        payload_bytes = sum(columns.payload_bytes[positions])
         table.queues[table.queue_names[number]].payload_bytes += payload_bytes
         table.live_payload_bytes += payload_bytes
     table.live_tasks += len(sequences)
-    table.work += 2 * len(sequences)
+    table.work += len(sequences) + 2 * len(columns.queues) + len(columns.starts)
     table.may_pause()
+
+
+def _index_ids(table: Table) -> None:
+    """Index the ids of the copied rows, which is deferred until the last of them has arrived."""
+    for count in table.tasks.index_restored_rows():
+        table.work += count // 2
+        table.may_pause()
 
 
 def _index(table: Table, task: TaskRecord) -> None:

@@ -11,7 +11,9 @@ choose colliding ids, and no reply depends on the layout of the table.
 """
 
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 _HASH_MASK: Final = 2**24 - 1
@@ -26,6 +28,28 @@ RECORDS_PER_BUCKET: Final = 64
 """The average load at which a bucket is added. A higher load costs time, a lower one memory."""
 _SHRINK: Final = 4
 """A bucket is removed when the load falls below the maximum divided by this factor."""
+_PARTITIONS: Final = 256
+
+
+class StagedIds:
+    """The hashes and sequence numbers of many ids, partitioned by the low bits of the hash.
+
+    Adding an id to a large table takes most of its time in cache misses. The ids of one partition
+    fall into few buckets, so filling a table partition by partition is more than twice as fast.
+    """
+
+    def __init__(self) -> None:
+        self.partitions: dict[int, array[int]] = defaultdict(partial(array, "q"))
+        """In each, a hash and its sequence number alternate."""
+        self.count = 0
+
+    def add(self, sequences: Sequence[int], task_ids: Sequence[bytes]) -> None:
+        partitions = self.partitions
+        for sequence, number in zip(sequences, map(hash, task_ids), strict=True):
+            partition = partitions[number % _PARTITIONS]
+            partition.append(number)
+            partition.append(sequence)
+        self.count += len(sequences)
 
 
 class IdTable:
@@ -60,14 +84,32 @@ class IdTable:
     def buckets(self) -> int:
         return len(self._tags)
 
-    def reserve(self, count: int) -> None:
-        """Grow the table if it is empty, so that adding `count` ids splits no bucket."""
-        if self._count:
-            return
-        for _ in range(len(self._tags), count // self._records_per_bucket + 1):
-            self._tags.append(bytearray())
-            self._records.append(array("Q"))
-        self._mask = (1 << (len(self._tags) - 1).bit_length()) - 1
+    def fill(self, staged: StagedIds, id_of: Callable[[int], bytes]) -> Iterator[int]:
+        """Fill an empty table in steps, and yield the number of ids after each step.
+
+        Raises:
+            ValueError: Two tasks have the same id.
+        """
+        assert not self._count, "staged ids are not compared with those in the table"
+        buckets = staged.count // self._records_per_bucket + 1
+        all_tags = self._tags = [bytearray() for _ in range(buckets)]
+        all_records = self._records = [array("Q") for _ in range(buckets)]
+        mask = self._mask = (1 << (buckets - 1).bit_length()) - 1
+        while staged.partitions:
+            _, partition = staged.partitions.popitem()
+            numbers, sequences = partition[::2].tolist(), partition[1::2]
+            are_distinct = len(set(numbers)) == len(numbers)
+            if not are_distinct and len(set(map(id_of, sequences))) < len(sequences):
+                raise ValueError("the snapshot contains a task id twice")
+            for number, sequence in zip(numbers, sequences, strict=True):
+                low = number & _HASH_MASK
+                bucket = low & mask
+                if bucket >= buckets:
+                    bucket &= mask >> 1
+                all_tags[bucket].append(low >> _REST_BITS)
+                all_records[bucket].append(sequence << _REST_BITS | low & _REST_MASK)
+            self._count += len(numbers)
+            yield len(numbers)
 
     def find(self, task_id: bytes) -> int:
         number = hash(task_id) & _HASH_MASK

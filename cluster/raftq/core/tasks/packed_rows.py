@@ -7,7 +7,9 @@ empty chunk is listed in `sparse_chunks`, and the task store converts its remain
 Otherwise a few long-lived tasks among many short-lived ones would pin every chunk.
 """
 
+import struct
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
@@ -24,9 +26,11 @@ _QUEUE_MASK: Final = 2**QUEUE_BITS - 1
 _Fields: TypeAlias = tuple[bytes, int, int, int, int, int, int, int]
 ROW_BYTES: Final = _ROW.size
 _STATE_AT: Final = 16
-_NUMBERS_AT: Final = 20
-_NUMBERS: Final = Struct(f"<{_NUMBERS_AT}xI{ROW_BYTES - _NUMBERS_AT - 4}x")
-"""Reads only the label and queue numbers of a row."""
+_PRIORITY_AT: Final = 17
+_NUMBERS: Final = Struct("<20xI20x")
+"""Only the label and queue numbers of a row."""
+_INDEXED_FIELDS: Final = "16s4xI12xQ"
+"""Only the id, the label and queue numbers, and the delay and payload length of a row."""
 LENGTH_BITS: Final = 24
 """The low bits of the last field hold the payload length, and the others the delay."""
 _LENGTH_MASK: Final = 2**LENGTH_BITS - 1
@@ -86,35 +90,50 @@ def unpack(
 
 
 class Columns(NamedTuple):
-    """The fields from which the indexes of some rows are rebuilt, with one item for each row."""
+    """The fields from which the indexes of some rows are rebuilt."""
 
     ids: Sequence[bytes]
-    queue_numbers: Sequence[int]
     payload_bytes: Sequence[int]
+    queues: Sequence[tuple[int, slice]]
+    """The queue number and the positions of each run of rows that are in one queue."""
     starts: Sequence[tuple[int, int]]
-    """The position and the start time of only those rows that are scheduled."""
+    """The position and the start time of each scheduled row."""
 
 
 def columns_of(
     rows: bytes, queue_names: Sequence[str], labels: Mapping[int, Label]
 ) -> Columns | None:
     """Return the columns of one or more rows of a dump, or None if `pack` cannot have made them."""
-    ids, states, priorities, _, numbers, _, times, rests = zip(*_ROW.iter_unpack(rows), strict=True)
+    states, priorities = rows[_STATE_AT::ROW_BYTES], rows[_PRIORITY_AT::ROW_BYTES]
+    fields = struct.unpack("<" + _INDEXED_FIELDS * len(states), rows)
+    ids, numbers, rests = fields[::3], fields[1::3], fields[2::3]
     delay_ms_max = max(rests) >> LENGTH_BITS
     if max(priorities) > limits.PRIORITY_MAX or delay_ms_max > limits.DELAY_MS_MAX:
         return None
-    if states.count(_READY) + (scheduled := states.count(_SCHEDULED)) != len(states):
+    if states.count(_READY) + states.count(_SCHEDULED) != len(states):
         return None
-    for each in dict.fromkeys(numbers):
+    distinct = dict.fromkeys(numbers)
+    for each in distinct:
         if each & _QUEUE_MASK >= len(queue_names) or each >> QUEUE_BITS not in labels:
             return None
+    if len({each & _QUEUE_MASK for each in distinct}) == 1:
+        queues = [(numbers[0] & _QUEUE_MASK, slice(0, len(states)))]
+    else:
+        queues = list(_equal_runs([each & _QUEUE_MASK for each in numbers]))
     starts = [
-        (at, times[at] + (rests[at] >> LENGTH_BITS))
-        for at, state in enumerate(states if scheduled else ())
-        if state == _SCHEDULED
+        (at, row[-2] + (row[-1] >> LENGTH_BITS))
+        for at, row in enumerate(_ROW.iter_unpack(rows) if _SCHEDULED in states else ())
+        if row[1] == _SCHEDULED
     ]
     lengths = [rest & _LENGTH_MASK for rest in rests] if delay_ms_max else rests
-    return Columns(ids, [each & _QUEUE_MASK for each in numbers], lengths, starts)
+    return Columns(ids, lengths, queues, starts)
+
+
+def _equal_runs(numbers: Sequence[int]) -> Iterator[tuple[int, slice]]:
+    end = 0
+    for number, group in groupby(numbers):
+        begin, end = end, end + len(list(group))
+        yield number, slice(begin, end)
 
 
 class Rows:

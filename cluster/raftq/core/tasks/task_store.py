@@ -8,7 +8,7 @@ and the state hash.
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import groupby, islice
+from itertools import islice
 from operator import attrgetter, lt
 from typing import Final
 
@@ -59,6 +59,7 @@ class TaskStore:
         """The queues that may have lost their last reference. The owner clears the set."""
         self.tombstones = Tombstones(queue_names, self.eviction_candidates.add)
         self._last_restored = 0
+        self._staged_ids = id_table.StagedIds()
 
     def __len__(self) -> int:
         return len(self.ids) - len(self.tombstones)
@@ -127,26 +128,31 @@ class TaskStore:
     def restore_rows(self, sequences: list[int], rows: bytes) -> packed_rows.Columns | None:
         """Copy rows of a dump, with the effect of `restore` for each, and return their columns.
 
-        If a row is irregular or out of order, this changes nothing and returns None.
+        Call `index_restored_rows` before any other method. If a row is irregular or out of order,
+        or if ids have already been indexed, this changes nothing and returns None.
         """
-        if not all(map(lt, [self._last_restored, *sequences], sequences)):
+        if len(self.ids) or not all(map(lt, [self._last_restored, *sequences], sequences)):
             return None
         columns = packed_rows.columns_of(rows, self._queue_names, self.names.labels)
         if columns is None:
             return None
         self._last_restored = sequences[-1]
-        begin, size = 0, packed_rows.ROW_BYTES
+        self._staged_ids.add(sequences, columns.ids)
+        end = 0
         for first, count in runs_of(sequences):
-            end = begin + count
-            self.rows.restore_run(first, rows[begin * size : end * size])
-            if not self.ids.add(first, columns.ids[begin:end]):
-                raise ValueError("the snapshot contains a task id twice")
-            for number, group in groupby(columns.queue_numbers[begin:end]):
-                length = len(list(group))
-                self.by_queue.add(self._queue_names[number], sequences[begin], length)
-                begin += length
+            begin, end = end, end + count * packed_rows.ROW_BYTES
+            self.rows.restore_run(first, rows[begin:end])
+        for number, positions in columns.queues:
+            for first, count in runs_of(sequences[positions]):
+                self.by_queue.add(self._queue_names[number], first, count)
         self._unpack_sparse()
         return columns
+
+    def index_restored_rows(self) -> Iterator[int]:
+        """Add the ids from `restore_rows` to the id table; see `IdTable.fill`."""
+        if self._staged_ids.count:
+            staged, self._staged_ids = self._staged_ids, id_table.StagedIds()
+            yield from self.ids.fill(staged, lambda sequence: self.get(sequence).id)
 
     def add_finished(self, task: TaskRecord) -> None:
         """Store an evicted task again. Its id and its sequence number must not be in use."""
