@@ -211,6 +211,10 @@ class Channel(virtual.Channel):
         self._publisher.send(message, exchange, kind, routing_key, self.deadletter_queue, timeout)
         eta.release_revoked(self._url, revoked)
 
+    def _next_delivery_tag(self) -> Any:
+        """Return a placeholder, because the consumer replaces the tag with its fencing token."""
+        return ""
+
     # ------------------------------------------------------------ consuming
 
     @property

@@ -6,14 +6,17 @@ stores a *pointer*, whose key follows from the task's id and whose value is the 
 
 import re
 from hashlib import blake2b, md5
+from typing import Final
 
 from raftq.protocol import limits
+
+_INVALID_CHARACTER: Final = re.compile(r"[^A-Za-z0-9._-]")
 
 
 def prefixed_name(prefix: str, text: str) -> str:
     """Return a valid queue or key name. An invalid name is sanitized and gets a hash."""
     text = f"{prefix}.{text}" if prefix else text
-    allowed = re.sub(r"[^A-Za-z0-9._-]", "-", text)
+    allowed = _INVALID_CHARACTER.sub("-", text)
     if allowed == text and len(text) <= limits.NAME_CHARACTERS_MAX:
         return text
     return f"{allowed[:100]}-{blake2b(text.encode(), digest_size=10).hexdigest()}"

@@ -6,14 +6,25 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pytest
+from google_crc32c import value as crc32c
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import Raw
 from msgspec.msgpack import Ext, encode
 
 from raftq.app.serialization.serializer import MsgpackSerializer
 from raftq.app.serialization.stored_results import pack_progress
 from raftq.protocol.errors import InvalidRequest
-from raftq.protocol.wire.envelope import call_payload, call_text, json_value
+from raftq.protocol.wire.envelope import (
+    PADDING,
+    Envelope,
+    Extras,
+    call_of,
+    call_payload,
+    call_text,
+    json_value,
+    packed,
+)
 
 
 @dataclass
@@ -69,3 +80,13 @@ def test_formatting_never_raises_for_any_bytes(stored, code):
     for each in (stored, encode(Ext(code, stored)), b"\x91" * 2_000 + stored):
         json.dumps(json_value(each), allow_nan=False)
         assert (call_text(b"\x94\x01\xa1f\x91" + each + b"\x80") or "").isprintable()
+
+
+@given(st.binary(), st.text(min_size=1))
+def test_parameter_names_do_not_change_the_checksum(argument: bytes, names: str) -> None:
+    def payload(extras: Extras) -> bytes:
+        return packed(Envelope(1, "f", [Raw(encode(argument))], {"k": Raw(encode(1))}, extras))
+
+    named = payload(Extras(module="m", names=names, padding=PADDING))
+    assert crc32c(named) == crc32c(payload(Extras(module="m")))
+    assert (call := call_of(named)) is not None and call.extras.names == names

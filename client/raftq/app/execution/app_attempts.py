@@ -6,6 +6,8 @@ from functools import partial
 from typing import Any, Final, NoReturn, Protocol
 from uuid import UUID
 
+import msgspec
+
 from raftq.app.errors import (
     InvalidArguments,
     RunFailed,
@@ -126,7 +128,7 @@ def make_context(
     write_log: Callable[[str], None] | None = None,
 ) -> Context:
     return Context(
-        UUID(bytes=run.task_id),
+        msgspec.convert(run.task_id, UUID),  # Twice as fast as `UUID(bytes=…)`.
         invocation.task.name,
         run.queue,
         run.attempt,

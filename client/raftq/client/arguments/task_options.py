@@ -167,10 +167,17 @@ _OPTIONS: Final[Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
 name and the type of its field needs no row."""
 
 
+_NUMBER_KEYWORDS: Final = frozenset({"priority", "max_attempts"})
+
+
 def make_task(id: bytes, payload: bytes, keywords: TaskKeywords) -> NewTask:
     """Build a task, or raise InvalidRequest. An `id` among the keywords overrides `id`."""
     if not keywords:
         return NewTask(id, payload)
+    if keywords.keys() <= _NUMBER_KEYWORDS:  # Every Celery task has just these.
+        priority = keywords.get("priority")
+        priority = limits.PRIORITY_DEFAULT if priority is None else priority
+        return NewTask(id, payload, priority, 0, attempts_max(keywords))
     given = given_options(keywords)
     not_before = given.get("not_before")
     delay = "debounce" if "debounce" in given else "delay"

@@ -57,7 +57,7 @@ class ClusterUrl:
     def client(self) -> Client:
         """The client that all threads of this process share. It is never closed."""
         key = (os.getpid(), self)
-        if key not in _clients:
+        if (client := _clients.get(key)) is None:
             url = parse_url(
                 self.addresses or os.environ.get("RAFTQ_ADDRESSES") or DEFAULT_ADDRESSES
             )
@@ -71,8 +71,8 @@ class ClusterUrl:
                 timeout=self.timeout,
                 connect_timeout=_CONNECT_SECONDS,
             )
-            _clients.setdefault(key, made)
-        return _clients[key]
+            client = _clients.setdefault(key, made)
+        return client
 
     def name(self, text: str) -> str:
         """Return a valid, prefixed queue or key name."""

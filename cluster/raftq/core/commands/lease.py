@@ -181,6 +181,8 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
     `isolates` is true if a `WorkerLease` granted the leases, so at most one of them has crashed.
     """
     keeps_failures = table.entry_version >= ENTRY_VERSION_8
+    queue: ReadyQueue | None = None
+    allows_prefetch = False
     for each in leases:
         force_setattr(each, "keeps_failures", keeps_failures)
         task = table.by_token.get(each.token)
@@ -189,8 +191,10 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
         if (durable := task.durable) is not None:
             force_setattr(each, "has_steps", bool(durable.steps or durable.restarts))
             force_setattr(each, "has_failures", bool(durable.failures))
-        queue = table.queues[task.queue]
-        if queue_allows_prefetch(queue) and task_allows_prefetch(table, task):
+        if queue is None or queue.name != task.queue:
+            queue = table.queues[task.queue]
+            allows_prefetch = queue_allows_prefetch(queue)
+        if allows_prefetch and (task.extras is None or task_allows_prefetch(table, task)):
             force_setattr(each, "must_begin", False)
             if not task.crashes:
                 continue

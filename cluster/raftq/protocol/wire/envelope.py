@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Final, TypeVar, cast
 
 import msgspec
+from google_crc32c import extend as extend_crc
 from google_crc32c import value as crc32c
 from msgspec import Meta, Raw, Struct, structs
 
@@ -110,12 +111,15 @@ def _padded(envelope: Envelope) -> bytes:
     The cluster recognizes a repeated enqueue of an id by that checksum. The repetition may come
     from a producer that sends no names, or from one in which a parameter was renamed.
     """
-    unnamed = structs.replace(envelope.extras, names="", padding=b"")
-    state = crc32c(msgspec.msgpack.encode(structs.replace(envelope, extras=unnamed))) ^ _ALL_BITS
+    extras, encode = envelope.extras, msgspec.msgpack.encode
+    # The arguments may be large, so they are encoded and summed once, followed by no metadata.
+    head = encode((envelope.version, envelope.name, envelope.args, envelope.kwargs, Raw()))
+    head_crc, tail = crc32c(head), encode(extras)[: -len(PADDING)]
+    state = extend_crc(head_crc, encode(structs.replace(extras, names="", padding=b""))) ^ _ALL_BITS
     for _ in PADDING:  # Run the CRC backwards, to the state that the padding has to produce.
         state = (state & 0xFFFFFF) << 8 ^ _BYTE_UNDONE[state >> 24]
-    head = msgspec.msgpack.encode(envelope)[: -len(PADDING)]
-    return head + (state ^ crc32c(head) ^ _ALL_BITS).to_bytes(len(PADDING), "little")
+    padding = (state ^ extend_crc(head_crc, tail) ^ _ALL_BITS).to_bytes(len(PADDING), "little")
+    return b"".join((head, tail, padding))
 
 
 def _undo_byte(state: int) -> int:

@@ -235,7 +235,7 @@ class LeaseWaiters:
 
     def on_ready(self, queues: Iterable[QueueName]) -> None:
         for queue in queues:
-            while self._free(queue) > 0 and (waiters := self._waiters_by_queue.get(queue)):
+            while (waiters := self._waiters_by_queue.get(queue)) and self._free(queue) > 0:
                 waiter = self._first_not_lingering(waiters) if waiters[0].linger_ms else waiters[0]
                 if waiter is None:
                     break

@@ -94,7 +94,7 @@ class ResultWaiters:
 
     def _remove(self, wait: _Wait, timer: asyncio.TimerHandle, _done: object) -> None:
         timer.cancel()
-        self._remove_waiter()
+        self.waiting -= 1
         waits = self._waits[wait.task_id]
         waits.remove(wait)
         if not waits:
@@ -122,7 +122,7 @@ class ResultWaiters:
                 "use another node, or try again"
             ) from None
         finally:
-            self._remove_waiter()
+            self.waiting -= 1
             del self._entries[future]
 
     def end_all(self) -> None:
@@ -142,12 +142,6 @@ class ResultWaiters:
             self._check_timer = self._loop.call_later(
                 _CHECK_INTERVAL_SECONDS, self._run_periodic_check
             )
-
-    def _remove_waiter(self) -> None:
-        self.waiting -= 1
-        if not self.waiting and self._check_timer is not None:
-            self._check_timer.cancel()
-            self._check_timer = None
 
     def on_applied(self, applied: Applied) -> None:
         if not self.waiting:
@@ -173,7 +167,13 @@ class ResultWaiters:
                 future.set_result(None)
 
     def _run_periodic_check(self) -> None:
-        """Detect what `on_applied` does not report: snapshots, and entries without commands."""
+        """Detect what `on_applied` does not report: snapshots, and entries without commands.
+
+        The timer outlives the last wait, so that consecutive waits do not each set and cancel it.
+        """
+        if not self.waiting:
+            self._check_timer = None
+            return
         self._check_timer = self._loop.call_later(_CHECK_INTERVAL_SECONDS, self._run_periodic_check)
         self._detect_snapshot()
         if self._entries:
