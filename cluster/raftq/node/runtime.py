@@ -39,8 +39,7 @@ def collect_garbage_rarely() -> None:
     reference cycles, so that collecting the young generations is enough. This removed the stalls
     and saved 1 to 15% of the CPU time per task.
     """
-    gc.collect()
-    gc.freeze()
+    gc.freeze()  # Imports leave no garbage that is worth a collection of 30 ms first.
     gc.set_threshold(_GC_YOUNG_THRESHOLD, *_GC_OLDER_THRESHOLDS)
 
 

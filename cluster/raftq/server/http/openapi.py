@@ -62,18 +62,7 @@ def _operation_id(endpoint: Endpoint) -> str:
 
 
 _EVENTS: Final = "?queue&name&state&task_id&position&timeout_ms"
-PATHS: Final = (
-    *(
-        Path(
-            _operation_id(endpoint),
-            endpoint.route.http,
-            endpoint.route.summary or endpoint.operation.summary,
-            endpoint.answer_kind(),
-            endpoint.body,
-            endpoint.status,
-        )
-        for endpoint in ENDPOINTS
-    ),
+_OTHER_PATHS: Final = (
     Path("streamEvents", f"GET /v1/events{_EVENTS}", "Stream events as server-sent events"),
     Path(
         "streamEventsOverWebSocket", f"GET /v1/events/ws{_EVENTS}", "Stream events over a WebSocket"
@@ -93,15 +82,28 @@ PATHS: Final = (
 )
 
 
+def _path_of(endpoint: Endpoint) -> Path:
+    return Path(
+        _operation_id(endpoint),
+        endpoint.route.http,
+        endpoint.route.summary or endpoint.operation.summary,
+        endpoint.answer_kind(),
+        endpoint.body,
+        endpoint.status,
+    )
+
+
 def document(version: str) -> dict[str, Any]:
-    types = [entry.body for entry in PATHS] + [entry.answer for entry in PATHS]
+    # The response types are derived here, because doing that at import would delay every start.
+    entries = [*map(_path_of, ENDPOINTS), *_OTHER_PATHS]
+    types = [entry.body for entry in entries] + [entry.answer for entry in entries]
     _, schemas = msgspec.json.schema_components(
         [kind for kind in types if kind is not None], ref_template="#/components/schemas/{name}"
     )
     for schema in schemas.values():
         _adapt_to_generators(schema)
     paths: dict[str, Any] = {}
-    for entry in PATHS:
+    for entry in entries:
         method, path, _ = split_http(entry.http)
         paths.setdefault(path, {})[method.lower()] = _describe(entry)
     whole: dict[str, Any] = {
