@@ -164,9 +164,11 @@ class _EntryReader:
                 name = task.label.name
                 add(messages.FailedAttempt(task.id, name, queue, token, due_at_ms, attempt))
             case events.Linked(task, parents) if is_recorded(task.queue):
-                parents = [parent for parent in parents if is_recorded(parent.queue)]
+                queues = set(filter(is_recorded, {parent.queue for parent in parents}))
+                parents = [parent for parent in parents if parent.queue in queues]
                 for parent in parents:
-                    self._add_member(parent, [])
+                    if parent.sequence not in self._members:  # Many tasks can share their parents.
+                        self._add_member(parent, [])
                 self._add_member(task, [parent.sequence for parent in parents])
                 self._count_work(len(parents))
             case events.Ticked(schedule, tick_at_ms, task) if is_recorded(task.queue):
