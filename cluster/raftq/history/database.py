@@ -18,7 +18,7 @@ import msgspec
 from raftq.history.messages import HistoryStatus, encode
 
 FILE_NAME: Final = "history.sqlite"
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
 ROW_BYTES: Final = 120
 """The estimated size of a row and its index entries, without its strings and bytes."""
 _WRITE_VERSION_OFFSET: Final = 18
@@ -69,6 +69,17 @@ CREATE TABLE notes (topic TEXT, content BLOB);
 CREATE INDEX notes_by_topic ON notes (topic);
 CREATE TABLE usage (name TEXT PRIMARY KEY, bytes INT);
 """
+_ADDED_IN_FORMAT_2: Final = """
+-- Many tasks in one row; see `blocks.py`. `sequence`, `idx`, `finished` and `result_until` are the
+-- largest values of its tasks.
+CREATE TABLE blocks (
+    sequence INTEGER PRIMARY KEY, first INT, last_id BLOB, first_id BLOB, idx INT, first_idx INT,
+    finished INT, first_finished INT, count INT, kind INT, result_until INT, attempts_max INT,
+    is_call INT, bytes INT, crc INT, ids BLOB, searched BLOB, others BLOB);
+CREATE INDEX blocks_by_first ON blocks (first);
+CREATE INDEX blocks_by_id ON blocks (last_id, first_id);
+CREATE INDEX blocks_by_kind ON blocks (kind);
+"""
 MEASURED_COLUMNS: Final = {
     "attempts": ("error", "reported_error", "reported_log"),
     "results": ("key", "value"),
@@ -109,7 +120,7 @@ def errors_are_damage() -> Generator[None]:
 
 
 def open_for_writing(directory: Path) -> sqlite3.Connection:
-    """Open or create the database.
+    """Open, create or migrate the database.
 
     Commits are not synced. After a power loss the node replays its log, and it syncs the history
     before a snapshot replaces that log.
@@ -119,7 +130,8 @@ def open_for_writing(directory: Path) -> sqlite3.Connection:
     try:
         with errors_are_damage():
             is_new = not _schema(db)
-            if not is_new:
+            is_outdated = _has_format_1(db)
+            if not is_new and not is_outdated:
                 check_schema(db)
         db.executescript(
             "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL;"
@@ -129,6 +141,8 @@ def open_for_writing(directory: Path) -> sqlite3.Connection:
         )
         if is_new:
             _create(db)
+        elif is_outdated:
+            db.executescript(f"BEGIN; {_ADDED_IN_FORMAT_2} PRAGMA user_version = 2; COMMIT;")
     except BaseException as error:
         db.close()
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_READONLY:
@@ -163,6 +177,11 @@ def own_names() -> set[str]:
     return {name for name, *_ in _own_schema()}
 
 
+def _has_format_1(db: sqlite3.Connection) -> bool:
+    added = {entry for entry in _own_schema() if entry[2] == "blocks"}
+    return pragma(db, "user_version") == 1 and _own_schema() - _schema(db) == added
+
+
 def check_schema(db: sqlite3.Connection) -> None:
     """Raise `NewerFormat` or `Damaged` unless the file has the current format.
 
@@ -193,7 +212,7 @@ def row_bytes(table: str, row: str) -> str:
 
 def _create(db: sqlite3.Connection) -> None:
     status = encode(HistoryStatus(history_id=os.urandom(8).hex()))
-    script = [_TABLES, f"INSERT INTO status VALUES (x'{status.hex()}');"]
+    script = [_TABLES, _ADDED_IN_FORMAT_2, f"INSERT INTO status VALUES (x'{status.hex()}');"]
     for table in MEASURED_COLUMNS:
         new, old = row_bytes(table, "new"), row_bytes(table, "old")
         script.append(f"INSERT INTO usage VALUES ('{table}', 0);")
@@ -235,7 +254,7 @@ def write_status(db: sqlite3.Connection, status: HistoryStatus) -> None:
         db.execute("INSERT INTO status SELECT content FROM status")
 
 
-def checksum(key: bytes | bytearray, *parts: bytes | bytearray | None) -> int:
+def checksum(key: bytes, *parts: bytes | None) -> int:
     value = crc32(key)
     for part in parts:
         if part:

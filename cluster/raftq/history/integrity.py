@@ -17,11 +17,11 @@ from typing import Any, Final
 import msgspec
 
 from raftq.history import database
+from raftq.history.blocks import TASK_COLUMNS, StoredBlock
 from raftq.history.database import MEASURED_COLUMNS, Damaged, checksum
 from raftq.history.messages import RowPage
-from raftq.history.retention import windows
+from raftq.history.retention import BLOCKS_PER_STEP, ROWS_PER_STEP, windows
 from raftq.history.statistics import decode_histogram
-from raftq.history.transfer import TASK_COLUMNS
 from raftq.history.workflows import decode_parents
 from raftq.protocol import limits
 from raftq.protocol.fields import QueueName, TaskId
@@ -148,18 +148,23 @@ def check_file(db: sqlite3.Connection) -> Iterator[None]:
 
 def _check_table(db: sqlite3.Connection, table: str) -> Iterator[None]:
     row_check, indexed = _RowCheck(table, _column_types()[table]), _index_condition(db, table)
-    for window in windows(db, table):
+    for window in windows(db, table, BLOCKS_PER_STEP if table == "blocks" else ROWS_PER_STEP):
         cursor = db.execute(f"SELECT *, {indexed} FROM {table} AS old NOT INDEXED WHERE {window}")
         while rows := cursor.fetchmany(_ROWS_AT_ONCE):
             if not all(row[-1] for row in rows):
                 raise Damaged(f"a row of {table} is missing from an index")
             row_check.check(rows)
+            if table == "blocks":
+                for sequence, *_ in rows:
+                    StoredBlock(
+                        db, sequence
+                    )  # This compares the contents with the checksum and bounds.
         yield
 
 
 def _index_condition(db: sqlite3.Connection, table: str) -> str:
     """Return SQL for whether the row `old` is in all indexes of its table."""
-    conditions = [_TASK_IS_INDEXED if table == "tasks" else "1"]
+    conditions = [_TASK_IS_INDEXED if table in ("tasks", "blocks") else "1"]
     for index, is_partial in db.execute(
         "SELECT name, partial FROM pragma_index_list(?)", (table,)
     ).fetchall():

@@ -20,20 +20,32 @@ from raftq.protocol.wire.summaries import CallSummary
 FRAME_HEAD: Final = Layout("<I")
 """The length of the frame that follows."""
 encode: Final = msgspec.msgpack.Encoder().encode
+_encode_into: Final = msgspec.msgpack.Encoder().encode_into
+
+
+def framed(message: object) -> bytearray:
+    """Encode a message after its length, without copying it."""
+    frame = bytearray(FRAME_HEAD.size)
+    _encode_into(message, frame, FRAME_HEAD.size)
+    FRAME_HEAD.pack_into(frame, 0, len(frame) - FRAME_HEAD.size)
+    return frame
+
 
 # ---------------------------------------------------------------- what an entry did
 
 OutcomeRow: TypeAlias = tuple[
     int,  # sequence number
-    bytearray,  # id; SQLite binds a bytearray faster than bytes
+    bytes,  # id
     int,  # enqueued at
     int,  # due at
     int,  # leased at, or 0
     str,  # worker, or ""
     int,  # fencing token, or 0
     bytes | CallSummary,  # a small payload, or its summary
-    bytearray | None,  # result
+    bytes | None,  # result
     bytes | None,  # the encoded `TaskStatus`, if the other fields do not determine it
+    int,  # the entry's index
+    int,  # the entry's time
 ]
 
 

@@ -42,6 +42,7 @@ from raftq.history.messages import (
     Request,
     RowPage,
     encode,
+    framed,
 )
 from raftq.history.store import DamagedPage, DiskNearlyFull, Store
 from raftq.protocol.history import (
@@ -67,7 +68,6 @@ class _Numbered(Struct, array_like=True):
 
 
 _decode_request: Final = msgspec.msgpack.Decoder(_Numbered).decode
-_encode_into: Final = msgspec.msgpack.Encoder().encode_into
 
 
 class HistoryServer:
@@ -128,7 +128,7 @@ class HistoryServer:
         status = msgspec.structs.replace(self._store.status, problem=self._problem)
         body = Raw(encode(body))  # This frees the objects before the frame is built.
         with self._sending:
-            _send(self._link, Answer(numbered.number, status, body, failure))
+            self._link.sendall(framed(Answer(numbered.number, status, body, failure)))
 
     def _suspect_damage(self, error: Exception) -> None:
         """Damage can cause any exception, but so can a bug, so the file is checked first."""
@@ -205,13 +205,6 @@ def _describe(error: Exception) -> str:
     return str(error) if is_expected else repr(error)
 
 
-def _send(link: socket.socket, answer: Answer) -> None:
-    frame = bytearray(FRAME_HEAD.size)
-    _encode_into(answer, frame, FRAME_HEAD.size)
-    FRAME_HEAD.pack_into(frame, 0, len(frame) - FRAME_HEAD.size)
-    link.sendall(frame)
-
-
 def _give_up(link: socket.socket, directory: Path, error: Exception) -> NoReturn:
     """Report why the process exits. The node starts another, which replaces a damaged file."""
     reason = _describe(error)
@@ -219,7 +212,7 @@ def _give_up(link: socket.socket, directory: Path, error: Exception) -> NoReturn
         if database.is_damage(error):
             database.set_aside(directory)
             reason = f"its file was damaged ({reason}) and is now damaged.sqlite"
-        _send(link, Answer(0, HistoryStatus(), Raw(encode(None)), reason))
+        link.sendall(framed(Answer(0, HistoryStatus(), Raw(encode(None)), reason)))
     os._exit(1)
 
 

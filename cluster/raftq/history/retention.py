@@ -10,6 +10,7 @@ from raftq.history.writer import TASK_BYTES
 from raftq.protocol import limits
 
 ROWS_PER_STEP: Final = 1_000
+BLOCKS_PER_STEP: Final = 32
 _UNFINISHED_KEPT_MS: Final = 400 * limits.DAY_MS
 """The age at which a row without an outcome is removed. The outcome may be in a gap."""
 
@@ -62,11 +63,16 @@ def remove_old(
         rows = f"SELECT rowid FROM {table} WHERE {is_old} LIMIT {ROWS_PER_STEP}"
         while db.execute(f"DELETE FROM {table} WHERE rowid IN ({rows})").rowcount:
             yield
-    db.execute("DELETE FROM kinds WHERE NOT EXISTS (SELECT 1 FROM tasks WHERE kind = kinds.kind)")
+    db.execute(
+        "DELETE FROM kinds WHERE NOT EXISTS (SELECT 1 FROM tasks WHERE kind = kinds.kind) "
+        "AND NOT EXISTS (SELECT 1 FROM blocks WHERE kind = kinds.kind)"
+    )
     for window in windows(db, "minutes"):
         db.execute(
             f"DELETE FROM minutes WHERE {window} AND NOT EXISTS "
-            "(SELECT 1 FROM tasks WHERE sequence BETWEEN first_sequence AND last_sequence)"
+            "(SELECT 1 FROM tasks WHERE sequence BETWEEN first_sequence AND last_sequence) "
+            "AND NOT EXISTS "
+            "(SELECT 1 FROM blocks WHERE sequence BETWEEN first_sequence AND last_sequence)"
         )
         yield
 
@@ -76,10 +82,10 @@ def _kinds(db: sqlite3.Connection) -> Iterator[tuple[int, str]]:
         yield from db.execute(f"SELECT kind, queue FROM kinds WHERE {window}").fetchall()
 
 
-def windows(db: sqlite3.Connection, table: str) -> Iterator[str]:
+def windows(db: sqlite3.Connection, table: str, count: int = ROWS_PER_STEP) -> Iterator[str]:
     """Yield SQL conditions that cover a table in steps."""
     after = 0
-    rows = f"SELECT rowid AS n FROM {table} WHERE rowid > ? ORDER BY rowid LIMIT {ROWS_PER_STEP}"
+    rows = f"SELECT rowid AS n FROM {table} WHERE rowid > ? ORDER BY rowid LIMIT {count}"
     while end := db.execute(f"SELECT max(n) FROM ({rows})", (after,)).fetchone()[0]:
         if end <= after:
             raise Damaged(f"the rows of {table} are out of order")
@@ -89,20 +95,33 @@ def windows(db: sqlite3.Connection, table: str) -> Iterator[str]:
 
 def _step_end(db: sqlite3.Connection, kind: int, after: int) -> int:
     """Return the last sequence number of the next tasks of a kind, or 0 if there are none."""
-    rows = "SELECT sequence FROM tasks WHERE kind = ? AND sequence > ? ORDER BY sequence LIMIT ?"
-    cursor = db.execute(f"SELECT max(sequence) FROM ({rows})", (kind, after, ROWS_PER_STEP))
-    return cursor.fetchone()[0] or 0
+    ends: list[int | None] = []
+    for table, count in (("tasks", ROWS_PER_STEP), ("blocks", BLOCKS_PER_STEP)):
+        rows = f"SELECT sequence FROM {table} WHERE kind = ? AND sequence > ? ORDER BY sequence"
+        ends += db.execute(
+            f"SELECT max(sequence) FROM ({rows} LIMIT ?)", (kind, after, count)
+        ).fetchone()
+    return min(filter(None, ends), default=0)
 
 
-def remove_tasks(db: sqlite3.Connection, kind: int, condition: str) -> tuple[int, int, int]:
-    """Remove tasks. Return their size, their latest finish and the latest end of a result TTL."""
-    selected = f"FROM tasks WHERE kind = {kind} AND {condition}"
+def remove_tasks(
+    db: sqlite3.Connection, kind: int, condition: str, *, keeps_retried: bool = False
+) -> tuple[int, int, int]:
+    """Remove tasks. Return their size, their latest finish and the latest end of a result TTL.
+
+    A block is removed as a whole, if its last task meets the condition.
+    """
+    packed = f"FROM blocks WHERE kind = {kind} AND {condition}"
+    rows = f"FROM tasks WHERE kind = {kind} AND {condition}" + " AND attempts <= 1" * keeps_retried
     size, finished_ms, until_ms = db.execute(
-        f"SELECT sum({TASK_BYTES}), max(finished), max(result_until) {selected}"
+        "SELECT sum(bytes), max(finished), max(result_until) FROM "
+        f"(SELECT bytes, finished, result_until {packed} "
+        f"UNION ALL SELECT {TASK_BYTES}, finished, result_until {rows})"
     ).fetchone()
     if size is None:
         return 0, 0, 0
-    db.execute(f"DELETE FROM attempts WHERE id IN (SELECT id {selected})")
-    db.execute(f"DELETE {selected}")
+    db.execute(f"DELETE FROM attempts WHERE id IN (SELECT id {rows})")
+    db.execute(f"DELETE {rows}")
+    db.execute(f"DELETE {packed}")
     db.execute("UPDATE kinds SET bytes = bytes - ? WHERE kind = ?", (size, kind))
     return size, finished_ms, until_ms

@@ -55,6 +55,11 @@ def _bucket(duration_ms: int) -> int:
     return 0 if duration_ms <= 0 else 1 + round(log(duration_ms, _GROWTH))
 
 
+def _add_durations(histogram: Counter[int], durations_ms: Iterable[int]) -> None:
+    for duration_ms, count in Counter(durations_ms).items():  # The tasks of a batch share theirs.
+        histogram[_bucket(duration_ms)] += count
+
+
 def _percentiles(histogram: Counter[int]) -> Percentiles | None:
     total, buckets = histogram.total(), sorted(histogram.items())
 
@@ -77,10 +82,10 @@ class Counts:
     times: Counter[int] = field(default_factory=Counter[int])
 
     def add_waits(self, durations_ms: Iterable[int]) -> None:
-        self.waits.update(map(_bucket, durations_ms))
+        _add_durations(self.waits, durations_ms)
 
     def add_times(self, durations_ms: Iterable[int]) -> None:
-        self.times.update(map(_bucket, durations_ms))
+        _add_durations(self.times, durations_ms)
 
     def add_row(self, runs: int, failures: int, waits: bytes, times: bytes) -> None:
         self.runs += runs

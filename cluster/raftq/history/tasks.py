@@ -3,12 +3,16 @@
 import sqlite3
 import time
 from collections.abc import Iterator
+from heapq import merge
 from itertools import islice
+from operator import attrgetter
 from typing import Any, Final
 from uuid import UUID
 
 from msgspec import structs
 
+from raftq.history import blocks
+from raftq.history.blocks import Selection, StoredTask
 from raftq.history.database import Damaged, checksum, scope_condition
 from raftq.history.messages import GetOutcome, GetResults, StoredRecord, StoredResult
 from raftq.history.prefilter import text_condition
@@ -41,6 +45,9 @@ _CANDIDATES_MAX: Final = 1_000
 """The rows that one statement returns for the exact check of a search's text."""
 
 
+_by_sequence: Final = attrgetter("sequence")
+
+
 def outcome(db: sqlite3.Connection, request: GetOutcome) -> TaskStatus | None:
     _, status, until_ms = _finished(db, request.task_id) or (None, None, 0)
     if status is None or until_ms <= request.now_ms:
@@ -55,6 +62,10 @@ def _finished(db: sqlite3.Connection, task_id: bytes) -> tuple[TaskSummary, Task
         f"{_FROM} WHERE id = ? ORDER BY sequence DESC LIMIT 1",
         (task_id,),
     ).fetchone()
+    for packed in blocks.with_id(db, task_id):
+        if row is None or packed.sequence > row[1]:
+            stored = (packed.token, packed.attempts_max, packed.is_call, packed.result_until)
+            row = (*_shown_columns(packed), *stored, packed.crc, packed.details, packed.result)
     if row is None:
         return None
     *shown, token, attempts_max, is_call, until_ms, crc, details, result = row
@@ -74,6 +85,14 @@ def _finished(db: sqlite3.Connection, task_id: bytes) -> tuple[TaskSummary, Task
         is_call=bool(is_call),
     )
     return task, status, until_ms
+
+
+def _shown_columns(row: StoredTask) -> tuple[Any, ...]:
+    """Return the columns of `_SUMMARY` for a task from a block."""
+    return (
+        *(row.id, row.sequence, row.name or None, row.queue, row.state, row.call, row.attempts),
+        *(row.enqueued, row.began or None, row.finished, row.worker or None, "", None),
+    )
 
 
 def _summary(row: Any) -> TaskSummary:
@@ -133,7 +152,8 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
     before, query = call.before or NEWEST, TextQuery(call.text)
     if by_id := _search_by_id(db, call, query, before):
         return _page(by_id, call.count_max)
-    condition, parameters = _condition(db, call)
+    selection = _selection(db, call)
+    condition, parameters = _condition(call, selection)
     prefilter, needles = text_condition(db, query)
     lowest, highest = db.execute(
         "SELECT min(first_sequence), max(last_sequence) FROM minutes WHERE at > ? AND at <= ?",
@@ -148,7 +168,8 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
         (top,) = db.execute(
             "SELECT max(sequence) FROM tasks WHERE sequence < ?", (before,)
         ).fetchone()
-        if top is None or top < lowest:
+        top = max(top or 0, blocks.last_below(db, before))
+        if not top or top < lowest:
             break
         # Matches are returned early, because the next ones may be far away.
         if time.monotonic() >= ends_at - (0.8 * _SEARCH_SECONDS if matches else 0):
@@ -156,6 +177,11 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
         before = max(top - _WINDOW, lowest)
         missing = call.count_max + 1 - len(matches)
         limit = _CANDIDATES_MAX if query.terms else missing
+        packed: list[StoredTask] = []
+        if call.error_group is None:
+            packed += islice(blocks.descending(db, before, top, selection, query), limit)
+        if len(packed) == limit:
+            before = packed[-1].sequence
         rows = db.execute(
             f"SELECT sequence, call, name, keys, error, worker {_FROM} "
             f"WHERE sequence BETWEEN ? AND ? AND {condition} AND {prefilter} "
@@ -165,7 +191,9 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
         if len(rows) == limit:
             before = rows[-1][0]
         candidates = [row[0] for row in rows if not query.terms or query.may_match(*row[1:])]
-        matches += islice(_matching(db, query, candidates), missing)
+        in_blocks = _matching_packed(query, [row for row in packed if row.sequence >= before])
+        in_rows = _matching(db, query, candidates)
+        matches += islice(merge(in_rows, in_blocks, key=_by_sequence, reverse=True), missing)
     return _page(matches, call.count_max)
 
 
@@ -182,6 +210,14 @@ def _matching(
             yield task
 
 
+def _matching_packed(query: TextQuery, rows: list[StoredTask]) -> Iterator[TaskSummary]:
+    for row in rows:
+        if query.may_match(row.call, row.name, row.keys, row.worker):
+            task = _summary(_shown_columns(row))
+            if query.matches(task, (row.keys or "").removeprefix(NAMES_SEPARATOR), ""):
+                yield task
+
+
 def _last_enqueued_by(db: sqlite3.Connection, until_ms: int, highest: int) -> int:
     """Return a sequence number above which no task can have finished by a time.
 
@@ -196,10 +232,12 @@ def _last_enqueued_by(db: sqlite3.Connection, until_ms: int, highest: int) -> in
     while low < high:
         middle = (low + high + 1) // 2
         row = db.execute(
-            "SELECT min(enqueued, finished) FROM tasks WHERE sequence BETWEEN ? AND ? "
+            "SELECT min(enqueued, finished), sequence FROM tasks WHERE sequence BETWEEN ? AND ? "
             "ORDER BY sequence LIMIT 1",
             (middle, high),
         ).fetchone()
+        if packed := next(blocks.ascending(db, middle, high if row is None else row[1]), None):
+            row = (min(packed.enqueued, packed.finished), packed.sequence)
         if row is not None and row[0] > until_ms + limits.MINUTE_MS:
             return highest  # The cluster's time was set back, so the times do not grow.
         if row is None or row[0] > until_ms:
@@ -220,19 +258,27 @@ def _search_by_id(
     """Return the tasks whose raftq id, or whose Celery or Dramatiq id, is the search's text."""
     if not call.text:
         return []
-    condition, parameters = _condition(db, call, may_use_index=False)
+    selection = _selection(db, call, may_use_index=False)
+    condition, parameters = _condition(call, selection)
     rows = db.execute(
         f"SELECT {_SUMMARY} {_FROM} WHERE sequence IN (SELECT sequence FROM tasks WHERE id = ? "
         f"UNION SELECT sequence FROM tasks WHERE own_id = ?) AND sequence < ? AND {condition} "
         "ORDER BY sequence DESC LIMIT ?",
         (query.task_id, query.own_id, before, *parameters, call.count_max + 1),
     )
-    return [_summary(row) for row in rows]
+    tasks = [_summary(row) for row in rows]
+    if query.task_id is not None and call.error_group is None:
+        tasks += [
+            _summary(_shown_columns(row))
+            for row in blocks.with_id(db, query.task_id, selection.condition, selection.parameters)
+            if row.sequence < before and selection.since_ms <= row.finished <= selection.until_ms
+        ]
+    return sorted(tasks, key=_by_sequence, reverse=True)
 
 
-def _condition(
+def _selection(
     db: sqlite3.Connection, call: SearchCall, *, may_use_index: bool = True
-) -> tuple[str, list[object]]:
+) -> Selection:
     scope, queues = scope_condition(call.scope, call.queue)
     states = f"state IN ({', '.join('?' * len(call.states))})" if call.states else "1"
     of_kind = f"name = ifnull(?, name) AND {scope} AND {states}"
@@ -241,11 +287,15 @@ def _condition(
         f"SELECT kind FROM kinds WHERE {of_kind} LIMIT {_INDEXED_KINDS_MAX + 1}", parameters
     ).fetchall()
     is_narrow = bool(call.name or call.states or queues) and len(kinds) <= _INDEXED_KINDS_MAX
-    parts = [of_kind, "finished BETWEEN ? AND ?"]
-    parameters += [call.since_ms, call.until_ms or NEWEST]
     if is_narrow and may_use_index:
-        parts.append(f"tasks.kind IN ({', '.join(str(kind) for (kind,) in kinds)})")
-    if call.error_group is not None:
-        parts.append("error_group = ?")
-        parameters.append(call.error_group)
-    return " AND ".join(parts), parameters
+        of_kind += f" AND kind IN ({', '.join(str(kind) for (kind,) in kinds)})"
+    return Selection(of_kind, parameters, call.since_ms, call.until_ms or NEWEST)
+
+
+def _condition(call: SearchCall, selection: Selection) -> tuple[str, list[object]]:
+    """Return the condition of a search on `tasks` and `kinds`, without its text."""
+    condition = f"{selection.condition} AND finished BETWEEN ? AND ?"
+    parameters = [*selection.parameters, selection.since_ms, selection.until_ms]
+    if call.error_group is None:
+        return condition, parameters
+    return f"{condition} AND error_group = ?", [*parameters, call.error_group]

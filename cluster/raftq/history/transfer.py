@@ -6,20 +6,19 @@ the receiver can keep recording new entries in the meantime.
 
 import sqlite3
 from collections.abc import Iterator
+from heapq import merge
+from operator import itemgetter
 from typing import Any, Final
 
 from msgspec import structs
 
-from raftq.history import erasure, statistics, workflows
+from raftq.history import blocks, erasure, statistics, workflows
+from raftq.history.blocks import TASK_COLUMNS
 from raftq.history.database import ROW_BYTES
 from raftq.history.messages import GetPage, RowPage, WorkflowMember
 from raftq.history.writer import Writer, decode_status
 from raftq.protocol import limits
 
-TASK_COLUMNS: Final = (
-    "sequence, id, idx, finished, crc, call, details, result, enqueued, result_until, began, "
-    "worker, token, attempts_max, is_call, attempts, own_id, error_group, keys, error"
-)
 _WRITTEN: Final = "idx > :after AND idx <= :through"
 _CHANGED: Final = "idx > :after AND created <= :through"
 _SOURCES: Final = {
@@ -45,6 +44,8 @@ def read_page(db: sqlite3.Connection, request: GetPage, through: int) -> RowPage
     bounds = {"after": request.after, "through": request.through}
     (first,) = db.execute(f"SELECT min(rowid) FROM {table} WHERE rowid > ?", (last,)).fetchone()
     (highest,) = db.execute(f"SELECT max(rowid) FROM {table}").fetchone()
+    if table == "tasks":
+        first = min(filter(None, [first, blocks.first_above(db, last)]), default=None)
     if table == "tasks" and first is not None:
         lowest, highest = db.execute(
             "SELECT min(first_sequence), max(last_sequence) FROM minutes "
@@ -57,11 +58,15 @@ def read_page(db: sqlite3.Connection, request: GetPage, through: int) -> RowPage
         return RowPage(table, [], through, next_table)
     rows: list[list[Any]] = []
     size, last = 0, first + _WINDOW
-    for rowid, *row in db.execute(
+    source: Iterator[Any] = db.execute(
         f"SELECT {table}.rowid, {_SOURCES[table]} AND {table}.rowid BETWEEN :first AND :last "
         f"ORDER BY {table}.rowid",
         {**bounds, "first": first, "last": last},
-    ):
+    )
+    if table == "tasks":
+        packed = blocks.ascending(db, first, last, range(request.after + 1, request.through + 1))
+        source = merge(source, ((task.sequence, *task) for task in packed), key=itemgetter(0))
+    for rowid, *row in source:
         rows.append(row)
         size += ROW_BYTES + sum([len(value) for value in row if isinstance(value, str | bytes)])
         if size >= _PAGE_BYTES:
@@ -109,6 +114,8 @@ def merge_page(db: sqlite3.Connection, writer: Writer, page: RowPage) -> None:
         case _:
             raise ValueError(f"unknown table {page.table!r}")
     if page.table in ("members", "ticks") and page.rows:
+        for row in page.rows:
+            blocks.unpack(db, row[1])
         writer.copy_outcomes([row[0] for row in page.rows])
 
 
@@ -138,20 +145,19 @@ def _merge_larger(
 
 def _merge_tasks(db: sqlite3.Connection, writer: Writer, rows: list[list[Any]]) -> None:
     added: list[int] = []
+    sequences = [row[3] for row in rows] or [0]
+    packed = blocks.sequences_between(db, min(sequences), max(sequences))
     for name, queue, state, *row in rows:
         sequence, task_id, index, finished, _, call, details, result, *_ = row
         is_known = db.execute("SELECT 1 FROM tasks WHERE sequence = ?", (sequence,)).fetchone()
-        if is_known or writer.is_erased(task_id, index - 1):
+        if is_known or sequence in packed or writer.is_erased(task_id, index - 1):
             continue
         status = decode_status(details) if state == "cancelled" and details else None
         if status and status.cause and writer.is_erased(status.cause.id, index - 1):
             details, crc = erasure.without_cause(status, result)
             row[4], row[6] = crc, details
         size = ROW_BYTES + len(call) + len(details or b"") + len(result or b"")
-        db.execute(
-            f"INSERT INTO tasks (kind, {TASK_COLUMNS}) VALUES ({'?, ' * len(row)}?)",
-            (writer.kind(name, queue, state, size), *row),
-        )
+        db.execute(blocks.INSERT_ROW, (writer.kind(name, queue, state, size), *row))
         writer.add_to_minute(finished, index, sequence, sequence)
         added.append(sequence)
     if added:

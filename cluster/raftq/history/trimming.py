@@ -34,7 +34,6 @@ _SIGNIFICANT_BYTES: Final = 4 * limits.KIB
 _BUSY_TASKS_MIN: Final = 1_000
 _BUSY_SHARE_MIN: Final = 0.05
 _ERROR_CLASS: Final = re.compile(r"[A-Za-z_.]{1,80}(?=:)")
-_WITHOUT_FAILURES: Final = "attempts <= 1"
 
 
 class _Table(NamedTuple):
@@ -165,7 +164,8 @@ class Trimmer:
             self._db.execute("UPDATE usage SET bytes = ? WHERE name = ?", (size, table))
         self._db.execute(
             f"UPDATE kinds SET bytes = (SELECT ifnull(sum({TASK_BYTES}), 0) FROM tasks "
-            "WHERE kind = kinds.kind)"
+            "WHERE kind = kinds.kind) + "
+            "(SELECT ifnull(sum(blocks.bytes), 0) FROM blocks WHERE kind = kinds.kind)"
         )
         return True
 
@@ -202,10 +202,11 @@ class Trimmer:
         """Remove frequent tasks whose result TTL has ended, in order to keep readable results."""
         removed, floor = 0, int(_BUSY_SHARE_MIN * self._status.size_bytes)
         for kind, size in self._db.execute(
-            "SELECT kind, bytes FROM kinds WHERE state = 'done' AND bytes > ? AND EXISTS "
-            f"(SELECT 1 FROM tasks WHERE kind = kinds.kind LIMIT 1 OFFSET {_BUSY_TASKS_MIN}) "
+            "SELECT kind, bytes FROM kinds WHERE state = 'done' AND bytes > ? AND "
+            "(SELECT sum(count) FROM (SELECT count FROM blocks WHERE kind = kinds.kind UNION ALL "
+            f"SELECT 1 FROM tasks WHERE kind = kinds.kind LIMIT {_BUSY_TASKS_MIN + 1})) > ? "
             "ORDER BY bytes DESC",
-            (floor,),
+            (floor, _BUSY_TASKS_MIN),
         ).fetchall():
             if kind not in skipped:
                 spare = min(goal - removed, size - floor)
@@ -228,9 +229,10 @@ class Trimmer:
             if not size:
                 break
             conditions = [f"sequence BETWEEN {after + 1} AND {end}"]
-            conditions += [_WITHOUT_FAILURES] * (spared_max is not None)
             conditions += [f"result_until <= {self._now_ms}"] * keeps_results
-            freed, finished_ms, until_ms = remove_tasks(self._db, kind, " AND ".join(conditions))
+            freed, finished_ms, until_ms = remove_tasks(
+                self._db, kind, " AND ".join(conditions), keeps_retried=spared_max is not None
+            )
             self._record_removal(finished_ms, until_ms)
             after, removed, spared = end, removed + freed, spared + size - freed
             yield
@@ -242,8 +244,10 @@ class Trimmer:
         while True:
             end, size, count = self._db.execute(
                 f"SELECT max(sequence), total(size), count(*) FROM (SELECT sequence, {TASK_BYTES} "
-                "AS size FROM tasks WHERE kind = ? AND sequence > ? ORDER BY sequence LIMIT ?)",
-                (kind, after, count_max),
+                "AS size FROM tasks WHERE kind = :kind AND sequence > :after UNION ALL "
+                "SELECT sequence, bytes FROM blocks WHERE kind = :kind AND sequence > :after "
+                "ORDER BY sequence LIMIT :count)",
+                {"kind": kind, "after": after, "count": count_max},
             ).fetchone()
             if count <= 1 or size <= 2 * size_max:
                 return end, int(size)

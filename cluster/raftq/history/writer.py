@@ -9,12 +9,13 @@ from zlib import crc32
 
 import msgspec
 
-from raftq.history import erasure, workflows
+from raftq.history import blocks, call_columns, erasure, workflows
 from raftq.history.database import ROW_BYTES, Damaged, checksum, read_status
 from raftq.history.messages import (
     EntryChanges,
     Erasure,
     FailedAttempt,
+    OutcomeRow,
     Outcomes,
     Reports,
     Result,
@@ -27,7 +28,7 @@ from raftq.protocol.error_groups import error_group, error_message
 from raftq.protocol.history import AttemptReport
 from raftq.protocol.replies import TaskStatus
 from raftq.protocol.search.query import NAMES_SEPARATOR, keys_text
-from raftq.protocol.wire.summaries import summary_of
+from raftq.protocol.wire.summaries import CallSummary, summary_of
 
 TASK_BYTES: Final = (
     f"{ROW_BYTES} + length(call) + ifnull(length(result), 0) + ifnull(length(details), 0)"
@@ -60,8 +61,9 @@ class Writer:
         self._kinds: dict[tuple[str, str, str], int] = {}
         self._growth = Counter[int]()
         self._minutes: dict[int, tuple[int, int, int, int]] = {}
+        self._outcomes: dict[tuple[Any, ...], Outcomes] = {}
+        """The tasks that are not inserted yet, by their shared fields and their second."""
         self._rows: list[tuple[Any, ...]] = []
-        """The tasks that are not inserted yet. Inserting many at once is faster."""
         self._details: list[tuple[Any, ...]] = []
         self._own_ids: list[tuple[str, int]] = []
 
@@ -70,12 +72,13 @@ class Writer:
         for change in entry.changes:
             match change:
                 case Outcomes():
-                    self._add_outcomes(change, index, at_ms)
+                    self._collect_outcomes(change, at_ms)
                 case FailedAttempt():
                     self._add_attempt(change, index)
                 case WorkflowMember():
                     workflows.add_member(self._db, change, index, index)
                     if change.state == "done":  # Its worker may have reported a failure.
+                        blocks.unpack(self._db, change.task_id)
                         self.copy_outcomes([change.sequence])
                 case Tick():
                     self._db.execute(
@@ -128,14 +131,50 @@ class Writer:
         bounds = min(old[0], index), max(old[1], index), min(old[2], first), max(old[3], last)
         self._minutes[minute] = bounds
 
-    def _add_outcomes(self, group: Outcomes, index: int, at_ms: int) -> None:
-        name, is_call, attempts_max = group.name, int(group.is_call), group.attempts_max
-        kind, until_ms = self.kind(name, group.queue, group.state, 0), at_ms + group.result_ttl_ms
-        rows, size, own_ids_before = self._rows, 0, len(self._own_ids)
-        for sequence, id_, enqueued, _, began, worker, token, call, result, details in group.rows:
-            text, own_id, names = summary_of(call) if isinstance(call, bytes) else call
-            if not is_call and name and text.startswith("<"):
-                text = f"{name} {text}"
+    def _collect_outcomes(self, group: Outcomes, at_ms: int) -> None:
+        key = (*msgspec.structs.astuple(group)[:-1], at_ms // 1_000)
+        if (earlier := self._outcomes.get(key)) is None:
+            self._outcomes[key] = group
+        else:
+            earlier.rows += group.rows
+
+    def _add_outcomes(self, group: Outcomes) -> None:
+        kind = self.kind(group.name, group.queue, group.state, 0)
+        shared = blocks.Shared(kind, group.result_ttl_ms, group.attempts_max, int(group.is_call))
+        own_ids_before, is_done, rows = len(self._own_ids), group.state == "done", group.rows
+        new_blocks, rest = blocks.split(self._db, rows) if is_done else ([], rows)
+        for block in new_blocks:
+            self._add_block(group, shared, block)
+        self._add_rows(shared, rest, _summaries(group, rest))
+        sequences, at_ms = [row[0] for row in rows], rows[0][11]
+        for index in (rows[0][10], rows[-1][10]):
+            self.add_to_minute(at_ms, index, min(sequences), max(sequences))
+        if is_done:
+            counts = self._tally.counts(at_ms, group.name, group.queue)
+            counts.runs += len(rows)
+            counts.add_waits([row[4] - row[3] for row in rows])
+            # Celery may ack a task before it runs it.
+            if foreign := {sequence for _, sequence in self._own_ids[own_ids_before:]}:
+                rows = [row for row in rows if row[0] not in foreign]
+            counts.add_times([row[11] - row[4] for row in rows])
+
+    def _add_block(self, group: Outcomes, shared: blocks.Shared, block: blocks.NewBlock) -> None:
+        calls = call_columns.from_payloads(block.calls) if group.is_call else None
+        if calls is None:
+            summaries = _summaries(group, block.rows)
+            if any(own_id is not None for _, own_id, _ in summaries):  # These ids need an index.
+                self._add_rows(shared, block.rows, summaries)
+                return
+            calls = call_columns.from_summaries(summaries)
+        self._growth[shared.kind] += block.insert(self._db, shared, calls)
+
+    def _add_rows(
+        self, shared: blocks.Shared, outcomes: list[OutcomeRow], summaries: list[CallSummary]
+    ) -> None:
+        kind, ttl_ms, attempts_max, is_call = shared
+        rows, size = self._rows, 0
+        for row, (text, own_id, names) in zip(outcomes, summaries, strict=True):
+            sequence, id_, enqueued, _, began, worker, token, _, result, details, index, at_ms = row
             crc = crc32(id_)
             if result:
                 crc = crc32(result, crc)
@@ -147,22 +186,18 @@ class Writer:
             if own_id is not None:
                 self._own_ids.append((own_id, sequence))
             size += ROW_BYTES + len(text)
+            # SQLite binds a bytearray faster than bytes.
             rows.append((
-                sequence, kind, id_, index, enqueued, at_ms, until_ms, began, worker, token,
-                attempts_max, is_call, crc, text, names and NAMES_SEPARATOR + names,
-                0 if result is None else result,
+                sequence, kind, bytearray(id_), index, enqueued, at_ms, at_ms + ttl_ms, began,
+                worker, token, attempts_max, is_call, crc, text,
+                names and NAMES_SEPARATOR + names, 0 if result is None else bytearray(result),
             ))  # fmt: skip
         self._growth[kind] += size
-        sequences = [row[0] for row in group.rows]
-        self.add_to_minute(at_ms, index, min(sequences), max(sequences))
-        if group.state == "done":
-            counts = self._tally.counts(at_ms, name, group.queue)
-            counts.runs += len(group.rows)
-            counts.add_waits([row[4] - row[3] for row in group.rows])
-            if len(self._own_ids) == own_ids_before:  # Celery may ack before it runs the task.
-                counts.add_times([at_ms - row[4] for row in group.rows])
 
     def _insert_tasks(self) -> None:
+        for group in self._outcomes.values():
+            self._add_outcomes(group)
+        self._outcomes = {}
         if not self._rows:
             return
         db = self._db
@@ -216,6 +251,7 @@ class Writer:
     def erase(self, task_id: bytes, index: int, at_ms: int) -> None:
         self._insert_tasks()
         db = self._db
+        blocks.unpack(db, task_id)
         db.execute("INSERT OR REPLACE INTO erasures VALUES (?, ?, ?)", (task_id, index, at_ms))
         rows = db.execute(
             f"SELECT sequence, kind, {TASK_BYTES}, details FROM tasks WHERE id = ? AND idx <= ?",
@@ -305,8 +341,9 @@ class Writer:
         rows = self._db.execute("SELECT sequence FROM tasks WHERE id = ?", (task_id,))
         return [sequence for (sequence,) in rows]
 
-    def merge_attempt(self, row: Sequence[object]) -> None:
+    def merge_attempt(self, row: Sequence[Any]) -> None:
         """Add an attempt, or fill in the columns that it lacks."""
+        blocks.unpack(self._db, row[0])
         columns = "number worker began ended how error reported_ms reported_error reported_log"
         missing = ", ".join(f"{name} = ifnull({name}, excluded.{name})" for name in columns.split())
         self._db.execute(
@@ -328,6 +365,16 @@ class Writer:
         if not self._db.execute(update, (index, key)).rowcount and self._has_gaps:
             removal = (key, index, at_ms + limits.DAY_MS)
             self._db.execute("INSERT INTO results VALUES (?, ?, ?, 0, NULL)", removal)
+
+
+def _summaries(group: Outcomes, rows: list[OutcomeRow]) -> list[CallSummary]:
+    summaries = [summary_of(row[7]) if isinstance(row[7], bytes) else row[7] for row in rows]
+    if group.is_call or not group.name:
+        return summaries
+    return [
+        (f"{group.name} {text}" if text.startswith("<") else text, own_id, names)
+        for text, own_id, names in summaries
+    ]
 
 
 def _detail_columns(sequence: int, details: bytes) -> tuple[Any, ...]:

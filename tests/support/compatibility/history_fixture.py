@@ -13,7 +13,7 @@ from tests.support.state_machine.machines import task_id
 
 from raftq.history import database
 from raftq.history.messages import AddNote
-from raftq.protocol.commands import Ack, AckItem, Fail, FailItem, FireSchedule, SetSchedule
+from raftq.protocol.commands import Ack, AckItem, Enqueue, Fail, FailItem, FireSchedule, SetSchedule
 from raftq.protocol.history import AttemptReport, Erase, ReportAttempts
 from raftq.protocol.options import NewTask, Schedule, TaskOptions
 from raftq.protocol.values import SetResult
@@ -39,10 +39,19 @@ def story():
     return recording
 
 
+def story_with_a_block():
+    """Return the recording of formats 2 and later. Its last tasks have each type of column."""
+    recording = story()
+    calls = [payload("pack", x, f"text {x}", data=bytes([x, 255])) for x in range(100, 110)]
+    recording.apply(Enqueue("a", [*map(NewTask, map(task_id, range(100, 110)), calls)]))
+    recording.apply(Ack([AckItem(each.token, b"packed") for each in recording.lease(count=10)]))
+    return recording
+
+
 if __name__ == "__main__":
     with TemporaryDirectory() as directory:
         store = OpenStore(Path(directory))
-        for batch in story().batches[1:]:
+        for batch in story_with_a_block().batches[1:]:
             store.write(batch)
         store.add_note(AddNote("topic", b"note", 1))
         store.db.close()

@@ -3,7 +3,7 @@
 import gzip
 
 import pytest
-from tests.support.compatibility.history_fixture import path_of, story
+from tests.support.compatibility.history_fixture import path_of, story_with_a_block
 from tests.support.state_machine.machines import task_id
 
 from raftq.history import database, tasks
@@ -11,18 +11,25 @@ from raftq.history.messages import GetNotes, GetResults
 from raftq.protocol import history
 
 
+def install(version, directory):
+    directory.mkdir()
+    (directory / database.FILE_NAME).write_bytes(gzip.decompress(path_of(version).read_bytes()))
+
+
 @pytest.mark.parametrize("version", range(1, database.FORMAT_VERSION + 1))
 def test_a_stored_history_is_read_and_continued(version, open_store, tmp_path):
-    (tmp_path / "old").mkdir()
-    content = gzip.decompress(path_of(version).read_bytes())
-    (tmp_path / "old" / database.FILE_NAME).write_bytes(content)
-    store, recording = open_store("old"), story()
+    install(version, tmp_path / "old")
+    store, recording = open_store("old"), story_with_a_block()
     schema = "SELECT sql FROM sqlite_master ORDER BY name"
     assert [*store.db.execute(schema)] == [*open_store("new").db.execute(schema)]
     recording.finish([5])
     store.catch_up(recording)
 
-    assert store.numbers() == [1, 2, 3, 5]
+    assert store.numbers() == [1, 2, 3, *range(100, 110), 5]
+    assert store.db.execute("SELECT count FROM blocks").fetchall() == [(10,)]
+    packed = store.ask(history.RecordCall(task_id(101)))
+    assert packed.task.call == r"pack(101, 'text 101', data=b'e\xff')"
+    assert packed.status == recording.machine.task(task_id(101))
     assert [store.numbers(text=each) for each in ("MAIL 2", "report oserror")] == [[2], [1]]
     assert [(each.after, each.through) for each in store.status.gaps] == [(0, 1)]
     assert [store.outcome(x) for x in (1, 2, 3)] == [
@@ -38,9 +45,19 @@ def test_a_stored_history_is_read_and_continued(version, open_store, tmp_path):
     assert [x.parents for x in store.ask(history.WorkflowCall(task_id(2))).tasks] == [[], [1]]
     assert [x.state for x in store.ask(history.ScheduleRunsCall("nightly")).runs] == ["done"]
     names = store.ask(history.StatisticsCall()).names
-    assert [(x.name, x.runs, x.failures) for x in names] == [("report", 2, 1), ("mail", 4, 0)]
+    assert [(x.name, x.runs, x.failures) for x in names] == [
+        ("report", 2, 1),
+        ("pack", 10, 0),
+        ("mail", 4, 0),
+    ]
     assert [x.group for x in store.ask(history.ErrorsCall()).groups] == [
         "OSError at mail.py:7 in send"
     ]
     assert tasks.results(store.db, GetResults(["key"]))[0].value == b"value"
     assert store.ask(GetNotes("topic")) == [b"note"]
+
+
+def test_a_file_that_claims_format_1_but_has_blocks_is_damaged(open_store):
+    open_store().db.execute("PRAGMA user_version = 1")
+    with pytest.raises(database.Damaged):
+        open_store()

@@ -29,6 +29,13 @@ def finished(number, name="busy", queue="q", state="done", result=bytes(300), tt
     return [messages.Outcomes(name, queue, state, True, 5, ttl_ms, [row])]
 
 
+def plain(number, **fields):
+    """Return a task that a block can hold, because it has no id of Celery's."""
+    (group,) = finished(number, **fields)
+    group.rows = [(*row[:7], ("busy()", None, ""), *row[8:]) for row in group.rows]
+    return [group]
+
+
 def failed(number, name="busy", queue="q", error=None, log="x" * 500):
     error = error or traced("OSError", number, line=len(name))
     attempt = Attempt(1, "w", NOW_MS, NOW_MS, "failed", error)
@@ -57,6 +64,9 @@ def word(number):
 
 def write(store, changes):
     index = store.status.through
+    for change in changes:
+        if isinstance(change, messages.Outcomes):
+            change.rows = [(*row, index + 1, NOW_MS) for row in change.rows]
     entries = Raw(encode([EntryChanges(index + 1, NOW_MS, changes)]))
     store.write(Batch(index, NOW_MS, index + 1, NOW_MS, NOW_MS, entries, 0))
 
@@ -102,6 +112,7 @@ def store(open_store):
 
 FLOODS = {
     "tasks": finished,
+    "tasks in blocks": plain,
     "tasks in many queues": lambda n: finished(n, queue=f"q{n % 300}"),
     "cancelled tasks": lambda n: finished(n, "nightly", state="cancelled"),
     "failures": failed,
@@ -159,10 +170,12 @@ def test_a_busy_task_keeps_its_failures_unless_they_are_frequent(open_store, eve
     assert numbers[-600:] == [*range(last - 599, last + 1)]
 
 
-def test_busy_tasks_with_expired_results_make_space_for_readable_ones(open_store):
+@pytest.mark.parametrize(("busy", "sizes"), [(finished, (9_000, 0)), (plain, (12_000, 150))])
+def test_busy_tasks_with_expired_results_make_space_for_readable_ones(open_store, busy, sizes):
     store = open_store(bytes_max=MIB)
-    write(store, [x for number in range(1, 51) for x in finished(number, "a", result=bytes(9_000))])
-    flood(store, lambda number: finished(number, result=b"", ttl_ms=0))
+    readable, expired = map(bytes, sizes)
+    write(store, [x for number in range(1, 51) for x in finished(number, "a", result=readable)])
+    flood(store, lambda number: busy(number, result=expired, ttl_ms=0))
     assert store.numbers(name="a") == [*range(1, 51)] and not store.status.results_cut_at_ms
 
 

@@ -20,9 +20,7 @@ class RecentPayloads:
         self._oldest = 0
         """A lower bound on the cached sequences. Finding a dict's first key scans deleted slots."""
         self._bytes = 0
-
-    def get(self, sequence: int) -> bytes | None:
-        return self._payloads.get(sequence)
+        self.get: Final = self._payloads.get
 
     def add(self, first_sequence: int, tasks: Iterable[NewTask]) -> None:
         """Add the payloads of consecutive tasks, and evict the oldest."""

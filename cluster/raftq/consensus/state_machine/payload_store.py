@@ -108,8 +108,8 @@ class PayloadStore:
             return payload
         if sequence <= self._snapshot_through:
             payload = self._chunk.get(sequence) or self._in_snapshot(sequence)
-        else:
-            payload = self._entries.find(sequence, task_id, payload_crc)
+        elif (payload := self._entries.find(sequence, task_id, payload_crc)) is not None:
+            return payload  # It was found by its checksum.
         if payload is None or crc32c(payload) != payload_crc:
             what = "is not there" if payload is None else "is another one"
             raise CorruptRecord(

@@ -112,6 +112,12 @@ def _term(match: re.Match[str]) -> Term:
     return Term(name, value, re.compile(pattern), worker_pattern, is_syntax)
 
 
+def number_pattern(term: Term) -> re.Pattern[str] | None:
+    """Return the expression that finds a term's value, if that is a number without punctuation."""
+    is_number = _NUMBER.fullmatch(term.value) and not term.is_syntax
+    return re.compile(_pattern(term.value)) if is_number else None
+
+
 def _pattern(word: str) -> str:
     """Return a regular expression that finds a word, but not a part of a longer number.
 

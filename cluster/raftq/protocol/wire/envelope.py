@@ -210,7 +210,7 @@ def describe_call(call: Envelope) -> tuple[str, str | None]:
         shown += f", {text}" if shown else text
         if len(shown) > _CALL_CHARACTERS_MAX:
             break
-    text = f"{_printable(call.name)}({_truncate(shown, _CALL_CHARACTERS_MAX)})"
+    text = f"{_printable(call.name)}({truncate(shown, _CALL_CHARACTERS_MAX)})"
     return text, None if foreign is None else foreign.own_id
 
 
@@ -232,17 +232,17 @@ def _value_text(stored: Raw, serializer: str) -> str:
             return f"<{size:,} bytes of {_printable(serializer)}>"
         if len(stored) <= _SHOWN_BYTES_MAX:
             value = msgspec.to_builtins(_untagged(stored), builtin_types=[bytes])
-            return _truncate(repr(value), ARGUMENT_CHARACTERS_MAX)
+            return truncate(repr(value), ARGUMENT_CHARACTERS_MAX)
     except UNREADABLE:
         pass
     return f"<{len(stored):,} bytes>"
 
 
 def _printable(text: str, characters_max: int = ARGUMENT_CHARACTERS_MAX) -> str:
-    return _truncate(text if text.isprintable() else repr(text), characters_max)
+    return truncate(text if text.isprintable() else repr(text), characters_max)
 
 
-def _truncate(text: str, characters_max: int) -> str:
+def truncate(text: str, characters_max: int) -> str:
     return text if len(text) <= characters_max else f"{text[: characters_max - 1]}…"
 
 

@@ -6,12 +6,20 @@ import msgspec
 from msgspec import Struct
 
 from raftq.protocol import limits
-from raftq.protocol.wire.envelope import MSGPACK, UNREADABLE, VERSION, call_of, describe_call
+from raftq.protocol.wire.envelope import (
+    ARGUMENT_CHARACTERS_MAX,
+    MSGPACK,
+    UNREADABLE,
+    VERSION,
+    call_of,
+    describe_call,
+    truncate,
+)
 
 CallSummary: TypeAlias = tuple[str, str | None, str]
 """The text of a call, the id that Celery or Dramatiq gave it, and its `Extras.names`."""
 _FAST_BYTES_MAX: Final = 500
-"""No argument of such a payload is long enough for `call_text` to truncate it."""
+"""A larger payload is likely to need the limits that `describe_call` applies while it formats."""
 
 
 class _Extras(Struct, frozen=True, gc=False):
@@ -21,19 +29,25 @@ class _Extras(Struct, frozen=True, gc=False):
     names: str = ""
 
 
-class _PlainCall(Struct, array_like=True, frozen=True, gc=False):
+class PlainCall(Struct, array_like=True, frozen=True, gc=False):
     version: int
     name: str
     args: list[Any]
     kwargs: dict[str, Any]
     extras: _Extras = _Extras()
 
+    def is_plain(self) -> bool:
+        """Return whether all arguments are shown, and nothing else is."""
+        extras = self.extras
+        is_shown = extras.serializer == MSGPACK and extras.takes is None and not extras.secret
+        return is_shown and self.version == VERSION and extras.names.isprintable()
+
 
 def _reject_extension(code: int, _data: memoryview) -> object:
     raise ValueError(f"extension {code} needs `call_text`")
 
 
-_decode_plain: Final = msgspec.msgpack.Decoder(_PlainCall, ext_hook=_reject_extension).decode
+decode_plain: Final = msgspec.msgpack.Decoder(PlainCall, ext_hook=_reject_extension).decode
 
 
 def summary_of(payload: bytes) -> CallSummary:
@@ -61,17 +75,18 @@ def size_summary(payload_bytes: int) -> CallSummary:
 def _plain_summary(payload: bytes) -> CallSummary | None:
     """Format a call of simple values four times as fast as `call_text`, or return None."""
     try:
-        call = _decode_plain(payload)
+        call = decode_plain(payload)
     except UNREADABLE:
         return None
-    extras = call.extras
-    is_plain = extras.serializer == MSGPACK and extras.takes is None and not extras.secret
-    if call.version != VERSION or not is_plain or not extras.names.isprintable():
+    if not call.is_plain():
         return None
-    shown = repr(call.args)[1:-1]
-    if call.kwargs:
-        named = ", ".join([f"{key}={value!r}" for key, value in call.kwargs.items()])
-        shown = f"{shown}, {named}" if shown else named
-    text = f"{call.name}({shown})"
-    is_simple = len(text) <= _FAST_BYTES_MAX and text.isprintable() and "datetime." not in text
-    return (text, None, extras.names) if is_simple else None
+    values = [*map(repr, call.args), *map(repr, call.kwargs.values())]
+    whole = "".join(values)
+    if len(whole) > ARGUMENT_CHARACTERS_MAX:  # Bytes take up to four characters each.
+        values = [truncate(value, ARGUMENT_CHARACTERS_MAX) for value in values]
+    for position, keyword in enumerate(call.kwargs, len(call.args)):
+        values[position] = f"{keyword}={values[position]}"
+    text = f"{call.name}({', '.join(values)})"
+    is_simple = "".join([call.name, *call.kwargs]).isprintable() and "datetime." not in whole
+    is_short = len(text) <= limits.CALL_SUMMARY_CHARACTERS_MAX
+    return (text, None, call.extras.names) if is_simple and is_short else None

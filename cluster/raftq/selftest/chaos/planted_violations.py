@@ -47,7 +47,7 @@ def _delete_records(arena: Arena, _round: int) -> None:
     arena.note(f"{node.id} silently loses its records")
     node.stop()
     with open_history(node) as db:
-        db.execute("DELETE FROM tasks")
+        db.executescript("DELETE FROM tasks; DELETE FROM blocks;")
     node.start()
 
 

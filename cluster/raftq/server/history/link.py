@@ -20,7 +20,7 @@ from raftq.history.messages import (
     CheckFile,
     HistoryStatus,
     Request,
-    encode,
+    framed,
 )
 from raftq.protocol import limits
 
@@ -30,6 +30,8 @@ _STALLED_SECONDS: Final = 10.0
 _RESTART_SECONDS_MAX: Final = 60.0
 _EXIT_SECONDS: Final = 2.0
 _READS_WAITING_MAX: Final = 10_000
+_SEND_BUFFER_BYTES: Final = 2 * limits.MIB
+"""A batch that fits is sent with one system call, and wakes the process only once."""
 _decode_answer: Final = msgspec.msgpack.Decoder(Answer).decode
 
 
@@ -45,7 +47,7 @@ class HistoryUnavailable(Exception):
 
 
 class _Unanswered(NamedTuple):
-    frame: bytes
+    frame: bytearray
     sent_at: float
 
 
@@ -61,7 +63,7 @@ class HistoryLink:
         self._number = 0
         self._batches: dict[int, _Unanswered] = {}
         self._backlog_bytes = 0
-        self._reads: dict[int, tuple[bytes, asyncio.Future[Answer]]] = {}
+        self._reads: dict[int, tuple[bytearray, asyncio.Future[Answer]]] = {}
         self._writer: asyncio.StreamWriter | None = None
         self._failure = ""
         self._running: asyncio.Task[None] | None = None
@@ -136,10 +138,9 @@ class HistoryLink:
             self.notify(CheckFile())
             raise HistoryUnavailable(f"its answer is malformed: {error}") from None
 
-    def _write(self, request: Request) -> bytes:
+    def _write(self, request: Request) -> bytearray:
         self._number += 1
-        body = encode((self._number, request))
-        frame = FRAME_HEAD.pack(len(body)) + body
+        frame = framed((self._number, request))
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(frame)
         return frame
@@ -163,6 +164,8 @@ class HistoryLink:
         """Run one process, and return the reason for which it gave up."""
         ours, theirs = socket.socketpair()
         with ours:
+            with suppress(OSError):  # The system may limit the size.
+                ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
             with theirs:
                 config = self.config
                 arguments = (theirs.fileno(), os.getpid(), config.kept_ms, config.bytes_max)

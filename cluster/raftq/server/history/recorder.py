@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from struct import Struct as Layout
 from typing import Any, Final
 
 from msgspec import Raw, structs
@@ -31,11 +32,16 @@ _FLUSH_SECONDS: Final = 1.0
 _IDLE_SECONDS: Final = 5.0
 """An idle node still reports the time, by which old records are removed."""
 _BATCH_BYTES: Final = 1 * limits.MIB
+_PAYLOAD_BYTES_MAX: Final = limits.SUMMARIZED_PAYLOAD_BYTES_MAX
 _RAW_PAYLOAD_BYTES_MAX: Final = 2 * limits.KIB
 """A larger payload is summarized here, which costs less than sending it."""
 _WORK_PER_TURN: Final = 2_000
 """A plain task counts as 1, and takes about a microsecond."""
+_OUTCOMES_PER_STEP: Final = 250
 _RESERVE_BYTES: Final = limits.DISK_RESERVE_BYTES + 128 * limits.MIB
+_ARRAY_32: Final = 0xDD
+_ARRAY_HEAD: Final = Layout(">BI")
+"""The type and length of a MessagePack array. Joining its items is faster than encoding them."""
 
 
 class Recorder:
@@ -119,7 +125,7 @@ class Recorder:
         batch = Batch(
             *(self._after, self._after_ms, self._through, self._through_ms),
             max(self._replica.wall_ms, machine.wall_now_ms),
-            Raw(encode([*map(Raw, self._entries)])),
+            Raw(b"".join([_ARRAY_HEAD.pack(_ARRAY_32, len(self._entries)), *self._entries])),
             _RESERVE_BYTES + machine.snapshot_bytes,
             dict(machine.history_ms) if has_policy else None,
         )
@@ -148,7 +154,7 @@ class _EntryReader:
             else:
                 self._add_event(event)
                 self._count_work(5)
-        self._add_outcomes(applied.outcomes)
+        self._add_outcomes(applied)
         return self._changes + last
 
     def _count_work(self, work: int) -> None:
@@ -195,17 +201,48 @@ class _EntryReader:
                 )
             )
 
-    def _add_outcomes(self, outcomes: Sequence[events.Finished]) -> None:
+    def _add_outcomes(self, applied: Applied) -> None:
         groups: dict[object, list[Any] | None] = {}
+        for start in range(0, len(applied.outcomes), _OUTCOMES_PER_STEP):
+            outcomes = applied.outcomes[start : start + _OUTCOMES_PER_STEP]
+            self._add_to_groups(groups, outcomes, applied.index, applied.wall_at_ms)
+            self._count_work(len(outcomes))
+
+    def _add_to_groups(
+        self,
+        groups: dict[object, list[Any] | None],
+        outcomes: Sequence[events.Finished],
+        index: int,
+        at_ms: int,
+    ) -> None:
+        """Add a row for each task. This runs for every task on every node, so it avoids calls."""
+        read_payload, durable = self._machine.payloads.payload, self._durable
+        label = queue = state = rows = None
+        ttl_ms = 0
         for task, lease, payload_bytes in outcomes:
-            extras, label = task.extras, task.label
-            ttl_ms = 0 if extras is None else extras.options.result_ttl_ms
-            key = (label.name, label.is_call, task.queue, task.state, ttl_ms)
-            if key not in groups:
-                groups[key] = self._new_group(task, ttl_ms)
-            if (rows := groups[key]) is None:
+            extras = task.extras
+            is_like_previous = task.label is label and task.queue == queue and task.state is state
+            if not is_like_previous or ttl_ms or extras is not None:
+                label, queue, state = task.label, task.queue, task.state
+                ttl_ms = 0 if extras is None else extras.options.result_ttl_ms
+                key = (label.name, label.is_call, queue, state, ttl_ms)
+                if key not in groups:
+                    groups[key] = self._new_group(task, ttl_ms)
+                rows = groups[key]
+            if rows is None:
                 continue
-            call = self._call(task, payload_bytes)
+            call: bytes | CallSummary
+            try:
+                if not task.label.name or not 0 < payload_bytes <= _PAYLOAD_BYTES_MAX:
+                    call = size_summary(payload_bytes)
+                elif payload_bytes <= _RAW_PAYLOAD_BYTES_MAX:
+                    call = read_payload(task.sequence, task.id, task.payload_crc)
+                else:
+                    call = summary_of(read_payload(task.sequence, task.id, task.payload_crc))
+                    self._count_work(payload_bytes // 1_000)
+            except CorruptRecord as error:  # The queue no longer needs this payload.
+                _log.error("finished_payload_damaged", extra={"reason": error.message})
+                call = size_summary(payload_bytes)
             if (
                 lease is not None
                 and extras is None
@@ -214,7 +251,7 @@ class _EntryReader:
                 and task.priority == limits.PRIORITY_DEFAULT
                 and task.not_before_at_ms == task.enqueued_at_ms
                 and not task.attempts_max
-                and task.sequence not in self._durable
+                and task.sequence not in durable
             ):
                 due_at_ms, details = task.enqueued_at_ms, None
             else:
@@ -224,9 +261,8 @@ class _EntryReader:
             )
             rows.append((
                 task.sequence, task.id, task.enqueued_at_ms, due_at_ms, began_at_ms, worker,
-                task.token, call, task.result, details,
+                task.token, call, task.result, details, index, at_ms,
             ))  # fmt: skip
-            self._count_work(1 + payload_bytes // 1_000)
 
     def _new_group(self, task: TaskRecord, ttl_ms: int) -> list[Any] | None:
         """Start a task's group of outcomes and return its rows, or None if it is not recorded."""
@@ -239,16 +275,6 @@ class _EntryReader:
         )
         self._changes.append(group)
         return group.rows
-
-    def _call(self, task: TaskRecord, payload_bytes: int) -> bytes | CallSummary:
-        if task.label.name and 0 < payload_bytes <= limits.SUMMARIZED_PAYLOAD_BYTES_MAX:
-            try:
-                payload = self._machine.payloads.payload(task.sequence, task.id, task.payload_crc)
-            except CorruptRecord as error:  # The queue no longer needs this payload.
-                _log.error("finished_payload_damaged", extra={"reason": error.message})
-            else:
-                return payload if payload_bytes <= _RAW_PAYLOAD_BYTES_MAX else summary_of(payload)
-        return size_summary(payload_bytes)
 
     def _details(self, task: TaskRecord) -> bytes:
         self._count_work(10)

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import msgspec
 
-from raftq.history import database
+from raftq.history import blocks, database
+from raftq.history.workflows import NEWEST
 from raftq.protocol.history import Gap
 from raftq.selftest.chaos.harness.nodes import ChaosNode
 from raftq.selftest.observations import NodeHistory, RecordedOutcome
@@ -47,6 +48,8 @@ def read_history(node: ChaosNode) -> NodeHistory:
         status = database.read_status(db)
         rows = db.execute("SELECT id, state, result FROM tasks JOIN kinds USING (kind)")
         outcomes = [RecordedOutcome(*row) for row in rows]
+        packed = blocks.ascending(db, 0, NEWEST)
+        outcomes += [RecordedOutcome(row.id, row.state, row.result) for row in packed]
     gaps = [Gap(each.from_ms, each.until_ms) for each in status.gaps]
     if status.trimmed_until_ms:
         gaps.append(Gap(0, status.trimmed_until_ms))

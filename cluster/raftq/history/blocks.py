@@ -1,0 +1,406 @@
+"""Stores plain tasks that finished in the same second in one row of `blocks`, instead of many.
+
+A plain task is done after one attempt, has no options, and no other table refers to it. Blocks are
+never updated. Before anything changes such a task or refers to it, `unpack` replaces its block with
+ordinary rows. Peers and backups receive only rows. See docs/decisions/0048-history-blocks.md.
+
+The ids in a block share a prefix, and its sequence numbers share a *segment*. An index on the
+bounds of the blocks therefore finds a task after a short scan, even where blocks overlap.
+"""
+
+import sqlite3
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from heapq import heappop, heappush
+from math import ceil
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from google_crc32c import extend as extend_crc32c
+from msgspec import Struct
+
+from raftq.history.call_columns import CallColumns, Needle, compact, value_at
+from raftq.history.database import ROW_BYTES, Damaged, checksum
+from raftq.history.messages import OutcomeRow, encode
+from raftq.protocol import limits
+from raftq.protocol.search.query import NAMES_SEPARATOR, TextQuery, fold
+
+TASKS_MIN: Final = 8
+_TASKS_MAX: Final = 256
+_RESULT_BYTES_MAX: Final = 2 * limits.KIB
+_REFERENCES_MAX: Final = 2_000
+_ID_BYTES: Final = 16
+_PREFIX_BYTES: Final = 4
+"""The UUIDv7s of 65 seconds share this many bytes. Tasks with random ids get rows."""
+_SEGMENT_MASK: Final = 0xFFFF
+"""The bits in which the sequence numbers of a block can differ."""
+_NEARBY_REFERENCES: Final = (
+    "SELECT id FROM attempts WHERE id BETWEEN :first AND :last UNION ALL "
+    "SELECT id FROM members WHERE id BETWEEN :first AND :last UNION ALL "
+    f"SELECT id FROM ticks WHERE id BETWEEN :first AND :last LIMIT {_REFERENCES_MAX}"
+)
+_FROM: Final = "FROM blocks CROSS JOIN kinds USING (kind)"
+
+
+class StoredTask(NamedTuple):
+    """A task with its kind, as a page of rows has it."""
+
+    name: str
+    queue: str
+    state: str
+    sequence: int
+    id: bytes
+    idx: int
+    finished: int
+    crc: int
+    call: str
+    details: bytes | None
+    result: bytes | None
+    enqueued: int
+    result_until: int
+    began: int
+    worker: str
+    token: int
+    attempts_max: int
+    is_call: int
+    attempts: int = 1
+    own_id: str | None = None
+    error_group: str | None = None
+    keys: str | None = None
+    error: str | None = None
+
+
+TASK_COLUMNS: Final = ", ".join(StoredTask._fields[3:])
+_TASK_VALUES: Final = ", ".join(["?" for _ in StoredTask._fields[3:]])
+INSERT_ROW: Final = f"INSERT INTO tasks (kind, {TASK_COLUMNS}) VALUES (?, {_TASK_VALUES})"
+"""Its parameters are a kind and a `StoredTask` without its first three fields."""
+
+
+class Shared(NamedTuple):
+    """What all tasks of a block have in common."""
+
+    kind: int
+    result_ttl_ms: int
+    attempts_max: int
+    is_call: int
+
+
+class Selection(NamedTuple):
+    """The tasks that a search wants, apart from its text."""
+
+    condition: str
+    """An SQL condition on the kind."""
+    parameters: Sequence[object]
+    since_ms: int
+    until_ms: int
+
+
+class _Searched(Struct, array_like=True, gc=False):
+    """The columns that a search by text reads of every block."""
+
+    workers: list[str]
+    calls: CallColumns
+
+
+class _Others(Struct, array_like=True, gc=False):
+    sequences: list[int]
+    results: list[bytes | None]
+    enqueued: list[int]
+    began: list[int]
+    tokens: list[int]
+    indexes: list[int]
+    finished: list[int]
+
+
+_decode_searched: Final = msgspec.msgpack.Decoder(_Searched).decode
+_decode_others: Final = msgspec.msgpack.Decoder(_Others).decode
+
+# ---------------------------------------------------------------- writing
+
+
+class NewBlock:
+    """Done tasks of one kind, as columns."""
+
+    def __init__(self, rows: list[OutcomeRow]) -> None:
+        self.rows = rows
+        (
+            self.sequences, self.ids, self.enqueued, _, self.began, self.workers, self.tokens,
+            self.calls, self.results, self.details, self.indexes, self.finished,
+        ) = zip(*rows, strict=True)  # fmt: skip
+        self.bounds = _bounds(self.sequences, self.ids, self.indexes, self.finished)
+
+    def is_uniform(self) -> bool:
+        """Return whether all tasks have the same `_place`, at a fraction of its cost."""
+        last, first, last_id, first_id = self.bounds[:4]
+        return (
+            last | _SEGMENT_MASK == first | _SEGMENT_MASK
+            and last_id[:_PREFIX_BYTES] == first_id[:_PREFIX_BYTES]
+            and not any(self.details)
+            and max(map(len, filter(None, self.results)), default=0) <= _RESULT_BYTES_MAX
+        )
+
+    def referenced_ids(self, db: sqlite3.Connection) -> set[bytes]:
+        """Return the ids that occur in other tables, or all ids if that takes long to find out."""
+        last_id, first_id = self.bounds[2:4]
+        nearby = db.execute(_NEARBY_REFERENCES, {"first": first_id, "last": last_id}).fetchall()
+        if len(nearby) == _REFERENCES_MAX:
+            return {*self.ids}
+        return {task_id for (task_id,) in nearby}.intersection(self.ids) if nearby else set()
+
+    def insert(self, db: sqlite3.Connection, shared: Shared, calls: CallColumns) -> int:
+        """Store the block, and return its size."""
+        columns = self.enqueued, self.began, self.tokens, self.indexes, self.finished
+        others = _Others([*self.sequences], [*self.results], *map(compact, columns))
+        content = (
+            b"".join(self.ids),
+            encode(_Searched(compact(self.workers), calls)),
+            encode(others),
+        )
+        size = ROW_BYTES + sum(map(len, content))
+        kind, result_ttl_ms, attempts_max, is_call = shared
+        row = (
+            *(*self.bounds, kind, max(self.finished) + result_ttl_ms, attempts_max, is_call),
+            *(size, _checksum(content), *content),
+        )
+        db.execute(f"INSERT INTO blocks VALUES ({', '.join('?' * len(row))})", row)
+        return size
+
+
+def split(
+    db: sqlite3.Connection, rows: list[OutcomeRow]
+) -> tuple[list[NewBlock], list[OutcomeRow]]:
+    """Divide done tasks of one kind into blocks and the tasks that need rows."""
+    if len(rows) < TASKS_MIN:
+        return [], rows
+    groups: list[list[OutcomeRow]]
+    if len(rows) > _TASKS_MAX:
+        size = ceil(len(rows) / ceil(len(rows) / _TASKS_MAX))
+        groups, rest = [rows[at : at + size] for at in range(0, len(rows), size)], []
+    elif not (block := NewBlock(rows)).is_uniform():
+        by_place: defaultdict[object, list[OutcomeRow]] = defaultdict(list)
+        for row in rows:
+            by_place[_place(row)].append(row)
+        rest = by_place.pop(None, [])
+        groups = [*by_place.values()]
+    elif referenced := block.referenced_ids(db):
+        rest = [row for row in rows if row[1] in referenced]
+        groups = [[row for row in rows if row[1] not in referenced]]
+    else:
+        return [block], []
+    new_blocks: list[NewBlock] = []
+    for group in groups:
+        packed, unpacked = split(db, group)
+        new_blocks += packed
+        rest += unpacked
+    return new_blocks, rest
+
+
+def _place(row: OutcomeRow) -> tuple[int, bytes] | None:
+    """Return what a task must share with the others in a block, or None if it needs a row."""
+    sequence, task_id, *_, result, details, _, _ = row
+    if details or len(result or b"") > _RESULT_BYTES_MAX:
+        return None
+    return sequence | _SEGMENT_MASK, task_id[:_PREFIX_BYTES]
+
+
+def _bounds(*columns: Sequence[Any]) -> tuple[Any, ...]:
+    """Return the largest and smallest value of each column, and the length of the first."""
+    return *(bound(column) for column in columns for bound in (max, min)), len(columns[0])
+
+
+def _checksum(content: Iterable[bytes]) -> int:
+    value = 0
+    for part in content:
+        value = extend_crc32c(value, part)
+    return value
+
+
+def unpack(db: sqlite3.Connection, task_id: bytes) -> None:
+    """Replace the blocks that have a task with rows."""
+    for block in _blocks_with(db, task_id):
+        rows, kind = block.rows(), block.shared.kind
+        db.executemany(INSERT_ROW, [(kind, *row[3:]) for row in rows])
+        db.execute("DELETE FROM blocks WHERE sequence = ?", (max(block.sequences),))
+        size = sum(ROW_BYTES + len(row.call) + len(row.result or b"") for row in rows)
+        update = "UPDATE kinds SET bytes = bytes + ? WHERE kind = ?"
+        db.execute(update, (size - block.size_bytes, kind))
+
+
+# ---------------------------------------------------------------- reading
+
+
+class StoredBlock:
+    """A stored block, which is named by its last sequence number. Damage raises `Damaged`."""
+
+    def __init__(self, db: sqlite3.Connection, last: int) -> None:
+        stored = db.execute(
+            f"SELECT blocks.*, name, queue, state {_FROM} WHERE sequence = ?", (last,)
+        ).fetchone()
+        if stored is None:
+            raise Damaged(f"block {last} does not match its kind or an index")
+        *bounds, kind, until_ms, attempts_max, is_call, size, crc = stored[:-6]
+        content = ids, searched, others = stored[-6:-3]
+        if {*map(type, content)} != {bytes} or _checksum(content) != crc:
+            raise Damaged(f"block {last} does not match its checksum")
+        self._searched, self._others = _decode_searched(searched), _decode_others(others)
+        self.ids = [ids[at : at + _ID_BYTES] for at in range(0, len(ids), _ID_BYTES)]
+        self.sequences, finished = self._others.sequences, self._others.finished
+        if (*bounds,) != _bounds(self.sequences, self.ids, self._others.indexes, finished):
+            raise Damaged(f"block {last} does not match its bounds")
+        self.size_bytes: int = size
+        self.shared = Shared(kind, until_ms - max(finished), attempts_max, is_call)
+        self._name_queue_state = stored[-3:]
+
+    def row(self, at: int) -> StoredTask:
+        shared, others, calls = self.shared, self._others, self._searched.calls
+        task_id, result = self.ids[at], others.results[at]
+        names, finished = value_at(calls.names, at), value_at(others.finished, at)
+        name, queue, state = self._name_queue_state
+        return StoredTask(
+            name=name,
+            queue=queue,
+            state=state,
+            sequence=self.sequences[at],
+            id=task_id,
+            idx=value_at(others.indexes, at),
+            finished=finished,
+            crc=checksum(task_id, result),
+            call=calls.text(at),
+            details=None,
+            result=result,
+            enqueued=value_at(others.enqueued, at),
+            result_until=finished + shared.result_ttl_ms,
+            began=value_at(others.began, at),
+            worker=value_at(self._searched.workers, at),
+            token=value_at(others.tokens, at),
+            attempts_max=shared.attempts_max,
+            is_call=shared.is_call,
+            keys=NAMES_SEPARATOR + names if names else None,
+        )
+
+    def rows(self) -> list[StoredTask]:
+        return [*map(self.row, range(len(self.ids)))]
+
+
+def _blocks_with(
+    db: sqlite3.Connection, task_id: bytes, condition: str = "1", parameters: Sequence[object] = ()
+) -> list[StoredBlock]:
+    highest = task_id[:_PREFIX_BYTES].ljust(_ID_BYTES, b"\xff")
+    numbers = db.execute(
+        "SELECT sequence FROM blocks INDEXED BY blocks_by_id CROSS JOIN kinds USING (kind) "
+        f"WHERE last_id BETWEEN ? AND ? AND first_id <= ? AND instr(ids, ?) AND {condition}",
+        (task_id, highest, task_id, task_id, *parameters),
+    )
+    candidates = [StoredBlock(db, last) for (last,) in numbers.fetchall()]
+    return [block for block in candidates if task_id in block.ids]
+
+
+def with_id(
+    db: sqlite3.Connection, task_id: bytes, condition: str = "1", parameters: Sequence[object] = ()
+) -> list[StoredTask]:
+    """Return the tasks with an id, in the blocks that meet a condition."""
+    return [
+        block.row(at)
+        for block in _blocks_with(db, task_id, condition, parameters)
+        for at, other_id in enumerate(block.ids)
+        if other_id == task_id
+    ]
+
+
+def last_below(db: sqlite3.Connection, before: int) -> int:
+    """Return a bound below `before` on the sequence numbers in blocks, or 0 if there are none."""
+    (first,) = db.execute("SELECT max(first) FROM blocks WHERE first < ?", (before,)).fetchone()
+    return 0 if first is None else min(first | _SEGMENT_MASK, before - 1)
+
+
+def first_above(db: sqlite3.Connection, after: int) -> int | None:
+    """Return a bound above `after` on the sequence numbers in blocks, if there are any."""
+    (last,) = db.execute("SELECT min(sequence) FROM blocks WHERE sequence > ?", (after,)).fetchone()
+    return None if last is None else max(last & ~_SEGMENT_MASK, after + 1)
+
+
+def sequences_between(db: sqlite3.Connection, low: int, high: int) -> set[int]:
+    """Return the sequence numbers in the blocks that overlap a range."""
+    select = "SELECT sequence FROM blocks WHERE sequence BETWEEN ? AND ? AND first <= ?"
+    numbers = db.execute(select, (low, high | _SEGMENT_MASK, high)).fetchall()
+    return {sequence for (last,) in numbers for sequence in StoredBlock(db, last).sequences}
+
+
+def ascending(
+    db: sqlite3.Connection, low: int, high: int, indexes: range = range(2**63 - 1)
+) -> Iterator[StoredTask]:
+    """Yield the tasks from `low` to `high` that a range of log entries finished."""
+    cursor = db.execute(
+        "SELECT first, sequence FROM blocks INDEXED BY blocks_by_first WHERE first BETWEEN ? AND ? "
+        "AND sequence >= ? AND idx >= ? AND first_idx < ? ORDER BY first",
+        (low & ~_SEGMENT_MASK, high, low, indexes.start, indexes.stop),
+    )
+    starts = ((first, last, None) for first, last in cursor)
+    return (row for row in _in_order(db, starts, range(low, high + 1), 1) if row.idx in indexes)
+
+
+def descending(
+    db: sqlite3.Connection, low: int, high: int, selection: Selection, query: TextQuery
+) -> Iterator[StoredTask]:
+    """Yield the selected tasks from `high` to `low` that may match a text."""
+    condition, parameters, since_ms, until_ms = selection
+    # With the index by kind, SQLite would sort the contents of the blocks in memory.
+    cursor = db.execute(
+        f"SELECT sequence, name, count, {'searched' if query.terms else 'NULL'} "
+        "FROM blocks NOT INDEXED CROSS JOIN kinds USING (kind) "
+        "WHERE sequence BETWEEN ? AND ? AND first <= ? AND finished >= ? AND first_finished <= ? "
+        f"AND {condition} ORDER BY sequence DESC",
+        (low, high | _SEGMENT_MASK, high, since_ms, until_ms, *parameters),
+    )
+    candidates_in = _text_filter(query)
+    starts = ((last, last, candidates_in(*columns)) for last, *columns in cursor)
+    rows = _in_order(db, starts, range(low, high + 1), -1)
+    return (row for row in rows if since_ms <= row.finished <= until_ms)
+
+
+def _text_filter(query: TextQuery) -> Callable[..., set[int] | None]:
+    """Return a function for the positions in a block that may match, where None means all."""
+    # The name in `name=value` must occur too, and one parameter name decides for a whole block.
+    names = [term._replace(value=term.name, is_syntax=True) for term in query.terms if term.name]
+    needles = [(term, Needle.of(term)) for term in [*names, *query.terms]]
+
+    def candidates_in(name: str, count: int, stored: bytes | None) -> set[int] | None:
+        if stored is None:
+            return None
+        searched, positions = _decode_searched(stored), {*range(count)}
+        for term, needle in needles:
+            if positions and needle.shown not in fold(name):
+                found, pattern = searched.calls.find(needle, count), term.worker_pattern
+                workers = {*searched.workers} if pattern is not None else ()
+                if named := {name for name in workers if pattern and pattern.search(fold(name))}:
+                    found.update(at for at in positions if value_at(searched.workers, at) in named)
+                positions &= found
+        return positions
+
+    return candidates_in
+
+
+def _in_order(
+    db: sqlite3.Connection,
+    starts: Iterable[tuple[int, int, set[int] | None]],
+    wanted: range,
+    sign: int,
+) -> Iterator[StoredTask]:
+    """Merge blocks by `sign * sequence`, and load each only when its tasks are next.
+
+    `starts` has, in that order, each block's earliest sequence number, its last one, and the
+    positions to yield or None for all.
+    """
+    heap: list[tuple[int, int, int, Any]] = []
+    for start, last, positions in starts:
+        while heap and heap[0][0] < sign * start:
+            *_, at, block = heappop(heap)
+            yield block.row(at)
+        if positions is None or positions:
+            block = StoredBlock(db, last)
+            for at in positions or range(len(block.ids)):
+                if block.sequences[at] in wanted:
+                    heappush(heap, (sign * block.sequences[at], last, at, block))
+    while heap:
+        *_, at, block = heappop(heap)
+        yield block.row(at)

@@ -1,0 +1,313 @@
+"""A history that packs tasks into blocks gives the same answers as one with a row for each task.
+
+`python -m tests.unit.history.test_blocks COUNT` tries more seeds than the test does.
+"""
+
+import sys
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import pytest
+from msgspec import Raw, msgpack, structs
+from tests.support.fakes.recorded_history import KEPT_MS, OpenStore, Recording
+from tests.support.real_nodes.history import payload
+from tests.support.state_machine.machines import task_id
+
+from raftq.history import blocks, call_columns, database, tasks, transfer
+from raftq.history.messages import GetPage, IndexGap, encode
+from raftq.history.trimming import Trimmer
+from raftq.protocol import history
+from raftq.protocol.commands import Ack, AckItem, Enqueue, Fail, FailItem, Lease
+from raftq.protocol.history import AttemptReport, Erase, ReportAttempts
+from raftq.protocol.limits import DAY_MS
+from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.search.query import TextQuery
+from raftq.protocol.wire.envelope import Envelope, Extras, call_payload, packed
+from raftq.protocol.wire.summaries import summary_of
+
+WORDS = ["Ada", "ada lovelace", "order-17", "it's", "a\nda", "\x12" + "34", "x" * 499, "\n17", ""]
+FOREIGN = ["Straße", "Привет", "é" * 600]
+VALUES = {
+    "strings": WORDS,
+    "bytes": [*(x.encode() for x in WORDS), b"caf\xc9 \xb5", b"\xab" * 256],
+    "foreign": WORDS + FOREIGN,
+    "numbers": [17, -17, 170, 1234, 17.0, 1e16, True, None],
+    "nested": [{"order": 17}, ["Ada", b"\xff"], 17],
+}
+TEXTS = [
+    *["ada", "da", "nda", '"ada lovelace"', "17", "34", "1234", "order=17", "order 17", "to=ada"],
+    *["none", "1e+16", "привет", "café", "μ", "it's", "mail(17", r"\xab", "xab", "a", "b", "b'ada"],
+    *["xx…", "mail", "web-1", "web-1 ada", "order", "hunter2", "bytes", "missing", "***"],
+    *["-17", "17.0", "170"],
+]
+
+
+class RowStore(OpenStore):
+    """The reference, which never makes a block."""
+
+    def write(self, batch):
+        with patch.object(blocks, "TASKS_MIN", 2**62):
+            super().write(batch)
+
+
+def calls_of(random, count):
+    """Return payloads that mostly have the same parameters."""
+    pools = random.choices([*VALUES.values()], [3, 3, 1, 3, 1], k=random.randrange(4))
+    keywords = ["to"] * (bool(pools) and random.random() < 0.3)
+    extras = Extras(names=random.choice(["", "order data"]), headers={"key": "hunter2"})
+    odd = [payload("mail", "hunter2", secret=[0]), payload("mail", 1, other=2), b"hunter2"]
+    calls = []
+    for _ in range(count):
+        values = [Raw(msgpack.encode(random.choice(pool))) for pool in pools]
+        named = {keyword: values.pop() for keyword in keywords}
+        calls.append(packed(Envelope(1, "mail", values, named, extras)))
+    if random.random() < 0.2:
+        calls[random.randrange(count)] = random.choice(odd)
+    return calls
+
+
+class Workload:
+    """Tasks that finish out of order, and everything that can refer to them afterwards."""
+
+    def __init__(self, seed):
+        self.random, self.recording = Random(seed), Recording()
+        self.ids, self.acked, self.reported = [], [], set()
+
+    def run(self, steps):
+        """Return new batches of several entries each."""
+        random, recording = self.random, self.recording
+        batches = []
+        for _ in range(steps):
+            recording.batches.clear()
+            recording.apply(wall_ms=random.choice([1, 1, 1_000, 70_000]))
+            queue = random.choice("ab")
+            self._enqueue(queue)
+            for _ in range(random.randrange(4)):
+                self._settle(queue)
+            self._refer()
+            entries = [x for each in recording.batches for x in msgpack.decode(each.entries)]
+            first, last = recording.batches[0], recording.batches[-1]
+            batches.append(structs.replace(last, after=first.after, entries=Raw(encode(entries))))
+        return batches
+
+    def _enqueue(self, queue):
+        random, new = self.random, []
+        for call in calls_of(random, random.randrange(10, 40)):
+            prefix = random.choices([0, 1, random.getrandbits(32)], [30, 10, 1])[0]
+            self.ids.append(task_id(prefix << 96 | random.getrandbits(64)))
+            options = TaskOptions(result_ttl_ms=DAY_MS) if random.random() < 0.05 else None
+            new.append(NewTask(self.ids[-1], call, options=options))
+        self.recording.apply(Enqueue(queue, new))
+
+    def _settle(self, queue):
+        random, recording = self.random, self.recording
+        worker = random.choice(["web-1", "web-12"])
+        request = Lease([queue], 25, DAY_MS // 24, worker, f"lease-{recording.index}")
+        if leases := [*recording.one(request).leases]:
+            random.shuffle(leases)
+            if random.random() < 0.3:
+                recording.apply(Fail([FailItem(leases.pop().token, "KeyError: ada")]))
+            if leases and random.random() < 0.2:
+                self._report(leases[0], run_ms=None)
+            results = [None, b"", b"sent", random.randbytes(3), bytes(3_000)]
+            for half in filter(None, (leases[::2], leases[1::2])):
+                chosen = random.choices(results, [9, 9, 9, 9, 1], k=len(half))
+                items = [AckItem(x.token, result) for x, result in zip(half, chosen, strict=True)]
+                recording.apply(Ack(items), wall_ms=random.choice([0, 3]))
+            self.acked += leases
+
+    def _report(self, lease, run_ms):
+        """As with real workers, a lease gets one report, and an error follows the ack."""
+        if lease.token not in self.reported:
+            self.reported.add(lease.token)
+            report = AttemptReport(
+                lease.task_id, lease.token, lease.queue, "log", run_ms, "OSError"
+            )
+            self.recording.apply(ReportAttempts([report]))
+
+    def _refer(self):
+        if not self.acked:
+            return
+        lease = self.random.choice(self.acked)
+        match self.random.randrange(8):
+            case 0:
+                self.recording.apply(Erase(lease.task_id))
+            case 1:
+                self._report(lease, run_ms=5)
+            case 2:
+                self.ids.append(task_id(len(self.ids)))
+                options = TaskOptions(
+                    depends_on=[self.random.choice([lease.task_id, self.ids[-2]])]
+                )
+                child = NewTask(self.ids[-1], payload("child"), options=options)
+                self.recording.apply(Enqueue("a", [child]))
+
+
+def found(store, count_max=1_000, **where):
+    shown, before = [], 0
+    while before is not None:
+        page = store.ask(history.SearchCall(before=before, count_max=count_max, **where))
+        shown, before = shown + page.tasks, page.next_before
+    return shown
+
+
+def copied_tasks(store, after, through):
+    rows, cursor = [], (0, 0)
+    while cursor is not None:
+        page = store.ask(GetPage(after, through, cursor))
+        rows, cursor = rows + (page.rows if page.table == "tasks" else []), page.next_cursor
+    return rows
+
+
+def assert_same_answers(store, reference, workload, texts=TEXTS[:3]):
+    random, through = workload.random, reference.status.through
+    times = sorted(task.finished_at_ms for task in found(reference)) or [1]
+    ids = random.sample(workload.ids, 25)
+    searches = [{"text": text} for text in [*texts, *(x.hex() for x in ids[:5])]]
+    searches += [{"count_max": 17}, {"queue": "b", "name": "mail"}, {"scope": ["a*"]}]
+    searches += [{"states": ["done"]}, {"states": ["failed"]}, {"error_group": "OSError"}]
+    searches += [{key: random.choice(times)} for key in ("since_ms", "until_ms") * 2]
+    for where in searches:
+        assert found(store, **where) == found(reference, **where), where
+    calls = [kind(x) for x in ids for kind in (history.RecordCall, history.WorkflowCall)]
+    for call in [*calls, history.StatisticsCall(history.Span.WEEK), history.WorkflowsCall()]:
+        assert store.ask(call) == reference.ask(call), call
+    for bounds in [(0, through), sorted(random.sample(range(through), 2))]:
+        assert copied_tasks(store, *bounds) == copied_tasks(reference, *bounds), bounds
+    counted = store.db.execute("SELECT kind, bytes FROM kinds").fetchall()
+    Trimmer(store.db)._recount()
+    assert store.db.execute("SELECT kind, bytes FROM kinds").fetchall() == counted
+    store.check()
+
+
+def block_count(store):
+    return store.db.execute("SELECT count(*) FROM blocks").fetchone()[0]
+
+
+def compare(seed, directory):
+    workload = Workload(seed)
+    store, gappy = OpenStore(directory / "blocks"), OpenStore(directory / "gaps")
+    reference = RowStore(directory / "rows")
+    stores = (store, gappy, reference)
+    with (
+        closing(store.db),
+        closing(gappy.db),
+        closing(reference.db),
+        patch.object(blocks, "_SEGMENT_MASK", 0x7F),
+        patch.object(blocks, "_TASKS_MAX", 30),
+        patch.object(tasks, "_WINDOW", 100),
+        patch.object(tasks, "_CANDIDATES_MAX", 40),
+        patch.object(transfer, "_WINDOW", 150),
+        patch.object(transfer, "_PAGE_BYTES", 20_000),
+    ):
+        for each in stores:
+            each.db.execute("PRAGMA synchronous = OFF")
+        batches = workload.run(12)
+        workload.recording.apply(wall_ms=3 * DAY_MS)
+        batches.append(workload.recording.batches[-1])
+        batches += workload.run(12)
+        for batch in batches:
+            is_lost = batch is not batches[-1] and workload.random.random() < 0.3
+            for each in (store, reference) if is_lost else stores:
+                each.write(batch)
+        assert block_count(store) and not block_count(reference)
+        assert_same_answers(store, reference, workload, TEXTS)
+
+        for gap in [*gappy.status.gaps]:
+            gappy.fill(gap, store)
+        gappy.fill(IndexGap(0, store.status.through, 0, 0), store)  # Copying is idempotent.
+        assert_same_answers(gappy, reference, workload)
+
+        before = len(found(reference))
+        workload.recording.batches.clear()
+        workload.recording.apply(wall_ms=KEPT_MS - DAY_MS)
+        for each in stores:
+            each.catch_up(workload.recording)
+        assert 0 < len(found(reference)) < before
+        for each in (store, gappy):
+            assert_same_answers(each, reference, workload)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_blocks_and_rows_give_the_same_answers_also_after_copies_and_retention(seed, tmp_path):
+    compare(seed, tmp_path)
+
+
+def test_columns_show_and_find_the_calls_as_their_summaries_do():
+    random, columnar = Random(0), 0
+    for _ in range(60):
+        calls = calls_of(random, 8)
+        if (columns := call_columns.from_payloads(calls)) is None:
+            continue
+        columnar += 1
+        for at, (text, _, names) in enumerate(map(summary_of, calls)):
+            assert columns.text(at) == text
+            task = history.TaskSummary(b"", 1, None, "a", "done", text, 1, 0, None, 0, None, "")
+            for query in map(TextQuery, TEXTS):
+                if query.matches(task, names, ""):
+                    for needle in map(call_columns.Needle.of, query.terms):
+                        assert at in columns.find(needle, len(calls)), (text, needle)
+    assert columnar > 20
+
+
+def test_long_calls_are_truncated_as_their_summaries_are():
+    assert call_columns.from_payloads([payload("mail", *[b"\xff" * 200] * 5)] * 8) is None
+
+
+def finish_calls(recording, calls):
+    recording.apply(Enqueue("a", [NewTask(task_id(x), call) for x, call in enumerate(calls, 1)]))
+    recording.apply(Ack([AckItem(x.token) for x in recording.lease(count=len(calls))]))
+
+
+def stored_bytes(store):
+    return b"".join(path.read_bytes() for path in store.directory.iterdir())
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        payload("mail", "hunter2", secret=[0]),
+        payload("mail", key=b"hunter2", secret=["key"]),
+        payload("mail", "x" * 500 + "hunter2"),
+        call_payload("mail", ["ada"], {}, headers={"authorization": "hunter2"}),
+        packed(Envelope(1, "mail", [Raw(encode(b"hunter2"))], {}, Extras(serializer="pickle"))),
+    ],
+    ids=["secret", "secret keyword", "long argument", "header", "other serializer"],
+)
+@pytest.mark.parametrize("others", [0, 9])
+def test_a_block_does_not_store_what_a_record_hides(recording, open_store, call, others):
+    finish_calls(recording, [payload("mail", "ada")] * others + [call] * (10 - others))
+    store = open_store().catch_up(recording)
+    assert block_count(store) == 1 and b"hunter2" not in stored_bytes(store)
+
+
+def test_an_erasure_removes_one_task_of_a_block_from_the_files(recording, open_store):
+    finish_calls(recording, [payload("mail", f"person{x}@example " * 20) for x in range(1, 100)])
+    store = open_store().catch_up(recording)
+    assert block_count(store) == 1 and b"person50@" in stored_bytes(store)
+    recording.apply(Erase(task_id(50)))
+    assert store.catch_up(recording).numbers() == [*range(1, 50), *range(51, 100)]
+    assert b"person50@" not in stored_bytes(store)
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["ids = zeroblob(160)", "searched = x'90'", "others = 'text'", "last_id = first_id", "idx = 1"],
+)
+def test_a_damaged_block_is_recognized(recording, open_store, change):
+    recording.finish(range(1, 11))
+    store = open_store().catch_up(recording)
+    store.db.execute(f"UPDATE blocks SET {change}")
+    for read in (store.check, store.numbers):
+        with pytest.raises(database.Damaged):
+            read()
+
+
+if __name__ == "__main__":
+    for number in range(int(sys.argv[1])):
+        with TemporaryDirectory() as name:
+            print(f"seed {number}", flush=True)
+            compare(number, Path(name))
