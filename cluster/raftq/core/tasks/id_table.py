@@ -11,9 +11,8 @@ choose colliding ids, and no reply depends on the layout of the table.
 """
 
 from array import array
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from struct import Struct
 from typing import Final
 
 _HASH_MASK: Final = 2**24 - 1
@@ -28,27 +27,27 @@ RECORDS_PER_BUCKET: Final = 64
 """The average load at which a bucket is added. A higher load costs time, a lower one memory."""
 _SHRINK: Final = 4
 """A bucket is removed when the load falls below the maximum divided by this factor."""
-_PARTITIONS: Final = 256
+_STAGED: Final = Struct("<qQ")
+"""A whole hash and a sequence number."""
+_STAGED_FIELDS: Final = Struct("<HB5xQ")
+"""The same bytes, read as the hash bits for the record, the tag and the sequence number."""
 
 
 class StagedIds:
-    """The hashes and sequence numbers of many ids, partitioned by the low bits of the hash.
+    """The hashes and sequence numbers of many ids, partitioned by the lowest byte of the hash.
 
     Adding an id to a large table takes most of its time in cache misses. The ids of one partition
-    fall into few buckets, so filling a table partition by partition is more than twice as fast.
+    fall into few buckets, so filling a table partition by partition is faster.
     """
 
     def __init__(self) -> None:
-        self.partitions: dict[int, array[int]] = defaultdict(partial(array, "q"))
-        """In each, a hash and its sequence number alternate."""
+        self.partitions = [bytearray() for _ in range(256)]
         self.count = 0
 
     def add(self, sequences: Sequence[int], task_ids: Sequence[bytes]) -> None:
         partitions = self.partitions
-        for sequence, number in zip(sequences, map(hash, task_ids), strict=True):
-            partition = partitions[number % _PARTITIONS]
-            partition.append(number)
-            partition.append(sequence)
+        for staged in map(_STAGED.pack, map(hash, task_ids), sequences):
+            partitions[staged[0]] += staged
         self.count += len(sequences)
 
 
@@ -96,20 +95,21 @@ class IdTable:
         all_records = self._records = [array("Q") for _ in range(buckets)]
         mask = self._mask = (1 << (buckets - 1).bit_length()) - 1
         while staged.partitions:
-            _, partition = staged.partitions.popitem()
-            numbers, sequences = partition[::2].tolist(), partition[1::2]
-            are_distinct = len(set(numbers)) == len(numbers)
-            if not are_distinct and len(set(map(id_of, sequences))) < len(sequences):
-                raise ValueError("the snapshot contains a task id twice")
-            for number, sequence in zip(numbers, sequences, strict=True):
-                low = number & _HASH_MASK
-                bucket = low & mask
+            partition = staged.partitions.pop()
+            words = memoryview(partition).cast("Q")
+            count = len(words) // 2
+            if len(set(words[::2])) < count:  # Different ids may have the same hash.
+                task_ids = {id_of(sequence) for _, sequence in _STAGED.iter_unpack(partition)}
+                if len(task_ids) < count:
+                    raise ValueError("the snapshot contains a task id twice")
+            for rest, tag, sequence in _STAGED_FIELDS.iter_unpack(partition):
+                bucket = (tag << _REST_BITS | rest) & mask
                 if bucket >= buckets:
                     bucket &= mask >> 1
-                all_tags[bucket].append(low >> _REST_BITS)
-                all_records[bucket].append(sequence << _REST_BITS | low & _REST_MASK)
-            self._count += len(numbers)
-            yield len(numbers)
+                all_tags[bucket].append(tag)
+                all_records[bucket].append(sequence << _REST_BITS | rest)
+            self._count += count
+            yield count
 
     def find(self, task_id: bytes) -> int:
         number = hash(task_id) & _HASH_MASK

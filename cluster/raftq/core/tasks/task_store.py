@@ -59,7 +59,7 @@ class TaskStore:
         """The queues that may have lost their last reference. The owner clears the set."""
         self.tombstones = Tombstones(queue_names, self.eviction_candidates.add)
         self._last_restored = 0
-        self._staged_ids = id_table.StagedIds()
+        self._staged_ids: id_table.StagedIds | None = None
 
     def __len__(self) -> int:
         return len(self.ids) - len(self.tombstones)
@@ -137,6 +137,7 @@ class TaskStore:
         if columns is None:
             return None
         self._last_restored = sequences[-1]
+        self._staged_ids = self._staged_ids or id_table.StagedIds()
         self._staged_ids.add(sequences, columns.ids)
         end = 0
         for first, count in runs_of(sequences):
@@ -150,8 +151,8 @@ class TaskStore:
 
     def index_restored_rows(self) -> Iterator[int]:
         """Add the ids from `restore_rows` to the id table; see `IdTable.fill`."""
-        if self._staged_ids.count:
-            staged, self._staged_ids = self._staged_ids, id_table.StagedIds()
+        if self._staged_ids is not None:
+            staged, self._staged_ids = self._staged_ids, None
             yield from self.ids.fill(staged, lambda sequence: self.get(sequence).id)
 
     def add_finished(self, task: TaskRecord) -> None:
