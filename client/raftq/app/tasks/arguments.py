@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import takewhile
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, cast, get_type_hints
 
 import msgspec
 
@@ -43,6 +43,7 @@ from raftq.protocol import limits
 from raftq.protocol.wire.envelope import HIDDEN, MSGPACK
 
 _BUILTIN_TYPES: Final = (int, str, bytes, float, bool, Any)
+_call: Final = cast("Callable[[Callable[[bytes], object], bytes], object]", operator.call)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +153,7 @@ class Arguments:
         serializer. So are those at the positions and keywords in `edited`."""
         if not (kwargs or skipped or is_json or edited) and len(args) in self._builtin_counts:
             try:
-                return [*map(operator.call, self._builtin_decoders, args)], {}
+                return [*map(_call, self._builtin_decoders, args)], {}
             except Exception:
                 pass  # The general path removes type tags, and reports an invalid argument.
         self._check_signature(args, kwargs, skipped)
