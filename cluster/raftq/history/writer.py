@@ -147,8 +147,9 @@ class Writer:
             self._add_block(group, shared, block)
         self._add_rows(shared, rest, _summaries(group, rest))
         sequences, at_ms = [row[0] for row in rows], rows[0][11]
+        first, last = min(sequences), max(sequences)
         for index in (rows[0][10], rows[-1][10]):
-            self.add_to_minute(at_ms, index, min(sequences), max(sequences))
+            self.add_to_minute(at_ms, index, first, last)
         if is_done:
             counts = self._tally.counts(at_ms, group.name, group.queue)
             counts.runs += len(rows)

@@ -11,11 +11,12 @@ from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import pytest
-from msgspec import Raw, msgpack, structs
+from msgspec import Raw, json, msgpack, structs
 from tests.support.fakes.recorded_history import KEPT_MS, OpenStore, Recording
 from tests.support.real_nodes.history import payload
 from tests.support.state_machine.machines import task_id
 
+from raftq.client.consuming.foreign import wrap
 from raftq.history import blocks, call_columns, database, tasks, transfer
 from raftq.history.messages import GetPage, IndexGap, encode
 from raftq.history.trimming import Trimmer
@@ -163,6 +164,11 @@ def copied_tasks(store, after, through):
 
 
 def assert_same_answers(store, reference, workload, texts=TEXTS[:3]):
+    # Joins with `tasks`, such as those of the retention of workflows, rely on this.
+    referenced = {
+        x for (x,) in store.db.execute("SELECT id FROM attempts UNION SELECT id FROM members")
+    }
+    assert referenced.isdisjoint(task.id for task in blocks.ascending(store.db, 0, 2**62))
     random, through = workload.random, reference.status.through
     times = sorted(task.finished_at_ms for task in found(reference)) or [1]
     ids = random.sample(workload.ids, 25)
@@ -282,6 +288,26 @@ def test_a_block_does_not_store_what_a_record_hides(recording, open_store, call,
     finish_calls(recording, [payload("mail", "ada")] * others + [call] * (10 - others))
     store = open_store().catch_up(recording)
     assert block_count(store) == 1 and b"hunter2" not in stored_bytes(store)
+
+
+def test_tasks_with_an_id_of_dramatiq_get_rows_and_are_found_by_it(recording, open_store):
+    messages = [{"message_id": f"own-{x}", "args": [], "kwargs": {}} for x in range(1, 11)]
+    finish_calls(recording, [wrap("dramatiq", "mail", json.encode(x)) for x in messages])
+    store = open_store().catch_up(recording)
+    assert not block_count(store) and store.numbers(text="own-3") == [3]
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_a_parent_in_a_block_keeps_its_workflow(recording, open_store, is_copied):
+    recording.finish(range(1, 11))
+    store = open_store().catch_up(recording)
+    recording.finish([11], name="child", options=TaskOptions(depends_on=[task_id(3)]))
+    recording.apply(Erase(task_id(11)))
+    if is_copied:
+        store.write(recording.batches[-1])
+        store.fill(store.status.gaps[0], open_store("peer").catch_up(recording))
+    workflow = store.catch_up(recording).ask(history.WorkflowCall(task_id(3)))
+    assert [task.sequence for task in workflow.tasks] == [3, 11]
 
 
 def test_an_erasure_removes_one_task_of_a_block_from_the_files(recording, open_store):
