@@ -96,7 +96,7 @@ soak: setup ## Run every feature at once under faults for 45 minutes, and look f
 bench: setup ## Benchmark three nodes on this machine.
 	$(BIN)/raftq bench --nodes 3
 
-bench-peers: setup ## Compare with other queues and the speed targets (needs redis-server, rabbitmq-server, nats-server); ARGS=--help lists the options.
+bench-peers: setup ## Compare with other queues and the speed targets (needs redis-server and rabbitmq-server); ARGS=--help lists the options.
 	$(BIN)/uv pip install --quiet --python $(BIN)/python --group peers
 	$(BIN)/python -m tests.peers $(ARGS)
 

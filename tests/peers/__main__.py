@@ -5,7 +5,6 @@ It also compares raftq with the floor and with another revision, and prints whic
 
 import argparse
 import os
-import re
 import sys
 import tempfile
 import time
@@ -15,15 +14,13 @@ from pathlib import Path
 
 from tests.peers import baseline
 from tests.peers.plan import TABLES, Measurement, Plan
-from tests.peers.processes import NotMeasured, output_of
+from tests.peers.processes import NotMeasured, find_program, output_of
 from tests.peers.record import BASELINE, CURRENT, Record
-from tests.peers.tables import page_block
+from tests.peers.tables import page_tables
 from tests.peers.targets import targets_table
+from tests.tidy.performance import PAGE, with_tables
 
 from raftq.local_cluster import raise_keyboard_interrupts
-
-PAGE = Path("docs/benchmarks.md")
-BLOCK = "(?s)(?<=<!-- peers -->\n).*?(?=<!-- end of peers -->)"
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -34,8 +31,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--rounds", type=int, default=3, help="how often the measurements are repeated")
     add("--seconds", type=float, default=1.0, help="the duration of a timed loop")
     add("--tasks", type=int, default=1_000_000, help="the backlog with which a node is rebuilt")
-    add("--minutes", type=float, default=12.5, help="start no measurement after this time")
-    add("--baseline", default="2cbff38", metavar="REVISION", help="the revision to compare with")
+    add("--minutes", type=float, default=20, help="start no measurement after this time")
+    add("--baseline", default="8a254926", metavar="REVISION", help="the revision to compare with")
     add("--no-baseline", action="store_true", help="skip the other revision")
     add("--alone", action="store_true", help="skip the peers, and do not update the page")
     add("--table", choices=TABLES, help="measure only this, and do not update the page")
@@ -49,7 +46,8 @@ def peer_versions() -> list[str]:
         with suppress(PackageNotFoundError):
             found.append(f"{name} {version(name)}")
     with suppress(OSError, NotMeasured):
-        found.append("NATS " + output_of("nats-server", "--version").split()[-1].lstrip("v"))
+        printed = output_of(find_program("nats-server"), "--version")
+        found.append("NATS " + printed.split()[-1].lstrip("v"))
     return found
 
 
@@ -109,12 +107,12 @@ def main() -> None:
     raise_keyboard_interrupts()  # The servers are then stopped on SIGTERM too.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # Every process would compile its modules.
     record = Record.load(asked.source) if asked.source else measure(asked)
-    block = page_block(record)
-    print(block, targets_table(record), sep="\n")
+    tables = page_tables(record)
+    print(*tables.values(), targets_table(record), sep="\n")
     for name, reason in record.problems.items():
         print(f"Not measured in every round: {name} ({reason}).")
     if not record.settings["is_partial"]:
-        PAGE.write_text(re.sub(BLOCK, lambda _: f"\n{block}\n", PAGE.read_text()))
+        PAGE.write_text(with_tables(PAGE.read_text(), tables))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """A Celery app whose broker is also its result backend.
 
-Running it with the argument `sends` or `drains` measures one round of that part.
+Running it measures one round of the part `sends` or `drains`.
 """
 
 import json
@@ -64,4 +64,4 @@ def drains():
 
 
 if __name__ == "__main__":
-    print(json.dumps({"sends": sends, "drains": drains}[sys.argv[1]]()))
+    print(json.dumps({"sends": sends, "drains": drains}[SETUP.part]()))

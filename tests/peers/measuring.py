@@ -15,11 +15,13 @@ class Setup:
 
     Attributes:
         kind: The framework or broker, such as "Celery" or "NATS".
+        part: What to measure, if the program has several parts.
         results: The address of a separate result backend, if the framework needs one.
         seconds: The duration of a timed loop. Backlogs are proportional to it.
     """
 
     kind: str
+    part: str
     address: str
     results: str | None
     directory: str

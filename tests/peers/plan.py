@@ -9,13 +9,13 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 
-from tests.peers import servers
+from tests.peers import servers, transports
 from tests.peers.baseline import cluster_of
 from tests.peers.measuring import Setup
 from tests.peers.processes import output_of
 from tests.peers.record import CURRENT
 
-TABLES = ("single_calls", "brokers", "bridges", "frameworks", "bench")
+TABLES = ("single_calls", "brokers", "bridges", "frameworks", "transports", "bench")
 SERVERS = {
     "Redis": servers.redis,
     "Redis, fsync": lambda directory: servers.redis(
@@ -36,6 +36,7 @@ COMPARED_CASES = {
 }
 """The cases of `raftq bench` that both versions run, with their flags."""
 UNIQUE_KEYS = 10_000
+ARGUMENTS = ("text", "bytes")
 Rows = Mapping[str, float | list[float]]
 
 
@@ -84,10 +85,14 @@ class Plan:
         for version in versions:
             yield self._raftq("bridges", version, "sends")
         yield self._peer("bridges", "Celery", "Redis, fsync", "sends")
-        for version in versions:
-            yield self._raftq("frameworks", version)
-        yield self._peer("frameworks", "Dramatiq", "Redis")
-        yield self._peer("frameworks", "Celery", "Redis")
+        for argument in ARGUMENTS:
+            for version in versions:
+                yield self._raftq("frameworks", version, argument)
+            yield self._peer("frameworks", "Dramatiq", "Redis", argument)
+            yield self._peer("frameworks", "Celery", "Redis", argument)
+        for transport in transports.TRANSPORTS:
+            run = partial(transports.measure, transport, self.seconds)
+            yield Measurement("transports", transport.name, "", run)
         keys = min(self.tasks, UNIQUE_KEYS)
         yield self._bench(CURRENT, "heavy-calls", f"--tasks={keys}")
         for case, flags in COMPARED_CASES.items():
@@ -99,8 +104,9 @@ class Plan:
         yield self._peer("brokers", "NATS", "NATS, default")
         yield self._raftq("bridges", CURRENT, "drains")
         yield self._peer("bridges", "Celery", "Redis, fsync", "drains")
-        yield self._peer("frameworks", "Dramatiq", "RabbitMQ")
-        yield self._peer("frameworks", "Celery", "RabbitMQ")
+        for argument in ARGUMENTS:
+            yield self._peer("frameworks", "Dramatiq", "RabbitMQ", argument)
+            yield self._peer("frameworks", "Celery", "RabbitMQ", argument)
         yield self._bench(CURRENT, "backlog", f"--tasks={self.tasks}")
 
     def _raftq(self, table: str, version: str, part: str = "") -> Measurement:
@@ -108,8 +114,8 @@ class Plan:
 
         def run() -> Rows:
             with tempfile.TemporaryDirectory() as data, cluster_of(python, Path(data)) as cluster:
-                setup = Setup("raftq", cluster.addresses, None, data, self.seconds)
-                return _run_module(python, table, part, setup)
+                setup = Setup("raftq", part, cluster.addresses, None, data, self.seconds)
+                return _run_module(python, table, setup)
 
         return Measurement(table, version, part, run)
 
@@ -119,8 +125,8 @@ class Plan:
                 results = address = stack.enter_context(SERVERS[server](Path(data, "broker")))
                 if server == "RabbitMQ":
                     results = stack.enter_context(servers.redis(Path(data, "results")))
-                setup = Setup(kind, address, results, data, self.seconds)
-                return _run_module(sys.executable, table, part, setup)
+                setup = Setup(kind, part, address, results, data, self.seconds)
+                return _run_module(sys.executable, table, setup)
 
         column = f"{kind} + {server}" if table == "frameworks" else server
         return Measurement(table, column, part, run)
@@ -137,7 +143,7 @@ class Plan:
         return Measurement("bench", version, case, run)
 
 
-def _run_module(python: str, module: str, part: str, setup: Setup) -> Rows:
+def _run_module(python: str, module: str, setup: Setup) -> Rows:
     peer, timeout = json.dumps(asdict(setup)), 120 + 20 * setup.seconds
-    command = [python, "-m", f"tests.peers.{module}", part]
+    command = [python, "-m", f"tests.peers.{module}"]
     return json.loads(output_of(*command, timeout_seconds=timeout, PEER=peer))

@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -13,14 +14,21 @@ class NotMeasured(Exception):
     """A server or a measuring program is not installed or has failed."""
 
 
+def find_program(name: str) -> str:
+    """Return a program's path. This environment comes first, because it has the newest NATS."""
+    directories = [Path(sys.executable).parent, "/usr/lib/rabbitmq/bin", os.environ["PATH"]]
+    program = shutil.which(name, path=":".join([*map(str, directories), "/usr/sbin"]))
+    if program is None:
+        raise NotMeasured(f"{name} is not installed")
+    return program
+
+
 @contextmanager
 def process(
     directory: Path, name: str, *arguments: object, grace_seconds: float = 5, **environment: object
 ) -> Generator[subprocess.Popen[bytes]]:
     """Run a program during the block. Its output goes to the file `log` in the directory."""
-    program = shutil.which(name, path=f"/usr/lib/rabbitmq/bin:{os.environ['PATH']}:/usr/sbin")
-    if program is None:
-        raise NotMeasured(f"{name} is not installed")
+    program = find_program(name)
     directory.mkdir(parents=True, exist_ok=True)
     with (directory / "log").open("ab") as log:
         started = subprocess.Popen(

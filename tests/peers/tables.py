@@ -2,15 +2,16 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import median
 
 from tests.peers.record import BASELINE, CURRENT, Record
 
 MISSING = "not measured"
 FLOOR = "floor, p50 ms"
-DRAIN = "backlog of small tasks, drained /s"
+DRAINS = ("backlog drained, text /s", "backlog drained, bytes /s")
 TITLES = {
-    "frameworks": "frameworks",
+    "frameworks": "tasks",
     "bridges": "Celery's broker and backend",
     "brokers": "three-node brokers",
 }
@@ -52,18 +53,21 @@ def markdown(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     return first + "|---" * len(head) + "|\n" + "".join(others)
 
 
-def page_block(record: Record) -> str:
-    tables = [_single_calls(record)] if "single_calls" in record.figures else []
-    tables += [_peers(record, table) for table in TITLES if table in record.figures]
-    if ratios := _ratios(record):
-        tables.append(markdown(["raftq's figure divided by a peer's", "peer", "ratio"], ratios))
+def page_tables(record: Record) -> dict[str, str]:
+    """Return the text for each marked place of the page that the run has measured."""
+    builders = {
+        **{table: partial(_peers, table=table) for table in TITLES},
+        "single_calls": _single_calls,
+        "transports": _transports,
+    }
     settings = record.settings
-    return "\n".join(tables) + (
-        f"\nThe figures are medians of up to {settings['rounds']} rounds on {settings['cores']} "
-        "cores, with ranges in parentheses.\nThe frameworks on RabbitMQ, NATS with its defaults, "
-        "and Celery's rows with several processes or\nthreads are measured once. "
-        f"The versions are {', '.join(settings['versions'])}.\n"
-    )
+    return {
+        **{name: build(record) for name, build in builders.items() if name in record.figures},
+        "versions": (
+            f"The comparisons are medians of up to {settings['rounds']} rounds, with "
+            f"{', '.join(settings['versions'])}.\n"
+        ),
+    }
 
 
 def _single_calls(record: Record) -> str:
@@ -82,6 +86,7 @@ def _single_calls(record: Record) -> str:
 def _peers(record: Record, table: str) -> str:
     columns = {name: rows for name, rows in record.figures[table].items() if name != BASELINE}
     names = dict.fromkeys(name for rows in columns.values() for name in rows)
+    names = sorted(names, key=lambda name: name not in DRAINS)
     rows = [
         [name, *(number(median(each[name])) if name in each else None for each in columns.values())]
         for name in names
@@ -89,19 +94,10 @@ def _peers(record: Record, table: str) -> str:
     return markdown([TITLES[table], *columns], rows)
 
 
-def _ratios(record: Record) -> list[list[object]]:
-    frameworks = ("Dramatiq + Redis", "Celery + Redis")
-    brokers = ("NATS, fsync", "RabbitMQ quorum queue")
-    compared = [
-        ("frameworks", "", DRAIN, frameworks),
-        ("frameworks", "", "one caller: enqueue, run, result /s", frameworks),
-        ("bridges", "Celery tasks ", "sent by one thread /s", ("Redis, fsync",)),
-        ("brokers", "", "enqueue at 200/s, p50 ms", brokers),
-        ("brokers", "", "enqueue to delivery at 200/s, p50 ms", brokers),
+def _transports(record: Record) -> str:
+    transports = record.figures["transports"]
+    rows = [
+        [name, *(number(median(values)) for values in figures.values())]
+        for name, figures in transports.items()
     ]
-    return [
-        [prefix + row, peer, found]
-        for table, prefix, row, peers in compared
-        for peer in peers
-        if (found := ratio(record.values(table, CURRENT, row), record.values(table, peer, row)))
-    ]
+    return markdown(["enqueues", *next(iter(transports.values()))], rows)

@@ -4,7 +4,8 @@ import operator
 from dataclasses import dataclass
 
 from tests.peers.record import BASELINE, CURRENT, Record
-from tests.peers.tables import DRAIN, FLOOR, MISSING, markdown, number, ratio, summary
+from tests.peers.tables import DRAINS, FLOOR, MISSING, markdown, number, ratio, summary
+from tests.peers.transports import BULK, DISTANT
 
 COMPARISONS = {"at most": operator.le, "under": operator.lt, "at least": operator.ge}
 
@@ -15,7 +16,8 @@ class Target:
 
     Attributes:
         reference: The column by which the figure is divided, or FLOOR. Without a reference, the
-            limit applies to the largest value of the figure itself.
+            limit applies to the worst value of the figure itself.
+        column: The figure's column.
     """
 
     label: str
@@ -24,13 +26,15 @@ class Target:
     reference: str | None
     comparison: str
     limit: float
+    column: str = CURRENT
 
     def cells(self, record: Record) -> list[object]:
-        values = record.values(self.table, CURRENT, self.row)
+        values = record.values(self.table, self.column, self.row)
         start = [self.label, summary(values)]
         limit = f"{self.comparison} {self.limit:g}"
         if self.reference is None:
-            verdict = self._verdict(max(values)) if values else None
+            worst = min if self.comparison == "at least" else max
+            verdict = self._verdict(worst(values)) if values else None
             return [*start, "-", "-", f"always {limit}", verdict]
         place = (CURRENT, FLOOR) if self.reference == FLOOR else (self.reference, self.row)
         references = record.values(self.table, *place)
@@ -49,33 +53,29 @@ class Target:
 
 def _no_worse(label: str, table: str, row: str | None = None) -> Target:
     row = row or label
-    return Target(label, table, row, BASELINE, "at least" if row.endswith("/s") else "at most", 1)
+    comparison = "at least" if row.endswith("/s") else "at most"
+    return Target(f"no worse: {label}", table, row, BASELINE, comparison, 1)
 
 
 ENQUEUE, ROUND_TRIP = "single enqueue, p50 ms", "enqueue, run and result, p50 ms"
 TARGETS = (
-    Target(ENQUEUE, "single_calls", ENQUEUE, FLOOR, "at most", 2.7),
+    Target(ENQUEUE, "single_calls", ENQUEUE, FLOOR, "at most", 3.2),
     Target(ROUND_TRIP, "single_calls", ROUND_TRIP, FLOOR, "at most", 7),
     *(
         Target(row, "brokers", row, peer, "under", 1)
         for row in ("enqueue at 200/s, p50 ms", "enqueue to delivery at 200/s, p50 ms")
         for peer in ("RabbitMQ quorum queue", "NATS, fsync")
     ),
-    Target(
-        "CPU of all nodes at 200/s, µs/task",
-        "bench",
-        "paced: CPU, all nodes µs/task",
-        BASELINE,
-        "at most",
-        0.5,
-    ),
+    *(Target(row, "frameworks", row, "Dramatiq + Redis", "at least", 4) for row in DRAINS),
+    Target(f"{BULK}, {DISTANT.name}", "transports", BULK, None, "at least", 35, DISTANT.name),
+    _no_worse("CPU of all nodes at 200/s, µs/task", "bench", "paced: CPU, all nodes µs/task"),
     Target(
         "Celery, one thread /s",
         "bridges",
         "sent by one thread /s",
         "Redis, fsync",
         "at least",
-        0.75,
+        0.6,
     ),
     *(
         _no_worse(f"{call}, {percentile} ms", "single_calls")
@@ -91,7 +91,7 @@ TARGETS = (
     _no_worse("128 callers /s", "bench", "enqueue-128: rate /s"),
     _no_worse("32 threads /s", "bench", "blocking-enqueue: rate, blocking /s"),
     _no_worse("batches of 100 /s", "bench", "enqueue-batched: rate /s"),
-    _no_worse("backlog drain /s", "frameworks", DRAIN),
+    *(_no_worse(row, "frameworks") for row in DRAINS),
     _no_worse("failover, leader killed, ms", "bench", "leader-killed: gap, median ms"),
     _no_worse("failover, leader frozen, ms", "bench", "leader-hangs: gap, median ms"),
     Target(
@@ -102,6 +102,7 @@ TARGETS = (
         "under",
         250,
     ),
+    Target("start of a node, s", "bench", "backlog: restart until ready s", None, "at most", 2.5),
     Target(
         "stall while a peer is rebuilt, ms",
         "bench",

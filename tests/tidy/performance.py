@@ -29,12 +29,9 @@ RUNS: Final[dict[str, tuple[str, ...]]] = {
 """The arguments of `raftq bench` for each saved run."""
 
 _SPEED_ROWS: Final = {
-    "enqueue, one caller": ("enqueue-1", "rate"),
-    "enqueue, 128 callers": ("enqueue-128", "rate"),
     "enqueue, batches of 100": ("enqueue-batched", "rate"),
     "life cycle, single calls": ("life-cycle", "rate"),
     "life cycle, batches of 100": ("life-cycle-batched", "rate"),
-    "enqueue at 200/s, p99": ("paced", "enqueue, p99"),
     "CPU of all nodes at 200/s": ("paced", "CPU of all nodes"),
     "failover, leader killed": ("leader-killed", "gap, median"),
     "failover, leader frozen": ("leader-hangs", "gap, median"),
@@ -55,7 +52,12 @@ _BACKLOG_COLUMNS: Final = {
 
 def page(text: str, records: Mapping[str, BenchRecord]) -> str:
     """Return the page with its tables regenerated."""
-    for name, table in {"speed": _speed(records), "backlog": _backlog(records)}.items():
+    return with_tables(text, {"speed": _speed(records), "backlog": _backlog(records)})
+
+
+def with_tables(text: str, tables: Mapping[str, str]) -> str:
+    """Return the page with each table between the markers that have its name."""
+    for name, table in tables.items():
         begin, end = f"<!-- begin: {name} -->", f"<!-- end: {name} -->"
         before, _, rest = text.partition(begin)
         _, found, after = rest.partition(end)

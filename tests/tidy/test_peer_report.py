@@ -2,8 +2,10 @@
 
 import pytest
 from tests.peers.record import BASELINE, CURRENT, Record
-from tests.peers.tables import DRAIN, FLOOR, page_block
+from tests.peers.tables import DRAINS, FLOOR, page_tables
 from tests.peers.targets import ENQUEUE, targets_table
+
+DRAIN = DRAINS[0]
 
 
 @pytest.fixture
@@ -19,7 +21,7 @@ def result(record, label):
 
 @pytest.mark.parametrize(
     ("enqueues", "expected"),
-    [([1.0, 1.2], "met"), ([1.4, 1.5], "MISSED"), ([1.0, 1.5], "met; turns differ")],
+    [([1.0, 1.2], "met"), ([1.7, 1.8], "MISSED"), ([1.0, 1.8], "met; turns differ")],
 )
 def test_a_latency_is_compared_with_the_floor(record, enqueues, expected):
     record.add("single_calls", CURRENT, {FLOOR: [0.5, 0.5], ENQUEUE: enqueues})
@@ -28,9 +30,9 @@ def test_a_latency_is_compared_with_the_floor(record, enqueues, expected):
 
 def test_a_rate_needs_a_baseline_and_must_not_be_below_it(record):
     record.add("frameworks", CURRENT, {DRAIN: 900.0})
-    assert result(record, "backlog drain") == "not measured"
+    assert result(record, f"no worse: {DRAIN}") == "not measured"
     record.add("frameworks", BASELINE, {DRAIN: 1_000.0})
-    assert result(record, "backlog drain") == "MISSED"
+    assert result(record, f"no worse: {DRAIN}") == "MISSED"
 
 
 def test_an_absolute_limit_applies_to_the_worst_turn(record):
@@ -42,5 +44,5 @@ def test_the_page_of_a_saved_run_omits_the_baseline(record, tmp_path):
     record.add("frameworks", CURRENT, {DRAIN: 900.0})
     record.add("frameworks", BASELINE, {DRAIN: 777.0})
     record.save(tmp_path / "run.json")
-    block = page_block(Record.load(tmp_path / "run.json"))
+    block = page_tables(Record.load(tmp_path / "run.json"))["frameworks"]
     assert "900" in block and "777" not in block

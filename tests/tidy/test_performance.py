@@ -6,11 +6,18 @@ from pathlib import Path
 
 import pytest
 from tests.support.benchmarks.bench_program import bench_inside
-from tests.support.benchmarks.bench_records import record
+from tests.support.benchmarks.bench_records import record as any_record
 from tests.tidy import performance
 from tests.tidy.performance import PAGE, RUNS, main, page, saved_records
 
 from raftq.selftest.bench.results import BenchRecord
+
+
+def record(rate: float = 40_000.0) -> BenchRecord:
+    """Return a run whose first figure is in the speed table."""
+    run = any_record(rate)
+    run.figures[0].case = "enqueue-batched"
+    return run
 
 
 def test_the_tables_are_up_to_date() -> None:
@@ -24,8 +31,8 @@ def test_the_saved_runs_have_every_figure_of_the_page() -> None:
 
 def test_a_figure_is_shown_with_its_range_or_as_not_measured() -> None:
     text = page(PAGE.read_text(), {"standard": record(rate=35_000.0)})
-    assert "| `enqueue-128` | 35,000/s | 34,999 to 36,000 |" in text
-    assert "| `enqueue-1` | not measured |" in text
+    assert "| `enqueue-batched` | 35,000/s | 34,999 to 36,000 |" in text
+    assert "| `life-cycle` | not measured |" in text
 
 
 def test_page_without_a_table_marker_is_rejected() -> None:
