@@ -132,11 +132,12 @@ class NewBlock:
     def is_uniform(self) -> bool:
         """Return whether all tasks have the same `_place`, at a fraction of its cost."""
         last, first, last_id, first_id = self.bounds[:4]
+        results: Iterable[bytes] = filter(None, self.results)
         return (
             last | _SEGMENT_MASK == first | _SEGMENT_MASK
             and last_id[:_PREFIX_BYTES] == first_id[:_PREFIX_BYTES]
             and not any(self.details)
-            and max(map(len, filter(None, self.results)), default=0) <= _RESULT_BYTES_MAX
+            and max(map(len, results), default=0) <= _RESULT_BYTES_MAX
         )
 
     def referenced_ids(self, db: sqlite3.Connection) -> set[bytes]:

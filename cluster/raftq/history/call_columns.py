@@ -8,7 +8,7 @@ else of a payload is kept, such as its headers.
 import re
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, AnyStr, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import Struct
 
@@ -78,9 +78,11 @@ class Needle(NamedTuple):
         return self.number is None or self.number.search(folded) is not None
 
 
-def _positions(values: list[AnyStr], separator: AnyStr, has: Callable[[AnyStr], bool]) -> list[int]:
+def _positions(
+    values: list[T], join: Callable[[list[T]], T], has: Callable[[T], bool]
+) -> list[int]:
     """Return the positions of the values that pass a test. Usually, none does."""
-    if not has(separator.join(values)):
+    if not has(join(values)):
         return []
     return [at for at, value in enumerate(values) if has(value)]
 
@@ -92,7 +94,7 @@ class _Formatted(Struct, array_like=True, tag=1, gc=False):
         return value_at(self.values, position)
 
     def find(self, needle: Needle) -> list[int]:
-        return _positions(self.values, " ", needle.is_in_shown)
+        return _positions(self.values, " ".join, needle.is_in_shown)
 
 
 class _Strings(Struct, array_like=True, tag=2, gc=False):
@@ -104,7 +106,7 @@ class _Strings(Struct, array_like=True, tag=2, gc=False):
         return _shown(value_at(self.values, position))
 
     def find(self, needle: Needle) -> list[int]:
-        return _positions(self.values, " ", needle.is_in_string)
+        return _positions(self.values, " ".join, needle.is_in_string)
 
 
 class _Bytes(Struct, array_like=True, tag=3, gc=False):
@@ -114,7 +116,7 @@ class _Bytes(Struct, array_like=True, tag=3, gc=False):
         return _shown(value_at(self.values, position))
 
     def find(self, needle: Needle) -> list[int]:
-        return _positions(self.values, b" ", needle.is_in_bytes)
+        return _positions(self.values, b" ".join, needle.is_in_bytes)
 
 
 def _shown(value: object) -> str:
@@ -187,7 +189,7 @@ def _arguments_of(calls: list[PlainCall]) -> list[tuple[Any, ...]] | None:
         return arguments
     if len({*map(tuple, named)}) > 1:
         return None
-    return [*arguments, *zip(*map(dict.values, named), strict=True)]
+    return [*arguments, *zip(*(kwargs.values() for kwargs in named), strict=True)]
 
 
 def _argument_column(values: Sequence[Any]) -> tuple[_Formatted | _Strings | _Bytes | None, int]:

@@ -57,7 +57,7 @@ def outcome(db: sqlite3.Connection, request: GetOutcome) -> TaskStatus | None:
 
 def _finished(db: sqlite3.Connection, task_id: bytes) -> tuple[TaskSummary, TaskStatus, int] | None:
     """Return the newest task with an id, its status and the end of its result TTL."""
-    row = db.execute(
+    row: tuple[Any, ...] | None = db.execute(
         f"SELECT {_SUMMARY}, token, attempts_max, is_call, result_until, crc, details, result "
         f"{_FROM} WHERE id = ? ORDER BY sequence DESC LIMIT 1",
         (task_id,),

@@ -103,7 +103,7 @@ class IdTable:
                 if len(task_ids) < count:
                     raise ValueError("the snapshot contains a task id twice")
             for rest, tag, sequence in _STAGED_FIELDS.iter_unpack(partition):
-                bucket = (tag << _REST_BITS | rest) & mask
+                bucket: int = (tag << _REST_BITS | rest) & mask
                 if bucket >= buckets:
                     bucket &= mask >> 1
                 all_tags[bucket].append(tag)
