@@ -19,13 +19,13 @@ def test_idle_node_runs_its_periodic_checks_about_once_per_heartbeat(
     checks = Counter[str]()
 
     def count(replica: RaftReplica) -> None:
-        resume = replica.router.resume
+        expire = replica.proposer.expire
 
         def counted(now: float) -> None:
             checks[replica.config.node] += 1
-            resume(now)
+            expire(now)
 
-        monkeypatch.setattr(replica.router, "resume", counted)
+        monkeypatch.setattr(replica.proposer, "expire", counted)
 
     async def body(group: Group) -> None:
         leader = (await group.leader()).running
