@@ -35,7 +35,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--baseline", default="8a254926", metavar="REVISION", help="the revision to compare with")
     add("--no-baseline", action="store_true", help="skip the other revision")
     add("--alone", action="store_true", help="skip the peers, and do not update the page")
-    add("--table", choices=TABLES, help="measure only this, and do not update the page")
+    add("--table", choices=TABLES, action="append", help="measure only this; may be repeated")
     add("--from", dest="source", type=Path, metavar="FILE", help="load a run instead of measuring")
     return parser.parse_args()
 
@@ -61,7 +61,7 @@ def new_record(asked: argparse.Namespace) -> Record:
             "tasks": asked.tasks,
             "cores": os.cpu_count(),
             "versions": peer_versions(),
-            "is_partial": bool(asked.alone or asked.table),
+            "is_partial": asked.alone,
         }
     )
 
@@ -90,9 +90,8 @@ def measure(asked: argparse.Namespace) -> Record:
             except NotMeasured as error:
                 sys.exit(f"cannot install {asked.baseline}; --no-baseline skips it: {error}")
         for each in Plan(pythons, asked.rounds, asked.seconds, asked.tasks):
-            if asked.table not in (None, each.table) or (
-                asked.alone and each.column not in pythons
-            ):
+            is_peer = each.column not in pythons
+            if each.table not in (asked.table or TABLES) or (asked.alone and is_peer):
                 continue
             if time.monotonic() < deadline:
                 take(each, record)
