@@ -39,7 +39,7 @@ async def kill_and_restart(
     cluster: LocalCluster, which: str, total: int, at: float, workload: Workload, kill: Kill
 ) -> None:
     """Kill nodes when the fraction `at` of the tasks is done, and restart them later."""
-    await workload.wait_until_done(total * at)
+    await workload.wait_until_done(min(total * at, total - 1))
     leader = await asyncio.to_thread(cluster.wait_leader)
     victims = choose(cluster, leader, which)
     kill.sent_at = time.monotonic()
@@ -47,6 +47,7 @@ async def kill_and_restart(
         victim.send(signal.SIGKILL)
     await asyncio.to_thread(reap, victims)
     kill.gone_at = time.monotonic()
+    workload.files_max = None
     names = ", ".join(victim.id + " (leader)" * (victim is leader) for victim in victims)
     print(f"SIGKILL to {names} after {workload.done} of {total} tasks")
     if which != "all":
@@ -76,6 +77,7 @@ async def run(cluster: LocalCluster, arguments: argparse.Namespace, directory: P
     print(f"{len(files)} files to survey; nodes: {cluster.addresses}")
     async with AsyncClient(cluster.addresses, name="demo", timeout=TIMEOUT_SECONDS) as client:
         workload = Workload(client)
+        workload.files_max = len(files) - 1  # An enqueue after the kill measures the failover.
         # Each worker is given the address of only one node.
         with workers([node.native for node in cluster.nodes], directory) as ack_logs:
             await workload.run(

@@ -52,6 +52,8 @@ class Workload:
         self.accepted_at: Final[list[float]] = []
         self.done = 0
         """How many tasks were seen to finish. It keeps growing even if the cluster loses data."""
+        self.files_max: int | None = None
+        """While this is set, no more than this many files are enqueued."""
         self._is_producing = self._has_ended = False
 
     async def run(
@@ -71,6 +73,8 @@ class Workload:
 
     async def _produce(self, files: Iterable[Path]) -> None:
         for path in files:
+            while len(self.files) == self.files_max and not self._has_ended:
+                await asyncio.sleep(PACE_SECONDS)
             if self._has_ended:
                 break
             task = await self.client.enqueue(QUEUE, str(path).encode())

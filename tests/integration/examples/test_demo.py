@@ -22,7 +22,7 @@ FILES = 240
 
 
 @pytest.mark.parametrize(
-    ("victim", "part"), [("leader", 0.0), ("leader", 0.9), ("follower", 0.3), ("all", 0.5)]
+    ("victim", "part"), [("leader", 0.0), ("leader", 1.0), ("follower", 0.3), ("all", 0.5)]
 )
 def test_nothing_is_lost_or_recorded_twice_whichever_node_is_killed(
     victim: str, part: float
