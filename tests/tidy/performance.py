@@ -23,7 +23,6 @@ DIRECTORY: Final = PAGE.with_suffix("")
 RUNS: Final[dict[str, tuple[str, ...]]] = {
     "standard": (),
     "curves": (*(word for curve in CHARTS for word in ("--case", curve.name)), "--seconds", "2"),
-    "many-tasks": ("--case", "backlog", "--rounds", "1", "--tasks", "5000000"),
     "large-payloads": ("--case", "backlog", "--rounds", "1", "--payload-bytes", "4096"),
 }
 """The arguments of `raftq bench` for each saved run."""
@@ -39,7 +38,6 @@ _SPEED_ROWS: Final = {
 """The label of each row, and the case and name of its figure in the standard run."""
 _BACKLOG_ROWS: Final = {
     "1,000,000 of 256 B": "standard",
-    "5,000,000 of 256 B": "many-tasks",
     "1,000,000 of 4 KiB": "large-payloads",
 }
 _BACKLOG_COLUMNS: Final = {

@@ -87,9 +87,9 @@ def test_failed_run_is_reported_and_other_runs_are_still_recorded(
 
     monkeypatch.setattr(subprocess, "run", measured)
     monkeypatch.setattr(performance, "saved_records", dict)
-    assert main(["record", "large-payloads", "many-tasks"]) == 1
+    assert main(["record", "large-payloads", "standard"]) == 1
     assert capsys.readouterr().err == "large-payloads was not measured\n"
-    assert [each.name for each in elsewhere.with_suffix("").iterdir()] == ["many-tasks.json"]
+    assert [each.name for each in elsewhere.with_suffix("").iterdir()] == ["standard.json"]
 
 
 @pytest.mark.parametrize("arguments", [["record", "everything"], ["standard"]])
