@@ -431,7 +431,7 @@ class Worker:
         task.add_done_callback(partial(self._on_handler_done, held))
 
     def _resume(self, held: AttemptLease) -> None:
-        """Give a direct attempt an asyncio task. Do not cancel that before it has begun."""
+        """Give a direct attempt an asyncio task. Cancel that only after it has started."""
         self._create_task(held, self._direct.pop(held), isolated_context(self._variables))
 
     async def _resume_all(self) -> None:
@@ -444,7 +444,7 @@ class Worker:
         self, held: AttemptLease, result: bytes | None, has_succeeded: bool
     ) -> None:
         if held not in self._direct:
-            return  # Its asyncio task is about to begin.
+            return  # Its asyncio task is about to start.
         if has_succeeded and not held.run.follow_ups:
             del self._direct[held]
             self._settle(held, success(held.run, result))
@@ -591,7 +591,7 @@ class Worker:
         if held in self._direct:
             self._resume(held)
         if held.task is not None and held.is_direct:
-            self._loop.call_soon(held.task.cancel)  # It must begin, or nothing stops the attempt.
+            self._loop.call_soon(held.task.cancel)  # Only a started task can stop the attempt.
         elif held.task is not None:
             held.task.cancel()
         else:
