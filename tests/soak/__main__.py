@@ -108,6 +108,9 @@ def _soak(installation, seconds, generator):
         installation.start_groups()
         recorder = EventRecorder(installation.new_client())
         installation.start_programs()
+        # An extra group takes no tasks until a worker has copied the queues from the home group.
+        for group in installation.groups:
+            recorder.wait_for_progress(group.number)
         faults = Faults(installation, recorder, generator)
         with sampler:
             _inject_faults(installation, faults, seconds, generator)

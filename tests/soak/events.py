@@ -4,6 +4,7 @@ import threading
 from collections import Counter
 
 from tests.soak import ledger
+from tests.soak.installation import wait_until
 from tests.soak.promises import FINAL_STATES
 
 from raftq import RaftqError, UnavailableError
@@ -11,6 +12,7 @@ from raftq.protocol.placement import spread_group
 
 UNWATCHED_QUEUE = "archive"
 """Its tasks stay unfinished on purpose."""
+_PROGRESS_TASKS = 30
 
 
 class EventRecorder:
@@ -18,7 +20,7 @@ class EventRecorder:
 
     def __init__(self, client):
         self.unfinished = set()
-        self.done = Counter()
+        self._done = Counter()
         self._client = client
         self._events = client.events().__enter__()
         self._is_stopping = False
@@ -47,7 +49,11 @@ class EventRecorder:
         else:
             self.unfinished.add(event.uuid)
         if event.state == "done":
-            self.done[spread_group(event.task_id) or 0] += 1
+            self._done[spread_group(event.task_id) or 0] += 1
+
+    def wait_for_progress(self, number):
+        wanted = self._done[number] + _PROGRESS_TASKS
+        wait_until(lambda: self._done[number] >= wanted, f"group {number} finishes further tasks")
 
     def stop(self):
         self._is_stopping = True

@@ -13,7 +13,6 @@ from tests.support.processes import children_of, command_line, descendants, is_r
 
 _FROZEN_SECONDS = 4
 """This exceeds an election and the lease of the fragile worker."""
-_PROGRESS_TASKS = 30
 
 
 def history_process(node):
@@ -59,11 +58,6 @@ class Faults:
         client = self._client.group(group.number)
         wait_until(lambda: client.transfer_leadership(node.id), f"{node.id} leads")
 
-    def _wait_for_progress(self, number):
-        done = self._recorder.done
-        wanted = done[number] + _PROGRESS_TASKS
-        wait_until(lambda: done[number] >= wanted, f"group {number} finishes further tasks")
-
     def _restart(self, group, *nodes):
         for node in nodes:
             node.start()
@@ -72,7 +66,7 @@ class Faults:
     def kill_node(self):
         node = self._victim(group := self._group())
         node.kill()
-        self._wait_for_progress(group.number)
+        self._recorder.wait_for_progress(group.number)
         self._restart(group, node)
 
     def restart_node(self):
@@ -84,7 +78,7 @@ class Faults:
         group = self._group()
         with _frozen([self._random.choice([group.wait_leader(), *group.nodes]).pid]):
             time.sleep(_FROZEN_SECONDS)
-            self._wait_for_progress(group.number)
+            self._recorder.wait_for_progress(group.number)
         group.wait_healthy()
 
     def rebuild_node(self):
@@ -107,7 +101,7 @@ class Faults:
         for node in group.expendable:
             node.kill()
         time.sleep(_FROZEN_SECONDS)
-        self._wait_for_progress(other.number)
+        self._recorder.wait_for_progress(other.number)
         self._restart(group, *group.expendable)
 
     def kill_history(self):
@@ -120,7 +114,7 @@ class Faults:
         node = self._random.choice((group := self._group()).nodes)
         with _frozen([wait_until(lambda: history_process(node), "a history process runs")]):
             time.sleep(_FROZEN_SECONDS)
-            self._wait_for_progress(group.number)
+            self._recorder.wait_for_progress(group.number)
 
     def kill_worker(self):
         self._worker.kill()
@@ -131,12 +125,8 @@ class Faults:
         self._start_worker()
 
     def _start_worker(self):
-        def is_announced():
-            announced = {each.about.process for each in self._client.workers() if each.about}
-            return announced & set(descendants(self._worker.pid))
-
         self._worker.start()
-        wait_until(is_announced, "the worker has started")
+        self._installation.wait_announced(self._worker)
 
     def reload_worker(self):
         signal_all([self._worker.pid], signal.SIGHUP)

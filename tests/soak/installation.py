@@ -212,8 +212,17 @@ class Installation:
         *workers, producer = self.programs.values()
         for worker in workers:
             worker.start()
-        wait_until(lambda: len(self.client.bindings()) >= 2, "the App's workers have started")
+        for name in ("steady", "fragile"):
+            self.wait_announced(self.programs[name])
+        wait_until(lambda: len(self.client.bindings()) >= 2, "the topics are bound")
         producer.start()
+
+    def wait_announced(self, worker):
+        def is_announced():
+            announced = {each.about.process for each in self.client.workers() if each.about}
+            return announced & set(descendants(worker.pid))
+
+        wait_until(is_announced, f"the {worker.name} worker has started")
 
     def start_nodes(self):
         for node in self.nodes.values():
