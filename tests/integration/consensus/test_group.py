@@ -252,6 +252,49 @@ def test_a_snapshot_is_sent_again_only_if_it_arrived_damaged(
     run_group(tmp_path, body)
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # PySyncObj never closes the file.
+def test_a_transfer_restarts_at_once_when_the_leader_has_taken_a_newer_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "SNAPSHOT_PART_BYTES", 1_024)
+    monkeypatch.setattr("raftq.consensus.state_machine.snapshotter._WAIT_FOR_FOLLOWERS_SECONDS", 0)
+
+    async def body(group: Group) -> None:
+        behind = follower_of(group, await group.leader())
+        await behind.stop()
+        leader = (await group.leader()).running
+
+        async def compact_after(numbers: range) -> None:
+            for number in numbers:
+                await group.propose(enqueue(number, size=1_000))
+            last_index = leader.applied_index
+            leader.request_snapshot()
+            await until(lambda: leader.log.first_index >= last_index - 1, "a compacted log")
+
+        send, parts = leader.router.send, list[SnapshotPart]()
+
+        def send_and_stall(peer: str, message: PeerMessage) -> bool:
+            is_sent = send(peer, message)
+            if isinstance(message, SnapshotPart):
+                parts.append(message)
+                if len(parts) == 1:
+                    leader.router.on_congestion(peer, True)
+            return is_sent
+
+        await compact_after(range(12))
+        monkeypatch.setattr(leader.router, "send", send_and_stall)
+        await behind.start()
+        await until(lambda: bool(parts), "the first part")
+        await compact_after(range(12, 16))
+        leader.router.on_congestion(behind.node, False)
+        await group.equal()
+        outdated, restart = parts[:2]
+        assert restart.offset == 0 and restart.snapshot_index > outdated.snapshot_index
+        assert [part.stream for part in parts if part.is_last] == [restart.stream]
+
+    run_group(tmp_path, body)
+
+
 def pause_every(leader: RaftReplica, patch: pytest.MonkeyPatch, parts: int) -> list[str]:
     """Report a peer as congested, for a moment, after so many parts of a snapshot each time."""
     router = leader.router
