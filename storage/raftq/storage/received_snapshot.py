@@ -5,8 +5,8 @@ space. One descriptor writes and syncs all parts, so no I/O error is lost betwee
 
 The file is synced while it arrives. One sync of 300 MB at the end would occupy the disk for 400 ms.
 It would delay the journals of other nodes on that disk, and can pause a whole virtual CPU.
-It is also verified and indexed while it arrives, because reading gigabytes back would block the
-event loop for seconds.
+It is also verified and indexed while it arrives, and read back after each sync, because reading
+gigabytes at the end would block the event loop for seconds.
 """
 
 import errno
@@ -17,11 +17,19 @@ from typing import Final
 from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord
 from raftq.storage.chunk_index import ChunkPositions
-from raftq.storage.files import SYNC_INTERVAL_BYTES, Files, WritableFile, check_journal_reserve
+from raftq.storage.files import (
+    SYNC_INTERVAL_BYTES,
+    Files,
+    ReadableFile,
+    WritableFile,
+    check_journal_reserve,
+)
+from raftq.storage.record import crc32c
 from raftq.storage.record_chain import ChainFormat, IncomingChain
 from raftq.storage.sync_job import sync_failed
 
 _SUFFIX: Final = ".1.tmp"
+_READ_BYTES: Final = 512 * limits.KIB
 _TRANSIENT_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
 """Errors that do not indicate a failing disk. The file is discarded and sent again, and the node
 continues to vote."""
@@ -39,7 +47,8 @@ class ReceivedSnapshot:
         self._files = files
         self.path: Final = current.with_name(current.name + _SUFFIX)
         self._file: WritableFile | None = None
-        self._size_bytes = self._unsynced_bytes = 0
+        self._reader: ReadableFile | None = None
+        self._size_bytes = self._unsynced_bytes = self._unsynced_crc = 0
         self._chain = IncomingChain(kind, self.path)
         self.positions = ChunkPositions(kind, self.path)
         """The keyed chunks that have been verified."""
@@ -53,11 +62,12 @@ class ReceivedSnapshot:
     def begin(self) -> None:
         """Start a new transfer, discarding any earlier partial file."""
         self.discard()
-        self._size_bytes = self._unsynced_bytes = 0
+        self._size_bytes = self._unsynced_bytes = self._unsynced_crc = 0
         self._chain = IncomingChain(self._kind, self.path)
         self.positions = ChunkPositions(self._kind, self.path)
         try:
             self._file = self._files.open_append(self.path)
+            self._reader = self._files.open_read(self.path)
         except OSError as error:
             self._abandon(error)
 
@@ -71,15 +81,27 @@ class ReceivedSnapshot:
             check_journal_reserve(self._files, self.path, len(part))
             self._file.write(part)
             self._unsynced_bytes += len(part)
+            self._unsynced_crc = crc32c(self._unsynced_crc, part)
             if self._unsynced_bytes >= SYNC_INTERVAL_BYTES:
                 self._file.sync()
-                self._unsynced_bytes = 0
+                self._read_back()
         except CorruptRecord:
             self.discard()
             raise
         except OSError as error:
             self._needs_bytes = self._size_bytes + limits.JOURNAL_RESERVE_BYTES
             self._abandon(error)
+
+    def _read_back(self) -> None:
+        """Check that the file ends with exactly the bytes that were added since the last check."""
+        assert self._reader is not None
+        begin = offset = self._size_bytes - self._unsynced_bytes
+        crc = 0
+        while offset <= self._size_bytes and (data := self._reader.read_at(offset, _READ_BYTES)):
+            offset, crc = offset + len(data), crc32c(crc, data)
+        if (offset, crc) != (self._size_bytes, self._unsynced_crc):
+            raise self._kind.damaged(self.path, begin, "the file differs from what was written")
+        self._unsynced_bytes = self._unsynced_crc = 0
 
     def has_more_space(self) -> bool:
         """Return whether a transfer that ran out of space would get further now."""
@@ -91,6 +113,7 @@ class ReceivedSnapshot:
         try:
             self._chain.finish()
             self._file.sync()
+            self._read_back()
         except CorruptRecord:
             self.discard()
             raise
@@ -99,6 +122,7 @@ class ReceivedSnapshot:
             return False
         self._file.close()
         self._file = None
+        self._close_reader()
         return True
 
     def _abandon(self, error: OSError) -> None:
@@ -114,3 +138,9 @@ class ReceivedSnapshot:
         if self.path.name in self._files.names(self.path.parent):
             with suppress(OSError):
                 self._files.remove(self.path)
+        self._close_reader()  # As the last descriptor, it frees the blocks on another thread.
+
+    def _close_reader(self) -> None:
+        if self._reader is not None:
+            self._reader.close()
+            self._reader = None

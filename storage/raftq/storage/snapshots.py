@@ -103,12 +103,12 @@ class SnapshotStore:
     def adopt(self) -> bool:
         """Make the fully received snapshot current; return False if it was abandoned. This blocks.
 
-        The file was verified while it arrived and is synced first, so that neither a peer with a
-        bad disk nor a power loss can destroy this node's snapshot.
+        The file is verified, synced and read back before it is renamed, so that neither a peer with
+        a bad disk, a damaged write nor a power loss can destroy this node's snapshot.
 
         Raises:
             SyncFailed: The node must stop.
-            CorruptRecord: The received file is incomplete. The current snapshot is unchanged.
+            CorruptRecord: The file is incomplete or damaged. The current snapshot is unchanged.
         """
         if not self.received.finish():
             return False

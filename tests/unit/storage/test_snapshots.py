@@ -23,6 +23,8 @@ from raftq.protocol import limits
 from raftq.protocol.errors import CorruptRecord, StorageError, SyncFailed, UnsupportedFormat
 from raftq.protocol.versions import SNAPSHOT_FORMAT_VERSION, SNAPSHOT_FORMATS_READABLE
 from raftq.selftest.memory_files import Keep, MemoryFiles
+from raftq.storage import received_snapshot
+from raftq.storage.files import RealFiles
 from raftq.storage.record import (
     FILE_HEADER,
     HEAD_BYTES,
@@ -173,6 +175,82 @@ def test_a_damaged_received_snapshot_does_not_replace_the_current_one(part_bytes
             _adopt(store, content, part_bytes)
         assert disk.names(DIRECTORY) == [CURRENT.name]
     assert _last_index(disk) == 10
+
+
+@pytest.mark.parametrize("sync_interval_bytes", [100, limits.MIB])
+@pytest.mark.parametrize("damaged", [b"state", b"second"])
+def test_a_received_snapshot_that_reads_back_wrong_never_becomes_current(
+    monkeypatch: pytest.MonkeyPatch, damaged: bytes, sync_interval_bytes: int
+) -> None:
+    monkeypatch.setattr(received_snapshot, "SYNC_INTERVAL_BYTES", sync_interval_bytes)
+    disk = MemoryFiles()
+    store = SnapshotStore(disk, DIRECTORY)
+    store.write(_meta(10), _chunks(10))
+
+    def damage(path: Path) -> None:
+        if path == store.received.path and damaged in disk.read(path):
+            disk.flip_bit(path, 8 * disk.read(path).index(damaged))
+
+    disk.before_sync = damage
+    with pytest.raises(CorruptRecord):
+        _adopt(store, _encoded(_KEYED), 50)
+    assert (disk.names(DIRECTORY), _last_index(disk)) == ([CURRENT.name], 10)
+
+
+@pytest.mark.parametrize("left_bytes", [100, None])
+def test_a_partial_file_that_could_not_be_removed_never_becomes_current(
+    monkeypatch: pytest.MonkeyPatch, left_bytes: int | None
+) -> None:
+    disk = MemoryFiles()
+    store = SnapshotStore(disk, DIRECTORY)
+    store.write(_meta(10), _chunks(10))
+    store.received.begin()
+    store.received.add(_snapshot(20)[:left_bytes])
+
+    def fail(_path: Path) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as patch, pytest.raises(CorruptRecord):
+        patch.setattr(disk, "remove", fail)
+        _adopt(store, _snapshot(20), 50)
+    assert store.read_meta() == _meta(10)
+    _adopt(store, _snapshot(20), 50)
+    assert _last_index(disk) == 20
+
+
+def test_a_write_that_finds_the_disk_full_abandons_the_transfer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # Another process can fill the disk between the check and the write.
+    monkeypatch.setattr(received_snapshot, "check_journal_reserve", lambda *_: None)
+    disk = MemoryFiles()
+    store = SnapshotStore(disk, DIRECTORY)
+    store.write(_meta(10), _chunks(10))
+    disk.capacity_bytes = disk.used_bytes() + len(_snapshot(20)) - 1
+    store.received.begin()
+    store.received.add(_snapshot(20))
+    assert not store.received.is_arriving
+    assert (disk.names(DIRECTORY), _last_index(disk)) == ([CURRENT.name], 10)
+
+
+def test_the_blocks_of_an_abandoned_transfer_are_freed_on_another_thread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = SnapshotStore(RealFiles(), tmp_path)
+    store.received.begin()
+    store.received.add(_snapshot(20)[:100])
+    handed_over: list[int] = []
+
+    def hand_over(descriptor: int) -> bool:
+        handed_over.append(descriptor)
+        return True
+
+    monkeypatch.setattr("raftq.storage.files._close_in_background", hand_over)
+    store.received.discard()
+    (descriptor,) = handed_over
+    status = os.fstat(descriptor)
+    os.close(descriptor)
+    assert (status.st_nlink, status.st_size) == (0, 100)
 
 
 @pytest.mark.parametrize("part_bytes", [1, HEAD_BYTES, 50, 1_000])
