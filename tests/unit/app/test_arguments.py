@@ -6,7 +6,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple, TypedDict, TypeVar
 from uuid import UUID, uuid4
 
 import msgspec
@@ -24,6 +24,7 @@ from raftq.app.serialization.serializer import MsgpackSerializer
 from raftq.app.tasks.task import Task
 from raftq.protocol import limits
 from raftq.protocol.errors import PayloadTooLarge
+from raftq.protocol.wire.envelope import OBJECT_EXTENSION
 from raftq.worker import App
 
 if TYPE_CHECKING:
@@ -462,3 +463,29 @@ def test_arguments_match_exactly_when_python_accepts_the_call(
         else:
             stored, by_names = arguments.encode([1] * count, named, skipped)
             assert arguments.decode(stored, by_names, skipped) == ([1] * count, named)
+
+
+@dataclass
+class Checked:
+    count: int
+    validated: ClassVar[list[int]] = []
+
+    def __post_init__(self) -> None:
+        self.validated.append(self.count)
+        if self.count < 0:
+            raise ValueError("it is negative")
+
+
+@pytest.mark.parametrize(("count", "copies", "invalid"), [(1, "x", "copies"), (-1, 1, "item")])
+def test_object_in_an_untyped_argument_of_an_invalid_call_is_validated_once(
+    count: int, copies: object, invalid: str
+) -> None:
+    @App().task
+    def ship(item: Any, copies: int) -> None: ...
+
+    encode = msgspec.msgpack.encode
+    item = msgspec.msgpack.Ext(OBJECT_EXTENSION, encode((__name__, "Checked", {"count": count})))
+    Checked.validated.clear()
+    with pytest.raises(InvalidArguments) as raised:
+        ship._arguments.decode([encode(item), encode(copies)], {})
+    assert raised.value.argument == invalid and Checked.validated == [count]

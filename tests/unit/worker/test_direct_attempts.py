@@ -3,6 +3,7 @@
 import asyncio
 import threading
 import time
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from tests.support.asyncs import asynchronous, until
 from tests.unit.worker.fake_queue import FakeQueue
 from tests.unit.worker.test_app_worker import SETTINGS, working
 
-from raftq.worker import App
+from raftq.worker import App, current
 
 KINDS = pytest.mark.parametrize("kind", ["thread", "async"])
 
@@ -103,3 +104,83 @@ async def test_direct_attempts_occupy_slots() -> None:
         await until(lambda: runtime.worker.runs_total == 2)
         await asyncio.sleep(0)
         assert runtime.worker._free_slots() == 0
+
+
+@KINDS
+@pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError])
+@asynchronous
+async def test_validator_of_an_invalid_call_runs_once(kind: str, error: type[Exception]) -> None:
+    app, validated, is_strict = App(), list[int](), False
+
+    @dataclass
+    class Order:
+        count: int
+
+        def __post_init__(self) -> None:
+            if is_strict:
+                validated.append(self.count)
+                raise error("too many")
+
+    def blocking(order: Order) -> None: ...
+    async def awaiting(order: Order) -> None: ...
+
+    function: Any = blocking if kind == "thread" else awaiting
+    queue = FakeQueue([app.task(function)._payload((Order(7),), {}, {})])
+    is_strict = True
+    async with working(queue, app) as (_, runtime):
+        await until(lambda: queue.requeued or queue.failed)
+    assert validated == [7] and runtime.worker.runs_total == 1
+    assert bool(queue.requeued) == (error is ValueError)
+
+
+@asynchronous
+async def test_base_exception_of_a_validator_does_not_stop_the_worker() -> None:
+    app, is_strict = App(), False
+
+    class Abort(BaseException): ...
+
+    @dataclass
+    class Order:
+        count: int
+
+        def __post_init__(self) -> None:
+            if is_strict and self.count > 1:
+                raise Abort
+
+    @app.task
+    def ship(order: Order) -> None: ...
+
+    invalid, valid = (ship._payload((Order(count),), {}, {}) for count in (2, 1))
+    queue, is_strict = FakeQueue([invalid, valid]), True
+    async with working(queue, app, structs.replace(SETTINGS, concurrency=1)):
+        await until(lambda: queue.done and queue.failed)
+    assert list(queue.done) == [valid] and "Abort" in queue.failed[invalid]
+
+
+@asynchronous
+async def test_attempt_that_ends_just_before_the_shutdown_is_recorded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    app = App()
+
+    @app.task
+    def second() -> None: ...
+
+    @app.task
+    def first() -> None:
+        current().follow_up(second.s())
+
+    queue = FakeQueue([first._payload((), {}, {})])
+    settings = structs.replace(SETTINGS, drain_seconds=0)
+    async with working(queue, app, settings) as (_, runtime):
+        worker, reports = runtime.worker, list[Any]()
+        report, shut_down = worker._on_direct_ended, worker._shut_down
+
+        async def report_and_shut_down() -> None:
+            report(*reports[0])
+            await shut_down()
+
+        monkeypatch.setattr(worker, "_on_direct_ended", lambda *args: reports.append(args))
+        monkeypatch.setattr(worker, "_shut_down", report_and_shut_down)
+        await until(lambda: reports)
+    assert queue.done and not queue.requeued

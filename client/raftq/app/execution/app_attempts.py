@@ -96,19 +96,24 @@ def read_call(app: CallReader, run: Run, packed: Envelope, takes_results: bool) 
     """
     try:
         invocation = app._read_packed(packed, run.queue)
-    except InvalidArguments as error:
+    except BaseException as error:
+        raise_read_error(error, packed, takes_results)
+    configure_run(run, invocation)
+    return invocation
+
+
+def raise_read_error(error: BaseException, packed: Envelope, takes_results: bool) -> NoReturn:
+    """Raise the exception with which an attempt ends if decoding its call has raised `error`."""
+    if isinstance(error, InvalidArguments):
         if takes_results and error.argument:
             raise failed(error) from error  # The task does not accept its parent's result.
         if packed.extras.is_json or packed.extras.edited:
             # No App has validated these arguments, and the producer should get the error now.
             raise RunFailed(failed(error).text, is_final=True) from error
-        raise
-    except UNREADABLE:
-        raise
-    except Exception as error:
-        raise failed(error) from error
-    configure_run(run, invocation)
-    return invocation
+    if isinstance(error, (*UNREADABLE, KeyboardInterrupt, SystemExit)):
+        raise error
+    # A validator can raise any BaseException, for example at a panic in a Rust extension.
+    raise failed(error) from error
 
 
 def configure_run(run: Run, invocation: Invocation) -> None:

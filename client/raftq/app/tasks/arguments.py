@@ -151,15 +151,21 @@ class Arguments:
     ) -> tuple[list[object], dict[str, object]]:
         """Decode arguments. With `is_json` they are JSON values in MessagePack, for any
         serializer. So are those at the positions and keywords in `edited`."""
+        positional: list[object] = []
         if not (kwargs or skipped or is_json or edited) and len(args) in self._builtin_counts:
             try:
-                return [*map(_call, self._builtin_decoders, args)], {}
-            except Exception:
-                pass  # The general path removes type tags, and reports an invalid argument.
+                positional.extend(map(_call, self._builtin_decoders, args))
+                return positional, {}
+            except Exception as error:
+                # An untyped argument can contain objects, whose validators must not run again.
+                parameter = self.parameter_at(len(positional))
+                if parameter.annotation is Any:
+                    problem = f"is not {parameter.expected(error)}"
+                    raise self._invalid(parameter.name, problem) from None
+                # The general path continues at this argument, and tries it without type tags.
         self._check_signature(args, kwargs, skipped)
-        positional: list[object] = []
         named: dict[str, object] = {}
-        for index, stored in enumerate(args, skipped):
+        for index, stored in enumerate(args[len(positional) :], skipped + len(positional)):
             is_plain = is_json or index - skipped in edited
             positional.append(self._decode_one(self.parameter_at(index), stored, is_plain))
         for name in kwargs:
@@ -348,10 +354,7 @@ class Arguments:
 
     @cached_property
     def _builtin_decoders(self) -> list[Callable[[bytes], object]]:
-        """The decoders of the leading parameters that have types such as int and str.
-
-        They run no validators, so it is harmless to call them twice.
-        """
+        """The decoders of the leading parameters that have no type, or one such as int or str."""
         parameters = map(self._parameters.__getitem__, self._positional)
         builtin = takewhile(lambda parameter: parameter.annotation in _BUILTIN_TYPES, parameters)
         return [parameter.typed.decode for parameter in builtin]

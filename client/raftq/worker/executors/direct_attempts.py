@@ -17,4 +17,5 @@ OnEnded: TypeAlias = Callable[[bytes | None, bool], None]
 Resume: TypeAlias = Callable[[], Awaitable[bytes | None]]
 """Waits for a direct attempt, and returns or raises what its handler would have."""
 StartDirectly: TypeAlias = Callable[[Run, OnEnded], Resume | None]
-"""Starts an attempt, or returns None if it needs the handler. It must not raise."""
+"""Starts an attempt, or returns None if it needs the handler. It must not raise, and must not call
+`OnEnded` before it has returned."""

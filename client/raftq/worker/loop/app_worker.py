@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 from raftq.app.application.app import App
 from raftq.app.errors import (
@@ -18,6 +18,7 @@ from raftq.app.execution.app_attempts import (
     complete_call,
     configure_run,
     is_complete,
+    raise_read_error,
     read_call,
     resolve_prepared,
 )
@@ -144,21 +145,33 @@ class AppWorker:
 
     def _start_directly(self, run: Run, on_ended: OnEnded) -> Resume | None:
         """Start a call that needs no request to the cluster, and no work after it has succeeded."""
+        run.pause_ms = self._app._pause_ms
         try:
             packed = envelope.unpack(run.payload)
+            run.name = packed.name
             if not is_complete(packed) or packed.extras.serializer in FRAMEWORKS:
                 return None
-            task = self._app._resolve_task(packed)
-            start = self._starters.get(task.execution)
-            if start is None or task._checker is not None or isinstance(task, BatchTask):
-                return None
-            invocation = task._read(packed, run.queue)
-            run.name, run.pause_ms = packed.name, self._app._pause_ms
+            try:
+                task = self._app._resolve_task(packed)
+                start = self._starters.get(task.execution)
+                if start is None or task._checker is not None or isinstance(task, BatchTask):
+                    return None
+                invocation = task._read(packed, run.queue)
+            except BaseException as error:
+                raise_read_error(error, packed, takes_results=False)
             configure_run(run, invocation)
             resume = start(run, invocation, on_ended)
-        except (Exception, SystemExit, asyncio.CancelledError):
-            return None  # Nothing has started. `_run` meets the same problem and reports it.
+        except BaseException as error:
+            # Leaving the call to `_run` would run its validators a second time.
+            asyncio.get_running_loop().call_soon(on_ended, None, False)
+            return partial(self._raise_start_error, run, error)
         return partial(_with_retry_rules, resume, run, invocation, packed.extras)
+
+    async def _raise_start_error(self, run: Run, error: BaseException) -> NoReturn:
+        """End a direct attempt that could not start, as `_run` would."""
+        if isinstance(error, _UNREADABLE):
+            raise await self._unreadable.outcome(run, error) from None
+        raise error
 
     async def _run(self, run: Run) -> bytes | None:
         run.pause_ms = self._app._pause_ms

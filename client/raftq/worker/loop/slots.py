@@ -35,12 +35,13 @@ class AttemptLease(HeldLease):
 
     run: Run
     task: "asyncio.Task[None] | None" = None
-    """Runs the handler. None while the lease is prefetched, or its attempt is direct."""
+    """None while the lease is prefetched, and until a direct attempt is resumed."""
     must_begin: bool = False
     """See `LeasedTask`."""
     received_at: float = 0.0
     """The event loop's time when the lease arrived."""
     started_at: float = 0.0
+    """The event loop's time when the attempt started."""
     is_direct: bool = False
     """Whether the attempt was started without an asyncio task."""
 

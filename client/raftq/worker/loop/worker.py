@@ -435,16 +435,18 @@ class Worker:
         self._create_task(held, self._direct.pop(held), isolated_context(self._variables))
 
     async def _resume_all(self) -> None:
-        if self._direct:
+        """Give every direct attempt an asyncio task, and wait until those tasks have started."""
+        if self._start_directly is not None:
             for held in list(self._direct):
                 self._resume(held)
+            # An attempt that was resumed just before this call has not started its task either.
             await asyncio.sleep(0)
 
     def _on_direct_ended(
         self, held: AttemptLease, result: bytes | None, has_succeeded: bool
     ) -> None:
         if held not in self._direct:
-            return  # Its asyncio task is about to start.
+            return  # It already has an asyncio task.
         if has_succeeded and not held.run.follow_ups:
             del self._direct[held]
             self._settle(held, success(held.run, result))
