@@ -5,7 +5,8 @@ never updated. Before anything changes such a task or refers to it, `unpack` rep
 ordinary rows. Peers and backups receive only rows. See docs/decisions/0048-history-blocks.md.
 
 The ids in a block share a prefix, and its sequence numbers share a *segment*. An index on the
-bounds of the blocks therefore finds a task after a short scan, even where blocks overlap.
+bounds of the blocks therefore finds a task after a short scan. Blocks may overlap, but only a
+limited number of them can cover one id.
 """
 
 import sqlite3
@@ -32,6 +33,8 @@ _REFERENCES_MAX: Final = 2_000
 _ID_BYTES: Final = 16
 _PREFIX_BYTES: Final = 4
 """The UUIDv7s of 65 seconds share this many bytes. Tasks with random ids get rows."""
+_OVERLAPS_MAX: Final = 64
+"""The number of blocks whose bounds may include the same id. A lookup reads all of them."""
 _SEGMENT_MASK: Final = 0xFFFF
 """The bits in which the sequence numbers of a block can differ."""
 _NEARBY_REFERENCES: Final = (
@@ -148,6 +151,16 @@ class NewBlock:
             return {*self.ids}
         return {task_id for (task_id,) in nearby}.intersection(self.ids) if nearby else set()
 
+    def overlaps_too_many(self, db: sqlite3.Connection) -> bool:
+        """Return whether this block could exceed `_OVERLAPS_MAX`, as ids in random order do."""
+        last_id, first_id = self.bounds[2:4]
+        overlapping = db.execute(
+            "SELECT 1 FROM blocks INDEXED BY blocks_by_id "
+            "WHERE last_id BETWEEN ? AND ? AND first_id <= ? LIMIT 1 OFFSET ?",
+            (first_id, _highest_with_prefix(first_id), last_id, _OVERLAPS_MAX - 1),
+        )
+        return overlapping.fetchone() is not None
+
     def insert(self, db: sqlite3.Connection, shared: Shared, calls: CallColumns) -> int:
         """Store the block, and return its size."""
         columns = self.enqueued, self.began, self.tokens, self.indexes, self.finished
@@ -204,6 +217,10 @@ def _place(row: OutcomeRow) -> tuple[int, bytes] | None:
     return sequence | _SEGMENT_MASK, task_id[:_PREFIX_BYTES]
 
 
+def _highest_with_prefix(task_id: bytes) -> bytes:
+    return task_id[:_PREFIX_BYTES].ljust(_ID_BYTES, b"\xff")
+
+
 def _bounds(*columns: Sequence[Any]) -> tuple[Any, ...]:
     """Return the largest and smallest value of each column, and the length of the first."""
     return *(bound(column) for column in columns for bound in (max, min)), len(columns[0])
@@ -217,7 +234,7 @@ def _checksum(content: Iterable[bytes]) -> int:
 
 
 def unpack(db: sqlite3.Connection, task_id: bytes) -> None:
-    """Replace the blocks that have a task with rows."""
+    """Replace each block that contains a task id with ordinary rows."""
     for block in _blocks_with(db, task_id):
         rows, kind = block.rows(), block.shared.kind
         db.executemany(INSERT_ROW, [(kind, *row[3:]) for row in rows])
@@ -286,11 +303,10 @@ class StoredBlock:
 def _blocks_with(
     db: sqlite3.Connection, task_id: bytes, condition: str = "1", parameters: Sequence[object] = ()
 ) -> list[StoredBlock]:
-    highest = task_id[:_PREFIX_BYTES].ljust(_ID_BYTES, b"\xff")
     numbers = db.execute(
         "SELECT sequence FROM blocks INDEXED BY blocks_by_id CROSS JOIN kinds USING (kind) "
         f"WHERE last_id BETWEEN ? AND ? AND first_id <= ? AND instr(ids, ?) AND {condition}",
-        (task_id, highest, task_id, task_id, *parameters),
+        (task_id, _highest_with_prefix(task_id), task_id, task_id, *parameters),
     )
     candidates = [StoredBlock(db, last) for (last,) in numbers.fetchall()]
     return [block for block in candidates if task_id in block.ids]

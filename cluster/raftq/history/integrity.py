@@ -156,9 +156,7 @@ def _check_table(db: sqlite3.Connection, table: str) -> Iterator[None]:
             row_check.check(rows)
             if table == "blocks":
                 for sequence, *_ in rows:
-                    StoredBlock(
-                        db, sequence
-                    )  # This compares the contents with the checksum and bounds.
+                    StoredBlock(db, sequence)  # Loading verifies its checksum and bounds.
         yield
 
 

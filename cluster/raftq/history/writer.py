@@ -160,6 +160,9 @@ class Writer:
             counts.add_times([row[11] - row[4] for row in rows])
 
     def _add_block(self, group: Outcomes, shared: blocks.Shared, block: blocks.NewBlock) -> None:
+        if block.overlaps_too_many(self._db):
+            self._add_rows(shared, block.rows, _summaries(group, block.rows))
+            return
         calls = call_columns.from_payloads(block.calls) if group.is_call else None
         if calls is None:
             summaries = _summaries(group, block.rows)

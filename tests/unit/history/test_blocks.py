@@ -297,6 +297,21 @@ def test_tasks_with_an_id_of_dramatiq_get_rows_and_are_found_by_it(recording, op
     assert not block_count(store) and store.numbers(text="own-3") == [3]
 
 
+@pytest.mark.parametrize("are_ids_ordered", [False, True])
+def test_a_lookup_by_id_reads_a_bounded_number_of_blocks(recording, open_store, are_ids_ordered):
+    """The tasks of one file of `raftq enqueue` have ids with one timestamp and in random order."""
+    numbers = [*range(1, 801)]
+    if not are_ids_ordered:
+        Random(0).shuffle(numbers)
+    for at in range(0, len(numbers), 8):
+        recording.finish(numbers[at : at + 8])
+    store = open_store().catch_up(recording)
+    candidates = "SELECT count(*) FROM blocks WHERE ? BETWEEN first_id AND last_id"
+    assert store.db.execute(candidates, (task_id(400),)).fetchone()[0] <= 64
+    assert block_count(store) == 100 or not are_ids_ordered
+    assert store.numbers() == numbers
+
+
 @pytest.mark.parametrize("is_copied", [False, True])
 def test_a_parent_in_a_block_keeps_its_workflow(recording, open_store, is_copied):
     recording.finish(range(1, 11))
