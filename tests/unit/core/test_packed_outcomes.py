@@ -184,6 +184,30 @@ def test_full_block_of_the_largest_results_and_different_labels_is_packed() -> N
     assert [driver.machine.task(task_id(each)) for each in numbers] == before
 
 
+def test_a_child_unpacks_only_its_parents(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Unpacking a block for each of 1,000 parents would block the event loop for a second.
+    pack_in_blocks_of(8, monkeypatch)
+    driver = Driver()
+    driver.run(*range(1, 33))
+    driver.apply()
+    before = packed_count(driver.machine)
+    parents = [task_id(number) for number in (12, 9, 16, 13, 20, 24)]
+    driver.one(Enqueue("q", [NewTask(task_id(99), b"", options=TaskOptions(depends_on=parents))]))
+    assert packed_count(driver.machine) == before - len(parents)
+    retained = [sequence for sequence, _ in driver.machine._table.outcomes.usual()]
+    assert retained == list(range(1, 33))
+
+
+def test_an_erased_result_does_not_stay_in_its_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    pack_in_blocks_of(8, monkeypatch)
+    driver = Driver()
+    finish(driver, 16, b"secret")
+    driver.apply()
+    assert packed_count(driver.machine) == 8
+    driver.one(Erase(task_id(12)))
+    assert not driver.machine._table.tasks.packed_outcomes._blocks
+
+
 def test_outcome_takes_little_more_than_its_result_and_nothing_after_its_eviction() -> None:
     driver = Driver()
     driver.checks_invariants = False

@@ -2,8 +2,8 @@
 
 The outcomes are a FIFO queue of blocks, in the order of their retention. A block packs the tasks
 that were acked without options or failures, and joins their results. Its other tasks stay objects.
-Reading a packed task returns a copy. Before one changes, and before the block is evicted, all tasks
-of the block become objects again, so no command needs to handle rows. See
+Reading a packed task returns a copy. A task becomes an object again before it changes, and all
+tasks of a block do before the block is evicted, so no command needs to handle rows. See
 docs/decisions/0049-outcomes-as-rows.md.
 """
 
@@ -41,8 +41,8 @@ _EMPTY_PAGE: Final = array("Q", [0] * 2**_PAGE_BITS)
 class _Locations:
     """Locations by sequence number or by token, in pages for 64 consecutive keys.
 
-    Single keys are never removed. A page is freed with the last block that uses it, and until then
-    the caller ignores the locations in blocks that are no longer packed.
+    The keys of a block are not removed one by one. A page is freed with the last block that uses
+    it, and until then the caller ignores the locations in blocks that are no longer packed.
     """
 
     def __init__(self) -> None:
@@ -75,6 +75,9 @@ class _Locations:
             if not self._users[number]:
                 del self._pages[number], self._users[number]
 
+    def remove(self, key: int) -> None:
+        self._pages[key >> _PAGE_BITS][key & _PAGE_MASK] = 0
+
     def get(self, key: int) -> int:
         """Return a key's location, or 0, which is in no block."""
         page = self._pages.get(key >> _PAGE_BITS)
@@ -95,7 +98,7 @@ class _Locations:
 class _Block:
     """The rows and results of the tasks that were packed together."""
 
-    __slots__ = ("kinds", "results", "rows", "sequence_pages", "token_pages")
+    __slots__ = ("kinds", "owned", "results", "rows", "sequence_pages", "token_pages")
 
     def __init__(self, tasks: Sequence[TaskRecord]) -> None:
         self.kinds: list[tuple[str, Label]] = []
@@ -128,6 +131,8 @@ class _Block:
                 offset += length
         self.rows = bytearray().join(rows)
         self.results = b"".join([task.result for task in tasks if task.result])
+        self.owned: tuple[int, ...] = ()
+        """The numbers of the rows that are no longer used, because their tasks are objects."""
         self.sequence_pages: list[int] = []
         self.token_pages: list[int] = []
 
@@ -135,7 +140,13 @@ class _Block:
         return self._task(_ROW.unpack_from(self.rows, row * _ROW.size))
 
     def read_all(self) -> list[TaskRecord]:
-        return list(map(self._task, _ROW.iter_unpack(self.rows)))
+        return list(map(self._task, _ROW.iter_unpack(self.used_rows())))
+
+    def used_rows(self) -> bytearray:
+        rows = self.rows[:]
+        for row in sorted(self.owned, reverse=True):
+            del rows[row * _ROW.size : (row + 1) * _ROW.size]
+        return rows
 
     def _task(self, row: _Fields) -> TaskRecord:
         (
@@ -203,7 +214,7 @@ class PackedOutcomes:
         self._objects = objects
         self._by_token = by_token
         self._slots: dict[int, Sequence[TaskRecord | None]] = {}
-        """The tasks of each block in order, by ascending block number. None is the next row."""
+        """The tasks of each block in order, by ascending block number. None is a used row."""
         self._blocks: dict[int, _Block] = {}
         """The blocks that have rows."""
         self._oldest = self._next = 1
@@ -248,10 +259,20 @@ class PackedOutcomes:
         return tasks
 
     def own(self, task: TaskRecord) -> None:
-        """Convert a packed task's block to objects, using the copy that was just read for it."""
-        number = self._sequences.get(task.sequence) >> _ROW_BITS
-        tasks = self._unpack(number)
-        tasks[tasks.index(self._objects[task.sequence])] = task
+        """Replace a packed task's row with the copy that was just read from it.
+
+        The other rows stay, because one task can depend on parents in a thousand blocks.
+        """
+        location = self._sequences.get(task.sequence)
+        number, row = location >> _ROW_BITS, location & _ROW_MASK
+        block, slots = self._blocks[number], list(self._slots[number])
+        positions = [at for at, slot in enumerate(slots) if slot is None]
+        slots[positions[row - sum([owned < row for owned in block.owned])]] = task
+        self._slots[number] = slots
+        block.owned += (row,)
+        self._sequences.remove(task.sequence)
+        self._tokens.remove(task.token)
+        self._packed -= 1
         self._objects[task.sequence] = self._by_token[task.token] = task
 
     def _unpack(self, number: int) -> list[TaskRecord]:
@@ -273,7 +294,8 @@ class PackedOutcomes:
         """Remove a task that is an object, and return whether it was in a block."""
         for number, slots in self._slots.items():
             if task in slots:
-                self._slots[number] = [each for each in slots if each is not task]
+                # Unpacking frees the block, which may still hold the task's result.
+                self._slots[number] = [each for each in self._unpack(number) if each is not task]
                 self.retained -= 1
                 return True
         return False
@@ -319,7 +341,7 @@ class PackedOutcomes:
         """Yield (sequence, `retained_since_ms`) for all tasks of all blocks, oldest first."""
         for number, slots in self._slots.items():
             block = self._blocks.get(number)
-            rows = _RETENTION.iter_unpack(b"" if block is None else block.rows)
+            rows = _RETENTION.iter_unpack(b"" if block is None else block.used_rows())
             yield from [
                 next(rows) if x is None else (x.sequence, x.retained_since_ms) for x in slots
             ]
