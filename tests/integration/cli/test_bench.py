@@ -18,6 +18,7 @@ from tests.support.real_nodes.clusters import raftq_inside, start_raftq, wait_un
 
 from raftq.client import AsyncClient, LeasedTask
 from raftq.local_cluster import LocalCluster, NodeProcess
+from raftq.protocol.errors import CommitTimeout
 from raftq.selftest.bench.backlog import fill, free_capacity
 from raftq.selftest.bench.bench_cluster import BenchCluster, Scale, opened_cluster
 from raftq.selftest.bench.cases import CASES
@@ -440,3 +441,14 @@ def test_rejected_load_reports_the_reason(
         bench.perform(load)
     words = capfd.readouterr().err
     assert words.startswith(f"{role}: ") and "Traceback" not in words
+
+
+def test_group_that_times_out_is_reported_without_a_traceback(tmp_path, monkeypatch):
+    def time_out(*_):
+        raise CommitTimeout("n1 did not answer in time")
+
+    monkeypatch.setattr("raftq.selftest.bench.groups.spread_load", time_out)
+    options = ("--case", "groups-throughput", "--nodes", "1", "--folder", str(tmp_path))
+    ended = bench_inside(*TINY, *options)
+    assert ended.code == 1
+    assert "n1 did not answer in time; this machine may be too slow" in ended.err

@@ -10,6 +10,7 @@ from statistics import mean
 from typing import Final, TypeVar
 
 from raftq.client import Client, RaftqError
+from raftq.protocol.errors import CommitTimeout
 from raftq.selftest.bench import machine
 from raftq.selftest.bench.bench_cluster import BenchCluster, opened_cluster
 from raftq.selftest.bench.results import PER_SECOND, Pick, Sample
@@ -140,6 +141,7 @@ def _with_each_count(
         async with spread_load(addresses, len(groups), home.scale.payload_bytes) as load:
             return await measure(groups, load)
 
+    error: BaseException | None = None
     try:
         with ExitStack() as stack, Client(addresses, timeout=60) as client:
             client.spread_queue(QUEUE)
@@ -150,10 +152,13 @@ def _with_each_count(
                     client.add_group(groups[-1].cluster.addresses)
                 results[count] = asyncio.run(run())
     except* (RaftqError, RuntimeError) as errors:
-        error: BaseException = errors
+        error = errors
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
-        raise RuntimeError(str(error)) from None
+    if error is not None:  # Early versions of Python 3.11 wrap what an `except*` block raises.
+        is_timeout = isinstance(error, CommitTimeout)
+        advice = "; this machine may be too slow for this case" if is_timeout else ""
+        raise RuntimeError(f"{error}{advice}")
     return results
 
 
