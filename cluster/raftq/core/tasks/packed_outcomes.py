@@ -214,7 +214,7 @@ class PackedOutcomes:
         self._objects = objects
         self._by_token = by_token
         self._slots: dict[int, Sequence[TaskRecord | None]] = {}
-        """The tasks of each block in order, by ascending block number. None is a used row."""
+        """The tasks of each block in order, by block number. None stands for a packed task."""
         self._blocks: dict[int, _Block] = {}
         """The blocks that have rows."""
         self._oldest = self._next = 1
