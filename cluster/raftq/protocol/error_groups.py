@@ -3,8 +3,9 @@
 import re
 from typing import Final
 
+from raftq.protocol.tracebacks import frames_of
+
 _TRACEBACK: Final = re.compile(r"^(?:  \+ Exception Group )?Traceback \(most recent call", re.M)
-_FRAME: Final = re.compile(r'^[ |]*File "([^"\n]*)", line (\d+), in (\S+)', re.M)
 _UNINDENTED: Final = re.compile(r"\n(?=\S)")
 _CLASS: Final = re.compile(r"([^\W\d][\w.<>]*)(?:: |:?$)")
 _CODE: Final = re.compile(
@@ -33,20 +34,35 @@ def error_message(error: str) -> str:
 
 
 def error_group(error: str, end: str = "failed") -> str:
-    """Return a key such as `HTTPError 404 at models.py:1021 in raise_for_status`.
+    """Return a key such as `HTTPError 404 at billing.py:21 in charge`.
 
-    An error without a traceback is grouped by its first line, without numbers and values. `end`
-    describes how the attempt ended, and is the key of an error without text.
+    The place is the application's innermost frame. An error without a traceback is grouped by its
+    first line, without numbers and values. `end` describes how the attempt ended, and is the key
+    of an error without text.
     """
+    return _group(error, end, prefers_application=True)
+
+
+def is_in_group(error: str, end: str, group: str) -> bool:
+    """Return whether an error has the key `group`.
+
+    Older versions named the innermost frame even if it was a library's. Their keys remain in the
+    history and in scripts, so they match too.
+    """
+    return any(_group(error, end, prefers_application=is_new) == group for is_new in (True, False))
+
+
+def _group(error: str, end: str, *, prefers_application: bool) -> str:
     if end == "lease ran out":
         return end
     line = error_message(error).partition("\n")[0]
     code = _CODE.search(line)
     suffix = "" if code is None else f" {code[code.lastindex or 0]}"
-    frames, kind = _FRAME.findall(error), _CLASS.match(line)
+    frames, kind = frames_of(error), _CLASS.match(line)
     if frames and kind is not None:
-        path, number, function = frames[-1]
-        place = f"{path.rpartition('/')[2]}:{number} in {function}"
+        own = [frame for frame in frames if prefers_application and frame.library is None]
+        frame = (own or frames)[-1]
+        place = f"{frame.path.rpartition('/')[2]}:{frame.line} in {frame.function}"
         return f"{kind[1][:_PART_CHARACTERS]}{suffix} at {place[:_PART_CHARACTERS]}"
     head = "" if kind is None else kind[0]
     pattern = f"{head}{_VARYING.sub('…', line[len(head) : _PART_CHARACTERS])}"[:_PART_CHARACTERS]

@@ -14,6 +14,7 @@ from typing import Final
 
 from raftq.app.errors.groups import leaves, representative
 from raftq.protocol import limits
+from raftq.protocol.tracebacks import fold_to_fit
 
 _TRACEBACK: Final = "Traceback (most recent call last):\n"
 _HEADLINE: Final = r"(?:  \+ Exception Group )?Traceback \(most recent call last\):"
@@ -58,7 +59,7 @@ class RemoteError:
         head = _shortened(f"{self.type}: {message}", _MESSAGE_CHARACTERS_MAX)
         if self.traceback:
             available = limits.ERROR_TEXT_CHARACTERS_MAX - len(head) - 2
-            head = f"{head}\n\n{_newest_frames(self.traceback, available)}"
+            head = f"{head}\n\n{_fitted(self.traceback, available)}"
         return head.encode(errors="replace").decode()
 
     @classmethod
@@ -137,8 +138,10 @@ def _shortened(text: str, characters_max: int) -> str:
     return text[: characters_max - 1] + "…"
 
 
-def _newest_frames(text: str, characters_max: int) -> str:
-    """Shorten a traceback by dropping its oldest frames, which are the least informative."""
+def _fitted(text: str, characters_max: int) -> str:
+    """Shorten a traceback by dropping the frames of libraries, and then its oldest frames."""
+    if len(text) > characters_max:
+        text = fold_to_fit(text, characters_max)
     if len(text) <= characters_max:
         return text
     head = _TRACEBACK + "  …\n"

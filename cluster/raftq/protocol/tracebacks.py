@@ -1,0 +1,110 @@
+"""Separates the application's frames in the text of a traceback from those of libraries.
+
+Only the text is needed, so this also works for the errors of older workers, Celery and Dramatiq.
+`cluster/page/src/traceback.js` has the same rules, and a test compares the two.
+"""
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+_FRAME: Final = re.compile(
+    r'^((?: *\| )?)  File "([^"\n]*)", line (\d+), in (\S+).*\n?(?:\1(?:    |  \[Previous).*\n?)*',
+    re.M,
+)
+"""A frame with its source lines. The members of an exception group have a margin."""
+_INSTALLED: Final = re.compile(r".*/(?:site|dist)-packages/([^/.]+)")
+_PYTHON: Final = re.compile(r"<.*>$|.*/lib(?:64)?/(?:python|pypy)3\.\d+t?/")
+_RAFTQ: Final = re.compile(r".*(?:/(?:client|cluster|storage)|\.(?:zip|pyz|pex|whl))/raftq/")
+_COMPILED: Final = (".pyx", ".pxi")
+_RUNNERS: Final = frozenset(
+    {"raftq", "celery", "billiard", "dramatiq", "django", "asgiref"}
+    | {"sentry_sdk", "ddtrace", "opentelemetry", "newrelic", "tenacity"}
+)
+"""Packages whose frames commonly precede the task's function."""
+
+
+class Frame(NamedTuple):
+    """A frame, and its position in the text. `library` is None for the application's own."""
+
+    path: str
+    line: str
+    function: str
+    library: str | None
+    margin: str
+    start: int
+    end: int
+
+
+def frames_of(text: str) -> list[Frame]:
+    """Return the frames of all tracebacks in a text, in the order in which they are printed."""
+    frames = [
+        Frame(match[2], match[3], match[4], _library(match[2]), match[1], *match.span())
+        for match in _FRAME.finditer(text)
+    ]
+    if any(frame.library is None for frame in frames):
+        return frames
+    # The application is installed like a library. It is the first package that a runner called.
+    packages = (frame.library for frame in frames if _INSTALLED.match(_with_slashes(frame.path)))
+    own = next((package for package in packages if package not in _RUNNERS), None)
+    return [frame._replace(library=None) if frame.library == own else frame for frame in frames]
+
+
+def _with_slashes(path: str) -> str:
+    return path.replace("\\", "/")
+
+
+def _library(path: str) -> str | None:
+    path = _with_slashes(path)
+    if installed := _INSTALLED.match(path):
+        return installed[1]
+    if _PYTHON.match(path):
+        return "Python"
+    if _RAFTQ.match(path):
+        return "raftq"
+    return "compiled code" if path.endswith(_COMPILED) else None
+
+
+def _library_runs(frames: list[Frame]) -> Iterator[list[Frame]]:
+    """Yield each sequence of library frames that no other text interrupts."""
+    run: list[Frame] = []
+    for frame in frames:
+        if run and (frame.library is None or frame.start != run[-1].end):
+            yield run
+            run = []
+        if frame.library is not None:
+            run.append(frame)
+    if run:
+        yield run
+
+
+def _summary(run: list[Frame]) -> str:
+    libraries = ", ".join(dict.fromkeys(str(frame.library) for frame in run))
+    return f"{run[0].margin}  … {len(run)} frame{'s' * (len(run) > 1)} in {libraries}\n"
+
+
+def _fold(text: str, is_enough: Callable[[int], bool]) -> str:
+    """Fold runs of library frames, oldest first, until `is_enough` accepts the text's length."""
+    frames = frames_of(text)
+    if all(frame.library is not None for frame in frames):
+        return text
+    parts: list[str] = []
+    position, length = 0, len(text)
+    for run in _library_runs(frames):
+        if is_enough(length):
+            break
+        summary = _summary(run)
+        parts += text[position : run[0].start], summary
+        position = run[-1].end
+        length += len(summary) - (run[-1].end - run[0].start)
+    return "".join(parts) + text[position:]
+
+
+def fold_traceback(text: str) -> str:
+    """Replace each run of library frames with one line, unless the application has no frame."""
+    return _fold(text, lambda _length: False)
+
+
+def fold_to_fit(text: str, characters_max: int) -> str:
+    """Fold only as many runs as a size limit requires. The result can still exceed the limit."""
+    return _fold(text, lambda length: length <= characters_max)
