@@ -86,7 +86,7 @@ def _error_text(exc_info: Any) -> str:
         return ""
     kind = type_name(exc_info.type)
     if isinstance(error, Retry) and isinstance(error.exc, BaseException):
-        # Errors are grouped by their last frame, which would be `Task.retry` for all of them.
+        # Errors are grouped by their place, which would be the call of `retry` for all of them.
         error, calls = error.exc, calls.rpartition(_CHAINED)[0]
         kind = type_name(type(error))
     if isinstance(error, UnpickleableExceptionWrapper):

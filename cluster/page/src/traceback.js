@@ -4,6 +4,7 @@ import { html } from "./components.js";
 import { pluralize, withoutCiphertext } from "./format.js";
 import "./traceback.css";
 
+const HEADLINE = /^(?: {2}\+ Exception Group )?Traceback \(most recent call/gm;
 const FRAME =
   /^((?: *\| )?) {2}File "([^"\n]*)", line \d+, in \S+.*\n?(?:\1(?: {4}| {2}\[Previous).*\n?)*/gm;
 const INSTALLED = /^.*\/(?:site|dist)-packages\/([^/.]+)/;
@@ -26,7 +27,10 @@ function framesOf(text) {
   });
   if (frames.some((frame) => !frame.library)) return frames;
   // The application is installed like a library. It is the first package that a runner called.
-  const own = frames.find(({ installed }) => installed && !RUNNERS.has(installed))?.installed;
+  const last = [...text.matchAll(HEADLINE)].at(-1)?.index ?? 0;
+  const own = frames.find(
+    ({ installed, start }) => start >= last && installed && !RUNNERS.has(installed),
+  )?.installed;
   return own
     ? frames.map((frame) => (frame.library === own ? { ...frame, library: null } : frame))
     : [];

@@ -3,9 +3,8 @@
 import re
 from typing import Final
 
-from raftq.protocol.tracebacks import frames_of
+from raftq.protocol.tracebacks import HEADLINE, frames_of
 
-_TRACEBACK: Final = re.compile(r"^(?:  \+ Exception Group )?Traceback \(most recent call", re.M)
 _UNINDENTED: Final = re.compile(r"\n(?=\S)")
 _CLASS: Final = re.compile(r"([^\W\d][\w.<>]*)(?:: |:?$)")
 _CODE: Final = re.compile(
@@ -22,7 +21,7 @@ _PART_CHARACTERS: Final = 200
 def error_message(error: str) -> str:
     """Return an error without its traceback, which precedes or follows the message."""
     error = error.rstrip().lstrip("\n")
-    match = _TRACEBACK.search(error)
+    match = HEADLINE.search(error)
     if match is None:
         return error.lstrip()[:_MESSAGE_CHARACTERS]
     if match.start():

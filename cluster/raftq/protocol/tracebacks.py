@@ -5,9 +5,10 @@ Only the text is needed, so this also works for the errors of older workers, Cel
 """
 
 import re
-from collections.abc import Callable, Iterator
+from functools import lru_cache
 from typing import Final, NamedTuple
 
+HEADLINE: Final = re.compile(r"^(?:  \+ Exception Group )?Traceback \(most recent call", re.M)
 _FRAME: Final = re.compile(
     r'^((?: *\| )?)  File "([^"\n]*)", line (\d+), in (\S+).*\n?(?:\1(?:    |  \[Previous).*\n?)*',
     re.M,
@@ -45,7 +46,13 @@ def frames_of(text: str) -> list[Frame]:
     if any(frame.library is None for frame in frames):
         return frames
     # The application is installed like a library. It is the first package that a runner called.
-    packages = (frame.library for frame in frames if _INSTALLED.match(_with_slashes(frame.path)))
+    # Earlier tracebacks of a chain can begin anywhere, so only the last one shows that.
+    last = max((match.start() for match in HEADLINE.finditer(text)), default=0)
+    packages = (
+        frame.library
+        for frame in frames
+        if frame.start >= last and _INSTALLED.match(_with_slashes(frame.path))
+    )
     own = next((package for package in packages if package not in _RUNNERS), None)
     return [frame._replace(library=None) if frame.library == own else frame for frame in frames]
 
@@ -54,6 +61,7 @@ def _with_slashes(path: str) -> str:
     return path.replace("\\", "/")
 
 
+@lru_cache(maxsize=1_024)
 def _library(path: str) -> str | None:
     path = _with_slashes(path)
     if installed := _INSTALLED.match(path):
@@ -65,17 +73,17 @@ def _library(path: str) -> str | None:
     return "compiled code" if path.endswith(_COMPILED) else None
 
 
-def _library_runs(frames: list[Frame]) -> Iterator[list[Frame]]:
-    """Yield each sequence of library frames that no other text interrupts."""
-    run: list[Frame] = []
-    for frame in frames:
-        if run and (frame.library is None or frame.start != run[-1].end):
-            yield run
-            run = []
-        if frame.library is not None:
-            run.append(frame)
-    if run:
-        yield run
+def _library_runs(text: str) -> list[list[Frame]]:
+    """Return the uninterrupted sequences of library frames, if the application has a frame."""
+    frames = frames_of(text)
+    others = [frame for frame in frames if frame.library is not None]
+    runs: list[list[Frame]] = []
+    for frame in others if len(others) < len(frames) else ():
+        if runs and runs[-1][-1].end == frame.start:
+            runs[-1].append(frame)
+        else:
+            runs.append([frame])
+    return runs
 
 
 def _summary(run: list[Frame]) -> str:
@@ -83,28 +91,27 @@ def _summary(run: list[Frame]) -> str:
     return f"{run[0].margin}  … {len(run)} frame{'s' * (len(run) > 1)} in {libraries}\n"
 
 
-def _fold(text: str, is_enough: Callable[[int], bool]) -> str:
-    """Fold runs of library frames, oldest first, until `is_enough` accepts the text's length."""
-    frames = frames_of(text)
-    if all(frame.library is not None for frame in frames):
-        return text
+def fold_traceback(text: str) -> str:
+    """Replace each run of library frames with one line, unless the application has no frame."""
+    return _fold(text, _library_runs(text), characters_max=0)
+
+
+def fold_to_fit(text: str, characters_max: int) -> str:
+    """Fold only what a size limit requires. The result can still exceed the limit.
+
+    The folded frames are lost, so each run keeps its last one, which may have raised the error.
+    """
+    return _fold(text, [run[:-1] for run in _library_runs(text) if len(run) > 1], characters_max)
+
+
+def _fold(text: str, runs: list[list[Frame]], characters_max: int) -> str:
     parts: list[str] = []
     position, length = 0, len(text)
-    for run in _library_runs(frames):
-        if is_enough(length):
+    for run in runs:
+        if length <= characters_max:
             break
         summary = _summary(run)
         parts += text[position : run[0].start], summary
         position = run[-1].end
         length += len(summary) - (run[-1].end - run[0].start)
     return "".join(parts) + text[position:]
-
-
-def fold_traceback(text: str) -> str:
-    """Replace each run of library frames with one line, unless the application has no frame."""
-    return _fold(text, lambda _length: False)
-
-
-def fold_to_fit(text: str, characters_max: int) -> str:
-    """Fold only as many runs as a size limit requires. The result can still exceed the limit."""
-    return _fold(text, lambda length: length <= characters_max)

@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Final
 
 from raftq.app.errors.groups import leaves, representative
+from raftq.app.errors.own_packages import with_own_paths
 from raftq.protocol import limits
 from raftq.protocol.tracebacks import fold_to_fit
 
@@ -121,7 +122,7 @@ def _traceback_of(error: BaseException) -> str:
     if frames is None:
         return ""
     try:
-        return "".join(traceback.format_exception(type(error), error, frames))
+        return with_own_paths("".join(traceback.format_exception(type(error), error, frames)))
     except Exception:
         return ""  # An exception in the chain cannot be formatted.
 

@@ -26,6 +26,7 @@ from msgspec import Struct, structs
 from raftq._aliases import released_names
 from raftq.app.codecs.pipeline import Codecs
 from raftq.app.errors import InvalidArguments, InvalidTask, UnreadablePayload, UnstorableResult
+from raftq.app.errors.own_packages import add_package_of
 from raftq.app.jobs.connections import shorten_traceback
 from raftq.app.jobs.job import Job
 from raftq.app.serialization import envelope
@@ -396,6 +397,7 @@ class Task(Enqueueable[P, R]):
             rule.check(self.name, self._arguments.names)
         self._checker: Task[P, Any] | None = None
         """The function that was registered with `check`."""
+        add_package_of(function.__module__)
         self.__wrapped__ = function  # For `inspect.signature` and `help`.
         self.__module__, self.__doc__ = function.__module__, function.__doc__
         self.__name__, self.__qualname__ = function.__name__, function.__qualname__
