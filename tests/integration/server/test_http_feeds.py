@@ -86,6 +86,8 @@ def test_a_stream_has_earlier_and_live_items_and_markers_and_ends(node):
     assert (kind, end) == ("end", {"position": 3, "state": "done"})
     with stream(node, writer.id, Last_Event_ID=last_id) as response:
         assert response.status == 204
+    with stream(node, writer.id, Last_Event_ID="the-end") as response:
+        assert response.status == 400
     with stream(node, writer.id, "?after=1", Last_Event_ID=id) as response:
         assert [kind for kind, _, _ in events(response)] == ["end"]
 

@@ -87,6 +87,7 @@ class FeedStreamHandler(_ReadHandler):
         task_id = self.task_id(text)
         last_id = self.request.headers.get("Last-Event-ID", "")
         if last_id.endswith(_END_SUFFIX):
+            parse_cursor(last_id.removesuffix(_END_SUFFIX))
             self.set_status(204)
             self.count("ok")
             self.end(b"")
