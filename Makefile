@@ -22,7 +22,7 @@ help:
 setup: .venv/ready ## Create .venv with the pinned development tools.
 
 test: bytecode ## Run the tests, except for the slow ones.
-	$(PYTEST) -m 'not compose and not slow'
+	$(PYTEST) -m 'not compose and not kubernetes and not slow'
 
 lint: setup ## Run the linters and the type checkers.
 	$(BIN)/ruff check .
@@ -76,6 +76,13 @@ test-compose: setup ## Test the image, the Compose file and their documented com
 	tests/install-tools.sh docker.io docker-compose mmdebstrap iproute2 util-linux
 	$(BIN)/pytest -m compose -rs tests/compose
 
+test-kubernetes: setup helm ## Test the chart on a temporary Kubernetes (needs root and micromamba); ARGS='--kube-context NAME --image IMAGE' uses your cluster.
+	$(BIN)/pytest -m kubernetes -rs tests/kubernetes $(ARGS)
+
+helm: ## Install Helm into build/tools, unless it is installed (needs micromamba).
+	@command -v helm >/dev/null || test -x build/tools/helm/bin/helm || micromamba create --quiet --yes --prefix $(CURDIR)/build/tools/helm --override-channels --channel conda-forge kubernetes-helm
+	@test ! -x build/tools/helm/bin/helm || (mkdir -p build/tools/bin && ln -sf ../helm/bin/helm build/tools/bin/helm)
+
 s3-server: ## Install SeaweedFS, an S3-compatible server for the tests of Offload, into build/tools (needs micromamba).
 	test -x build/tools/seaweedfs/bin/weed || micromamba create --quiet --yes --prefix $(CURDIR)/build/tools/seaweedfs --override-channels --channel conda-forge seaweedfs
 	mkdir -p build/tools/bin && ln -sf ../seaweedfs/bin/weed build/tools/bin/weed
@@ -126,6 +133,9 @@ bench-plots: setup ## Measure throughput against backlog size and worker count.
 reference: setup ## Regenerate the reference pages in docs/reference.
 	$(BIN)/python -m tests.tidy.reference
 	$(BIN)/python -m tests.tidy.lifecycle
+
+manifests: setup helm ## Regenerate the plain manifests in deploy/kubernetes from the Helm chart.
+	$(BIN)/python -m tests.support.deployment.manifests
 
 # The built files are kept in git, so that installing with pip does not need Node.js.
 dashboard: ## Build the web dashboard (needs Node.js).

@@ -6,3 +6,6 @@ rules:
   braces: {max-spaces-inside: 0}
   octal-values: {forbid-implicit-octal: false}
   truthy: {check-keys: false}
+# Templates are not YAML until Helm has rendered them.
+ignore: |
+  deploy/helm/raftq/templates/

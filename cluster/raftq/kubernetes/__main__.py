@@ -1,0 +1,90 @@
+"""`python -m raftq.kubernetes COMMAND`. Each command imports only what it needs."""
+
+import argparse
+import os
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+
+from raftq.kubernetes.api import KubernetesApi, KubernetesError
+from raftq.protocol.errors import RaftqError
+
+
+def _claim_volume(options: argparse.Namespace) -> int:
+    from raftq.kubernetes.volume import VolumeRejected, claim_volume
+
+    members = dict(member.split("=") for member in os.environ["RAFTQ_CLUSTER"].split(","))
+    node, directory = os.environ["RAFTQ_NODE_ID"], Path(os.environ["RAFTQ_DATA_DIR"])
+    try:
+        claim_volume(KubernetesApi.in_pod(), options.config_map, node, members, directory)
+    except VolumeRejected as error:
+        return _fail(error)
+    return 0
+
+
+def _setup(options: argparse.Namespace) -> int:
+    import msgspec
+
+    from raftq.kubernetes.credentials import Plan, ensure_certificates, ensure_tokens
+
+    api, now = KubernetesApi.in_pod(), datetime.now(UTC)
+    plan = msgspec.json.decode(options.plan, type=Plan)
+    trusted = options.ca.read_bytes() if options.ca else ensure_certificates(api, plan, now)
+    ensure_tokens(api, plan, trusted, now)
+    return 0
+
+
+def _add_group(options: argparse.Namespace) -> int:
+    from raftq.client import Client
+    from raftq.kubernetes.groups import add_group_once
+
+    with Client(os.environ["RAFTQ_ADDRESSES"], timeout=60) as client:
+        add_group_once(client, options.number, options.addresses)
+    return 0
+
+
+def _backup(options: argparse.Namespace) -> int:
+    from raftq.kubernetes.backups import take_backup
+
+    flags = ["--timeout", options.timeout, *(["--history"] if options.history else [])]
+    return take_backup(options.directory, options.keep, flags)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="python -m raftq.kubernetes", allow_abbrev=False)
+    commands = parser.add_subparsers(required=True)
+    command = commands.add_parser("claim-volume", help="Check or create a node's data directory.")
+    command.add_argument("config_map")
+    command.set_defaults(run=_claim_volume)
+    command = commands.add_parser("setup", help="Create and renew certificates and tokens.")
+    command.add_argument("plan", help="The Secrets, as JSON.")
+    command.add_argument("--ca", type=Path, help="The CA of certificates from another issuer.")
+    command.set_defaults(run=_setup)
+    command = commands.add_parser("add-group", help="Add a Raft group unless it is listed.")
+    command.add_argument("number", type=int)
+    command.add_argument("addresses")
+    command.set_defaults(run=_add_group)
+    command = commands.add_parser("backup", help="Take a backup, and delete the oldest ones.")
+    command.add_argument("directory", type=Path)
+    command.add_argument("--keep", type=int, required=True)
+    command.add_argument("--timeout", required=True)
+    command.add_argument("--history", action="store_true")
+    command.set_defaults(run=_backup)
+    return parser
+
+
+def _fail(error: Exception) -> int:
+    print(f"raftq: {error}", file=sys.stderr)
+    return 1
+
+
+def main(arguments: list[str]) -> int:
+    options = _parser().parse_args(arguments)
+    try:
+        return int(options.run(options))
+    except (KubernetesError, RaftqError, OSError, ValueError) as error:
+        return _fail(error)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

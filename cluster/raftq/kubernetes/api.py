@@ -1,0 +1,120 @@
+"""The few requests that the chart's programs send to the Kubernetes API."""
+
+import base64
+import http.client
+import json
+import os
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+_SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_TIMEOUT_SECONDS: Final = 10.0
+_CREATED_BY: Final = {"app.kubernetes.io/created-by": "raftq-setup"}
+
+
+class KubernetesError(Exception):
+    """The API server is unreachable, or has rejected a request."""
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """A Secret as it was read. `is_generated` is false if somebody else has created it."""
+
+    name: str
+    data: dict[str, bytes]
+    version: str
+    is_generated: bool
+
+
+class KubernetesApi:
+    """Reads and writes Secrets and ConfigMaps in one namespace."""
+
+    def __init__(self, host: str, port: int, service_account: Path) -> None:
+        self._host, self._port = host, port
+        self._tls = ssl.create_default_context(cafile=service_account / "ca.crt")
+        # Python 3.13 rejects CAs without key identifiers, which older clusters have.
+        self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        self._token = (service_account / "token").read_text().strip()
+        self.namespace: Final = (service_account / "namespace").read_text().strip()
+
+    @classmethod
+    def in_pod(cls) -> "KubernetesApi":
+        host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
+        return cls(host, int(port), _SERVICE_ACCOUNT)
+
+    def secret(self, name: str) -> Secret | None:
+        """Return a Secret, or None if it does not exist."""
+        stored = self._request("GET", f"secrets/{name}")
+        return None if stored is None else _secret_of(stored)
+
+    def create_secret(self, name: str, data: Mapping[str, bytes]) -> Secret:
+        """Create a Secret. This fails if it exists, so concurrent Jobs cannot replace a key."""
+        body = {"metadata": {"name": name, "labels": _CREATED_BY}, "data": _encoded(data)}
+        return _secret_of(self._request("POST", "secrets", body))
+
+    def update_secret(self, secret: Secret, data: Mapping[str, bytes]) -> Secret:
+        """Set some keys of a Secret. This fails if it has changed since it was read."""
+        if all(secret.data.get(key) == value for key, value in data.items()):
+            return secret
+        body = {"metadata": {"resourceVersion": secret.version}, "data": _encoded(data)}
+        path = f"secrets/{secret.name}"
+        return _secret_of(self._request("PATCH", path, body, "application/merge-patch+json"))
+
+    def config_map(self, name: str) -> dict[str, str]:
+        """Return the data of a ConfigMap, which is empty if it does not exist."""
+        stored = self._request("GET", f"configmaps/{name}")
+        return {} if stored is None else dict(stored.get("data", {}))
+
+    def apply_config_map(self, name: str, data: Mapping[str, str], manager: str) -> None:
+        """Set some keys of a ConfigMap, and create it if necessary.
+
+        With server-side apply, several managers can write their own keys at the same time, and a
+        Role can restrict the creation to this name.
+        """
+        body = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}
+        path = f"configmaps/{name}?fieldManager={manager}&force=true"
+        self._request("PATCH", path, body, "application/apply-patch+yaml")
+
+    def _request(
+        self, method: str, path: str, body: object = None, content_type: str = "application/json"
+    ) -> Any:
+        """Return the decoded response, or None if a GET finds nothing."""
+        connection = http.client.HTTPSConnection(
+            self._host, self._port, timeout=_TIMEOUT_SECONDS, context=self._tls
+        )
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": content_type}
+        url = f"/api/v1/namespaces/{self.namespace}/{path}"
+        try:
+            connection.request(method, url, None if body is None else json.dumps(body), headers)
+            response = connection.getresponse()
+            content = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise KubernetesError(
+                f"cannot reach the Kubernetes API at {self._host}:{self._port}: {error}; check "
+                "that no NetworkPolicy blocks this pod's outgoing connections"
+            ) from None
+        finally:
+            connection.close()
+        if method == "GET" and response.status == http.client.NOT_FOUND:
+            return None
+        if response.status not in (http.client.OK, http.client.CREATED):
+            details = content.decode(errors="replace")
+            raise KubernetesError(f"{method} {url} failed with status {response.status}: {details}")
+        return json.loads(content)
+
+
+def _encoded(data: Mapping[str, bytes]) -> dict[str, str]:
+    return {key: base64.b64encode(value).decode() for key, value in data.items()}
+
+
+def _secret_of(stored: Any) -> Secret:
+    metadata = stored["metadata"]
+    return Secret(
+        metadata["name"],
+        {key: base64.b64decode(value) for key, value in stored.get("data", {}).items()},
+        metadata["resourceVersion"],
+        is_generated=_CREATED_BY.items() <= metadata.get("labels", {}).items(),
+    )

@@ -1,0 +1,118 @@
+{{- define "raftq.backupClaim" -}}
+{{ .Values.backup.existingClaim | default (printf "%s-backups" (include "raftq.name" .)) }}
+{{- end }}
+
+{{- define "raftq.backupJob" -}}
+{{- $name := printf "%s-backup" (include "raftq.name" .) }}
+{{- $hasHistory := ne (toString (dig "history_days" 7 .Values.settings)) "0" -}}
+backoffLimit: 6
+template:
+  metadata:
+    labels:
+      {{- include "raftq.labels" (list . $name) | nindent 6 }}
+  spec:
+    restartPolicy: Never
+    automountServiceAccountToken: false
+    {{- include "raftq.pod" . | nindent 4 }}
+    containers:
+      - name: backup
+        {{- include "raftq.container" (list . .Values.jobs.resources) | nindent 8 }}
+        args:
+          - python
+          - -m
+          - raftq.kubernetes
+          - backup
+          - /backups
+          - --keep={{ int .Values.backup.keep }}
+          - --timeout={{ .Values.backup.timeout }}
+          {{- if and .Values.backup.history $hasHistory }}
+          - --history
+          {{- end }}
+        env:
+          {{- include "raftq.clientVariables" . | nindent 10 }}
+        volumeMounts:
+          - name: raftq
+            mountPath: /run/raftq
+            readOnly: true
+          - name: backups
+            mountPath: /backups
+          - name: tmp
+            mountPath: /tmp
+    volumes:
+      - name: raftq
+        secret:
+          secretName: {{ $name }}
+          defaultMode: 288  # 0440
+      - name: backups
+        persistentVolumeClaim:
+          claimName: {{ include "raftq.backupClaim" . }}
+      - name: tmp
+        emptyDir: {}
+{{- end }}
+
+{{- if .Values.backup.enabled }}
+{{- $name := printf "%s-backup" (include "raftq.name" .) }}
+{{- if not .Values.backup.existingClaim }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ include "raftq.backupClaim" . }}
+  labels:
+    {{- include "raftq.labels" (list . $name) | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+spec:
+  accessModes: ["ReadWriteOnce"]
+  {{- with .Values.backup.className }}
+  storageClassName: {{ . | quote }}
+  {{- end }}
+  resources:
+    requests:
+      storage: {{ .Values.backup.size }}
+{{- end }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "raftq.labels" (list . $name) | nindent 4 }}
+spec:
+  schedule: {{ .Values.backup.schedule | quote }}
+  suspend: {{ not (empty .Values.maintenance) }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      {{- include "raftq.backupJob" . | nindent 6 }}
+---
+{{- if .Values.maintenance }}
+# `kubectl cp` can read the backups from this pod.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ $name }}s
+  labels:
+    {{- include "raftq.labels" (list . (printf "%ss" $name)) | nindent 4 }}
+spec:
+  automountServiceAccountToken: false
+  {{- include "raftq.pod" . | nindent 2 }}
+  containers:
+    - name: backups
+      {{- include "raftq.container" (list . .Values.jobs.resources) | nindent 6 }}
+      args: ["sh", "-c", "trap exit TERM; sleep infinity & wait"]
+      volumeMounts:
+        - name: backups
+          mountPath: /backups
+          readOnly: true
+  volumes:
+    - name: backups
+      persistentVolumeClaim:
+        claimName: {{ include "raftq.backupClaim" . }}
+{{- else }}
+# The first backup is taken at once. Most storage classes bind a claim only when a pod uses it, so
+# `helm install --wait` would otherwise wait for the schedule.
+{{ include "raftq.job" (list . $name (include "raftq.backupJob" .) "") }}
+{{- end }}
+{{- end }}
