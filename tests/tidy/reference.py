@@ -16,6 +16,7 @@ from tests.tidy import http_reference
 
 from raftq.cli import config_file
 from raftq.cli.commands import build
+from raftq.cli.help_format import shown_names
 from raftq.client.transport import credentials
 from raftq.node.settings import SETTINGS
 from raftq.protocol import errors, limits
@@ -91,6 +92,7 @@ for `raftq.toml`, see [Configuration](configuration.md).
 Commands write data to stdout and messages to stderr, and respect `NO_COLOR`. Scripts should use
 `--json`, because the tables may change. Write a duration as `500ms`, `30s`, `5m`, `2h` or `1d`. A
 plain number means seconds.
+[Older spellings](../operating/command-line.md#older-spellings) still work.
 """
 _COMMON_OPTION_USES_MIN: Final = 20
 """An option that this many commands share is explained once, at the top of the page."""
@@ -108,14 +110,14 @@ def _cli() -> str:
 
 def _commands(name: str, command: Any) -> Iterator[tuple[str, Any]]:
     children: dict[str, Any] = getattr(command, "commands", {})
-    if not children or getattr(command, "invoke_without_command", False):
+    if not children and not command.hidden:
         yield name, command
-    for child, each in children.items():
-        yield f"{name} {child}", each
+    for child, subcommand in children.items():
+        yield from _commands(f"{name} {child}", subcommand)
 
 
 def _options(command: Any) -> list[Any]:
-    return [each for each in command.params if each.param_type_name == "option"]
+    return [each for each in command.params if each.param_type_name == "option" and not each.hidden]
 
 
 def _option_row(option: Any) -> str:
@@ -126,7 +128,7 @@ def _option_row(option: Any) -> str:
         meaning.append(f"Environment: `{option.envvar}`.")
     if option.default not in (None, "", False) and not callable(option.default):
         meaning.append(f"Default: `{option.default}`.")
-    return _row(", ".join(f"`{name}`" for name in option.opts), " ".join(meaning))
+    return _row(", ".join(f"`{name}`" for name in shown_names(option.opts)), " ".join(meaning))
 
 
 def _choices(annotation: Any) -> list[str]:
@@ -149,8 +151,7 @@ def _command(name: str, command: Any, common: list[str]) -> str:
         text += "\n| argument or option | meaning |\n|---|---|\n" + "".join(rows)
     if shared := [f"`{each.opts[0]}`" for each in _options(command) if _option_row(each) in common]:
         text += f"\n[Common options](#common-options): {', '.join(shared)}.\n"
-    recorded_as = "queue redrive" if name == "queue retry" else name
-    printed = _measured() if name == "bench" else example(name) or example(recorded_as)
+    printed = _measured() if name == "bench" else example(name)
     if printed is not None:
         shown = json.dumps(printed, indent=2).replace("FOLDER", "/srv/raftq")
         text += f"\nWith `--json`:\n\n```json\n{shown}\n```\n"

@@ -26,7 +26,8 @@ def test_every_error_and_command_is_explained() -> None:
     text = pages()["errors.md"]
     assert all(f"`{code}`" in text for code in ERRORS_BY_CODE)
     commands = typer.main.get_command(build()).commands
-    assert all(f"## raftq {name}" in pages()["cli.md"] for name in commands)
+    for name, command in commands.items():
+        assert (f"## raftq {name}" in pages()["cli.md"]) != command.hidden, name
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
-"""Show placeholders such as `N` and `PATH` in `--help`, where Typer would show Python types."""
+"""Adjust `--help`: one name for each option, and placeholders such as `N` for Python types."""
 
 import re
+from collections.abc import Sequence
 from typing import Any, Final
 
 from raftq.cli.typer_compat import type_name
@@ -39,10 +40,14 @@ def _simplify(parameter: Any, context: Any) -> None:
         parameter.display_type_rich = _no_type
         return
     parameter.metavar = parameter.metavar or _placeholder(parameter, context)
-    # Typer joins spellings with a bare comma. One spelling per line keeps the column narrow.
-    first, *others = parameter.opts
-    if first.startswith("--"):
-        parameter.opts = [first, *(f"\n{x}" if x.startswith("--") else x for x in others)]
+    parameter.opts = shown_names(parameter.opts)
+
+
+def shown_names(names: Sequence[str]) -> list[str]:
+    """Return the first long and the first short name of an option. The others are aliases."""
+    long = [name for name in names if name.startswith("--")]
+    short = [name for name in names if name not in long]
+    return [*long[:1], *short[:1]]
 
 
 def _placeholder(option: Any, context: Any) -> str:

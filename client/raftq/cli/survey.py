@@ -70,7 +70,9 @@ def _split_findings(answers: Iterable[ClusterStatus]) -> Iterator[Finding]:
     clusters = {(answer.node, answer.cluster_id[:8]) for answer in answers if answer.cluster_id}
     if len({cluster for _, cluster in clusters}) > 1:
         which = ", ".join(f"{node} to {cluster}" for node, cluster in sorted(clusters))
-        advice = "`raftq backup` each, stop all, and `raftq restore` the right one for all members"
+        advice = (
+            "`raftq backup take` each, stop all, and `raftq restore` the right one for all members"
+        )
         yield Finding("split", f"the nodes belong to different clusters: {which}", advice)
 
 

@@ -92,7 +92,8 @@ def explain(error: CommandLineError) -> tuple[str, str]:
     advice = f"see `{command} --help`"
     option: str = getattr(error, "option_name", "")
     if context is not None and hasattr(error, "possibilities"):
-        known = [name for param in context.command.params for name in param.opts]
+        shown = [param for param in context.command.params if not getattr(param, "hidden", False)]
+        known = [name for param in shown for name in param.opts]
         return f"there is no option {option}{option_hint(option, known)}", advice
     sentence = " ".join(error.format_message().split())
     for pattern, phrase in _PHRASES:

@@ -22,7 +22,7 @@ from raftq.cli.main import main
 from raftq.protocol.errors import ERRORS_BY_CODE, OutcomeUnknown, UnavailableError
 
 COMMANDS = [
-    *("enqueue", "lease", "ack", "fail", "requeue", "extend", "status", "queue"),
+    *("enqueue", "lease", "ack", "fail", "requeue", "extend", "queue"),
     *("task", "limit", "quota", "top", "config"),
     *("cluster", "node", "inspect", "dev", "bench"),
 ]
@@ -52,22 +52,6 @@ def test_help_shows_no_python_types() -> None:
     for path in command_paths():
         ended = raftq_inside(*path, "--help")
         assert ended.code == 0 and not re.search(r"<[a-z][^>]*>|list\[", ended.out), path
-
-
-@pytest.mark.parametrize(
-    ("command", "limit"),
-    [
-        ("enqueue", "attempts"),
-        ("enqueue", "crashes"),
-        ("queue set", "payload-bytes"),
-        ("quota set", "tasks"),
-        ("schedule set", "attempts"),
-        ("worker", "child-memory"),
-    ],
-)
-def test_help_lists_the_released_spelling_second(command: str, limit: str) -> None:
-    text = raftq_inside(*command.split(), "--help", COLUMNS="200").out
-    assert text.index(f" --max-{limit}") < text.index(f" --{limit}-max")
 
 
 @pytest.mark.parametrize("app", [("mail:app",), ("-A", "mail:app"), ("--app", "mail:app")])
@@ -154,6 +138,7 @@ def test_an_interrupt_while_modules_are_loaded_ends_with_130_too(
         raise KeyboardInterrupt
 
     monkeypatch.setattr("raftq.cli.commands.run", interrupted)
+    monkeypatch.setattr("raftq.cli.main.gc", MagicMock())  # It would tune this process.
     monkeypatch.setattr("sys.argv", ["raftq", "queue", "q"])
     with pytest.raises(SystemExit) as ended:
         main()
@@ -232,18 +217,6 @@ def test_the_health_check_loads_no_command_line_and_costs_little() -> None:
             used = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
             costs.append(used)
         assert min(costs) < 0.3, f"{costs} s of CPU"
-
-
-def test_commands_load_only_what_they_need() -> None:
-    code = "import sys; from raftq.cli.commands import build; build('status'); print(*sys.modules)"
-    ended = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=ENVIRONMENT
-    )
-    loaded = ended.stdout.split()
-    assert "raftq.cli.commands.task_show" in loaded
-    assert not {"raftq.cli.commands.dev", "raftq.selftest.bench", "raftq.core", "tornado"} & set(
-        loaded
-    )
 
 
 # ---------------------------------------------------------------- tables

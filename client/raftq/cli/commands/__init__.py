@@ -3,12 +3,13 @@
 import os
 import sys
 from collections.abc import Sequence
+from copy import copy
 from importlib import import_module
 from typing import Annotated, Any, Final
 
 import typer
 
-from raftq.cli import help_format, output, usage
+from raftq.cli import help_format, output, plain_values, usage
 from raftq.cli.typer_compat import CommandLineError
 
 _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
@@ -17,12 +18,11 @@ _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "worker": ("commands.worker:worker", "Run the tasks of an App."),
         "call": ("commands.call:call", "Enqueue or schedule a call of an App's task."),
         "enqueue": ("commands.enqueue:enqueue", "Enqueue a raw payload."),
-        "status": ("commands.task_show:show", "Show a task, with its result or error."),
     },
     "Monitor and manage": {
         "doctor": ("commands.doctor:doctor", "Find problems and suggest fixes."),
         "top": ("top.command:top", "Watch nodes and queues."),
-        "search": ("commands.search:search", "Search finished and unfinished tasks."),
+        "search": ("commands.search:search", "Search all tasks, including the history."),
         "stats": ("commands.statistics:stats", "Show failures and run times by task name."),
         "errors": ("commands.statistics:errors", "Show the most frequent errors."),
         "task": ("commands.task:app", "List, show, retry and cancel tasks."),
@@ -64,23 +64,41 @@ _GROUPS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     },
 }
 """Help panel → command name → (module and attribute, one-line summary)."""
-_COMMANDS: Final = {name: place for panel in _GROUPS.values() for name, (place, _) in panel.items()}
+_HIDDEN: Final = {"status": "commands.task_show:show"}
+"""Released commands that the help shows under another name."""
+_COMMANDS: Final = {
+    **{name: place for panel in _GROUPS.values() for name, (place, _) in panel.items()},
+    **_HIDDEN,
+}
 
 
-def build(only: str | None = None) -> typer.Typer:
-    """Build the Typer application with all commands, or with just the command `only`."""
+def build(only: str | None = None, subcommand: str = "") -> typer.Typer:
+    """Build the Typer application with all commands, or with just the command `only`.
+
+    If that command has `subcommand`, its other subcommands are left out too.
+    """
     app = _without_commands()
     for name, place in _COMMANDS.items():
         if only is None or name == only:
             module, _, attribute = place.partition(":")
             command: Any = getattr(import_module(f"raftq.cli.{module}"), attribute)
             if isinstance(command, typer.Typer):
-                app.add_typer(command, name=name)
+                app.add_typer(_narrowed(command, subcommand), name=name)
             else:
                 # `raftq call` passes unknown options on to the task.
                 settings = {"ignore_unknown_options": True} if name == "call" else None
-                app.command(name, context_settings=settings)(command)
+                app.command(name, context_settings=settings, hidden=name in _HIDDEN)(command)
     return app
+
+
+def _narrowed(group: typer.Typer, subcommand: str) -> typer.Typer:
+    """Return a group with only one subcommand, if it has that one. Typer inspects each of them."""
+    for command in group.registered_commands:
+        if subcommand == (command.name or getattr(command.callback, "__name__", None)):
+            narrowed = copy(group)
+            narrowed.registered_commands = [command]
+            return narrowed
+    return group
 
 
 def _overview() -> typer.Typer:
@@ -128,14 +146,16 @@ def run(arguments: Sequence[str]) -> None:
     usage.ARGUMENTS.set(arguments)
     if list(arguments[:2]) == ["worker", "list"]:
         arguments = ["worker list", *arguments[2:]]  # Any other second word names an App.
-    first = usage.spelling(next((word for word in arguments if word != "--"), ""))
+    words = iter(word for word in arguments if word != "--")
+    first = usage.spelling(next(words, ""))
     if first in _COMMANDS:
-        app = build(first)
+        app = build(first, next(words, ""))
     else:
         app = build() if "_RAFTQ_COMPLETE" in os.environ else _overview()
 
     command = typer.main.get_command(app)
     help_format.install(command)
+    plain_values.install()
     try:
         sys.exit(command(list(arguments), prog_name="raftq", standalone_mode=False))
     except OSError as error:

@@ -58,7 +58,7 @@ def take(
     as_json: AsJson = False,
     group: Group = None,
 ) -> None:
-    """Save a verified backup of the cluster to a file. `raftq backup FILE` is a shortcut.
+    """Save a verified backup of the cluster to a file.
 
     The backup contains every write that was acknowledged before the command started. The file gets
     its final name only when it is complete and synced to disk.
@@ -91,7 +91,7 @@ def take(
             if error.exit_code == output.EXIT_INTERRUPTED:
                 raise
             status = error.exit_code
-            again = f"`raftq backup {target} --group {number}` saves it alone"
+            again = f"`raftq backup take {target} --group {number}` saves it alone"
             output.notify(f"raftq: group {number} was NOT saved; {again}")
     if as_json:
         output.print_json(summary | {"groups": saved} if extra else summary)

@@ -19,12 +19,14 @@ _COLUMNS = ("id", "role", "native", "http", "peer")
 @app.callback()
 def default(
     context: typer.Context,
-    address: Addresses = "",
-    timeout: Timeout = "10s",
-    as_json: AsJson = False,
-    group: Group = None,
+    address: Annotated[
+        str, typer.Option("--address", "-a", envvar="RAFTQ_ADDRESSES", hidden=True)
+    ] = "",
+    timeout: Annotated[str, typer.Option(hidden=True)] = "10s",
+    as_json: Annotated[bool, typer.Option("--json", hidden=True)] = False,
+    group: Annotated[int | None, typer.Option(min=0, hidden=True)] = None,
 ) -> None:
-    """Show the cluster's status if no subcommand is given."""
+    """Without a subcommand, run `raftq cluster status`, which is the name that the help shows."""
     if context.invoked_subcommand is None:
         status(address, timeout, as_json, group)
     elif group is not None:

@@ -62,7 +62,6 @@ def enqueue(
             "N",
             "Failed attempts before the task is dead. Defaults to the queue's setting (5).",
             "--max-attempts",
-            "--attempts-max",
         ),
     ] = None,
     crashes_max: Annotated[
@@ -71,7 +70,6 @@ def enqueue(
             "N",
             "Worker crashes before the task is dead. Defaults to the queue's setting (10).",
             "--max-crashes",
-            "--crashes-max",
         ),
     ] = None,
     backoff: Annotated[

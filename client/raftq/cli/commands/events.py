@@ -22,18 +22,19 @@ if TYPE_CHECKING:
 app = typer.Typer(help="Stream task events and the audit log.", no_args_is_help=True)
 _WIDTH_WITH_TIME: Final = 70
 _ADVICE: Final = {
-    "events_lost": "check the current state with `raftq queue` or `raftq task`, then retry without "
+    "events_lost": "check the current state with `raftq task list`, then retry without "
     "--after, or with the index that the node reported"
 }
 
 
 @app.command()
 def tail(
-    queue: Annotated[str | None, typer.Option(help="Only this queue.")] = None,
+    queue: Annotated[str | None, option("NAME", "Only this queue.", "--queue", "-q")] = None,
     name: Annotated[str | None, typer.Option(help="Only tasks with this name.")] = None,
     task: Annotated[str | None, option("ID", "Only this task.")] = None,
     state: Annotated[
-        list[str] | None, typer.Option(help="Only these states, separated by commas.")
+        list[str] | None,
+        option("STATE", "Only these states, separated by commas.", "--state", "-s"),
     ] = None,
     after: Annotated[
         str | None,

@@ -97,7 +97,7 @@ def show(
     as_json: AsJson = False,
     group: Group = None,
 ) -> None:
-    """Show a queue's task counts and settings. `raftq queue NAME` is a shortcut."""
+    """Show a queue's task counts and settings."""
 
     async def body(client: AsyncClient) -> QueueStatus:
         names = [queue.queue for queue in await home_queues(client)]
@@ -136,7 +136,6 @@ def set_queue(
             "N",
             "Failed attempts before a task is dead.",
             "--max-attempts",
-            "--attempts-max",
             min=1,
             max=limits.ATTEMPTS_MAX_LIMIT,
         ),
@@ -147,7 +146,6 @@ def set_queue(
             "N",
             "Worker crashes before a task is dead.",
             "--max-crashes",
-            "--crashes-max",
             min=1,
             max=limits.CRASHES_MAX_LIMIT,
         ),
@@ -163,7 +161,7 @@ def set_queue(
     ] = None,
     tasks_max: Annotated[
         str | None,
-        option("N", "The maximum number of unfinished tasks" + _NONE, "--max-tasks", "--tasks-max"),
+        option("N", "The maximum number of unfinished tasks" + _NONE, "--max-tasks"),
     ] = None,
     payload_bytes_max: Annotated[
         str | None,
@@ -171,7 +169,6 @@ def set_queue(
             "SIZE",
             "The maximum total payload size of unfinished tasks, such as 64MiB" + _NONE,
             "--max-payload-bytes",
-            "--payload-bytes-max",
         ),
     ] = None,
     enqueue_rate: Annotated[str | None, option("RATE", "The maximum enqueue rate" + _NONE)] = None,
@@ -318,15 +315,12 @@ def purge(name: Name, *, options: BulkOptions) -> None:
     change_many("cancelled", lambda client, dry: client.purge(name, dry_run=dry), options, where)
 
 
-@app.command()
+@app.command(hidden=True)
+@app.command("redrive", hidden=True)
 @with_bulk_options
 @with_filter_options("queue", "states")
 def retry(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
-    """Retry the dead tasks of a queue, with their failure counts reset.
-
-    The descendants that their deaths cancelled resume. A task stays dead if another task has since
-    taken its unique key.
-    """
+    """The same as `raftq task retry --queue NAME`."""
     where["queue"] = name
     change_many(
         "retried",
@@ -335,9 +329,6 @@ def retry(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
         where,
         Effect.RESUME,
     )
-
-
-app.command("redrive", help="An alias of `raftq queue retry`.")(retry)
 
 
 @app.command()

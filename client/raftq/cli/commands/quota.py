@@ -30,9 +30,7 @@ def show(
 def set_quota(
     tasks_max: Annotated[
         str | None,
-        option(
-            "N", "The maximum number of unfinished tasks, or 'none'.", "--max-tasks", "--tasks-max"
-        ),
+        option("N", "The maximum number of unfinished tasks, or 'none'.", "--max-tasks"),
     ] = None,
     payload_bytes_max: Annotated[
         str | None,
@@ -40,7 +38,6 @@ def set_quota(
             "SIZE",
             "Their maximum total payload size, such as 4GiB, or 'none'.",
             "--max-payload-bytes",
-            "--payload-bytes-max",
         ),
     ] = None,
     enqueue_rate: Annotated[

@@ -63,7 +63,6 @@ def set_one(
         int | None,
         typer.Option(
             "--max-attempts",
-            "--attempts-max",
             help="Failed attempts before a task is dead. Defaults to the queue's setting.",
         ),
     ] = None,

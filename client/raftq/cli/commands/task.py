@@ -271,8 +271,9 @@ def retry(
     """Retry dead tasks by id, or all dead tasks that match the filter options.
 
     A task continues after its last recorded step, and the descendants that its death cancelled
-    resume. A scheduled task that is selected by id becomes ready immediately, unless it sleeps
-    in a step or waits for signals or tasks.
+    resume. It stays dead if another task has since taken its unique key. A scheduled task that is
+    selected by id becomes ready immediately, unless it sleeps in a step or waits for signals or
+    tasks.
     """
     values: dict[str, object] = {}
     for assignment in edits or ():
@@ -370,4 +371,4 @@ def _chosen_by_id(ids: list[str] | None, where: FilterKeywords) -> bool:
 
 
 app.command("list")(list_tasks)
-app.command("names")(list_names)
+app.command("names", hidden=True)(list_names)  # The help shows `raftq stats` instead.

@@ -105,7 +105,6 @@ def worker(
         int | None,
         typer.Option(
             "--max-child-tasks",
-            "--child-tasks-max",
             min=1,
             help="Replace a child process after this many tasks.",
         ),
@@ -117,7 +116,6 @@ def worker(
             "Replace a child process that uses this much memory, such as 2GiB. A plain "
             "number is MiB.",
             "--max-child-memory",
-            "--child-memory-max",
         ),
     ] = None,
     process_tasks_max: Annotated[
