@@ -1,4 +1,4 @@
-"""The commands of docs/operating/dashboard.md work in order, and print what the page shows."""
+"""The commands of docs/operating/command-line.md work in order, and print what the page shows."""
 
 import re
 import subprocess
@@ -11,7 +11,7 @@ from tests.support.real_nodes.nodes import call
 
 from raftq.local_cluster import LocalCluster
 
-PAGE = Page("operating/dashboard.md")
+PAGE = Page("operating/command-line.md")
 _UUID = re.compile(r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b")
 _AGE = re.compile(r"(?:\d+m?[ms] ?)+ ago")
 

@@ -1,4 +1,4 @@
-"""`raftq task list` and `raftq task names`."""
+"""`raftq task list`, and the older form of the statistics by task name."""
 
 from typing import Annotated, Final
 from uuid import UUID
