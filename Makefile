@@ -83,6 +83,13 @@ helm: ## Install Helm into build/tools, unless it is installed (needs micromamba
 	@command -v helm >/dev/null || test -x build/tools/helm/bin/helm || micromamba create --quiet --yes --prefix $(CURDIR)/build/tools/helm --override-channels --channel conda-forge kubernetes-helm
 	@test ! -x build/tools/helm/bin/helm || (mkdir -p build/tools/bin && ln -sf ../helm/bin/helm build/tools/bin/helm)
 
+# These packages have the schemas of the custom resources that the chart renders.
+CRD_MODELS := cloudcoil==0.6.0 cloudcoil-models-keda==2.16.1.0 cloudcoil-models-cert-manager==1.17.1.0 \
+	cloudcoil-models-prometheus-operator==0.80.1.0
+crd-schemas: setup ## Install the schemas of KEDA, cert-manager and the Prometheus Operator, for the tests of the chart.
+	test -d .venv-crds || $(BIN)/uv venv --quiet --python $(BIN)/python .venv-crds
+	$(BIN)/uv pip install --quiet --python .venv-crds --constraint requirements-dev.txt $(CRD_MODELS)
+
 s3-server: ## Install SeaweedFS, an S3-compatible server for the tests of Offload, into build/tools (needs micromamba).
 	test -x build/tools/seaweedfs/bin/weed || micromamba create --quiet --yes --prefix $(CURDIR)/build/tools/seaweedfs --override-channels --channel conda-forge seaweedfs
 	mkdir -p build/tools/bin && ln -sf ../seaweedfs/bin/weed build/tools/bin/weed

@@ -1,10 +1,12 @@
-# Only nodes reach the nodes' own port; TLS holds without this, too.
+# `make manifests` generates this file from deploy/helm/raftq. Do not edit it.
+# Only the nodes of this group can reach the peer port, which also requires mutual TLS.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: raftq
   labels:
     app.kubernetes.io/name: raftq
+    app.kubernetes.io/part-of: raftq
 spec:
   podSelector:
     matchLabels:

@@ -1,17 +1,57 @@
+# `make manifests` generates this file from deploy/helm/raftq. Do not edit it.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: raftq-node
+  labels:
+    app.kubernetes.io/name: raftq-node
+    app.kubernetes.io/part-of: raftq
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: raftq-node
+  labels:
+    app.kubernetes.io/name: raftq-node
+    app.kubernetes.io/part-of: raftq
+rules:
+  - apiGroups: [""]
+    resources: ["configmaps"]
+    resourceNames: ["raftq-founded"]
+    verbs: ["get", "create", "patch"]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: raftq-node
+  labels:
+    app.kubernetes.io/name: raftq-node
+    app.kubernetes.io/part-of: raftq
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: raftq-node
+subjects:
+  - kind: ServiceAccount
+    name: raftq-node
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: raftq
   labels:
     app.kubernetes.io/name: raftq
+    app.kubernetes.io/part-of: raftq
 spec:
   serviceName: raftq-nodes
   replicas: 3
-  # All at once: the first node is ready only when a second one is there.
+  # The pods start together, because the first is ready only when it has a quorum.
   podManagementPolicy: Parallel
-  # An update still goes node by node, and waits for each to be ready.
+  # An update still replaces one pod at a time, and waits until it is ready.
   updateStrategy:
     type: RollingUpdate
+    rollingUpdate:
+      partition: 0
   minReadySeconds: 5
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
@@ -23,9 +63,12 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: raftq
+        app.kubernetes.io/part-of: raftq
     spec:
+      serviceAccountName: raftq-node
+      # Only the init container has a token for the Kubernetes API.
       automountServiceAccountToken: false
-      # RAFTQ_DRAIN_TIMEOUT_MS (10 s), the pause of preStop, and room.
+      # This allows for preStop and for drain_timeout_ms, with a margin.
       terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true
@@ -37,7 +80,7 @@ spec:
           type: RuntimeDefault
       affinity:
         podAntiAffinity:
-          # Two nodes on one machine would lose the majority together.
+          # If two nodes shared a machine, its failure would end the quorum.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -50,31 +93,75 @@ spec:
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: raftq
-      containers:
-        - name: raftqd
+      initContainers:
+        # This creates the data directory at the node's first start, and records that in a ConfigMap.
+        # From then on it rejects an empty volume.
+        - name: claim-volume
           image: raftq:0.2.0
           imagePullPolicy: IfNotPresent
-          args: ["raftqd"]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 512Mi
+          args: ["python", "-m", "raftq.kubernetes", "claim-volume", "raftq-founded"]
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: RAFTQ_NODE_ID
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            - name: RAFTQ_CLUSTER
+              value: "raftq-0=raftq-0.raftq-nodes:7621,\
+                raftq-1=raftq-1.raftq-nodes:7621,\
+                raftq-2=raftq-2.raftq-nodes:7621"
+            - name: RAFTQ_DATA_DIR
+              value: /var/lib/raftq/node
+          volumeMounts:
+            - name: storage
+              mountPath: /var/lib/raftq
+            - name: kubernetes-api
+              mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+              readOnly: true
+      containers:
+        - name: raftqd
+          image: raftq:0.2.0
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 512Mi
+          args: ["raftqd", "--expect-data"]
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
             - name: NAMESPACE
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            - name: RAFTQ_CLUSTER
-              value: >-
-                raftq-0=raftq-0.raftq-nodes:7621,raftq-1=raftq-1.raftq-nodes:7621,raftq-2=raftq-2.raftq-nodes:7621
-            # From the last step of README.md on, no pod begins with an empty volume.
-            - name: RAFTQ_EXPECT_DATA
+            - name: RAFTQ_NODE_ID
               valueFrom:
-                configMapKeyRef:
-                  name: raftq-founded
-                  key: expect-data
-                  optional: true
-            # 0.0.0.0 is every address, of IPv4 and IPv6.
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: RAFTQ_CLUSTER
+              value: "raftq-0=raftq-0.raftq-nodes:7621,\
+                raftq-1=raftq-1.raftq-nodes:7621,\
+                raftq-2=raftq-2.raftq-nodes:7621"
+            - name: RAFTQ_DATA_DIR
+              value: /var/lib/raftq/node
+            # 0.0.0.0 stands for every IPv4 and IPv6 address.
             - name: RAFTQ_NATIVE
               value: 0.0.0.0:7601
             - name: RAFTQ_HTTP
@@ -86,15 +173,15 @@ spec:
             - name: RAFTQ_ADVERTISE_HTTP
               value: $(RAFTQ_NODE_ID).raftq-nodes.$(NAMESPACE).svc:7611
             - name: RAFTQ_PEER_TLS_CA
-              value: /run/raftq/node/ca.crt
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/ca.crt
             - name: RAFTQ_PEER_TLS_CERT
-              value: /run/raftq/node/node.crt
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/node.crt
             - name: RAFTQ_PEER_TLS_KEY
-              value: /run/raftq/node/node.key
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/node.key
             - name: RAFTQ_CLIENT_TLS_CERT
-              value: /run/raftq/node/node.crt
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/node.crt
             - name: RAFTQ_CLIENT_TLS_KEY
-              value: /run/raftq/node/node.key
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/node.key
             - name: RAFTQ_TOKENS_FILE
               value: /run/raftq/tokens/tokens
           ports:
@@ -104,6 +191,14 @@ spec:
               containerPort: 7611
             - name: peer
               containerPort: 7621
+          readinessProbe:
+            httpGet:
+              path: /readyz
+              port: http
+              scheme: HTTPS
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 2
           # A node reads its whole log before it listens.
           startupProbe:
             httpGet:
@@ -113,16 +208,8 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 300
-          readinessProbe:
-            httpGet:
-              path: /readyz
-              port: http
-              scheme: HTTPS
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 2
-          # Only a process that hangs is ended; one without a majority must stay and wait. One that is sent
-          # a snapshot is silent while it loads it, eight seconds for each million tasks.
+          # Only a process that hangs is restarted, and not one that lacks a quorum. A node does not
+          # respond while it loads a snapshot, which takes eight seconds for each million tasks.
           livenessProbe:
             httpGet:
               path: /livez
@@ -133,30 +220,17 @@ spec:
             failureThreshold: 18
           lifecycle:
             preStop:
-              # Until the client service sends no new connections here. Leadership is handed
-              # over by raftqd itself when SIGTERM comes after this.
+              # Wait until the Service sends no new connections. On SIGTERM, raftqd transfers leadership.
               exec:
                 command: ["sleep", "3"]
-          resources:
-            requests:
-              cpu: 500m
-              memory: 512Mi
-            limits:
-              memory: 4Gi
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
           volumeMounts:
             - name: storage
               mountPath: /var/lib/raftq
             - name: tmp
               mountPath: /tmp
-            # A pod sees its own key only.
+            # A mount with subPath would never receive a renewed certificate.
             - name: credentials
-              mountPath: /run/raftq/node
-              subPathExpr: $(RAFTQ_NODE_ID)
+              mountPath: /run/raftq/nodes
               readOnly: true
             - name: tokens
               mountPath: /run/raftq/tokens
@@ -169,7 +243,7 @@ spec:
         - name: credentials
           secret:
             secretName: raftq-credentials
-            defaultMode: 0440
+            defaultMode: 288  # 0440
             items:
               - {key: ca.crt, path: raftq-0/ca.crt}
               - {key: raftq-0.crt, path: raftq-0/node.crt}
@@ -183,7 +257,19 @@ spec:
         - name: tokens
           secret:
             secretName: raftq-tokens
-            defaultMode: 0440
+            defaultMode: 288  # 0440
+        - name: kubernetes-api
+          projected:
+            sources:
+              - serviceAccountToken:
+                  path: token
+              - configMap:
+                  name: kube-root-ca.crt
+              - downwardAPI:
+                  items:
+                    - path: namespace
+                      fieldRef:
+                        fieldPath: metadata.namespace
   volumeClaimTemplates:
     - metadata:
         name: storage

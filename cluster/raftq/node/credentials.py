@@ -24,7 +24,7 @@ from raftq.server.access.authentication import BadTokensFile, TokenFile
 _log = logging.getLogger(__name__)
 
 _POLL_SECONDS: Final = 2.0
-"""How often the tokens file is checked for changes."""
+"""How often the tokens file and the certificates are checked for changes."""
 _EXPIRY_WARNING_INTERVAL_SECONDS: Final = 12 * 3_600.0
 """How often the warning about an expiring certificate is repeated."""
 _WARNING_SECONDS: Final = limits.CERTIFICATE_WARNING_MS / 1_000
@@ -61,6 +61,20 @@ def load_certificates(config: NodeConfig) -> Certificates:
         except OSError as error:
             raise _unusable("client_tls_cert and client_tls_key", error) from None
     return Certificates(peer, client, expire_at)
+
+
+def _certificate_versions(config: NodeConfig) -> list[tuple[int, int, int] | None]:
+    """Return a value that changes when a certificate or key is written or replaced."""
+    peer = (config.peer_tls_ca, config.peer_tls_cert, config.peer_tls_key)
+    versions: list[tuple[int, int, int] | None] = []
+    for path in filter(None, (*peer, config.client_tls_cert, config.client_tls_key)):
+        try:
+            status = path.stat()
+        except OSError:
+            versions.append(None)
+        else:
+            versions.append((status.st_ino, status.st_mtime_ns, status.st_size))
+    return versions
 
 
 def _unusable(keys: str, error: OSError) -> ConfigError:
@@ -122,13 +136,14 @@ class NodeCredentials:
     def __init__(self, config: NodeConfig, poll_seconds: float = _POLL_SECONDS) -> None:
         self._config = config
         self._poll_seconds = poll_seconds
+        self._read_versions = self._polled_versions = _certificate_versions(config)
         self.certificates = load_certificates(config)
         self.tokens: Final = load_tokens(config)
         self._renew: Callable[[Certificates], None] = lambda _: None
         self._watching: asyncio.Task[None] | None = None
 
     def start(self, renew: Callable[[Certificates], None]) -> None:
-        """Watch the tokens file and certificate expiry. `renew` receives reloaded certificates."""
+        """Watch the files and certificate expiry. `renew` receives reloaded certificates."""
         self._renew = renew
         self._watching = asyncio.create_task(self._watch(), name="watch credentials")
 
@@ -145,6 +160,16 @@ class NodeCredentials:
         """Reload the tokens and certificates, on SIGHUP."""
         if self.tokens is not None:
             self.tokens.refresh(force=True)
+        self._reload_certificates()
+
+    def _reload_changed_certificates(self) -> None:
+        """Reload files that have changed and then stayed the same, since several are copied."""
+        previous, self._polled_versions = self._polled_versions, _certificate_versions(self._config)
+        if previous == self._polled_versions != self._read_versions:
+            self._reload_certificates()
+
+    def _reload_certificates(self) -> None:
+        self._read_versions = _certificate_versions(self._config)
         try:
             loaded = load_certificates(self._config)
         except ConfigError as error:
@@ -166,6 +191,7 @@ class NodeCredentials:
             try:
                 if self.tokens is not None:
                     self.tokens.refresh()
+                self._reload_changed_certificates()
             except Exception:
                 _log.exception("credentials_watch_failed")
 

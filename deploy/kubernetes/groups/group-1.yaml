@@ -1,12 +1,90 @@
-# An extra Raft group: the manifests of the parent directory under other names. The comments are there.
+# `make manifests` generates this file from deploy/helm/raftq. Do not edit it.
+# Only the nodes of this group can reach the peer port, which also requires mutual TLS.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: raftq-g1
+  labels:
+    app.kubernetes.io/name: raftq-g1
+    app.kubernetes.io/part-of: raftq
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: raftq-g1
+  policyTypes: ["Ingress"]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: raftq-g1
+      ports:
+        - port: 7621
+    - ports:
+        - port: 7601
+        - port: 7611
+---
+# Draining machines evicts one node at a time, which preserves the quorum.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: raftq-g1
+  labels:
+    app.kubernetes.io/name: raftq-g1
+    app.kubernetes.io/part-of: raftq
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: raftq-g1
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: raftq-g1-node
+  labels:
+    app.kubernetes.io/name: raftq-g1-node
+    app.kubernetes.io/part-of: raftq
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: raftq-g1-node
+  labels:
+    app.kubernetes.io/name: raftq-g1-node
+    app.kubernetes.io/part-of: raftq
+rules:
+  - apiGroups: [""]
+    resources: ["configmaps"]
+    resourceNames: ["raftq-g1-founded"]
+    verbs: ["get", "create", "patch"]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: raftq-g1-node
+  labels:
+    app.kubernetes.io/name: raftq-g1-node
+    app.kubernetes.io/part-of: raftq
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: raftq-g1-node
+subjects:
+  - kind: ServiceAccount
+    name: raftq-g1-node
+---
+# This Service gives each node a name, for the other nodes and for clients that connect to the leader.
 apiVersion: v1
 kind: Service
 metadata:
   name: raftq-g1-nodes
   labels:
     app.kubernetes.io/name: raftq-g1
+    app.kubernetes.io/part-of: raftq
+    app.kubernetes.io/component: nodes
 spec:
   clusterIP: None
+  # A node is ready only when it has a quorum, so nodes must find each other before that.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: raftq-g1
@@ -24,12 +102,17 @@ metadata:
   name: raftq-g1
   labels:
     app.kubernetes.io/name: raftq-g1
+    app.kubernetes.io/part-of: raftq
 spec:
   serviceName: raftq-g1-nodes
   replicas: 3
+  # The pods start together, because the first is ready only when it has a quorum.
   podManagementPolicy: Parallel
+  # An update still replaces one pod at a time, and waits until it is ready.
   updateStrategy:
     type: RollingUpdate
+    rollingUpdate:
+      partition: 0
   minReadySeconds: 5
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
@@ -41,8 +124,12 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: raftq-g1
+        app.kubernetes.io/part-of: raftq
     spec:
+      serviceAccountName: raftq-g1-node
+      # Only the init container has a token for the Kubernetes API.
       automountServiceAccountToken: false
+      # This allows for preStop and for drain_timeout_ms, with a margin.
       terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true
@@ -54,6 +141,7 @@ spec:
           type: RuntimeDefault
       affinity:
         podAntiAffinity:
+          # If two nodes shared a machine, its failure would end the quorum.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -66,30 +154,75 @@ spec:
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: raftq-g1
-      containers:
-        - name: raftqd
+      initContainers:
+        # This creates the data directory at the node's first start, and records that in a ConfigMap.
+        # From then on it rejects an empty volume.
+        - name: claim-volume
           image: raftq:0.2.0
           imagePullPolicy: IfNotPresent
-          args: ["raftqd"]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 512Mi
+          args: ["python", "-m", "raftq.kubernetes", "claim-volume", "raftq-g1-founded"]
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: RAFTQ_NODE_ID
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            - name: NAMESPACE
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.namespace
             - name: RAFTQ_CLUSTER
               value: "raftq-g1-0=raftq-g1-0.raftq-g1-nodes:7621,\
                 raftq-g1-1=raftq-g1-1.raftq-g1-nodes:7621,\
                 raftq-g1-2=raftq-g1-2.raftq-g1-nodes:7621"
-            - name: RAFTQ_EXPECT_DATA
+            - name: RAFTQ_DATA_DIR
+              value: /var/lib/raftq/node
+          volumeMounts:
+            - name: storage
+              mountPath: /var/lib/raftq
+            - name: kubernetes-api
+              mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+              readOnly: true
+      containers:
+        - name: raftqd
+          image: raftq:0.2.0
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 512Mi
+          args: ["raftqd", "--expect-data"]
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: NAMESPACE
               valueFrom:
-                configMapKeyRef:
-                  name: raftq-g1-founded
-                  key: expect-data
-                  optional: true
+                fieldRef:
+                  fieldPath: metadata.namespace
+            - name: RAFTQ_NODE_ID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: RAFTQ_CLUSTER
+              value: "raftq-g1-0=raftq-g1-0.raftq-g1-nodes:7621,\
+                raftq-g1-1=raftq-g1-1.raftq-g1-nodes:7621,\
+                raftq-g1-2=raftq-g1-2.raftq-g1-nodes:7621"
+            - name: RAFTQ_DATA_DIR
+              value: /var/lib/raftq/node
+            # 0.0.0.0 stands for every IPv4 and IPv6 address.
             - name: RAFTQ_NATIVE
               value: 0.0.0.0:7601
             - name: RAFTQ_HTTP
@@ -101,15 +234,15 @@ spec:
             - name: RAFTQ_ADVERTISE_HTTP
               value: $(RAFTQ_NODE_ID).raftq-g1-nodes.$(NAMESPACE).svc:7611
             - name: RAFTQ_PEER_TLS_CA
-              value: /run/raftq/node/ca.crt
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/ca.crt
             - name: RAFTQ_PEER_TLS_CERT
-              value: /run/raftq/node/node.crt
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/node.crt
             - name: RAFTQ_PEER_TLS_KEY
-              value: /run/raftq/node/node.key
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/node.key
             - name: RAFTQ_CLIENT_TLS_CERT
-              value: /run/raftq/node/node.crt
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/node.crt
             - name: RAFTQ_CLIENT_TLS_KEY
-              value: /run/raftq/node/node.key
+              value: /run/raftq/nodes/$(RAFTQ_NODE_ID)/node.key
             - name: RAFTQ_TOKENS_FILE
               value: /run/raftq/tokens/tokens
           ports:
@@ -119,14 +252,6 @@ spec:
               containerPort: 7611
             - name: peer
               containerPort: 7621
-          startupProbe:
-            httpGet:
-              path: /livez
-              port: http
-              scheme: HTTPS
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 300
           readinessProbe:
             httpGet:
               path: /readyz
@@ -135,6 +260,17 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
+          # A node reads its whole log before it listens.
+          startupProbe:
+            httpGet:
+              path: /livez
+              port: http
+              scheme: HTTPS
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 300
+          # Only a process that hangs is restarted, and not one that lacks a quorum. A node does not
+          # respond while it loads a snapshot, which takes eight seconds for each million tasks.
           livenessProbe:
             httpGet:
               path: /livez
@@ -145,27 +281,17 @@ spec:
             failureThreshold: 18
           lifecycle:
             preStop:
+              # Wait until the Service sends no new connections. On SIGTERM, raftqd transfers leadership.
               exec:
                 command: ["sleep", "3"]
-          resources:
-            requests:
-              cpu: 500m
-              memory: 512Mi
-            limits:
-              memory: 4Gi
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
           volumeMounts:
             - name: storage
               mountPath: /var/lib/raftq
             - name: tmp
               mountPath: /tmp
+            # A mount with subPath would never receive a renewed certificate.
             - name: credentials
-              mountPath: /run/raftq/node
-              subPathExpr: $(RAFTQ_NODE_ID)
+              mountPath: /run/raftq/nodes
               readOnly: true
             - name: tokens
               mountPath: /run/raftq/tokens
@@ -178,7 +304,7 @@ spec:
         - name: credentials
           secret:
             secretName: raftq-g1-credentials
-            defaultMode: 0440
+            defaultMode: 288  # 0440
             items:
               - {key: ca.crt, path: raftq-g1-0/ca.crt}
               - {key: raftq-g1-0.crt, path: raftq-g1-0/node.crt}
@@ -192,7 +318,19 @@ spec:
         - name: tokens
           secret:
             secretName: raftq-tokens
-            defaultMode: 0440
+            defaultMode: 288  # 0440
+        - name: kubernetes-api
+          projected:
+            sources:
+              - serviceAccountToken:
+                  path: token
+              - configMap:
+                  name: kube-root-ca.crt
+              - downwardAPI:
+                  items:
+                    - path: namespace
+                      fieldRef:
+                        fieldPath: metadata.namespace
   volumeClaimTemplates:
     - metadata:
         name: storage
@@ -201,37 +339,3 @@ spec:
         resources:
           requests:
             storage: 20Gi
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: raftq-g1
-  labels:
-    app.kubernetes.io/name: raftq-g1
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: raftq-g1
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: raftq-g1
-  labels:
-    app.kubernetes.io/name: raftq-g1
-spec:
-  podSelector:
-    matchLabels:
-      app.kubernetes.io/name: raftq-g1
-  policyTypes: ["Ingress"]
-  ingress:
-    - from:
-        - podSelector:
-            matchLabels:
-              app.kubernetes.io/name: raftq-g1
-      ports:
-        - port: 7621
-    - ports:
-        - port: 7601
-        - port: 7611

@@ -1,6 +1,7 @@
 """What a node checks of its own certificates before it opens anything, and while it runs."""
 
 import asyncio
+import shutil
 import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -129,6 +130,28 @@ async def test_reload_accepts_a_new_certificate_and_ignores_a_bad_one() -> None:
         credentials.reload()
         assert renewed == [credentials.certificates] and credentials.certificates is not first
         assert credentials.expiry_seconds("peer") > 200 * 86_400
+        await credentials.stop()
+
+
+@asynchronous
+async def test_certificate_that_is_renewed_behind_a_symlink_is_reloaded_once() -> None:
+    """Kubernetes updates a mounted Secret by replacing a symlink to its directory."""
+    with TemporaryDirectory() as directory:
+        old, new, current = (Path(directory, name) for name in ("old", "new", "current"))
+        authority = Authority(new)
+        certificate, key = authority.issue("n1", days=20)
+        current.symlink_to(shutil.copytree(new, old))
+        files = current / certificate.name, current / key.name
+        credentials = NodeCredentials(config(authority, files), poll_seconds=0.001)
+        renewed = asyncio.Queue[Certificates]()
+        credentials.start(renewed.put_nowait)
+        authority.issue("n1", days=300)
+        current.unlink()
+        current.symlink_to(new)
+        assert await within(30.0, renewed.get()) is credentials.certificates
+        assert credentials.expiry_seconds("peer") > 200 * 86_400
+        await asyncio.sleep(0.05)
+        assert renewed.empty()
         await credentials.stop()
 
 

@@ -1,3 +1,4 @@
+# `make manifests` copies this file from deploy/prometheus. Do not edit it.
 # What each alert means, and what to do: docs/reference/metrics.md.
 #
 # Every range holds two samples and more at Prometheus' default scrape interval, a minute.
