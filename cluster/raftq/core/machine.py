@@ -17,7 +17,7 @@ from raftq.core.commands.groups import group_table
 from raftq.core.commands.lease import add_worker_hints, leasable_count, set_queue_timer
 from raftq.core.queries.ready_times import batch_due_at_ms, oldest_ready_at_ms
 from raftq.core.queries.resumes import count_resumable, resumed_by
-from raftq.core.queries.search import NewestSearch, Search
+from raftq.core.queries.search import NewestSearch, Search, TaskTest
 from raftq.core.queries.statuses import (
     held_tasks,
     queue_status,
@@ -322,6 +322,12 @@ class Machine:
         """Return one bounded part of a search, downwards from a sequence number."""
         return NewestSearch(self._table, wanted, before)
 
+    def oldest(
+        self, wanted: TaskFilter, after: int, until: int, has_text: TaskTest | None
+    ) -> Search:
+        """Return one bounded part of a search, upwards from a sequence number."""
+        return Search(self._table, wanted, after, until, skips=True, has_text=has_text)
+
     def queue_of_task(self, task_id: TaskId) -> str | None:
         """Return the queue of a task, or None if neither the task nor its tombstone is stored."""
         task = self._table.tasks.get_by_id(task_id)
@@ -364,15 +370,17 @@ class Machine:
     def last_token(self) -> int:
         return self._table.last_token
 
-    def search(self, wanted: TaskFilter, *, after: int | None = None) -> Iterator[TaskRecord]:
+    def search(
+        self, wanted: TaskFilter, *, after: int | None = None, has_text: TaskTest | None = None
+    ) -> Iterator[TaskRecord]:
         """Yield all matching tasks: newest first, or in ascending order after a sequence number."""
         table, last = self._table, self.last_sequence
         at: int | None = last + 1 if after is None else after
         while at is not None:
             part = (
-                NewestSearch(table, wanted, at)
+                NewestSearch(table, wanted, at, has_text)
                 if after is None
-                else Search(table, wanted, at, last, skips=True)
+                else Search(table, wanted, at, last, skips=True, has_text=has_text)
             )
             yield from part
             at = part.next_after
@@ -397,14 +405,18 @@ class Machine:
         table = self._table
         return task_id in table.evicted_ids or table.tasks.find_tombstoned(task_id) is not None
 
-    def tasks_page(self, wanted: TaskFilter, after: int, count_max: int) -> TaskPage:
+    def tasks_page(
+        self, wanted: TaskFilter, after: int, count_max: int, has_text: TaskTest | None = None
+    ) -> TaskPage:
         """Return a page of matching tasks, or their number if `count_max` is 0; see `TasksCall`."""
-        search = Search(self._table, wanted, after, self.last_sequence, skips=True)
+        search = self.oldest(wanted, after, self.last_sequence, has_text)
         return task_page(self._table, search, count_max)
 
-    def newest_tasks_page(self, wanted: TaskFilter, before: int, count_max: int) -> TaskPage:
+    def newest_tasks_page(
+        self, wanted: TaskFilter, before: int, count_max: int, has_text: TaskTest | None = None
+    ) -> TaskPage:
         """Return a page like `tasks_page`, but newest first; see `NewestTasksCall`."""
-        search = NewestSearch(self._table, wanted, before or self.last_sequence + 1)
+        search = NewestSearch(self._table, wanted, before or self.last_sequence + 1, has_text)
         return task_page(self._table, search, count_max)
 
     def names(self) -> list[NameStatus]:

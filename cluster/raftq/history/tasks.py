@@ -29,6 +29,7 @@ from raftq.protocol.history import (
     ShownState,
     TaskSummary,
 )
+from raftq.protocol.options import TaskFilter, TaskOptions
 from raftq.protocol.replies import TaskStatus
 from raftq.protocol.search.query import NAMES_SEPARATOR, TextQuery
 
@@ -151,6 +152,8 @@ def results(db: sqlite3.Connection, request: GetResults) -> list[StoredResult]:
 def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
     """Search windows of sequence numbers, downwards, until the page is full or time is up."""
     before, query = call.before or NEWEST, TextQuery(call.text)
+    if call.more is not None and (call.more.signal is not None or call.more.is_waiting):
+        return SearchPage([], None, Coverage())
     if by_id := _search_by_id(db, call, query, before):
         return _page(by_id, call.count_max)
     selection = _selection(db, call)
@@ -177,9 +180,9 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
             return SearchPage(matches, before, Coverage())
         before = max(top - _WINDOW, lowest)
         missing = call.count_max + 1 - len(matches)
-        limit = _CANDIDATES_MAX if query.terms else missing
+        limit = _CANDIDATES_MAX if query.terms or call.more else missing
         packed: list[StoredTask] = []
-        if call.error_group is None:
+        if _may_match_plain_tasks(call):
             packed += islice(blocks.descending(db, before, top, selection, query), limit)
         if len(packed) == limit:
             before = packed[-1].sequence
@@ -193,22 +196,52 @@ def search(db: sqlite3.Connection, call: SearchCall) -> SearchPage:
             before = rows[-1][0]
         candidates = [row[0] for row in rows if not query.terms or query.may_match(*row[1:])]
         in_blocks = _matching_packed(query, [row for row in packed if row.sequence >= before])
-        in_rows = _matching(db, query, candidates)
+        in_blocks = (task for task in in_blocks if _has_more(task, None, call.more))
+        in_rows = _matching(db, query, call.more, candidates)
         matches += islice(merge(in_rows, in_blocks, key=_by_sequence, reverse=True), missing)
     return _page(matches, call.count_max)
 
 
 def _matching(
-    db: sqlite3.Connection, query: TextQuery, sequences: list[int]
+    db: sqlite3.Connection, query: TextQuery, more: TaskFilter | None, sequences: list[int]
 ) -> Iterator[TaskSummary]:
-    for *columns, stored_keys in db.execute(
-        f"SELECT {_SUMMARY}, ifnull(keys, '') {_FROM} "
+    for *columns, stored_keys, details in db.execute(
+        f"SELECT {_SUMMARY}, ifnull(keys, ''), {'details' if more else 'NULL'} {_FROM} "
         f"WHERE sequence IN ({', '.join(map(str, sequences))}) ORDER BY sequence DESC"
     ).fetchall():
         task = _summary(columns)
         keys, _, names = stored_keys.partition(NAMES_SEPARATOR)
-        if query.matches(task, names, keys):
+        if _has_more(task, details, more) and query.matches(task, names, keys):
             yield task
+
+
+def _keys_of(source: TaskFilter | TaskOptions) -> tuple[str | None, ...]:
+    return source.unique_key, source.order_key, source.limit_key, source.fair_key
+
+
+def _may_match_plain_tasks(call: SearchCall) -> bool:
+    """The tasks in blocks have no error, no keys and the default priority."""
+    more = call.more or TaskFilter()
+    has_error = call.error_group is not None or more.error_contains is not None
+    is_default_priority = more.priority in (None, limits.PRIORITY_DEFAULT)
+    return is_default_priority and not has_error and not any(_keys_of(more))
+
+
+def _has_more(task: TaskSummary, details: bytes | None, more: TaskFilter | None) -> bool:
+    """Return whether a task has the further criteria of a search. A plain task has no details."""
+    if more is None:
+        return True
+    status = None if details is None else decode_status(details)
+    keys = _keys_of((status and status.options) or TaskOptions())
+    error = task.error
+    if status is not None and status.history and task.state is not ShownState.FAILED:
+        error = status.history[-1].error
+    return (
+        more.priority in (None, limits.PRIORITY_DEFAULT if status is None else status.priority)
+        and more.enqueued_after_ms <= task.enqueued_at_ms < (more.enqueued_before_ms or NEWEST)
+        and all(key in (None, own) for key, own in zip(_keys_of(more), keys, strict=True))
+        and (more.error_contains is None or bool(error and more.error_contains in error))
+    )
 
 
 def _matching_packed(query: TextQuery, rows: list[StoredTask]) -> Iterator[TaskSummary]:
@@ -262,19 +295,21 @@ def _search_by_id(
     selection = _selection(db, call, may_use_index=False)
     condition, parameters = _condition(call, selection)
     rows = db.execute(
-        f"SELECT {_SUMMARY} {_FROM} WHERE sequence IN (SELECT sequence FROM tasks WHERE id = ? "
+        f"SELECT {_SUMMARY}, details {_FROM} "
+        "WHERE sequence IN (SELECT sequence FROM tasks WHERE id = ? "
         f"UNION SELECT sequence FROM tasks WHERE own_id = ?) AND sequence < ? AND {condition} "
         "ORDER BY sequence DESC LIMIT ?",
-        (query.task_id, query.own_id, before, *parameters, call.count_max + 1),
+        (query.task_id, query.own_id, before, *parameters, _CANDIDATES_MAX + 1),
     )
-    tasks = [_summary(row) for row in rows]
+    tasks = [(_summary(columns), details) for *columns, details in rows]
     if query.task_id is not None and call.error_group is None:
         tasks += [
-            _summary(_shown_columns(row))
+            (_summary(_shown_columns(row)), None)
             for row in blocks.with_id(db, query.task_id, selection.condition, selection.parameters)
             if row.sequence < before and selection.since_ms <= row.finished <= selection.until_ms
         ]
-    return sorted(tasks, key=_by_sequence, reverse=True)
+    matches = [task for task, details in tasks if _has_more(task, details, call.more)]
+    return sorted(matches, key=_by_sequence, reverse=True)
 
 
 def _selection(
@@ -297,6 +332,8 @@ def _condition(call: SearchCall, selection: Selection) -> tuple[str, list[object
     """Return the condition of a search on `tasks` and `kinds`, without its text."""
     condition = f"{selection.condition} AND finished BETWEEN ? AND ?"
     parameters = [*selection.parameters, selection.since_ms, selection.until_ms]
+    if call.more is not None and any(_keys_of(call.more)):
+        condition += " AND details IS NOT NULL"
     if call.error_group is None:
         return condition, parameters
     return f"{condition} AND error_group = ?", [*parameters, call.error_group]

@@ -24,6 +24,7 @@ from raftq.protocol.fields import (
     RequestId,
     ResultBytes,
     ScheduleName,
+    ShownState,
     SweepAction,
     TaskId,
     TaskIds,
@@ -41,7 +42,15 @@ from raftq.protocol.groups import (
     SpreadQueue,
 )
 from raftq.protocol.history import Erase, ReportAttempts, RetryTask
-from raftq.protocol.options import KeyLimit, NewTask, QueueChanges, Quota, Schedule, TaskFilter
+from raftq.protocol.options import (
+    FilterState,
+    KeyLimit,
+    NewTask,
+    QueueChanges,
+    Quota,
+    Schedule,
+    TaskFilter,
+)
 from raftq.protocol.recall import RecallTasks
 from raftq.protocol.steps import (
     FailedStep,
@@ -372,6 +381,20 @@ class GroupSweep(Sweep, tag=60, frozen=True):
     """A `Sweep` whose sender knows that it covers only one group's part of a spread queue."""
 
 
+class ChosenSweep(Sweep, tag=101, frozen=True):
+    """A page of a bulk action whose filter had a `text` or an `error_group`.
+
+    Applying an entry reads no payload, and both criteria may match differently in another version.
+    The leader therefore evaluates them, and proposes this instead of the client's command.
+    """
+
+    sequences: Annotated[list[Index], Meta(max_length=limits.TASKS_PER_SWEEP_MAX)] = []
+    next_after: Index | None = None
+    next_until: Index = 0
+    """The cursor of the next page, for the reply."""
+    is_group_sweep: bool = False
+
+
 class GroupSetQueue(SetQueue, tag=61, frozen=True):
     """A `SetQueue` for the home group, whose sender then copies the settings to the others."""
 
@@ -459,9 +482,11 @@ SWEPT_STATES: Final[Mapping[SweepAction, tuple[TaskState, ...]]] = {
 """The states to which each bulk action applies."""
 
 
-def swept_states(action: SweepAction, wanted: TaskFilter) -> list[TaskState]:
+def swept_states(action: SweepAction, wanted: TaskFilter) -> list[FilterState]:
     """Return the states of the tasks that a bulk action with this filter would change."""
-    acts_on = SWEPT_STATES[action]
+    acts_on: list[FilterState] = [*SWEPT_STATES[action]]
+    if wanted.states and TaskState.SCHEDULED in acts_on:
+        acts_on += [ShownState.WAITING, ShownState.RETRYING]
     return [state for state in acts_on if not wanted.states or state in wanted.states]
 
 
@@ -517,6 +542,7 @@ Command: TypeAlias = (
     | Emit
     | FoundCluster
     | ControlCommand
+    | ChosenSweep
     | FireSchedule
     | SetTimeBack
     | StepTime

@@ -19,6 +19,7 @@ class ErrorReason(StrEnum):
     GROUP_CLOSED = "group_closed"
     NEEDS_UPGRADE = "needs_upgrade"
     UNKNOWN_CALL = "unknown_call"
+    UNKNOWN_FILTER = "unknown_filter"
     NO_DEBOUNCING = "no_debouncing"
     NO_HISTORY = "no_history"
     UNREACHABLE = "unreachable"
@@ -30,6 +31,9 @@ _REASONS: Final = {
         # A leader cannot decode the tag of a call that a newer follower has forwarded.
         r"Invalid value \d+ - at `\$\[0\]`$": ErrorReason.UNKNOWN_CALL,
         "unknown field `debounce_key`": ErrorReason.NO_DEBOUNCING,
+        "unknown field `(signal|is_waiting|since_ms|until_ms|text|error_group)`"
+        "|Invalid enum value '(waiting|retrying)'"
+        "|`array` of at most length 11$": ErrorReason.UNKNOWN_FILTER,
     },
     "conflict": {
         "is spread over several groups": ErrorReason.NEEDS_ALL_GROUPS,

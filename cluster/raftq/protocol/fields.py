@@ -54,6 +54,8 @@ Index: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 ScheduleName: TypeAlias = Annotated[str, Meta(pattern=NAME_PATTERN)]
 TaskName: TypeAlias = Annotated[str, Meta(pattern=TASK_NAME_PATTERN)]
 """The kind of a task, usually the name of its function. Many tasks share one name."""
+SearchText: TypeAlias = Annotated[str, Meta(max_length=256)]
+ErrorGroupKey: TypeAlias = Annotated[str, Meta(max_length=512)]
 Topic: TypeAlias = Annotated[
     str, Meta(pattern=TOPIC_PATTERN, max_length=limits.TOPIC_CHARACTERS_MAX)
 ]
@@ -78,6 +80,25 @@ TERMINAL_STATES: Final = frozenset({TaskState.DONE, TaskState.CANCELLED, TaskSta
 """The states that a task never leaves."""
 FINISHED_STATES: Final = TERMINAL_STATES | {TaskState.DEAD}
 """The finished states. Only a manual retry takes a task out of `dead`."""
+
+
+class ShownState(StrEnum):
+    """The state of a task as people see it. Three of them refine a `TaskState`."""
+
+    SCHEDULED = "scheduled"
+    WAITING = "waiting"
+    """It is a scheduled task that is suspended. Only filters and `shown_state` have this value."""
+    BLOCKED = "blocked"
+    READY = "ready"
+    RETRYING = "retrying"
+    """It is scheduled, blocked or ready after an attempt that failed or crashed."""
+    LEASED = "leased"
+    DONE = "done"
+    FAILED = "failed"
+    """It is done for the cluster, but its Celery or Dramatiq worker reported an exception."""
+    DEAD = "dead"
+    CANCELLED = "cancelled"
+    EXPIRED = "expired"
 
 
 class Consistency(StrEnum):

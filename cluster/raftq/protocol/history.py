@@ -4,8 +4,9 @@ Each node derives its history from the log and keeps it on disk, outside the rep
 contacted node answers a read from its own history, and `Coverage` reports what that history lacks.
 """
 
+from collections.abc import Mapping
 from enum import StrEnum
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -23,26 +24,14 @@ from raftq.protocol.fields import (
     Timestamp,
     Token,
 )
+from raftq.protocol.fields import ErrorGroupKey as ErrorGroupKey
+from raftq.protocol.fields import SearchText as SearchText
+from raftq.protocol.fields import ShownState as ShownState
+from raftq.protocol.options import TaskFilter
 from raftq.protocol.readable import TimeOf, UuidOf
 from raftq.protocol.steps import StepList, StepName
 from raftq.protocol.task_ids import parse_task_id
-
-
-class ShownState(StrEnum):
-    """The state of a task as people see it. Two of them refine a `TaskState`."""
-
-    SCHEDULED = "scheduled"
-    BLOCKED = "blocked"
-    READY = "ready"
-    RETRYING = "retrying"
-    """It is scheduled, blocked or ready after an attempt that failed or crashed."""
-    LEASED = "leased"
-    DONE = "done"
-    FAILED = "failed"
-    """It is done for the cluster, but its Celery or Dramatiq worker reported an exception."""
-    DEAD = "dead"
-    CANCELLED = "cancelled"
-    EXPIRED = "expired"
+from raftq.protocol.waiting import ShownStateOf, TaskWait, with_waiting
 
 
 class Span(StrEnum):
@@ -55,8 +44,6 @@ class Span(StrEnum):
 
 SPAN_MS: Final = {Span.HOUR: limits.HOUR_MS, Span.DAY: limits.DAY_MS, Span.WEEK: 7 * limits.DAY_MS}
 
-SearchText: TypeAlias = Annotated[str, Meta(max_length=256)]
-ErrorGroupKey: TypeAlias = Annotated[str, Meta(max_length=512)]
 PageSize: TypeAlias = Annotated[int, Meta(ge=1, le=limits.TASKS_PER_SWEEP_MAX)]
 Scope: TypeAlias = Annotated[list[Annotated[str, Meta(max_length=128)]], Meta(max_length=1_000)]
 """Queue patterns that narrow a read. The node replaces them with those of a limited token."""
@@ -123,6 +110,24 @@ class SearchCall(Struct, array_like=True, frozen=True, tag=80, forbid_unknown_fi
     """0, or the `next_before` of the previous page."""
     count_max: PageSize = 50
     scope: Scope = []
+    more: TaskFilter | None = None
+    """Further criteria, which cannot be those that a search has fields for. It is not sent unless
+    it is set, because released nodes reject it."""
+
+    def __post_init__(self) -> None:
+        if self.more is not None and any(getattr(self.more, name) for name in SEARCH_FIELDS):
+            raise ValueError(f"`more` cannot have any of {', '.join(SEARCH_FIELDS)}")
+
+
+SEARCH_FIELDS: Final = ("name", "queue", "states", "text", "since_ms", "until_ms", "error_group")
+"""The criteria that both `SearchCall` and `TaskFilter` have."""
+
+
+def search_fields(criteria: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of the `SearchCall` for criteria that are named as in `TaskFilter`."""
+    given = {name: value for name, value in criteria.items() if value is not None}
+    own: dict[str, Any] = {name: given.pop(name) for name in SEARCH_FIELDS if name in given}
+    return {**own, "more": TaskFilter(**given) if given else None}
 
 
 def id_in(text: str) -> bytes | None:
@@ -251,8 +256,11 @@ class TaskSummary(Struct, array_like=True, frozen=True, gc=False):
     """The latest error, without its traceback."""
     own_id: str | None = None
     """The id under which Celery or Dramatiq knows the task."""
+    wait: TaskWait | None = None
+    """Set if the task is waiting. Its `state` is then `scheduled`."""
 
     uuid = UuidOf("id")
+    shown_state = ShownStateOf()
     enqueued_at = TimeOf("enqueued_at_ms")
     started_at = TimeOf("started_at_ms")
     finished_at = TimeOf("finished_at_ms")
@@ -366,8 +374,16 @@ class WorkflowSummary(Struct, array_like=True, frozen=True):
     name: str | None
     created_at_ms: int
     counts: dict[str, int]
+    waiting: int = 0
+    """How many of the scheduled tasks are waiting."""
 
     uuid = UuidOf("id")
+
+    @property
+    def shown_counts(self) -> dict[str, int]:
+        """The counts that are not 0, with `waiting` separate from `scheduled`."""
+        counts = with_waiting(self.counts, self.waiting)
+        return {state: count for state, count in counts.items() if count}
 
 
 class WorkflowList(Struct, array_like=True, frozen=True, tag=84):
@@ -387,8 +403,10 @@ class WorkflowTask(Struct, array_like=True, frozen=True, gc=False):
     queue: QueueName
     state: ShownState | None
     parents: list[int]
+    wait: TaskWait | None = None
 
     uuid = UuidOf("id")
+    shown_state = ShownStateOf()
 
 
 class Workflow(Struct, array_like=True, frozen=True, tag=85):
@@ -408,8 +426,10 @@ class ScheduleRun(Struct, array_like=True, frozen=True, gc=False):
     state: ShownState | None
     finished_at_ms: int | None
     error: str
+    wait: TaskWait | None = None
 
     uuid = UuidOf("task_id")
+    shown_state = ShownStateOf()
 
 
 class ScheduleRuns(Struct, array_like=True, frozen=True, tag=86):

@@ -4,7 +4,8 @@ Except for `NewTask`, they are encoded as maps without their defaults, because m
 options and names are easier to use from other languages.
 """
 
-from typing import Annotated, Final, TypeAlias
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -16,6 +17,7 @@ from raftq.protocol.fields import (
     Count,
     CrashesMax,
     DelayMs,
+    ErrorGroupKey,
     Key,
     MissedRuns,
     OnConflict,
@@ -25,12 +27,15 @@ from raftq.protocol.fields import (
     Priority,
     QueueName,
     ResultTtlMs,
+    SearchText,
+    ShownState,
     TaskId,
     TaskName,
     TaskState,
     Timestamp,
 )
 from raftq.protocol.readable import UuidOf
+from raftq.protocol.steps import SignalName
 
 _DOUBLINGS_MAX: Final = limits.BACKOFF_MS_MAX.bit_length()
 """After this many doublings, any delay exceeds the maximum."""
@@ -224,11 +229,19 @@ class Schedule(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tr
     options: TaskOptions | None = None
 
 
+if TYPE_CHECKING:
+    FilterState: TypeAlias = TaskState | ShownState
+else:  # msgspec cannot decode a union of enums. Members with the same value are equal.
+    FilterState = ShownState
+
+
 class TaskFilter(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Selects the tasks that match all given fields."""
 
     queue: QueueName | None = None
-    states: Annotated[list[TaskState], Meta(max_length=16)] = []
+    states: Annotated[Sequence[FilterState], Meta(max_length=16)] = []
+    """Any of these states. `waiting` and `retrying` select some of the tasks of other states, so
+    `scheduled` includes them. Only a search knows `failed`."""
     unique_key: Key | None = None
     order_key: Key | None = None
     limit_key: Key | None = None
@@ -239,6 +252,39 @@ class TaskFilter(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=
     error_contains: Annotated[str, Meta(max_length=256)] | None = None
     """A substring of the latest error."""
     name: TaskName | None = None
+    signal: SignalName | None = None
+    """A signal that the task is waiting for."""
+    is_waiting: bool | None = None
+    """False excludes the waiting tasks, for example from the state `scheduled`."""
+    since_ms: Timestamp = 0
+    until_ms: Timestamp = 0
+    """Both bounds apply to the finish time, or to the enqueue time of an unfinished task."""
+    text: SearchText | None = None
+    """Words, numbers and `name=value` terms that a task must all have, as in a search."""
+    error_group: ErrorGroupKey | None = None
+    """The group of the latest error."""
+
+    def __post_init__(self) -> None:
+        if ShownState.FAILED in self.states:
+            raise ValueError("only a search can select the state `failed`")
+        if self.text is not None and not self.text.strip():
+            raise ValueError("`text` is empty, so it would match every task")
+
+    @property
+    def has_text_criteria(self) -> bool:
+        """Whether it has criteria that the state machine cannot evaluate; see `ChosenSweep`."""
+        return self.text is not None or self.error_group is not None
+
+    @property
+    def newest_criteria(self) -> list[str]:
+        """The criteria in use that nodes before entry version 10 do not know."""
+        values = ("signal", "is_waiting", "text", "error_group")
+        refined = (ShownState.WAITING, ShownState.RETRYING)
+        return [
+            *(f"the state {state}" for state in refined if state in self.states),
+            *(name for name in values if getattr(self, name) is not None),
+            *(name for name in ("since", "until") if getattr(self, f"{name}_ms")),
+        ]
 
 
 _Text: TypeAlias = Annotated[str, Meta(max_length=256)]

@@ -21,6 +21,7 @@ from raftq.protocol.readable import TimeOf, UuidOf
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepList
 from raftq.protocol.topics import BindingList, Published
 from raftq.protocol.values import Sum, ValueList
+from raftq.protocol.waiting import ShownStateOf, TaskWait, with_waiting
 
 
 class EnqueuedTask(Struct, array_like=True, frozen=True, gc=False):
@@ -222,8 +223,11 @@ class TaskStatus(Struct, array_like=True, frozen=True, tag=103):
     """The last position of the task's feed, or 0 if it has emitted nothing."""
     feed_latest: list[LatestValue] = []
     """Only the history stores this. Replies leave it empty; see `FeedHeadCall`."""
+    wait: TaskWait | None = None
+    """Set if the task is waiting. Its `state` is then `scheduled`."""
 
     uuid = UuidOf("id")
+    shown_state = ShownStateOf()
     enqueued_at = TimeOf("enqueued_at_ms")
     not_before = TimeOf("not_before_at_ms")
     leased_at = TimeOf("leased_at_ms")
@@ -295,6 +299,13 @@ class QueueStatus(Struct, array_like=True, frozen=True, tag=104):
     retrying: int = 0
     """How many of the scheduled, blocked and ready tasks have had a failed attempt."""
     history_ms: int | None = None
+    waiting: int = 0
+    """How many of the scheduled tasks are waiting for a signal, other tasks or a sleep."""
+
+    @property
+    def shown_counts(self) -> dict[str, int]:
+        """The counts with `waiting` separate from `scheduled`."""
+        return with_waiting(self.counts, self.waiting)
 
 
 class QueueList(Struct, array_like=True, frozen=True, tag=113):

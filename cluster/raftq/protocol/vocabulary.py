@@ -1,6 +1,6 @@
 """Maps the terms that users know from other task queues to raftq's, for parsing and for errors."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from enum import StrEnum
 from typing import Final, TypeVar
 
@@ -11,6 +11,7 @@ from raftq.protocol.fields import (
     TASK_NAME_PATTERN,
     TOPIC_PATTERN,
     WORKER_PATTERN,
+    ShownState,
     TaskState,
 )
 
@@ -98,12 +99,23 @@ def one_of(kind: type[E], word: object, what: str = "choice") -> E:
 
 def states_of(texts: Iterable[object]) -> list[TaskState]:
     """Parse state names, separated by commas or spaces; raise InvalidRequest for an unknown one."""
+    return list(dict.fromkeys(TaskState(_state(word, [*TaskState])) for word in _words(texts)))
+
+
+def filter_states_of(texts: Iterable[object], *, is_search: bool = False) -> list[ShownState]:
+    """Like `states_of`, but also accept `waiting` and `retrying`, and in a search `failed`."""
+    known = [state for state in ShownState if is_search or state is not ShownState.FAILED]
+    return list(dict.fromkeys(ShownState(_state(word, known)) for word in _words(texts)))
+
+
+def _words(texts: Iterable[object]) -> list[str]:
     # An empty string is rejected, because a filter without states would match all tasks.
-    words = [word for text in texts for word in str(text).replace(",", " ").split() or [""]]
-    return list(dict.fromkeys(map(_state, words)))
+    return [word for text in texts for word in str(text).replace(",", " ").split() or [""]]
 
 
-def _state(word: str) -> TaskState:
-    if advice := _AMBIGUOUS_STATES.get(word.lower()):
-        raise InvalidRequest(f"{word!r} is not a state; {advice}")
-    return _STATE_SYNONYMS.get(word.lower()) or one_of(TaskState, word, "state")
+def _state(word: str, known: Collection[str]) -> str:
+    state = _STATE_SYNONYMS.get(word.lower(), word.lower())
+    if state in known:
+        return state
+    advice = _AMBIGUOUS_STATES.get(state) or f"expected one of {', '.join(known)}"
+    raise InvalidRequest(f"{word!r} is not a state; {advice}")

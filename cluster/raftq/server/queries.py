@@ -61,6 +61,7 @@ from raftq.protocol.topics import Binding, BindingList, BindingsCall
 from raftq.protocol.treatment import Execution
 from raftq.protocol.values import ValueList, ValuesCall
 from raftq.protocol.wire import codec
+from raftq.server.history.in_memory import text_test
 from raftq.server.history.local import History
 from raftq.server.history.lookups import Lookups
 from raftq.server.history.missing_tasks import not_found
@@ -204,9 +205,12 @@ def read(machine: Machine, workers: Workers, call: ReadCall, index: int = 0) -> 
         case QueueCall():
             return machine.queue(call.queue)
         case TasksCall():
-            return _truncate(machine.tasks_page(call.filter, call.after, call.count_max))
+            has_text = text_test(machine, call.filter)
+            return _truncate(machine.tasks_page(call.filter, call.after, call.count_max, has_text))
         case NewestTasksCall():
-            return _truncate(machine.newest_tasks_page(call.filter, call.before, call.count_max))
+            has_text = text_test(machine, call.filter)
+            page = machine.newest_tasks_page(call.filter, call.before, call.count_max, has_text)
+            return _truncate(page)
         case ValuesCall():
             return read_values(machine, call, index)
         case BindingsCall():
@@ -269,7 +273,8 @@ def _resumes(machine: Machine, call: ResumesCall) -> Resumes:
     if not call.task_ids:
         may_be_dead = not call.filter.states or TaskState.DEAD in call.filter.states
         wanted = structs.replace(call.filter, states=[TaskState.DEAD])
-        dead = list(machine.search(wanted)) if may_be_dead else []
+        has_text = text_test(machine, wanted)
+        dead = list(machine.search(wanted, has_text=has_text)) if may_be_dead else []
     else:
         tasks = map(machine.record_of, dict.fromkeys(call.task_ids))
         dead = [task for task in tasks if task is not None and task.state is TaskState.DEAD]
@@ -336,4 +341,6 @@ def _size(task: TaskStatus) -> int:
     size += sum(4 * len(attempt.error) + 300 for attempt in task.history)
     if task.options is not None:
         size += 4 * limits.KEY_CHARACTERS_MAX + 18 * len(task.options.depends_on)
+    if task.wait is not None:
+        size += 4 * sum(map(len, (task.wait.step, *task.wait.signals)))
     return size

@@ -14,6 +14,7 @@ from typing import Final, cast
 from msgspec import structs
 
 from raftq.common.addresses import address_text, parse_address
+from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.contract import Replica, ReplicaView
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
@@ -33,7 +34,15 @@ from raftq.protocol.calls import (
     TransferLeadership,
     may_wait,
 )
-from raftq.protocol.commands import DeleteQueue, Enqueue, EnqueueParts, GroupDeleteQueue
+from raftq.protocol.commands import (
+    ChosenSweep,
+    DeleteQueue,
+    Enqueue,
+    EnqueueParts,
+    GroupDeleteQueue,
+    GroupSweep,
+    Sweep,
+)
 from raftq.protocol.errors import (
     Conflict,
     InvalidRequest,
@@ -60,6 +69,7 @@ from raftq.protocol.treatment import Execution
 from raftq.protocol.values import ValuesCall
 from raftq.server.access.audit import Audit
 from raftq.server.admission.checks import ClientCommand, admit, is_command, shortage_error
+from raftq.server.admission.chosen_tasks import choose_tasks
 from raftq.server.admission.evicted_tasks import EvictedTasks
 from raftq.server.admission.first_responses import answer_retry
 from raftq.server.admission.reserve import Reserve
@@ -82,6 +92,7 @@ _log = logging.getLogger(__name__)
 
 _TRANSFER_TIMEOUT_SECONDS: Final = 3.0
 _GROUP_CHANGES: Final = frozenset({PutGroup, SpreadQueue})
+_SWEEPS: Final = frozenset({Sweep, GroupSweep})
 _FEED_READS: Final = calls_with(Execution.FEED)
 _CHANGES_NOTHING: Final = calls_with(
     Execution.READ,
@@ -140,6 +151,7 @@ class Service:
             lambda: shortage_error(disk_is_full, memory_is_short),
         )
         self._expiry = QueueExpiry(replica, self.waiters.is_polled, self.queries.workers)
+        self._choices: LongReads[ChosenSweep] = LongReads(replica)
         self._preferred_leader = PreferredLeader(replica)
         self._answers = Answers(replica, self.history, self.catch_up)
         self.feeds = FeedReaders(replica, self.queries.lookups, self.catch_up)
@@ -433,6 +445,11 @@ class Service:
             command = self._reserve.admit(command, replica.machine)
             if type(command) is DeleteQueue or type(command) is GroupDeleteQueue:
                 self._expiry.check_deletion(command.queue)
+            if (
+                type(command) in _SWEEPS
+                and (sweep := cast(Sweep, command)).filter.has_text_criteria
+            ):
+                return self._loop.create_task(self._sweep_chosen(sweep, deadline, idempotency_key))
             proposed = replica.propose(command, deadline, idempotency_key)
         except RaftqError as rejection:
             return answer_retry(replica, command, deadline, idempotency_key, rejection)
@@ -440,6 +457,14 @@ class Service:
         if self.waiters.waiting and isinstance(command, Enqueue | EnqueueParts):
             self.waiters.on_enqueue(command)
         return proposed
+
+    async def _sweep_chosen(
+        self, command: Sweep, deadline: float, idempotency_key: IdempotencyKey | None
+    ) -> Reply:
+        await self._replica.read_barrier(deadline)
+        chosen = await self._choices.run(lambda machine: choose_tasks(machine, command))
+        self._expiry.on_proposed(command)
+        return await self._replica.propose(chosen, deadline, idempotency_key)
 
     def _lease(self, call: LeaseCall, deadline: float) -> "asyncio.Future[Reply]":
         self._expiry.use(call.queues)

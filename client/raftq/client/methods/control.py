@@ -5,20 +5,20 @@ batch was applied.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Unpack
+from typing import Any, Final, Unpack, cast
 from uuid import UUID
 
 import msgspec
 
 from raftq.client.arguments.error_messages import either
-from raftq.client.arguments.filters import FilterKeywords, task_filter
+from raftq.client.arguments.filters import FilterKeywords, needing_new_filters, task_filter
 from raftq.client.arguments.ids import AnyId, task_id, task_ids
 from raftq.client.arguments.times import Duration, Moment, milliseconds, timestamp_ms
 from raftq.client.methods.base import ClientBase, needing_new_nodes, single
 from raftq.protocol.calls import PayloadCall, ResumesCall, TaskCall, TasksCall
 from raftq.protocol.commands import WAITING, Cancel, Edit, RequestCancel, Sweep, swept_states
 from raftq.protocol.errors import Conflict, InvalidRequest, KeyTaken, UnknownMethod
-from raftq.protocol.fields import TERMINAL_STATES, SweepAction, TaskState
+from raftq.protocol.fields import TERMINAL_STATES, ShownState, SweepAction, TaskState
 from raftq.protocol.history import RetryTask
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import (
@@ -36,6 +36,7 @@ from raftq.protocol.wire.edited_calls import TaskArguments, arguments_of, edited
 
 _BATCH_TASKS: Final = 200
 """Other calls wait while a batch is applied, which takes a few milliseconds at this size."""
+_PURGED_STATES: Final = (*WAITING, ShownState.WAITING, ShownState.RETRYING)
 
 
 class ControlMethods(ClientBase):
@@ -219,7 +220,8 @@ class ControlMethods(ClientBase):
         if ids is not None and not ids:
             return Resumes(0, 0)
         call = ResumesCall(task_filter(where), task_ids(ids or []))
-        return await self._call(call, Resumes, timeout)
+        with needing_new_filters(call.filter.newest_criteria):
+            return await self._call(call, Resumes, timeout)
 
     async def cancel_where(
         self,
@@ -245,10 +247,19 @@ class ControlMethods(ClientBase):
         return await self._bulk_action(SweepAction.CANCEL, where, dry_run, timeout)
 
     async def purge(
-        self, queue: str, *, dry_run: bool = False, timeout: Duration | None = None
+        self, queue: str, *, dry_run: bool = False, timeout: Duration | None = None, **criteria: Any
     ) -> int:
-        """Cancel all waiting tasks of a queue and return their number; `dry_run` only counts."""
-        where: FilterKeywords = {"queue": queue, "states": WAITING}
+        """Cancel the scheduled, blocked and ready tasks of a queue, and return their number.
+
+        Args:
+            dry_run: Only count the tasks. Defaults to False.
+            criteria: Those of `FilterKeywords`, to cancel only some of the tasks.
+        """
+        where = cast(FilterKeywords, {**criteria, "queue": queue})
+        asked = task_filter(where).states or WAITING
+        where["states"] = [state for state in asked if state in _PURGED_STATES]
+        if not where["states"]:
+            return 0
         return await self._bulk_action(SweepAction.CANCEL, where, dry_run, timeout)
 
     async def retry_where(
@@ -309,8 +320,18 @@ class ControlMethods(ClientBase):
                 f"specify which tasks to {action}, such as queue='mail'; an empty filter would "
                 "match every task in the cluster"
             )
-        if dry_run:
-            return await self._count(action, selection, timeout)
+        with needing_new_filters(selection.newest_criteria):
+            if dry_run:
+                return await self._count(action, selection, timeout)
+            return await self._sweep(action, selection, timeout, to_queue)
+
+    async def _sweep(
+        self,
+        action: SweepAction,
+        selection: TaskFilter,
+        timeout: Duration | None,
+        to_queue: str | None,
+    ) -> int:
         changed = 0
         after: int | None = 0
         until = 0

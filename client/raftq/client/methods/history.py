@@ -1,9 +1,11 @@
 """Methods that search and read the history of tasks. The contacted node answers from its own."""
 
 from collections.abc import Sequence
+from typing import Unpack
 
+from raftq.client.arguments.filters import SearchKeywords, needing_new_filters, search_call
 from raftq.client.arguments.ids import AnyId, task_id
-from raftq.client.arguments.times import Duration, Moment, timestamp_ms
+from raftq.client.arguments.times import Duration, Moment
 from raftq.client.groups.history import CURSOR_BITS
 from raftq.client.methods.base import ClientBase
 from raftq.protocol.fields import Consistency
@@ -17,7 +19,6 @@ from raftq.protocol.history import (
     ReportAttempts,
     ScheduleRuns,
     ScheduleRunsCall,
-    SearchCall,
     SearchPage,
     ShownState,
     Span,
@@ -48,6 +49,7 @@ class HistoryMethods(ClientBase):
         before: int = 0,
         count: int = 50,
         timeout: Duration | None = None,
+        **where: Unpack[SearchKeywords],
     ) -> SearchPage:
         """Return a page of finished and unfinished tasks, most recently enqueued first.
 
@@ -66,27 +68,23 @@ class HistoryMethods(ClientBase):
                 enclose a phrase. It can also be a task's id, or its id in Celery or Dramatiq.
             name: The task's name.
             queue: The task's queue.
-            states: One or more states, including `retrying` and `failed`. Defaults to all.
+            states: One or more states, including `waiting`, `retrying` and `failed`.
+                Defaults to all.
             since: The earliest finish time, or enqueue time of an unfinished task.
             until: The latest such time.
             error_group: The `group` of the latest error, as `errors` returns it.
             before: The `next_before` of the previous page. Defaults to the first page.
             count: The maximum number of tasks, up to 1,000. Defaults to 50.
+            where: The other criteria of `FilterKeywords`, such as `signal` or `unique_key`.
         """
-        words = [states] if isinstance(states, str) else states
-        call = SearchCall(
-            name,
-            queue,
-            [one_of(ShownState, word, "state") for word in words],
-            text,
-            0 if since is None else timestamp_ms(since),
-            0 if until is None else timestamp_ms(until),
-            error_group,
-            before,
-            count,
-        )
+        named: dict[str, object] = {"name": name, "queue": queue, "states": states, "text": text}
+        named |= {"since": since, "until": until, "error_group": error_group}
+        given = {keyword: value for keyword, value in named.items() if value is not None}
+        call = search_call({**given, **where}, before, count)
         await self._find_groups_for(before, timeout)
-        return await self._call(call, SearchPage, timeout)
+        waiting = ["the state waiting"] if ShownState.WAITING in call.states else []
+        with needing_new_filters([*waiting, *where]):
+            return await self._call(call, SearchPage, timeout)
 
     async def _find_groups_for(self, cursor: int, timeout: Duration | None) -> None:
         """Prepare a new client for a cursor of several groups, which no single node accepts."""

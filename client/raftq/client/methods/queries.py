@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Callable
 from typing import TypeVar, Unpack
 
-from raftq.client.arguments.filters import FilterKeywords, task_filter
+from raftq.client.arguments.filters import FilterKeywords, needing_new_filters, task_filter
 from raftq.client.arguments.ids import AnyId, task_id
 from raftq.client.arguments.spellings import one_spelling
 from raftq.client.arguments.times import Duration, seconds
@@ -148,7 +148,8 @@ class QueryMethods(ClientBase):
         kind = NewestTasksCall if newest_first else TasksCall
         count = one_spelling("max_count", max_count, count_max)
         call = kind(task_filter(where), after, PAGE_TASKS if count is None else count, consistency)
-        return await self._call(call, TaskPage, timeout)
+        with needing_new_filters(call.filter.newest_criteria):
+            return await self._call(call, TaskPage, timeout)
 
     async def tasks(
         self,

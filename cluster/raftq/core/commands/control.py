@@ -3,7 +3,7 @@
 from raftq.core.commands import debounce, readiness, task_end
 from raftq.core.commands.settle import release
 from raftq.core.commands.time_forward import note_start
-from raftq.core.queries.search import Search
+from raftq.core.queries.search import Search, matcher
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import (
     BLOCKED,
@@ -20,7 +20,7 @@ from raftq.core.tasks.task import (
     is_resumable,
 )
 from raftq.protocol import limits
-from raftq.protocol.commands import SWEPT_STATES, WAITING, Edit, Sweep
+from raftq.protocol.commands import SWEPT_STATES, WAITING, ChosenSweep, Edit, Sweep
 from raftq.protocol.errors import Conflict, InvalidRequest, UnknownTask
 from raftq.protocol.fields import SweepAction, TaskId
 from raftq.protocol.replies import Rejected, SettledTask, Swept
@@ -126,6 +126,10 @@ def sweep(table: Table, command: Sweep) -> Swept | Rejected:
             return Rejected(InvalidRequest.code, "a move needs to_queue")
         if command.to_queue not in table.queues and len(table.queues) >= limits.QUEUES_MAX:
             return Rejected(InvalidRequest.code, table.queue_limit_error())
+    if command.filter.has_text_criteria:
+        return Rejected(InvalidRequest.code, "the leader must first choose the matching tasks")
+    if isinstance(command, ChosenSweep):
+        return _sweep_chosen(table, command)
     until = command.until or table.last_sequence
     changed = 0
     search = Search(table, command.filter, command.after, until)
@@ -134,6 +138,18 @@ def sweep(table: Table, command: Sweep) -> Swept | Rejected:
         if changed >= command.tasks_max:
             return Swept(changed, task.sequence, until, table.index)
     return Swept(changed, search.next_after, until, table.index)
+
+
+def _sweep_chosen(table: Table, command: ChosenSweep) -> Swept:
+    """Apply a bulk action to the chosen tasks that still match the rest of its filter."""
+    is_match, changed = matcher(command.filter), 0
+    for sequence in command.sequences:
+        table.work += 1
+        table.may_pause()
+        task = table.tasks.get_if_kept(sequence)
+        if task is not None and is_match(task):
+            changed += _apply_bulk_action(table, command, task)
+    return Swept(changed, command.next_after, command.next_until, table.index)
 
 
 def _apply_bulk_action(table: Table, command: Sweep, task: TaskRecord) -> bool:

@@ -14,6 +14,7 @@ from raftq.protocol.commands import (
     Ack,
     Cancel,
     Checkpoint,
+    ChosenSweep,
     Command,
     Confirm,
     DeleteQueue,
@@ -138,7 +139,9 @@ def _check_queue_command(
                 f"queue {queue} is spread, so it cannot have a concurrency, a rate or an expiry: "
                 "each group would enforce it separately",
             )
-    is_unaware = type(command) in (SetQueue, DeleteQueue, Sweep)
+    is_unaware = type(command) in (SetQueue, DeleteQueue, Sweep) or (
+        isinstance(command, ChosenSweep) and not command.is_group_sweep
+    )
     if is_spread and is_unaware and _has_live_groups(groups):
         return Rejected(
             Conflict.code,

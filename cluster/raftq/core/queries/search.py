@@ -1,13 +1,18 @@
 """Searches for the tasks that match a filter."""
 
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Callable, Iterator
+from typing import Final, TypeAlias
 
+from raftq.core.state.refined_states import is_retrying, is_waiting
 from raftq.core.state.table import Table
 from raftq.core.tasks.task import READY, SCHEDULED, TaskRecord
 from raftq.protocol import limits
+from raftq.protocol.fields import ShownState
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.versions import ENTRY_VERSION_6
+
+TaskTest: TypeAlias = Callable[[TaskRecord], bool]
+"""Evaluates the `text` and the `error_group` of a filter, which the state machine cannot do."""
 
 _ROW_STATES: Final = frozenset({READY, SCHEDULED})
 _GAPS_PER_WORK: Final = 4
@@ -16,6 +21,26 @@ _BLOCK_WORK: Final = 250
 _FIRST_BATCH_SIZE: Final = 32
 _BATCH_SIZE_MAX: Final = 2_000
 """Tasks are fetched in batches that start small, because a page may need only a few."""
+_TEXT_WORK: Final = 100
+_PAYLOAD_BYTES_PER_WORK: Final = 100
+_TEXT_WORK_PER_PAGE: Final = 500_000
+
+
+class _TextBudget:
+    """Ends a page early, because matching a text reads and parses payloads."""
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self.work_left = _TEXT_WORK_PER_PAGE
+
+    def counting(self, has_text: TaskTest) -> TaskTest:
+        def counted(task: TaskRecord) -> bool:
+            work = _TEXT_WORK + task.payload_bytes // _PAYLOAD_BYTES_PER_WORK
+            self._table.work += work
+            self.work_left -= work
+            return has_text(task)
+
+        return counted
 
 
 class Search:
@@ -29,13 +54,20 @@ class Search:
     """
 
     def __init__(
-        self, table: Table, wanted: TaskFilter, after: int, until: int, *, skips: bool = False
+        self,
+        table: Table,
+        wanted: TaskFilter,
+        after: int,
+        until: int,
+        *,
+        skips: bool = False,
+        has_text: TaskTest | None = None,
     ) -> None:
         self._table = table
-        self._wanted = wanted
-        self._states = frozenset(wanted.states)
+        self._text_budget = _TextBudget(table)
+        self._is_match = matcher(wanted, has_text and self._text_budget.counting(has_text))
         self._until = until
-        self._with_rows = not skips or not self._states or bool(self._states & _ROW_STATES)
+        self._with_rows = not skips or _may_match_rows(wanted)
         # Entries before version 6 count the tasks of all queues towards the size of a page.
         may_use_index = skips or table.entry_version >= ENTRY_VERSION_6
         self._queue = _indexed_queue(table, wanted, self._with_rows) if may_use_index else None
@@ -43,7 +75,7 @@ class Search:
         """The `after` for the next search once this one is exhausted, or None at the end."""
 
     def __iter__(self) -> Iterator[TaskRecord]:
-        table, states = self._table, self._states
+        table = self._table
         left, size = limits.TASKS_LOOKED_AT_MAX, _FIRST_BATCH_SIZE
         while left and self.next_after is not None:
             count = min(size, left)
@@ -52,10 +84,11 @@ class Search:
                 table.work += 1
                 table.may_pause()
                 task = table.tasks.get_if_kept(sequence)
-                if task is None or (states and task.state not in states):
-                    continue
-                if _matches(task, self._wanted):
+                if task is not None and self._is_match(task):
                     yield task
+                if self._text_budget.work_left <= 0:
+                    self.next_after = sequence
+                    return
             self.next_after = None if len(found) < count else found[-1]
             left -= count
             size = min(4 * size, _BATCH_SIZE_MAX)
@@ -70,29 +103,32 @@ class Search:
 class NewestSearch:
     """Like `Search`, but descending from the exclusive bound `before`. Only queries may use it."""
 
-    def __init__(self, table: Table, wanted: TaskFilter, before: int) -> None:
+    def __init__(
+        self, table: Table, wanted: TaskFilter, before: int, has_text: TaskTest | None = None
+    ) -> None:
         self._table = table
+        self._text_budget = _TextBudget(table)
+        self._is_match = matcher(wanted, has_text and self._text_budget.counting(has_text))
         self._wanted = wanted
         self._before = before
         self.next_after: int | None = None
 
     def __iter__(self) -> Iterator[TaskRecord]:
-        table, states = self._table, frozenset(self._wanted.states)
-        with_rows = not states or bool(states & _ROW_STATES)
+        table, with_rows = self._table, _may_match_rows(self._wanted)
         last = self._before
         if (queue := _indexed_queue(table, self._wanted, with_rows)) is not None:
             sequences = table.tasks.by_queue.before(queue, last)
         else:
             sequences = table.tasks.sequences_before(last, with_rows=with_rows)
         for count, sequence in enumerate(sequences):
-            if count == limits.TASKS_LOOKED_AT_MAX:
+            if count == limits.TASKS_LOOKED_AT_MAX or self._text_budget.work_left <= 0:
                 self.next_after = last
                 return
             table.work += min(1 + (last - sequence) // _GAPS_PER_WORK, _BLOCK_WORK)
             table.may_pause()
             last = sequence
             task = table.tasks.get_if_kept(sequence)
-            if task and (not states or task.state in states) and _matches(task, self._wanted):
+            if task is not None and self._is_match(task):
                 yield task
 
 
@@ -105,19 +141,53 @@ def _indexed_queue(table: Table, wanted: TaskFilter, with_rows: bool) -> str | N
     return wanted.queue if is_smaller else None
 
 
+def _may_match_rows(wanted: TaskFilter) -> bool:
+    """A task that is waiting or retrying has been leased, so it is an object."""
+    if wanted.signal is not None or wanted.is_waiting:
+        return False
+    return not wanted.states or not _ROW_STATES.isdisjoint(wanted.states)
+
+
+def matcher(wanted: TaskFilter, has_text: TaskTest | None = None) -> TaskTest:
+    """Return a test of whether a task matches a filter."""
+    assert has_text is not None or not wanted.has_text_criteria, "a criterion would be ignored"
+    states = frozenset(wanted.states)
+    with_waiting, with_retrying = ShownState.WAITING in states, ShownState.RETRYING in states
+
+    def is_match(task: TaskRecord) -> bool:
+        has_state = (
+            not states
+            or task.state in states
+            or (with_waiting and is_waiting(task))
+            or (with_retrying and is_retrying(task))
+        )
+        return has_state and _matches(task, wanted) and (has_text is None or has_text(task))
+
+    return is_match
+
+
 def _matches(task: TaskRecord, wanted: TaskFilter) -> bool:
+    at_ms = task.finished_at_ms or task.enqueued_at_ms
     return (
         (wanted.queue is None or task.queue == wanted.queue)
         and (wanted.name is None or task.label.name == wanted.name)
         and (wanted.priority is None or task.priority == wanted.priority)
         and (not wanted.enqueued_before_ms or task.enqueued_at_ms < wanted.enqueued_before_ms)
         and task.enqueued_at_ms >= wanted.enqueued_after_ms
+        and wanted.since_ms <= at_ms <= (wanted.until_ms or at_ms)
+        and (wanted.is_waiting is None or is_waiting(task) == wanted.is_waiting)
+        and (wanted.signal is None or _waits_for_signal(task, wanted.signal))
         and _has_keys(task, wanted)
         and (
             wanted.error_contains is None
             or (task.history is not None and wanted.error_contains in task.history[-1].error)
         )
     )
+
+
+def _waits_for_signal(task: TaskRecord, name: str) -> bool:
+    wait = None if task.durable is None else task.durable.wait
+    return wait is not None and name in wait.signals and is_waiting(task)
 
 
 def _has_keys(task: TaskRecord, wanted: TaskFilter) -> bool:

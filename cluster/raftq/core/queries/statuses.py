@@ -5,6 +5,7 @@ from msgspec import structs
 from raftq.core.queries.search import NewestSearch, Search
 from raftq.core.queries.why import cause_of
 from raftq.core.queues.ready_queue import ReadyQueue
+from raftq.core.state.refined_states import wait_of
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.task import CANCELLED, DONE, TaskRecord, is_closed, ready_since_ms
@@ -51,6 +52,7 @@ def task_status(table: Table, task: TaskRecord, *, with_cause: bool = False) -> 
         is_resumable=extras is not None and extras.is_resumable,
         replaced_by=None if extras is None else _replacement(table, task, follows=with_cause),
         feed_position=feeds[task.sequence].position if task.sequence in feeds else 0,
+        wait=None if task.durable is None else wait_of(task),
     )
 
 
@@ -106,6 +108,7 @@ def queue_status(table: Table, queue: ReadyQueue) -> QueueStatus:
         table.expiring_queues.get(queue.name),
         table.retrying.by_queue.get(queue.name, 0),
         table.history_ms.get(queue.name),
+        table.waiting.by_queue.get(queue.name, 0),
     )
 
 

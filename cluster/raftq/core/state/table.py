@@ -31,7 +31,7 @@ from raftq.core.state.groups import Groups
 from raftq.core.state.history_events import Finished, HistoryEvent
 from raftq.core.state.limit_keys import LimitKeys
 from raftq.core.state.order_keys import OrderKeys
-from raftq.core.state.retrying import Retrying
+from raftq.core.state.refined_states import QueueCounts, is_retrying, is_waiting
 from raftq.core.state.schedules import Schedules
 from raftq.core.state.state_hash import FIRST, MASK, PRIME, fold_move
 from raftq.core.state.stored_responses import LeaseRequests, StoredResponses
@@ -144,6 +144,7 @@ class Table:
         "unlinks_left",
         "values",
         "wait_timers",
+        "waiting",
         "wall_now_ms",
         "work",
         "written",
@@ -180,7 +181,8 @@ class Table:
         self.finished: list[Finished] = []
         self.history_events: list[HistoryEvent] = []
         """Both lists collect what the current entry adds to the history."""
-        self.retrying = Retrying()
+        self.retrying = QueueCounts(is_retrying)
+        self.waiting = QueueCounts(is_waiting)
         self.durable = DurableTasks()
         self.feeds = Feeds()
         self.debounced = DebouncedCalls()
@@ -330,6 +332,8 @@ class Table:
         task.state = state
         if task.history is not None:
             self.retrying.update(task)
+        if task.durable is not None:
+            self.waiting.update(task)
         self.hash = fold_move(self.hash, task.sequence, STATE_NUMBERS[state], task.token)
         self.note(state, task.queue, [task.id], [task.label])
         return queue
@@ -416,6 +420,7 @@ class Table:
             task.moved_from = None
         task.queue = to_queue
         self.retrying.update(task)
+        self.waiting.update(task)
         self.tasks.add_references(task)
         self.mix(task.sequence, new.number)
 

@@ -20,6 +20,7 @@ from raftq.protocol.errors import (
     RaftqError,
     error_from_code,
 )
+from raftq.protocol.history import SearchCall
 from raftq.protocol.idempotency import IdempotencyKey
 from raftq.protocol.operations import METHOD_OF, METHODS
 from raftq.protocol.replies import ACKED, Reply, Settled, SettledTask, StoredReply
@@ -92,6 +93,8 @@ def checked_bytes(call: Call) -> bytes:
         TypeError, ValueError, OverflowError: A value cannot be encoded.
     """
     raw = encode(call)
+    if type(call) is SearchCall and call.more is None:  # Released nodes reject this last field.
+        raw = encode((call.__struct_config__.tag, *msgspec.structs.astuple(call)[:-1]))
     try:
         _decoders[type(call)].decode(raw)
     except MALFORMED as error:

@@ -68,6 +68,10 @@ _ONLY_BASE64: Final = {"LeasedTask.payload"}
 _ONLY_IF_SET: Final = {
     "TaskStatus.cause",
     "TaskStatus.replaced_by",
+    "TaskStatus.wait",
+    "TaskSummary.wait",
+    "WorkflowTask.wait",
+    "ScheduleRun.wait",
     "QueueStatus.expires_unused_ms",
     "QueueStatus.history_ms",
 }

@@ -179,6 +179,8 @@ def _gates_of_fields(command: ClientCommand) -> Iterator[VersionGate]:
         yield VersionGate(6, "the retention of a queue's history")
     if isinstance(command, Sweep) and command.filter.name is not None:
         yield VersionGate(4, "choosing tasks by name")
+    if isinstance(command, Sweep) and (criteria := command.filter.newest_criteria):
+        yield VersionGate(10, f"choosing tasks by {criteria[0]}")
     # Tasks are batched with those of other callers, so they fail instead of being retried.
     if any(options.name is not None for options in _options(command)):
         yield VersionGate(4, "naming a task")

@@ -16,6 +16,8 @@ from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
 from raftq.core.queries.statuses import step_list
+from raftq.core.state.refined_states import is_waiting, wait_of
+from raftq.core.tasks.task import TaskRecord
 from raftq.history.messages import StoredRecord, StoredWorkflows
 from raftq.protocol import limits
 from raftq.protocol.errors import NotReady, UnavailableError, UnknownTask
@@ -167,8 +169,9 @@ def _complete(
         case WorkflowCall():
             tasks = list(stored.tasks)
             for at, task in enumerate(tasks):
-                if task.state is None:
-                    tasks[at] = structs.replace(task, state=_live_state(machine, task.id, at + 1))
+                if task.state is None and (record := _live_task(machine, task.id, at + 1)):
+                    state = in_memory.shown_state(record)
+                    tasks[at] = structs.replace(task, state=state, wait=wait_of(record))
             reply = structs.replace(stored, tasks=tasks)
         case ScheduleRunsCall():
             reply = ScheduleRuns([live_run(machine, run) for run in stored.runs], coverage)
@@ -238,20 +241,23 @@ def _without_notes(steps: StepList) -> StepList:
     )
 
 
-def _live_state(machine: Machine, task_id: bytes, count: int) -> ShownState | None:
+def _live_task(machine: Machine, task_id: bytes, count: int) -> TaskRecord | None:
     if not count % 500:
         pause()
-    task = machine.record_of(task_id)
-    return None if task is None else in_memory.shown_state(task)
+    return machine.record_of(task_id)
 
 
 def _with_live_counts(machine: Machine, stored: StoredWorkflows) -> WorkflowList:
     workflows = list(stored.page.workflows)
     for position, unfinished in enumerate(stored.unfinished):
-        counts = Counter(workflows[position].counts)
+        counts, waiting = Counter(workflows[position].counts), 0
         for count, task_id in enumerate(unfinished, 1):
-            counts[str(_live_state(machine, task_id, count) or "unknown")] += 1
-        workflows[position] = structs.replace(workflows[position], counts=dict(counts))
+            task = _live_task(machine, task_id, count)
+            counts["unknown" if task is None else str(in_memory.shown_state(task))] += 1
+            waiting += task is not None and is_waiting(task)
+        workflows[position] = structs.replace(
+            workflows[position], counts=dict(counts), waiting=waiting
+        )
     return structs.replace(stored.page, workflows=workflows)
 
 
@@ -262,5 +268,9 @@ def live_run(machine: Machine, run: ScheduleRun) -> ScheduleRun:
         return run
     state, error = in_memory.shown_state(task), in_memory.latest_error(task)
     return structs.replace(
-        run, state=state, finished_at_ms=task.finished_at_ms or None, error=error
+        run,
+        state=state,
+        finished_at_ms=task.finished_at_ms or None,
+        error=error,
+        wait=wait_of(task),
     )

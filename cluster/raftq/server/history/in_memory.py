@@ -5,23 +5,26 @@ from collections.abc import Callable, Iterable
 from fnmatch import fnmatchcase
 from typing import Final
 
+from msgspec import structs
+
 from raftq.consensus.background.pausable import pause
 from raftq.core.machine import Machine
-from raftq.core.state.retrying import is_retrying
+from raftq.core.queries import search as filters
+from raftq.core.state.refined_states import is_retrying, is_waiting, wait_of
 from raftq.core.tasks.payloads import PayloadsInMemory
 from raftq.core.tasks.task import DONE, TaskRecord, is_final, state_of
 from raftq.protocol import limits
 from raftq.protocol.commands import WAITING
-from raftq.protocol.error_groups import error_group, error_message
+from raftq.protocol.error_groups import error_message, is_in_group
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import Coverage, SearchCall, SearchPage, ShownState, TaskSummary
-from raftq.protocol.options import TaskFilter
+from raftq.protocol.options import FilterState, TaskFilter
 from raftq.protocol.search.query import TextQuery, keys_text
 from raftq.protocol.wire.summaries import CallSummary, size_summary, summary_of
 
 _SEARCH_SECONDS: Final = 0.5
 _WORK_PER_STEP: Final = 100
-_REFINED_STATES: Final = (ShownState.RETRYING, ShownState.FAILED)
+_REFINED_STATES: Final = (ShownState.WAITING, ShownState.RETRYING, ShownState.FAILED)
 
 
 class RetainedPayloads(PayloadsInMemory):
@@ -39,6 +42,7 @@ def is_in_scope(queue: str, scope: list[str]) -> bool:
 
 
 def shown_state(task: TaskRecord) -> ShownState:
+    """Return the `state` of a reply. It is never `waiting`, which released clients do not know."""
     return ShownState.RETRYING if is_retrying(task) else ShownState(state_of(task))
 
 
@@ -74,6 +78,7 @@ def _summary(task: TaskRecord, call_summary: CallSummary) -> TaskSummary:
         *(task.enqueued_at_ms, started_at_ms, task.finished_at_ms or None, worker),
         latest_error(task),
         own_id,
+        wait_of(task),
     )
 
 
@@ -90,7 +95,9 @@ def search(machine: Machine, call: SearchCall, lowest: int, recorded_until_ms: i
     states = task_states(call.states)
     if call.states and (not states or _are_all_recorded(machine, call, recorded_until_ms)):
         return SearchPage([], None, Coverage())
-    wanted = TaskFilter(queue=call.queue, states=states, name=call.name)
+    wanted = structs.replace(
+        call.more or TaskFilter(), queue=call.queue, states=states, name=call.name
+    )
     matches, work = list[TaskSummary](), 0
     ends_at = time.monotonic() + _SEARCH_SECONDS
     next_before: int | None = before
@@ -158,9 +165,18 @@ def matcher(machine: Machine, call: SearchCall) -> Callable[[TaskRecord], bool]:
     )
 
 
-def task_states(shown: list[ShownState]) -> list[TaskState]:
-    """Return the states in which the state machine keeps the tasks that are shown in these."""
-    states = {TaskState(state) for state in shown if state not in _REFINED_STATES}
+def text_test(machine: Machine, wanted: TaskFilter) -> filters.TaskTest | None:
+    """Return the test of a filter's `text` and `error_group`, or None if it has neither."""
+    if not wanted.has_text_criteria:
+        return None
+    return matcher(machine, SearchCall(text=wanted.text or "", error_group=wanted.error_group))
+
+
+def task_states(shown: list[ShownState]) -> list[FilterState]:
+    """Return the states of a `TaskFilter` that covers the tasks that are shown in these."""
+    states: set[FilterState] = {TaskState(x) for x in shown if x not in _REFINED_STATES}
+    if ShownState.WAITING in shown:
+        states.add(ShownState.WAITING)
     return sorted(states.union(WAITING if ShownState.RETRYING in shown else ()))
 
 
@@ -171,15 +187,20 @@ def _matches(machine: Machine, task: TaskRecord, call: SearchCall, recorded_unti
         return False
     if call.error_group is not None:
         last = task.history[-1] if task.history else None
-        if last is None or error_group(last.error, last.end) != call.error_group:
+        if last is None or not is_in_group(last.error, last.end, call.error_group):
             return False
     return (
         call.since_ms <= at_ms <= (call.until_ms or at_ms)
-        and (not call.states or shown_state(task) in call.states)
+        and (not call.states or _has_state(task, call.states))
+        and (call.more is None or filters.matcher(call.more)(task))
         and call.queue in (None, task.queue)
         and call.name in (None, task.label.name)
         and is_in_scope(task.queue, call.scope)
     )
+
+
+def _has_state(task: TaskRecord, states: list[ShownState]) -> bool:
+    return shown_state(task) in states or (ShownState.WAITING in states and is_waiting(task))
 
 
 def _text_match(machine: Machine, task: TaskRecord, query: TextQuery) -> TaskSummary | None:

@@ -17,6 +17,7 @@ from tornado.websocket import WebSocketClosedError, WebSocketHandler
 from raftq.protocol import limits
 from raftq.protocol.errors import Forbidden, InvalidRequest, RaftqError
 from raftq.protocol.events import Position
+from raftq.protocol.vocabulary import states_of
 from raftq.protocol.wire.json_form import to_json
 from raftq.server.events.hub import EventBatch, EventSubscriber
 from raftq.server.events.recent_events import EventFilter
@@ -24,7 +25,7 @@ from raftq.server.http import other_groups, parameters, problems
 from raftq.server.http.handler import Handler, deadline_in
 
 QUERY: Final = ("queue", "state", "name", "task_id", "position", "timeout_ms")
-_TASK_FILTERS: Final = ("queue", "state", "name")
+_TASK_FILTERS: Final = ("queue", "name")
 _RETRY_MS: Final = 1_000
 """How long a browser waits before it reconnects."""
 _SENT_BYTES_MAX: Final = 1_024
@@ -41,7 +42,7 @@ def _event_filter(handler: Handler) -> EventFilter:
     task_id = handler.get_query_argument("task_id", None)
     return EventFilter(
         tasks.queue,
-        frozenset(tasks.states),
+        frozenset(states_of(handler.get_query_arguments("state"))),
         None if task_id is None else parameters.task_id(task_id),
         tasks.name,
         handler.grant,

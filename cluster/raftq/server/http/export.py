@@ -17,7 +17,7 @@ from raftq.protocol.wire.json_form import to_json
 from raftq.server.http import parameters, problems
 from raftq.server.http.handler import Handler
 
-FILTERS: Final = ("name", "queue", "state", "text", "since_ms", "until_ms", "error_group")
+FILTERS: Final = tuple(parameters.FILTER)
 CONTENT_TYPE: Final = "application/x-ndjson"
 _encode_lines: Final = msgspec.json.Encoder().encode_lines
 

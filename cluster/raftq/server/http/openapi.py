@@ -7,7 +7,8 @@ import msgspec
 from msgspec import Struct, structs
 
 from raftq.protocol import limits
-from raftq.protocol.history import ShownState, TaskSummary
+from raftq.protocol.fields import TaskState
+from raftq.protocol.history import TaskSummary
 from raftq.protocol.wire.feed_items import FeedItemAnswer
 from raftq.protocol.wire.json_form import form_of
 from raftq.server.http import export, feed_bodies
@@ -229,8 +230,9 @@ def _parameters(http: str) -> list[dict[str, Any]]:
         {"name": name, "in": "path", "required": True, "schema": _schema(PATH_KINDS[name])}
         for name in path_names(path)
     ]
-    is_search = path.startswith("/v1/search")
-    kinds = {**QUERY_KINDS, "state": list[ShownState]} if is_search else QUERY_KINDS
+    kinds = QUERY_KINDS
+    if path.startswith("/v1/events"):
+        kinds = {**kinds, "state": list[TaskState]}
     if path.endswith(("/feed", "/items")):
         kinds = {**kinds, "after": str}
     in_query = [

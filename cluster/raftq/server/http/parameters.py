@@ -24,17 +24,16 @@ from raftq.protocol.fields import (
     ScheduleName,
     TaskId,
     TimeoutMs,
-    Timestamp,
     Token,
     Topic,
     WaitMs,
     WorkerName,
 )
-from raftq.protocol.history import ErrorGroupKey, SearchText, ShownState, Span
+from raftq.protocol.history import SEARCH_FIELDS, SearchCall, ShownState, Span
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.task_ids import TaskIdText, parse_task_id
 from raftq.protocol.topics import BindingKey
-from raftq.protocol.vocabulary import PATTERN_WORDS, one_of, states_of
+from raftq.protocol.vocabulary import PATTERN_WORDS, filter_states_of, one_of
 from raftq.server.http.bodies import in_words
 
 _FILTER_KINDS: Final = {field.name: field.type for field in structs.fields(TaskFilter)}
@@ -63,10 +62,7 @@ QUERY_KINDS: Final[Mapping[str, Any]] = {
     "after_worker": WorkerName,
     "after_binding": BindingKey,
     "before": Index,
-    "text": SearchText,
-    "since_ms": Timestamp,
-    "until_ms": Timestamp,
-    "error_group": ErrorGroupKey,
+    "state": list[ShownState],
     "span": Span,
     "task_id": TaskIdText,
     "task_ids": list[TaskIdText],
@@ -137,11 +133,15 @@ def history_fields(
 ) -> dict[str, Any]:
     """Parse the query string of a read of the history, whose parameters are the call's fields."""
     fields: dict[str, object] = {}
+    if call is SearchCall:
+        more = [name for name in names if name in FILTER and FILTER[name] not in SEARCH_FIELDS]
+        names = [name for name in names if name not in more]
+        if any(map(values_of, more)):
+            fields["more"] = task_filter(lambda name: values_of(name) if name in more else [])
     for name in names:
         values = values_of(name)
         if name == "state":
-            words = [word for value in values for word in value.split(",")]
-            fields["states"] = [one_of(ShownState, word, "state") for word in words]
+            fields["states"] = filter_states_of(values, is_search=True)
         elif len(values) > 1:
             raise InvalidRequest(f"{name} is given {len(values)} times; give it once")
         elif values:
@@ -170,7 +170,7 @@ def task_filter(values_of: Callable[[str], Sequence[str]]) -> TaskFilter:
         if len(values) > 1 and field != "states":
             raise InvalidRequest(f"{name} is given {len(values)} times; give it once")
         if values:
-            fields[field] = states_of(values) if field == "states" else values[0]
+            fields[field] = filter_states_of(values) if field == "states" else values[0]
     try:
         return msgspec.convert(fields, TaskFilter, strict=False)
     except msgspec.ValidationError as error:

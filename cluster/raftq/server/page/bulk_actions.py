@@ -10,8 +10,7 @@ from raftq.core.tasks.task import DEAD, TaskRecord
 from raftq.protocol.auth.grants import Grant
 from raftq.protocol.commands import SWEPT_STATES, GroupSweep, Sweep
 from raftq.protocol.fields import SweepAction
-from raftq.protocol.options import TaskFilter
-from raftq.server.page.search import TaskSearch, matching
+from raftq.server.page.search import ShownFilter, TaskSearch, matching
 
 _TASKS_PER_BATCH: Final = 200
 
@@ -58,7 +57,9 @@ def plan_bulk_action(
     machine: Machine, grant: Grant, request: BulkActionRequest, until: int
 ) -> list[list[Sweep]]:
     """Return one command per range of consecutive matching tasks, in concurrent batches."""
-    action, states = SweepAction(request.action), request.wanted.states
+    action, shown = SweepAction(request.action), request.wanted.shown or ShownFilter()
+    # The state machine checks these again, because a signal may arrive before the command does.
+    wanted = structs.replace(shown.more, states=request.wanted.states)
     kind = GroupSweep if machine.groups.extra else Sweep  # The dashboard asks the other groups too.
     batches: list[list[Sweep]] = []
     for count, task in enumerate(_affected(machine, grant, request, until)):
@@ -68,6 +69,6 @@ def plan_bulk_action(
         if commands and commands[-1].until == after and commands[-1].filter.queue == task.queue:
             after = commands.pop().after
         commands.append(
-            kind(action, TaskFilter(queue=task.queue, states=states), after, task.sequence)
+            kind(action, structs.replace(wanted, queue=task.queue), after, task.sequence)
         )
     return batches

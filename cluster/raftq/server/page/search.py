@@ -11,12 +11,14 @@ from msgspec import Meta, Struct, structs
 
 from raftq.consensus.background.pausable import pause
 from raftq.core.machine import Machine
+from raftq.core.state.refined_states import is_waiting
 from raftq.core.tasks.task import TaskRecord
 from raftq.protocol.auth.grants import Grant
-from raftq.protocol.error_groups import error_group
+from raftq.protocol.error_groups import error_group, is_in_group
 from raftq.protocol.fields import TaskState, Timestamp
 from raftq.protocol.history import ErrorGroupKey, SearchCall, SearchText, ShownState
-from raftq.protocol.options import TaskFilter
+from raftq.protocol.options import FilterState, TaskFilter
+from raftq.protocol.steps import SignalName
 from raftq.protocol.wire.envelope import call_text
 from raftq.protocol.wire.json_form import to_json
 from raftq.server.history import in_memory
@@ -28,7 +30,7 @@ _LINE_CHARACTERS: Final = 200
 _ORDERS: Final[dict[str, Callable[[TaskRecord], str | int]]] = {
     "name": lambda task: task.label.name or "",
     "queue": lambda task: task.queue,
-    "state": lambda task: task.state or "",
+    "state": lambda task: ShownState.WAITING if is_waiting(task) else task.state or "",
     "tries": lambda task: -task.failures - task.crashes,
 }
 
@@ -43,8 +45,14 @@ class ShownFilter(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     since_ms: Timestamp = 0
     until_ms: Timestamp = 0
     error_group: ErrorGroupKey | None = None
+    signal: SignalName | None = None
+    is_waiting: bool | None = None
     is_unnamed: bool = False
     """Selects only tasks without a name, whose errors form groups of their own."""
+
+    @property
+    def more(self) -> TaskFilter:
+        return TaskFilter(signal=self.signal, is_waiting=self.is_waiting)
 
 
 class TaskSearch(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -65,7 +73,7 @@ class TaskSearch(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     """Whether `dead_groups` also separates the task names."""
 
     @property
-    def states(self) -> list[TaskState]:
+    def states(self) -> list[FilterState]:
         """The states that a match can have, or an empty list for all."""
         if self.state:
             return [self.state]
@@ -80,7 +88,7 @@ def matching(machine: Machine, grant: Grant, query: TaskSearch) -> Iterator[Task
         if (
             grant.covers(task.queue)
             and is_shown(task)
-            and (query.error is None or kind_of_error(task) == query.error)
+            and (query.error is None or _has_error(task, query.error))
             and (not query.text or has_text(task))
         ):
             yield task
@@ -99,6 +107,7 @@ def _shown_test(machine: Machine, shown: ShownFilter | None) -> Callable[[TaskRe
         since_ms=shown.since_ms,
         until_ms=shown.until_ms,
         error_group=shown.error_group,
+        more=shown.more,
     )
     is_match = in_memory.matcher(machine, call)
     return lambda task: not (shown.is_unnamed and task.label.name) and is_match(task)
@@ -108,7 +117,7 @@ def _candidates(machine: Machine, query: TaskSearch) -> Iterator[TaskRecord]:
     shown = query.shown or ShownFilter()
     queue = shown.queue if query.queue is None else query.queue
     name = shown.name if query.name is None else query.name
-    chosen = TaskFilter(queue=queue, states=query.states, name=name)
+    chosen = structs.replace(shown.more, queue=queue, states=query.states, name=name)
     if query.ids is not None:
         for status in filter(None, (machine.task(id_.bytes) for id_ in sorted(set(query.ids)))):
             first = islice(machine.search(chosen, after=status.sequence - 1), 1)
@@ -138,6 +147,11 @@ def _error_line(task: TaskRecord) -> str:
 def kind_of_error(task: TaskRecord) -> str:
     """Return the group of a task's latest error."""
     return error_group(task.history[-1].error, task.history[-1].end) if task.history else "…"
+
+
+def _has_error(task: TaskRecord, kind: str) -> bool:
+    last = task.history[-1] if task.history else None
+    return kind == kind_of_error(task) if last is None else is_in_group(last.error, last.end, kind)
 
 
 def page_of(machine: Machine, grant: Grant, query: TaskSearch) -> dict[str, object]:

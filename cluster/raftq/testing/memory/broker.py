@@ -34,6 +34,7 @@ from raftq.protocol.commands import (
     EnqueueParts,
     FireSchedule,
     FoundCluster,
+    Sweep,
     follow_ups_of,
 )
 from raftq.protocol.errors import InvalidRequest, NotReady, RaftqError
@@ -57,6 +58,7 @@ from raftq.protocol.values import ValuesCall
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire import codec
 from raftq.server.admission.checks import ClientCommand, admit, is_command, target_queues
+from raftq.server.admission.chosen_tasks import choose_tasks
 from raftq.server.events.recent_events import Cursor, EventFilter, EventRing
 from raftq.server.feeds.cache import FeedCache
 from raftq.server.feeds.replies import ends_wait
@@ -211,6 +213,8 @@ class MemoryBroker:
     def _command(self, command: ClientCommand) -> Reply:
         command = admit(command, self._machine, lambda: self.clock.wall_ms)
         self._unused.use(target_queues(command))
+        if isinstance(command, Sweep) and command.filter.has_text_criteria:
+            command = choose_tasks(self._machine, command)
         (reply,) = self._apply([command])
         self._finish_due_work()
         return self._unwrap(reply)

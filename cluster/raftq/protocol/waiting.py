@@ -1,0 +1,52 @@
+"""What a suspended durable task waits for.
+
+Programs see such a task as `scheduled`, because released clients know no other state for it. A
+reply therefore keeps that state and adds a `wait`, and people see the task as `waiting`.
+"""
+
+from msgspec import Struct
+
+from raftq.protocol.fields import ShownState
+from raftq.protocol.readable import TimeOf
+
+
+class TaskWait(Struct, array_like=True, frozen=True, gc=False):
+    """What a waiting task waits for. Without signals and tasks, it only waits for `until_ms`."""
+
+    step: str
+    signals: list[str]
+    """Any one of these signals ends the wait."""
+    tasks: int
+    """The number of tasks in the wait, including those that have finished."""
+    until_ms: int | None
+    """The end of a sleep, or the timeout of another wait if it has one."""
+    is_first: bool = False
+    """Whether the earliest of the signals and tasks ends the wait."""
+    is_backoff: bool = False
+    """Whether this is the delay before the failed `step` is tried again."""
+
+    until = TimeOf("until_ms")
+
+    @property
+    def text(self) -> str:
+        """A description for people, such as `signal approved`, `3 tasks` or `sleep`."""
+        parts = [f"signal {' or '.join(self.signals)}"] if self.signals else []
+        if self.tasks == 1:
+            parts.append("1 task")
+        elif self.tasks:
+            parts.append(f"{'one of ' if self.is_first else ''}{self.tasks:,} tasks")
+        return " or ".join(parts) or (f"retry of step {self.step}" if self.is_backoff else "sleep")
+
+
+class ShownStateOf:
+    """Presents a reply's `state` as people see it, which is `waiting` if it has a `wait`."""
+
+    def __get__(self, reply: object, kind: object = None) -> ShownState | None:
+        state, wait = getattr(reply, "state"), getattr(reply, "wait")  # noqa: B009
+        return ShownState.WAITING if wait else state and ShownState(state)
+
+
+def with_waiting(counts: dict[str, int], waiting: int) -> dict[str, int]:
+    """Return counts by state in which the waiting tasks are no longer among the scheduled ones."""
+    scheduled = counts.get(ShownState.SCHEDULED.value, 0) - waiting
+    return {**counts, ShownState.SCHEDULED.value: scheduled, ShownState.WAITING.value: waiting}
