@@ -14,6 +14,7 @@ from raftq.cli.terminal import Tone, Toned
 from raftq.client import Reason, TaskStatus
 from raftq.protocol.history import TaskReport
 from raftq.protocol.options import TaskOptions
+from raftq.protocol.waiting import TaskWait
 from raftq.protocol.wire import encoded, envelope
 from raftq.protocol.wire.json_form import to_json
 
@@ -43,7 +44,7 @@ def task_fields(task: TaskStatus) -> dict[str, object]:
         "id": str(UUID(bytes=task.id)),
         "name": safe(task.name or ""),
         "queue": task.queue,
-        "state": toned(task.state),
+        "state": toned(task.shown_state),
         "priority": task.priority,
         "attempts": f"{task.attempts} ({task.failures} failed of {task.attempts_max}, "
         f"{task.crashes} crashed)",
@@ -51,7 +52,9 @@ def task_fields(task: TaskStatus) -> dict[str, object]:
         "worker": safe(task.worker or ""),
         "enqueued": times.timestamp(task.enqueued_at_ms, now),
     }
-    if task.not_before_at_ms > task.enqueued_at_ms:
+    if task.wait is not None:
+        fields["waits for"] = wait_text(task.wait, now)
+    elif task.not_before_at_ms > task.enqueued_at_ms:
         fields["not before"] = times.timestamp(task.not_before_at_ms, now)
     if task.leased_at_ms is not None:
         fields["leased"] = times.timestamp(task.leased_at_ms, now)
@@ -82,6 +85,14 @@ def cancellation_fields(task: TaskStatus | TaskReport) -> dict[str, object]:
     if task.is_resumable:
         return {"resumes": "if its dead ancestor is retried"}
     return {"replaced by": UUID(bytes=task.replaced_by)} if task.replaced_by else {}
+
+
+def wait_text(wait: TaskWait, now_ms: int) -> str:
+    """Return what a task waits for and how long, such as `signal approved, times out in 2d`."""
+    if wait.until_ms is None:
+        return f"{safe(wait.text)}, no timeout"
+    verb = "times out" if wait.signals or wait.tasks else "ends"
+    return f"{safe(wait.text)}, {verb} in {times.span(wait.until_ms - now_ms)}"
 
 
 def toned(state: str) -> Toned:

@@ -7,6 +7,7 @@ import { link, localTime, nonEmpty, timestamp, zone } from "./format.js";
 const STATES = [
   "ready",
   "leased",
+  "waiting",
   "retrying",
   "scheduled",
   "blocked",
@@ -35,24 +36,30 @@ const labelled = (values) => Object.fromEntries(values.map((each) => [each, each
 const inputTime = (text) => (Date.parse(text) ? localTime(Date.parse(text)).replace(" ", "T") : "");
 
 // Return the parameters of a search. Bulk actions and the export use the same ones.
-export function parametersOf({ text, name, queue, state, error, last, from, until }) {
+export function parametersOf({ text, name, queue, state, signal, error, last, from, until }) {
   const since_ms = PERIODS[last] ? nodeNow() - PERIODS[last][0] * 60e3 : Date.parse(from);
-  return nonEmpty({
+  const states = state?.split(",");
+  // In the API, `scheduled` includes the waiting tasks.
+  const excludesWaiting = states?.includes("scheduled") && !states.includes("waiting");
+  const given = nonEmpty({
     text,
     name,
     queue,
-    state: state?.split(","),
+    state: states,
+    signal,
     error_group: error,
     since_ms,
     until_ms: Date.parse(until),
   });
+  return excludesWaiting ? { ...given, is_waiting: false } : given;
 }
 
-export function describe({ text, name, queue, state, error_group, since_ms, until_ms }) {
+export function describe({ text, name, queue, state, signal, error_group, since_ms, until_ms }) {
   const parts = [
     name && `named ${name}`,
     queue ? `of the queue ${queue}` : "of any queue",
     state && `in the state ${state.join(" or ")}`,
+    signal && `waiting for the signal ${signal}`,
     text && `with the words “${text}”`,
     error_group && `with the error ${error_group}`,
     since_ms && `from ${timestamp(since_ms)}`,
@@ -125,6 +132,7 @@ export function Filter({ query, queues }) {
     <${Field} label="Task name" name="name" value=${query.name} size="14" />
     ${choice("Queue", "queue", { "": "any", ...labelled(queues.map((each) => each.queue)) })}
     ${choice("State", "state", { "": "any", ...labelled(STATES), [PROBLEMS]: "any failure" })}
+    ${(query.signal || chosen.state?.includes("waiting")) && html`<${Field} label="Signal" name="signal" value=${query.signal} size="12" />`}
     ${choice("Time", "last", { "": "any", ...periods, range: "range…" })}
     ${chosen.last === "range" && [time("From", "from"), time("Until", "until")]}
     ${choice("Sort by", "sort", ORDERS)}

@@ -3,8 +3,9 @@ import { Charts } from "./charts.js";
 import { call, getAll, useRead } from "./api.js";
 import { Action, Details, Field, html, renderResult, State, Table } from "./components.js";
 import { pluralize, link, number, rate, span } from "./format.js";
+import { shownCounts } from "./waiting.js";
 
-export const WAITING = ["ready", "scheduled", "blocked"];
+const MAY_BE_RETRYING = ["ready", "scheduled", "blocked"];
 const LATE_MS = 5 * 60e3;
 const waited = (queue, now) => now - (queue.oldest_ready_at_ms ?? now);
 export const isLate = (queue, now) => !queue.settings.paused && waited(queue, now) > LATE_MS;
@@ -15,13 +16,15 @@ const set = ({ queue, isSpread }, changes) =>
 // While a group does not answer, the counts of a spread queue are only lower bounds.
 const counted = ({ isPartial }, count) =>
   !isPartial ? number(count) : count ? `≥\u00a0${number(count)}` : "?";
+const countOf = ({ counts, retrying, waiting }, state) =>
+  ({ ...shownCounts(counts, waiting), retrying })[state] ?? 0;
 
 export function QueueTable({ queues, now }) {
   const tasks = (state) => (each) => {
-    const { queue, counts, retrying } = each;
-    const count = state === "retrying" ? retrying : counts[state];
-    // The counts of waiting tasks include the retrying ones, which a search treats as a state.
-    const states = retrying && WAITING.includes(state) ? `${state},retrying` : state;
+    const { queue, retrying } = each;
+    const count = countOf(each, state);
+    // These counts include the retrying tasks, which a search treats as a state.
+    const states = retrying && MAY_BE_RETRYING.includes(state) ? `${state},retrying` : state;
     return count
       ? html`<a
           class=${["dead", "retrying"].includes(state) && state}
@@ -40,6 +43,7 @@ export function QueueTable({ queues, now }) {
     ["Queue", name],
     ["Ready", tasks("ready"), "number"],
     ["Leased", tasks("leased"), "number wide"],
+    ["Waiting", tasks("waiting"), queues.some((each) => each.waiting) ? "number" : "number wide"],
     ["Retrying", tasks("retrying"), "number"],
     ["Scheduled", tasks("scheduled"), "number wide"],
     ["Blocked", tasks("blocked"), "number wide"],
@@ -101,7 +105,7 @@ function Limits() {
     ["Key", (each) => each.key, "text"],
     ["Concurrency", (each) => `${each.leased} of ${each.limit.concurrency ?? "unlimited"}`],
     ["Rate", (each) => rate(each.limit.rate)],
-    ["Waiting", (each) => number(each.parked), "number wide"],
+    ["Blocked", (each) => number(each.parked), "number wide"],
     ["Actions", (each) => edit("Edit", each), "number"],
   ];
   return html`<div class="row head">
@@ -142,7 +146,8 @@ export function Queue({ live, query }) {
     Concurrency: settings.concurrency ?? "unlimited",
     Rate: rate(settings.rate),
     Leased: counted(queue, queue.counts.leased),
-    Scheduled: counted(queue, queue.counts.scheduled),
+    Waiting: counted(queue, countOf(queue, "waiting")),
+    Scheduled: counted(queue, countOf(queue, "scheduled")),
     Blocked: counted(queue, queue.counts.blocked),
     "Longest wait": queue.oldest_ready_at_ms && span(waited(queue, live.now)),
     History: queue.history_ms === 0 ? "off" : queue.history_ms && span(queue.history_ms),

@@ -13,6 +13,7 @@ import {
   tone,
 } from "./components.js";
 import { firstLine, timestamp, link, number, pluralize, span } from "./format.js";
+import { shownState } from "./waiting.js";
 
 const FAILURES = ["dead", "failed", "expired", "retrying"];
 const SYMBOLS = { done: "✓", dead: "✕", failed: "✕", expired: "✕", retrying: "!", cancelled: "–" };
@@ -59,9 +60,11 @@ const Actions = ({ of: { name, schedule } }) =>
 function Outcomes({ runs }) {
   if (!runs.length) return html`<span class="dim">no recorded runs</span>`;
   const failed = runs.filter((each) => FAILURES.includes(each.state)).length;
-  const mark = ({ state, tick_at_ms }) =>
-    html`<i class=${tone(state)} title="${timestamp(tick_at_ms)}: ${tone(state)}"
-      >${SYMBOLS[state] ?? "·"}</i
+  const mark = (run) =>
+    html`<i
+      class=${tone(shownState(run))}
+      title="${timestamp(run.tick_at_ms)}: ${tone(shownState(run))}"
+      >${SYMBOLS[run.state] ?? "·"}</i
     >`;
   return html`<span class="outcomes" aria-hidden="true">${runs.toReversed().map(mark)}</span>
     <span class=${failed ? "failed" : "dim"}
@@ -137,7 +140,7 @@ export function Schedule({ live, query: { name } }) {
         html`<a href=${link("task", { id: each.task_id })}>${timestamp(each.tick_at_ms)}</a>`,
       "nowrap",
     ],
-    ["State", (each) => html`<${State} of=${each.state} />`],
+    ["State", (each) => html`<${State} of=${shownState(each)} />`],
     [
       "Finished after",
       (each) => each.finished_at_ms && span(each.finished_at_ms - each.tick_at_ms),

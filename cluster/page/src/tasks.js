@@ -8,6 +8,7 @@ import { firstLine, pluralize, span, timestamp } from "./format.js";
 import { groupsWith } from "./groups.js";
 import { mergedPage } from "./merged-pages.js";
 import { usePages } from "./pages.js";
+import { shownState, Wait } from "./waiting.js";
 
 const ACTIONS = { redrive: "Retry", discard: "Discard", cancel: "Cancel tasks" };
 const FINISHED = ["done", "failed", "cancelled", "expired"];
@@ -17,11 +18,15 @@ const IDS_MAX = 1000;
 const ORDERS = {
   newest: (task) => -task.enqueued_at_ms,
   oldest: (task) => task.enqueued_at_ms,
+  state: shownState,
   tries: (task) => -task.attempts,
 };
 
+// A URL omits the parameters that are false.
+const inUrl = (shown) => ({ ...shown, is_waiting: shown.is_waiting?.toString() });
+
 async function newestPage(base, parameters, before, signal) {
-  const page = await get(`${base}v1/search`, { ...parameters, before }, { signal });
+  const page = await get(`${base}v1/search`, { ...inUrl(parameters), before }, { signal });
   return { rows: page.tasks, next: page.next_before, coverage: page.coverage };
 }
 
@@ -52,7 +57,9 @@ function searchPage(shown, sort, first, cursor, signal) {
 function Export({ shown }) {
   const label = "Export as JSON Lines";
   if (groupsWith(shown).length === 1)
-    return html`<a href=${url("v1/search/export", shown)} download="tasks.jsonl">${label}</a>`;
+    return html`<a href=${url("v1/search/export", inUrl(shown))} download="tasks.jsonl"
+      >${label}</a
+    >`;
   async function act() {
     const lines = [];
     let page = { next: 0 };
@@ -87,8 +94,9 @@ function Progress({ found }) {
     <button onClick=${found.restart}>Refresh</button>`;
 }
 
-const Summary = ({ task }) =>
+const Summary = ({ task, now, query }) =>
   html`<${TaskLink} of=${task} /> ${task.own_id && html`<div class="dim">id ${task.own_id}</div>`}
+    ${task.wait && html`<${Wait} of=${task.wait} now=${now} query=${query} />`}
     ${task.error && html`<div class="dim">${firstLine(task.error)}</div>`}`;
 
 function runTime({ state, started_at_ms, finished_at_ms }) {
@@ -119,8 +127,12 @@ export function Tasks({ live, query }) {
     />`;
   const columns = [
     ...(may("sweep") ? [["Select", box, "tight select"]] : []),
-    ["Task", (task) => html`<${Summary} task=${task} />`, "text"],
-    ["State", (each) => html`<${State} of=${each.state} />`],
+    [
+      "Task",
+      (task) => html`<${Summary} task=${task} now=${live.now} query=${{ ...query, page: null }} />`,
+      "text",
+    ],
+    ["State", (each) => html`<${State} of=${shownState(each)} />`],
     ["Queue", (each) => each.queue],
     ["Worker", (each) => each.worker, "wide"],
     ["Attempts", (each) => each.attempts, "number wide"],

@@ -4,10 +4,14 @@ Programs see such a task as `scheduled`, because released clients know no other 
 reply therefore keeps that state and adds a `wait`, and people see the task as `waiting`.
 """
 
+from typing import Protocol, TypeVar, overload
+
 from msgspec import Struct
 
 from raftq.protocol.fields import ShownState
 from raftq.protocol.readable import TimeOf
+
+State_co = TypeVar("State_co", covariant=True)
 
 
 class TaskWait(Struct, array_like=True, frozen=True, gc=False):
@@ -38,12 +42,24 @@ class TaskWait(Struct, array_like=True, frozen=True, gc=False):
         return " or ".join(parts) or (f"retry of step {self.step}" if self.is_backoff else "sleep")
 
 
+class _WithState(Protocol[State_co]):
+    @property
+    def state(self) -> State_co: ...
+    @property
+    def wait(self) -> TaskWait | None: ...
+
+
 class ShownStateOf:
     """Presents a reply's `state` as people see it, which is `waiting` if it has a `wait`."""
 
-    def __get__(self, reply: object, kind: object = None) -> ShownState | None:
-        state, wait = getattr(reply, "state"), getattr(reply, "wait")  # noqa: B009
-        return ShownState.WAITING if wait else state and ShownState(state)
+    @overload
+    def __get__(self, reply: _WithState[str], kind: object = None) -> ShownState: ...
+    @overload
+    def __get__(self, reply: _WithState[str | None], kind: object = None) -> ShownState | None: ...
+    def __get__(self, reply: _WithState[str | None], kind: object = None) -> ShownState | None:
+        if reply.wait is not None:
+            return ShownState.WAITING
+        return None if reply.state is None else ShownState(reply.state)
 
 
 def with_waiting(counts: dict[str, int], waiting: int) -> dict[str, int]:

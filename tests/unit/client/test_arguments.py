@@ -148,10 +148,17 @@ def test_every_criterion_of_a_filter_has_a_keyword() -> None:
         "enqueued_after": 5,
         "error_contains": "disk",
         "name": "n",
+        "signal": "approved",
+        "is_waiting": True,
+        "since": 6,
+        "until": NOON,
+        "text": "order=7",
+        "error_group": "KeyError",
     }
+    newest = ("approved", True, 6, NOON_MS, "order=7", "KeyError")
     states = [TaskState.DEAD, TaskState.READY]
     assert task_filter(given) == TaskFilter(
-        "q", states, "u", "o", "l", "f", 3, NOON_MS, 5, "disk", "n"
+        "q", states, "u", "o", "l", "f", 3, NOON_MS, 5, "disk", "n", *newest
     )
     assert len(given) == len(TaskFilter.__struct_fields__)
     assert task_filter({"states": "dead"}).states == [TaskState.DEAD]

@@ -21,7 +21,7 @@ from raftq.protocol.placement import HOME
 Name = Annotated[str, typer.Argument(help="The queue.")]
 Names = Annotated[list[str], typer.Argument(help="The queues.")]
 Create = Annotated[bool, typer.Option("--create", help="Create the queue if it does not exist.")]
-WAITING = ("ready", "leased", "scheduled", "blocked", "dead")
+_STATES: Final = ("ready", "leased", "waiting", "scheduled", "blocked", "dead", "done")
 _NONE: Final = ", or 'none'."
 
 
@@ -55,23 +55,25 @@ def list_all(
 ) -> None:
     """List all queues with their task counts and the age of the oldest ready task.
 
-    `retrying` counts the ready, scheduled and blocked tasks that have had a failed attempt.
+    `waiting` counts the tasks that wait for a signal, other tasks or a sleep. In the JSON output
+    they also count as scheduled. `retrying` counts the ready, scheduled and blocked tasks that have
+    had a failed attempt.
     """
     queues = connected(address, timeout, lambda client: client.queues(), group=group)
     if as_json:
         output.print_json({"queues": [output.json_of(queue) for queue in queues]})
     elif queues:
-        columns = ("queue", *WAITING, "done", "retrying", "oldest", "")
+        columns = ("queue", *_STATES, "retrying", "oldest", "")
         rows = [_row(queue) for queue in sorted(queues, key=lambda queue: queue.queue)]
-        output.print_table(
-            columns, rows, drop=("done", "blocked", "scheduled", "retrying"), shorten=("queue",)
-        )
+        drop = ["done", "blocked", "scheduled", "retrying"]
+        drop.insert(len(drop) if any(queue.waiting for queue in queues) else 0, "waiting")
+        output.print_table(columns, rows, drop=drop, shorten=("queue",))
     else:
         output.notify("there is no queue yet; `raftq enqueue QUEUE PAYLOAD` creates one")
 
 
 def _row(queue: QueueStatus) -> tuple[object, ...]:
-    counts = {state: queue.counts.get(state, 0) for state in (*WAITING, "done")}
+    counts = {state: queue.shown_counts.get(state, 0) for state in _STATES}
     shown = [Toned(n, "bad" if n and state == "dead" else "plain") for state, n in counts.items()]
     paused = Toned("paused", "warning") if queue.settings.paused else ""
     retrying = Toned(queue.retrying, "warning" if queue.retrying else "plain")
@@ -109,7 +111,7 @@ def show(
     if as_json:
         output.print_json(output.json_of(status))
         return
-    fields: dict[str, object] = {"queue": name, "enqueued": status.enqueued, **status.counts}
+    fields: dict[str, object] = {"queue": name, "enqueued": status.enqueued, **status.shown_counts}
     fields["retrying"] = status.retrying
     fields["payloads"] = settings_text.rough_size(status.payload_bytes)
     if status.oldest_ready_at_ms is not None:

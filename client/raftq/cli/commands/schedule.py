@@ -164,7 +164,7 @@ def runs(
         rows = [
             (
                 times.short_timestamp(run.tick_at_ms),
-                toned(run.state or "unknown"),
+                toned(run.shown_state or "unknown"),
                 run.finished_at_ms and f"{times.span(run.finished_at_ms - run.tick_at_ms)} later",
                 run.uuid,
                 error_line(run.error),

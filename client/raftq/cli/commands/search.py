@@ -8,7 +8,7 @@ import typer
 from raftq.cli import output, terminal, times
 from raftq.cli.history_text import ADVICE, report_coverage
 from raftq.cli.options import Addresses, Timeout, connected, option
-from raftq.cli.task_text import error_line, toned
+from raftq.cli.task_text import error_line, toned, wait_text
 from raftq.client import AsyncClient
 from raftq.protocol import limits
 from raftq.protocol.history import ShownState, TaskSummary
@@ -103,18 +103,20 @@ def _lines(task: TaskSummary) -> list[str]:
     """Format a match. Later matches are not known yet, so only fixed widths can be aligned."""
     width = terminal.width_of(sys.stdout)
     when = times.short_timestamp(task.finished_at_ms or task.enqueued_at_ms)
-    state = terminal.paint(task.state, toned(task.state).tone, sys.stdout)
+    state = terminal.paint(task.shown_state, toned(task.shown_state).tone, sys.stdout)
     head = f"{task.uuid}  {when}  "
     call = f"{task.queue}  {output.safe(task.call)}"
-    error = error_line(task.error) if task.state is not ShownState.DONE else ""
-    padding = " " * (_STATE_WIDTH - len(task.state) + 2)
+    detail = error_line(task.error) if task.state is not ShownState.DONE else ""
+    if task.wait is not None:
+        detail = wait_text(task.wait, times.now_ms())
+    padding = " " * (_STATE_WIDTH - len(task.shown_state) + 2)
     if width is None:
-        return [f"{head}{state}{padding}{call}  {error}".rstrip()]
+        return [f"{head}{state}{padding}{call}  {detail}".rstrip()]
     if width >= _ONE_LINE_WIDTH_MIN:
         lines = [head + state + padding + terminal.cut(call, width - len(head) - _STATE_WIDTH - 2)]
     else:
         head = head if len(head) + _STATE_WIDTH <= width else f"{task.uuid}  "
         lines = [head + state, terminal.cut(f"  {call}", width)]
-    if error:
-        lines.append(terminal.paint(terminal.cut(f"  {error}", width), "dim", sys.stdout))
+    if detail:
+        lines.append(terminal.paint(terminal.cut(f"  {detail}", width), "dim", sys.stdout))
     return lines

@@ -9,7 +9,7 @@ from raftq.cli import output, times
 from raftq.cli.confirm_bulk import RETRYING, with_filter_options
 from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected
 from raftq.cli.suggestions import require_queue
-from raftq.cli.task_text import error_line, toned
+from raftq.cli.task_text import error_line, toned, wait_text
 from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, FilterKeywords, TaskPage, TaskStatus
 from raftq.protocol import limits
@@ -17,7 +17,7 @@ from raftq.protocol.commands import WAITING
 from raftq.protocol.errors import UnknownMethod
 
 _LIMIT: Final = 50
-_COLUMNS: Final = ("task", "name", "queue", "state", "attempts", "time", "worker", "newest error")
+_COLUMNS: Final = ("task", "name", "queue", "state", "attempts", "time", "worker")
 
 
 @with_filter_options(allows_retrying=True)
@@ -64,8 +64,9 @@ def list_tasks(
     elif page.tasks:
         now = times.now_ms()
         rows = [_row(task, now) for task in page.tasks]
+        has_waits = any(task.wait for task in page.tasks)
         output.print_table(
-            _COLUMNS,
+            (*_COLUMNS, "wait or error" if has_waits else "newest error"),
             rows,
             drop=("worker", "queue", "time", "attempts"),
             shorten=("name", "queue", "worker"),
@@ -121,12 +122,18 @@ def _row(task: TaskStatus, now: int) -> tuple[object, ...]:
         task.uuid,
         output.safe(task.name or ""),
         task.queue,
-        toned(task.state),
+        toned(task.shown_state),
         f"{task.attempts}/{task.attempts_max}",
         _time(task, now),
         task.worker if task.state == "leased" else None,
-        error_line(task.errors[-1]) if task.errors else "",
+        _detail(task, now),
     )
+
+
+def _detail(task: TaskStatus, now: int) -> str:
+    if task.wait is not None:
+        return wait_text(task.wait, now)
+    return error_line(task.errors[-1]) if task.errors else ""
 
 
 def _time(task: TaskStatus, now: int) -> str:
@@ -135,10 +142,12 @@ def _time(task: TaskStatus, now: int) -> str:
         template, at_ms = "{} ago", task.finished_at_ms
     elif task.leased_at_ms is not None:
         template, at_ms = "running {}", task.leased_at_ms
+    elif task.wait is not None:
+        template, at_ms = "{} old", task.enqueued_at_ms
     elif task.state == "scheduled":
         template, at_ms = "in {}", task.not_before_at_ms
     else:
-        template, at_ms = "waiting {}", max(task.enqueued_at_ms, min(task.not_before_at_ms, now))
+        template, at_ms = "queued {}", max(task.enqueued_at_ms, min(task.not_before_at_ms, now))
     return template.format(times.span(abs(now - at_ms)).split(" ")[0])
 
 

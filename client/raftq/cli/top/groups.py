@@ -65,4 +65,5 @@ def _total(parts: Sequence[QueueView]) -> QueueView:
         done_per_second=sum(part.done_per_second for part in parts),
         oldest_ready_ms=max(ages, default=None),
         retrying=sum(part.retrying for part in parts),
+        waiting=sum(part.waiting for part in parts),
     )

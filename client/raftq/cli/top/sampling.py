@@ -15,6 +15,7 @@ from raftq.client.transport.endpoints import Address, parse_addresses
 from raftq.protocol.calls import ClusterCall
 from raftq.protocol.errors import RaftqError
 from raftq.protocol.replies import ClusterStatus, NodeStatus
+from raftq.protocol.waiting import with_waiting
 
 WAITING: Final = ("scheduled", "blocked", "ready")
 _RATES_OVER_SECONDS: Final = 5.0
@@ -125,13 +126,17 @@ class QueueView:
     oldest_ready_ms: int | None
     """How long the next task to be leased has been ready."""
     retrying: int = 0
+    waiting: int = 0
 
     @property
     def depth(self) -> int:
         return sum(self.counts.get(state, 0) for state in (*WAITING, "leased"))
 
     def count(self, state: str) -> int:
-        return self.retrying if state == "retrying" else self.counts.get(state, 0)
+        """Return a count for people, in which the waiting tasks are not scheduled."""
+        if state == "retrying":
+            return self.retrying
+        return with_waiting(self.counts, self.waiting).get(state, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +207,7 @@ def _queue(queue: QueueStatus, before: QueueStatus | None, seconds: float, at_ms
         _rate(done - done_before, seconds),
         None if oldest is None else max(at_ms - oldest, 0),
         queue.retrying,
+        queue.waiting,
     )
 
 
@@ -253,6 +259,7 @@ def as_json(view: TopView) -> dict[str, object]:
                 "done_per_second": round(queue.done_per_second, 1),
                 "oldest_ready_ms": queue.oldest_ready_ms,
                 "retrying": queue.retrying,
+                "waiting": queue.waiting,
             }
             for queue in view.queues
         ],

@@ -22,6 +22,7 @@ _STATES: Final = {"sched.": "scheduled", "retry": "retrying"}
 _COLUMNS: Final = (
     "ready",
     "leased",
+    "waiting",
     "sched.",
     "blocked",
     "retry",
@@ -30,7 +31,7 @@ _COLUMNS: Final = (
     "done/s",
     "oldest",
 )
-_DISPENSABLE: Final = ("blocked", "sched.", "leased", "oldest", "retry", "dead")
+_DISPENSABLE: Final = ("blocked", "sched.", "leased", "waiting", "oldest", "retry", "dead")
 """The columns to omit on a narrow screen, in this order."""
 _GAP: Final = "  "
 _NAME_MIN: Final = 14
@@ -117,6 +118,8 @@ def _queues(view: TopView, shown: list[QueueView], width: int) -> Table:
     columns = {name: _cells(name, view, shown) for name in _COLUMNS}
     if not view.count("retrying"):
         del columns["retry"]
+    if not view.count("waiting"):
+        del columns["waiting"]
     for name in _DISPENSABLE:
         if _name_width(columns, width) >= _NAME_MIN:
             break

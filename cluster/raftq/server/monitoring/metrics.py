@@ -14,6 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from raftq.consensus.contract import Replica
+from raftq.core.machine import Machine
 from raftq.protocol.replies import NameStatus
 from raftq.server.monitoring.demand import demand, oldest_ready_age_ms
 from raftq.server.monitoring.ranking import STATES, QueueCensus, interleave, largest
@@ -184,6 +185,7 @@ class _ReplicaCollector(Collector):
             yield info
         yield from _by_queue(self.census if view.is_leader else None)
         queues = [*(self.census.selected if self.census else ()), *self.requested_queues]
+        yield _waiting(machine, queues if view.is_leader else [])
         yield from _for_autoscalers(self._replica, queues if view.is_leader else [])
         yield from _by_name(machine.names() if view.is_leader else [])
         if view.is_leader and self._workers is not None:
@@ -207,6 +209,17 @@ def _by_queue(census: QueueCensus | None) -> Iterable[Metric]:
         text = f"Tasks that are {state} in the queues that raftq_queue_tasks omits."
         omitted = census.omitted_tasks(state) if census else 0
         yield GaugeMetricFamily(f"raftq_omitted_{state}_tasks", text, omitted)
+
+
+def _waiting(machine: Machine, queues: list[str]) -> Metric:
+    gauge = GaugeMetricFamily(
+        "raftq_queue_waiting_tasks",
+        "The scheduled tasks that wait for a signal, other tasks or a sleep.",
+        labels=["queue"],
+    )
+    for queue in dict.fromkeys(queues):
+        gauge.add_metric([queue], machine.queue(queue).waiting)
+    return gauge
 
 
 def _for_autoscalers(replica: Replica, queues: list[str]) -> Iterable[Metric]:
