@@ -144,7 +144,7 @@ def test_counts_search_and_export_cover_all_groups(page, client):
     expect(page.locator("h1")).to_contain_text("cancelled")
 
 
-def test_errors_and_workers_are_added_up_and_statistics_are_by_group(page, client):
+def test_errors_workers_and_statistics_are_added_up(page, client):
     for group in range(3):
         enqueue(client, group, "videos", range(group + 1), "KeyError: 'codec'")
     for group in (1, 2):
@@ -153,6 +153,7 @@ def test_errors_and_workers_are_added_up_and_statistics_are_by_group(page, clien
     open_view(page, "workers")
     expect(row(page, "w2").get_by_role("link")).to_have_count(2)
     open_view(page, "statistics?queue=videos")
+    expect(page.locator("td[data-label=Attempts]")).to_have_text("6")
     page.get_by_label("Group", exact=True).select_option("2")
     expect(page.locator("td[data-label=Attempts]")).to_have_text("3")
     open_view(page, "errors?queue=videos")

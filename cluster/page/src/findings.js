@@ -13,6 +13,8 @@ const to = (label, view, query) => html`<a href=${link(view, query)}>${label}</a
 const LINKS = {
   failing_task: ({ subject, queue }) =>
     to("View errors", "errors", { name: subject, queue, span: "hour" }),
+  slow_task: ({ subject, queue, group }) =>
+    to("View statistics", "statistics", { name: subject, queue, group: hasGroups() && `${group}` }),
   failing_schedule: ({ subject }) => to("View runs", "schedule", { name: subject }),
   no_worker: () => to("View workers", "workers"),
 };
@@ -58,6 +60,15 @@ function recentFailures({ values }) {
   );
 }
 
+// A leader of a released version does not look for slow tasks.
+const uncheckedSlowdowns = ({ group, coverage, checks_slowdowns }) =>
+  coverage.is_available &&
+  !checks_slowdowns && {
+    text: named(group, "Slow tasks could not be checked"),
+    advice: "The leader runs an older version of raftq.",
+    isWarning: true,
+  };
+
 const Finding = ({ text, advice, isWarning }) =>
   html`<p class="finding ${isWarning ? "warning" : ""}"><b>${text}</b><span>${advice}</span></p>`;
 
@@ -85,6 +96,7 @@ export function Findings({ live }) {
     [
       ...queueProblems(live),
       !hasFailingTask && statistics.value && recentFailures(statistics.value),
+      ...(checks.value?.values ?? []).map(uncheckedSlowdowns),
       error && {
         text: "Failing tasks could not be checked",
         advice: error.message,

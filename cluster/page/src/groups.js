@@ -1,7 +1,7 @@
 // Several Raft groups: where a request goes, and how the groups' answers are added up. A node of
 // the home group relays requests to the others. With one group, everything passes through as it is.
 import { html } from "./html.js";
-import { link, sum } from "./format.js";
+import { link } from "./format.js";
 
 const SPREAD_ID = /^0[0-3].{6}-.{4}-8a9d-([89ab].)/i; // See protocol/placement.py.
 
@@ -10,7 +10,8 @@ let groups = [{ number: 0 }];
 let spread = [];
 
 export const hasGroups = () => groups.length > 1;
-export const groupName = (number) => (number ? `Group ${number}` : "Home group");
+export const groupsDown = () => groups.filter((each) => each.problem).map((each) => each.number);
+export const groupName = (number) => (+number ? `Group ${number}` : "Home group");
 export const named = (number, text) => (hasGroups() ? `${groupName(number)}: ${text}` : text);
 export const baseOf = (number) => (+number ? `page/groups/${+number}/` : "");
 
@@ -77,11 +78,11 @@ export function addRows(lists, keyOf, add) {
 }
 
 function addQueues(a, b) {
-  const added = (x, y, fields) => Object.fromEntries(fields.map((f) => [f, sum([x[f], y[f]])]));
+  const added = (x, y, fields) => Object.fromEntries(fields.map((f) => [f, (x[f] ?? 0) + (y[f] ?? 0)]));
   const times = [a.oldest_ready_at_ms, b.oldest_ready_at_ms].filter(Boolean);
   return {
     ...a,
-    ...added(a, b, ["enqueued", "retrying", "inRate", "outRate"]),
+    ...added(a, b, ["enqueued", "retrying", "waiting", "inRate", "outRate"]),
     counts: added(a.counts, b.counts, Object.keys(a.counts)),
     oldest_ready_at_ms: times.length ? Math.min(...times) : null,
     isPartlyPaused: a.isPartlyPaused || !a.settings.paused !== !b.settings.paused,
@@ -114,13 +115,14 @@ export function withGroups(update) {
   return { ...update, queues, groups: all };
 }
 
-// The choice of a group, for the views whose data cannot be added up.
-export function GroupChoice({ view, query }) {
+// The choice of a group. The default is all groups if the view `hasAll`, or else the home group.
+export function GroupChoice({ view, query, hasAll }) {
   const numbers = groupsWith({ queue: query.queue });
-  const choose = ({ target }) => (location.hash = link(view, { ...query, group: +target.value }));
+  const choose = ({ target }) => (location.hash = link(view, { ...query, group: target.value }));
   return (
     numbers.length > 1 &&
-    html`<select aria-label="Group" value=${+query.group || 0} onChange=${choose}>
+    html`<select aria-label="Group" value=${query.group ?? (hasAll ? "" : 0)} onChange=${choose}>
+      ${hasAll && html`<option value="">All groups</option>`}
       ${numbers.map((each) => html`<option value=${each}>${groupName(each)} only</option>`)}
     </select>`
   );

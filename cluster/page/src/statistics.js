@@ -1,11 +1,12 @@
 // The Statistics view: throughput, failures and percentiles of all task names, or of one.
-import { useMemo } from "preact/hooks";
-import { get, useRead } from "./api.js";
+import { useEffect, useMemo } from "preact/hooks";
+import { changed, get, useRead } from "./api.js";
 import { Chart, STEPS } from "./chart.js";
-import { html, renderResult, SpanChoice, Table } from "./components.js";
+import { html, renderResult, SpanChoice } from "./components.js";
 import { ErrorGroups } from "./errors.js";
-import { link, nameOf, number, percent, span, sum } from "./format.js";
-import { baseOf, GroupChoice } from "./groups.js";
+import { link, number, percent, span, sum } from "./format.js";
+import { baseOf, GroupChoice, groupName, groupsDown, groupsWith } from "./groups.js";
+import { NameTable, orderOf } from "./statistics-table.js";
 
 const SPANS = { hour: "Hour", day: "Day", week: "Week" };
 const PERCENTILES = { p50: "good", p95: "link", p99: "warn" };
@@ -59,68 +60,67 @@ function StatisticsCharts({ found, period }) {
       top=${1}
       isBars
       steps=${[0.25]}
-      lines=${[line("failed", "bad", (each) => (each.runs ? each.failures / each.runs : null), failures / runs)]}
+      lines=${[line("failed", "bad", (each) => (each.runs ? each.failures / each.runs : null), runs ? failures / runs : null)]}
     />
     ${durations("Wait time", "wait")}${durations("Run time", "run")}
   </div>`;
 }
 
-function Names({ found, query }) {
-  const minutes = Math.max(found.until_ms - found.from_ms, 60e3) / 60e3;
-  const name = ({ name }) =>
-    name ? html`<a href=${link("statistics", { ...query, name })}>${name}</a>` : nameOf(name);
-  const failed = ({ name, runs, failures }) =>
-    failures
-      ? html`<a class="failed" href=${link("errors", { span: "hour", ...query, name })}
-          >${percent(failures / runs)}</a
-        >`
-      : html`<span class="dim">0%</span>`;
-  const perMinute = ({ runs }) => (runs / minutes < 0.1 ? "<0.1" : number(runs / minutes));
-  const durations = (field) => (each) =>
-    each[field]
-      ? Object.keys(PERCENTILES)
-          .map((p) => span(each[field][p]))
-          .join(" / ")
-      : "–";
-  const columns = [
-    ["Task", name, "text"],
-    ["Attempts", (each) => number(each.runs), "number labelled"],
-    ["Per minute", perMinute, "number labelled"],
-    ["Failed", failed, "number labelled"],
-    ["Wait p50 / p95 / p99", durations("wait"), "number labelled nowrap"],
-    ["Run p50 / p95 / p99", durations("run"), "number labelled nowrap"],
-  ];
-  return html`<${Table}
-    label="Task names"
-    isStacked
-    columns=${columns}
-    rows=${found.names}
-    keyOf=${(each) => each.name}
-  />`;
+const queryInUrl = () => Object.fromEntries(new URLSearchParams(location.hash.split("?")[1]));
+
+// Return the statistics of one group or of all, with their `order`.
+async function readStatistics({ group, ...selection }, order) {
+  const query = { ...selection, ...order, compare: true };
+  if (!group && groupsWith(selection).length > 1)
+    return { ...(await get("page/statistics", { ...query, down: groupsDown().join() })), order };
+  const path = `${baseOf(group)}v1/statistics`;
+  try {
+    return { ...(await get(path, query)), order };
+  } catch (error) {
+    if (!+group || error.code !== "invalid_request") throw error;
+    const notice = `${groupName(group)} runs an older version of raftq, which cannot sort or compare.`;
+    return { ...(await get(path, selection)), order: orderOf({}), previous: { notice } };
+  }
 }
 
-export function Statistics({ live, query }) {
-  const { name, queue } = query;
-  const period = query.span in SPANS ? query.span : "hour";
+function Names({ found, query, period }) {
+  // Following a link would reload the view, and lose the focus and the scroll position.
+  const onSort = (sorted) => {
+    history.replaceState(null, "", link("statistics", sorted));
+    changed();
+  };
+  return html`<${NameTable} found=${found} query=${query} onSort=${onSort} />
+    <p class="dim">
+      ${found.has_more && `These are the first ${number(found.names.length)} names in this order. `}
+      ${found.previous.notice || `"Was" is the ${period} before. The run time change is the larger of the changes of p50 and p95.`}
+    </p>`;
+}
+
+export function Statistics({ live, query: opened }) {
+  const { name, queue, group } = opened;
+  const period = Object.hasOwn(SPANS, opened.span) ? opened.span : "hour";
   const found = useRead(
-    () => get(`${baseOf(query.group)}v1/statistics`, { span: period, name, queue }),
+    () => readStatistics({ span: period, name, queue, group }, orderOf(queryInUrl())),
     "",
-    {
-      everyMs: 10000,
-      isCostly: true,
-    },
+    { everyMs: 10000, isCostly: true },
   );
+  // A link back to the URL with which the view was opened changes only the order.
+  useEffect(() => {
+    const hash = location.hash;
+    const onHashChange = () => location.hash === hash && changed();
+    addEventListener("hashchange", onHashChange);
+    return () => removeEventListener("hashchange", onHashChange);
+  }, []);
+  const query = { ...opened, ...found.value?.order };
   const show = (value) =>
     value.names.length
-      ? html`<${StatisticsCharts} found=${value} period=${period} /><${Names}
-            found=${value}
-            query=${query}
-          />`
+      ? html`<${StatisticsCharts} found=${value} period=${period} />
+          <${Names} found=${value} query=${query} period=${period} />`
       : html`<p class="card dim">No attempts ended in the last ${period}.</p>`;
   return html`<div class="row head">
       <h1>${name ?? "Statistics by task name"}${queue && ` in ${queue}`}</h1>
       ${(name || queue) && html`<a href=${link("tasks", { name, queue })}>View tasks</a>`}
-      <${GroupChoice} view="statistics" query=${query} />
+      <${GroupChoice} view="statistics" query=${query} hasAll />
       <${SpanChoice} view="statistics" query=${query} labels=${SPANS} />
     </div>
     ${renderResult(found, show)}

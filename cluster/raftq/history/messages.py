@@ -148,6 +148,8 @@ class HistoryStatus(Struct, array_like=True):
     problem: str = ""
     history_id: str = ""
     """Changes when a damaged file is replaced."""
+    statistics_lost_until_ms: int | None = None
+    """Statistics up to this time may have been removed early. Released versions leave it unset."""
 
     def has_any(self, after: int, through: int) -> bool:
         """Return whether any entry above `after` and up to `through` is recorded."""
@@ -264,6 +266,12 @@ class GetFailures(Struct, array_like=True, tag=110):
     schedules: list[str]
 
 
+class GetSlowdowns(Struct, array_like=True, tag=127):
+    """Find the tasks whose run time has risen sharply."""
+
+    now_ms: int
+
+
 class CheckFile(Struct, array_like=True, tag=120):
     """Check the file for damage soon, because an answer was malformed."""
 
@@ -294,6 +302,7 @@ Request: TypeAlias = (
     | AddNote
     | GetNotes
     | GetFailures
+    | GetSlowdowns
     | CheckFile
     | HistoryRead
 )

@@ -38,6 +38,7 @@ from raftq.history.messages import (
     GetOutcome,
     GetPage,
     GetResults,
+    GetSlowdowns,
     GetStatus,
     HistoryStatus,
     Request,
@@ -48,9 +49,11 @@ from raftq.history.messages import (
 from raftq.history.store import DamagedPage, DiskNearlyFull, Store
 from raftq.protocol.history import (
     ErrorsCall,
+    HistogramsCall,
     RecordCall,
     ScheduleRunsCall,
     SearchCall,
+    SortedStatisticsCall,
     StatisticsCall,
     WorkflowCall,
     WorkflowsCall,
@@ -189,8 +192,12 @@ def read(db: sqlite3.Connection, request: Request, now_ms: int) -> object:
             return tasks.search(db, request)
         case RecordCall():
             return tasks.record(db, request)
-        case StatisticsCall():
+        case StatisticsCall() | SortedStatisticsCall():
             return statistics.statistics(db, request, now_ms)
+        case HistogramsCall():
+            return statistics.histograms(db, request, now_ms)
+        case GetSlowdowns():
+            return statistics.slowdowns(db, request.now_ms)
         case ErrorsCall():
             return statistics.errors(db, request, now_ms)
         case WorkflowsCall():

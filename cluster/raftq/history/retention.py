@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from raftq.history.database import Damaged
-from raftq.history.statistics import KEPT_MS
+from raftq.history.statistics import ERRORS_KEPT_MS, KEPT_MS
 from raftq.history.writer import TASK_BYTES
 from raftq.protocol import limits
 
@@ -58,8 +58,8 @@ def remove_old(
         yield
     selections = [("results", f"ends <= {now_ms}")] + [
         (table, f"step = {step} AND at < {now_ms - kept_ms}")
-        for table in ("statistics", "errors")
-        for step, kept_ms in KEPT_MS.items()
+        for table, steps in (("statistics", KEPT_MS), ("errors", ERRORS_KEPT_MS))
+        for step, kept_ms in steps.items()
     ]
     for table, is_old in selections:
         rows = f"SELECT rowid FROM {table} WHERE {is_old} LIMIT {ROWS_PER_STEP}"

@@ -1,47 +1,47 @@
-"""Counts attempts and errors by task name, in steps of a minute and of an hour.
-
-Durations are kept as histograms with logarithmic buckets, which can be added up exactly.
-"""
+"""Counts attempts and errors by task name, in steps of a minute and of an hour."""
 
 import sqlite3
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
-from functools import lru_cache
+from collections import defaultdict
+from collections.abc import Iterator
 from heapq import merge, nlargest
-from itertools import groupby
-from math import ceil, log
+from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
 
-from raftq.history.database import scope_condition
+from raftq.history.database import read_status, scope_condition
 from raftq.history.messages import encode
+from raftq.history.slowdowns import LOOKBACK_MS, Minute, Slowdown, find_slowdown
 from raftq.protocol.error_groups import error_group, error_message
+from raftq.protocol.histograms import Counts
 from raftq.protocol.history import (
     SPAN_MS,
     Coverage,
     ErrorGroup,
     ErrorList,
     ErrorsCall,
-    NameStatistics,
-    Percentiles,
-    Span,
+    Histograms,
+    HistogramsCall,
+    SortedStatisticsCall,
     Statistics,
     StatisticsCall,
-    StatisticsPoint,
 )
 from raftq.protocol.limits import DAY_MS, HOUR_MS, MINUTE_MS
+from raftq.protocol.statistics import Period, first_names, name_statistics, points_of
 
-KEPT_MS: Final = {MINUTE_MS: 2 * HOUR_MS, HOUR_MS: 8 * DAY_MS}
-"""How long the rows of each step are kept."""
-_GROWTH: Final = 1.09
-_NAMES_MAX: Final = 1_000
+KEPT_MS: Final = {MINUTE_MS: 3 * HOUR_MS, HOUR_MS: 15 * DAY_MS}
+"""How long the rows of each step are kept. A comparison needs two periods, and a row before them
+shows that the history covers both."""
+ERRORS_KEPT_MS: Final = {MINUTE_MS: 2 * HOUR_MS, HOUR_MS: 8 * DAY_MS}
+RELEASES_KEPT_MS: Final = 8 * DAY_MS
+"""How long earlier versions kept the hourly statistics."""
+_NAMES_PER_PAGE: Final = 250
+_SLOW_MAX: Final = 10_000
 _GROUPS_MAX: Final = 200
 _FAILING_MAX: Final = 10_000
 _STEPS_MAX: Final = 400
-"""A week has 168 steps. There are more only if the cluster's time was set back."""
+"""Two weeks have 336 steps. There are more only if the cluster's time was set back."""
 _SELECT_COUNTS: Final = (
     "SELECT runs, failures, waits, times FROM statistics "
     "WHERE step = ? AND at = ? AND name = ? AND queue = ?"
@@ -50,53 +50,8 @@ _REPLACE_COUNTS: Final = "INSERT OR REPLACE INTO statistics VALUES (?, ?, ?, ?, 
 decode_histogram: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 
 
-@lru_cache(maxsize=4_096)
-def _bucket(duration_ms: int) -> int:
-    return 0 if duration_ms <= 0 else 1 + round(log(duration_ms, _GROWTH))
-
-
-def _add_durations(histogram: Counter[int], durations_ms: Iterable[int]) -> None:
-    for duration_ms, count in Counter(durations_ms).items():  # The tasks of a batch share theirs.
-        histogram[_bucket(duration_ms)] += count
-
-
-def _percentiles(histogram: Counter[int]) -> Percentiles | None:
-    total, buckets = histogram.total(), sorted(histogram.items())
-
-    def value(share: float) -> int:
-        left = ceil(share * total)
-        for bucket, count in buckets:
-            left -= count
-            if left <= 0:
-                return round(_GROWTH ** (bucket - 1)) if bucket else 0
-        raise AssertionError("the buckets do not add up")
-
-    return Percentiles(value(0.5), value(0.95), value(0.99)) if total else None
-
-
-@dataclass(slots=True)
-class Counts:
-    runs: int = 0
-    failures: int = 0
-    waits: Counter[int] = field(default_factory=Counter[int])
-    times: Counter[int] = field(default_factory=Counter[int])
-
-    def add_waits(self, durations_ms: Iterable[int]) -> None:
-        _add_durations(self.waits, durations_ms)
-
-    def add_times(self, durations_ms: Iterable[int]) -> None:
-        _add_durations(self.times, durations_ms)
-
-    def add_row(self, runs: int, failures: int, waits: bytes, times: bytes) -> None:
-        self.runs += runs
-        self.failures += failures
-        self.waits.update(decode_histogram(waits))
-        self.times.update(decode_histogram(times))
-
-    def fields(self) -> tuple[int, int, Percentiles | None, Percentiles | None]:
-        # A worker may report a failure in the minute after the ack that counted its run.
-        runs = max(self.runs, self.failures)
-        return runs, self.failures, _percentiles(self.waits), _percentiles(self.times)
+def _add_row(counts: Counts, runs: int, failures: int, waits: bytes, times: bytes) -> None:
+    counts.add(runs, failures, decode_histogram(waits), decode_histogram(times))
 
 
 class Tally:
@@ -129,7 +84,7 @@ class Tally:
                 key = (step, at_ms - at_ms % step, name, queue)
                 total = Counts(new.runs, new.failures, new.waits.copy(), new.times.copy())
                 for row in self._db.execute(_SELECT_COUNTS, key):
-                    total.add_row(*row)
+                    _add_row(total, *row)
                 values = total.runs, total.failures, encode(total.waits), encode(total.times)
                 self._db.execute(_REPLACE_COUNTS, (*key, *values))
 
@@ -147,20 +102,17 @@ def merge_rows(db: sqlite3.Connection, rows: list[list[Any]]) -> None:
             db.execute(_REPLACE_COUNTS, row)
 
 
-def _period(span: Span, now_ms: int) -> tuple[int, int]:
-    """Return the step and the start."""
-    step = MINUTE_MS if span is Span.HOUR else HOUR_MS
-    return step, (now_ms - SPAN_MS[span]) // step * step + step
-
-
 def _rows_by_name(
     db: sqlite3.Connection,
     table: str,
     columns: str,
     period: tuple[int, int],
-    call: StatisticsCall | ErrorsCall,
+    call: StatisticsCall | SortedStatisticsCall | HistogramsCall | ErrorsCall,
+    after: str | None = None,
 ) -> Iterator[Any]:
     """Yield the key and `columns` of the rows in a period, ordered by the key.
+
+    `period` is the step and the start. With `after`, only later names are read.
 
     The key is the name, the queue and, for errors, the group. The index has this order within each
     step of time, so merging the steps needs one row of each, where sorting would need all rows.
@@ -170,7 +122,8 @@ def _rows_by_name(
     scope, queues = scope_condition(call.scope, call.queue)
     select = (
         f"SELECT {key}, {columns} FROM {table} WHERE step = ? AND at = ? "
-        f"AND name = ifnull(?, name) AND {scope} ORDER BY {key}"
+        f"AND name {'>=' if after is None else '>'} ? AND name = ifnull(?, name) "
+        f"AND {scope} ORDER BY {key}"
     )
     following = f"SELECT min(at) FROM {table} WHERE step = ? AND at > ?"
     cursors: list[sqlite3.Cursor] = []
@@ -178,31 +131,85 @@ def _rows_by_name(
         (at_ms,) = db.execute(following, (step, at_ms)).fetchone()
         if at_ms is None:
             break
-        cursors.append(db.execute(select, (step, at_ms, call.name, *queues)))
+        cursors.append(db.execute(select, (step, at_ms, after or "", call.name, *queues)))
     return merge(*cursors)
 
 
-def statistics(db: sqlite3.Connection, call: StatisticsCall, now_ms: int) -> Statistics:
-    step, from_ms = period = _period(call.span, now_ms)
-    rows = _rows_by_name(db, "statistics", "at, runs, failures, waits, times", period, call)
+def _counts_by_name(
+    db: sqlite3.Connection,
+    call: SortedStatisticsCall | HistogramsCall,
+    period: Period,
+    by_time: defaultdict[int, Counts],
+    *,
+    with_previous: bool,
+) -> Iterator[tuple[str, Counts, Counts]]:
+    """Yield each name with its counts in the period and in the previous one.
+
+    The counts of the period are also added to `by_time`.
+    """
+    from_ms, end_ms = period.from_ms, period.end_ms
+    first_ms = from_ms - SPAN_MS[period.span] if with_previous else from_ms
+    is_page = isinstance(call, HistogramsCall)
+    after = call.after if isinstance(call, HistogramsCall) else None
+    columns = "at, runs, failures, waits, times"
+    rows = _rows_by_name(db, "statistics", columns, (period.step_ms, first_ms), call, after)
+    # The pages of all groups must cover the same steps.
+    wanted = (row for row in rows if row[2] < end_ms) if is_page else rows
+    for name, same in groupby(wanted, itemgetter(0)):
+        current, previous = Counts(), Counts()
+        for _, _, at_ms, runs, failed, waits, times in same:
+            row = runs, failed, decode_histogram(waits), decode_histogram(times)
+            for counts in (current, by_time[at_ms]) if at_ms >= from_ms else (previous,):
+                counts.add(*row)
+        yield name, current, previous
+
+
+def _extent(db: sqlite3.Connection) -> tuple[int | None, int]:
+    """Return `began_at_ms` and `lost_until_ms`, as `Histograms` describes them."""
+    query = "SELECT min(at) + step FROM statistics WHERE step = ?"
+    ends = [db.execute(query, (step,)).fetchone()[0] for step in KEPT_MS]
+    status = read_status(db)
+    lost_until_ms = max([status.statistics_lost_until_ms or 0, *(x.until_ms for x in status.gaps)])
+    return min(filter(None, ends), default=None), lost_until_ms
+
+
+def statistics(
+    db: sqlite3.Connection, call: StatisticsCall | SortedStatisticsCall, now_ms: int
+) -> Statistics:
+    if isinstance(call, StatisticsCall):
+        call = SortedStatisticsCall(call.span, call.name, call.queue, scope=call.scope)
+    period = Period(call.span, now_ms)
+    previous = period.previous(*_extent(db)) if call.is_comparison else None
+    is_compared = previous is not None and previous.is_covered
     by_time: defaultdict[int, Counts] = defaultdict(Counts)
+    totals = _counts_by_name(db, call, period, by_time, with_previous=is_compared)
+    rows = (
+        name_statistics(name, counts, before if is_compared else None, period)
+        for name, counts, before in totals
+    )
+    names, has_more = first_names(rows, call)
+    times = period.from_ms, now_ms, period.step_ms
+    return Statistics(*times, names, points_of(by_time), Coverage(), has_more, previous)
 
-    def totals() -> Iterator[NameStatistics]:
-        for name, same in groupby(rows, itemgetter(0)):
-            counts = Counts()
-            for _, _, at_ms, *row in same:
-                counts.add_row(*row)
-                by_time[at_ms].add_row(*row)
-            yield NameStatistics(name or None, *counts.fields())
 
-    names = nlargest(_NAMES_MAX, totals(), key=lambda total: (total.failures, total.runs))
-    points = [StatisticsPoint(at_ms, *by_time[at_ms].fields()) for at_ms in sorted(by_time)]
-    return Statistics(from_ms, now_ms, step, names, points, Coverage())
+def histograms(db: sqlite3.Connection, call: HistogramsCall, now_ms: int) -> Histograms:
+    period = Period(call.span, call.until_ms or now_ms)
+    by_time: defaultdict[int, Counts] = defaultdict(Counts)
+    totals = _counts_by_name(db, call, period, by_time, with_previous=call.compare)
+    names = [
+        (name, counts.to_message(), before.to_message())
+        for name, counts, before in islice(totals, _NAMES_PER_PAGE)
+    ]
+    points = [(at_ms, counts.to_message()) for at_ms, counts in by_time.items()]
+    times = period.from_ms, period.until_ms, period.step_ms
+    has_more = len(names) == _NAMES_PER_PAGE
+    return Histograms(*times, names, points, has_more, *_extent(db), Coverage())
 
 
 def errors(db: sqlite3.Connection, call: ErrorsCall, now_ms: int) -> ErrorList:
-    period = _period(call.span, now_ms)
-    rows = _rows_by_name(db, "errors", "at, count, first, last, rowid", period, call)
+    period = Period(call.span, now_ms)
+    steps = period.step_ms, period.from_ms
+    rows = _rows_by_name(db, "errors", "at, count, first, last, rowid", steps, call)
 
     def totals() -> Iterator[tuple[int, int, int, int]]:
         for _, same in groupby(rows, itemgetter(0, 1, 2)):
@@ -234,3 +241,22 @@ def failures(db: sqlite3.Connection, since_ms: int) -> list[tuple[str, str, int,
                 yield name, queue, max(sum(runs), sum(failed)), sum(failed)
 
     return nlargest(_FAILING_MAX, totals(), key=itemgetter(3))
+
+
+def slowdowns(db: sqlite3.Connection, now_ms: int) -> list[tuple[str, str, Slowdown]]:
+    """Return the name and the queue of the tasks that have slowed down most."""
+    period = MINUTE_MS, now_ms - LOOKBACK_MS
+    rows = _rows_by_name(db, "statistics", "at, runs, failures, times", period, StatisticsCall())
+
+    def found() -> Iterator[tuple[str, str, Slowdown]]:
+        for (name, queue), same in groupby(rows, itemgetter(0, 1)):
+            # Attempts that fail at once would make a task look slow when it has been repaired.
+            minutes = (
+                Minute(at_ms, decode_histogram(times))
+                for _, _, at_ms, runs, failed, times in reversed([*same])
+                if 2 * failed <= runs
+            )
+            if slowdown := find_slowdown((each for each in minutes if each.times), now_ms):
+                yield name, queue, slowdown
+
+    return nlargest(_SLOW_MAX, found(), key=lambda row: row[2].latest_ms / max(row[2].usual_ms, 1))

@@ -32,6 +32,7 @@ from raftq.history.messages import (
     RowPage,
 )
 from raftq.history.scrub import Scrubber
+from raftq.history.statistics import RELEASES_KEPT_MS
 from raftq.history.trimming import Trimmer
 from raftq.history.writer import Writer
 from raftq.protocol import limits
@@ -108,6 +109,7 @@ class Store:
         if batch.through <= self.status.through:
             return
         with self._transaction() as status:
+            status.statistics_lost_until_ms = _statistics_lost_until_ms(status)
             if batch.after > status.through:
                 from_ms = min(status.through_ms, batch.after_ms)
                 _add_gap(status, IndexGap(status.through, batch.after, from_ms, batch.after_ms))
@@ -148,6 +150,9 @@ class Store:
                     if gap.from_ms <= copied.source.trimmed_until_ms:
                         trimmed_ms = min(copied.source.trimmed_until_ms, gap.until_ms)
                         status.trimmed_until_ms = max(status.trimmed_until_ms, trimmed_ms)
+                    lost_until_ms = min(_statistics_lost_until_ms(copied.source), gap.until_ms)
+                    if lost_until_ms > max(gap.from_ms, _statistics_lost_until_ms(status)):
+                        status.statistics_lost_until_ms = lost_until_ms
                 else:
                     status.gaps.append(gap)
 
@@ -201,6 +206,13 @@ class Store:
         pause_seconds = (time.monotonic() - began_at) / _CLEANING_SHARE
         self._clean_at = min(self._clean_at + pause_seconds, began_at + 600)
         return True
+
+
+def _statistics_lost_until_ms(status: HistoryStatus) -> int:
+    """Account for the shorter retention if a released version has written the history."""
+    if status.statistics_lost_until_ms is not None:
+        return status.statistics_lost_until_ms
+    return max(status.through_ms - RELEASES_KEPT_MS, 0)
 
 
 def _is_removal(change: Change) -> bool:

@@ -300,6 +300,9 @@ class Trimmer:
             if self._db.execute(f"DELETE FROM {table} WHERE {rows}").rowcount:
                 self._record_removal(*((0, latest_ms) if table == "results" else (latest_ms, 0)))
                 removed += size
+                if table == "statistics":  # The time of a row is the start of its step.
+                    lost_until_ms = self._status.statistics_lost_until_ms or 0
+                    self._status.statistics_lost_until_ms = max(lost_until_ms, latest_ms + 1)
             yield
         return removed
 

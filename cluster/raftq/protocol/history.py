@@ -42,6 +42,24 @@ class Span(StrEnum):
     WEEK = "week"
 
 
+class StatisticsSort(StrEnum):
+    """The column by which statistics are sorted. Names ascend, and all others descend."""
+
+    NAME = "name"
+    ATTEMPTS = "attempts"
+    PER_MINUTE = "per_minute"
+    FAILURES = "failures"
+    RATIO = "ratio"
+    WAIT_P50 = "wait_p50"
+    WAIT_P95 = "wait_p95"
+    WAIT_P99 = "wait_p99"
+    RUN_P50 = "run_p50"
+    RUN_P95 = "run_p95"
+    RUN_P99 = "run_p99"
+    CHANGE = "change"
+    """The change of the run time since the previous period. It implies the comparison."""
+
+
 SPAN_MS: Final = {Span.HOUR: limits.HOUR_MS, Span.DAY: limits.DAY_MS, Span.WEEK: 7 * limits.DAY_MS}
 
 PageSize: TypeAlias = Annotated[int, Meta(ge=1, le=limits.TASKS_PER_SWEEP_MAX)]
@@ -156,6 +174,38 @@ class StatisticsCall(Struct, array_like=True, frozen=True, tag=82, forbid_unknow
     scope: Scope = []
 
 
+class SortedStatisticsCall(
+    Struct, array_like=True, frozen=True, tag=98, forbid_unknown_fields=True
+):
+    """Read statistics in another order, or together with those of the previous period."""
+
+    span: Span = Span.HOUR
+    name: TaskName | None = None
+    queue: QueueName | None = None
+    sort: StatisticsSort = StatisticsSort.FAILURES
+    reverse: bool = False
+    compare: bool = False
+    scope: Scope = []
+
+    @property
+    def is_comparison(self) -> bool:
+        return self.compare or self.sort is StatisticsSort.CHANGE
+
+
+class HistogramsCall(Struct, array_like=True, frozen=True, tag=99, forbid_unknown_fields=True):
+    """Read a page of the histograms behind the statistics, in order to add up several groups."""
+
+    span: Span = Span.HOUR
+    name: TaskName | None = None
+    queue: QueueName | None = None
+    compare: bool = False
+    until_ms: Timestamp = 0
+    """The end of the period, or 0 for now."""
+    after: Annotated[str, Meta(max_length=1_024)] | None = None
+    """The last name of the previous page."""
+    scope: Scope = []
+
+
 class ErrorsCall(Struct, array_like=True, frozen=True, tag=83, forbid_unknown_fields=True):
     """Read the errors of attempts, grouped by task name, exception class and raising line."""
 
@@ -206,6 +256,8 @@ HistoryRead: TypeAlias = (
     SearchCall
     | RecordCall
     | StatisticsCall
+    | SortedStatisticsCall
+    | HistogramsCall
     | ErrorsCall
     | WorkflowsCall
     | WorkflowCall
@@ -313,14 +365,31 @@ class Percentiles(Struct, array_like=True, frozen=True, gc=False):
     p99: int
 
 
+class PreviousStatistics(Struct, array_like=True, frozen=True):
+    """The attempts of one task name that ended in the previous period."""
+
+    runs: int
+    failures: int
+    wait: Percentiles | None
+    run: Percentiles | None
+
+
 class NameStatistics(Struct, array_like=True, frozen=True):
-    """The attempts of one task name that ended in a period. `name` is null for unnamed tasks."""
+    """The attempts of one task name that ended in a period. `name` is null for unnamed tasks.
+
+    `previous` is null unless a comparison was requested and the history covers it. The changes are
+    factors, so 2 means twice as much as before. `rate_change` compares the attempts per minute, and
+    `run_change` is the larger of the changes of the run time's p50 and p95.
+    """
 
     name: str | None
     runs: int
     failures: int
     wait: Percentiles | None
     run: Percentiles | None
+    previous: PreviousStatistics | None = None
+    rate_change: float | None = None
+    run_change: float | None = None
 
 
 class StatisticsPoint(Struct, array_like=True, frozen=True):
@@ -333,14 +402,56 @@ class StatisticsPoint(Struct, array_like=True, frozen=True):
     run: Percentiles | None
 
 
+class PreviousPeriod(Struct, array_like=True, frozen=True):
+    """The period of a comparison. If the history does not cover it, `notice` explains why."""
+
+    from_ms: int
+    until_ms: int
+    is_covered: bool
+    notice: str = ""
+
+
 class Statistics(Struct, array_like=True, frozen=True, tag=82):
-    """Statistics by name, most failures first, and over time. Steps without runs are omitted."""
+    """Statistics by name and over time. Steps without runs are omitted.
+
+    `names` has the first 1,000 in the requested order, by default those with the most failures,
+    and `has_more` is true if there are others. `previous` is null without a comparison.
+    """
 
     from_ms: int
     until_ms: int
     step_ms: int
     names: list[NameStatistics]
     points: list[StatisticsPoint]
+    coverage: Coverage
+    has_more: bool = False
+    previous: PreviousPeriod | None = None
+
+
+class AttemptCounts(Struct, array_like=True, frozen=True):
+    """Attempts with their wait and run times, which are pairs of a bucket and its count."""
+
+    runs: int
+    failures: int
+    waits: list[tuple[int, int]]
+    times: list[tuple[int, int]]
+
+
+class Histograms(Struct, array_like=True, frozen=True, tag=99):
+    """A page of histograms, in order of the names. Unnamed tasks have the empty name."""
+
+    from_ms: int
+    until_ms: int
+    step_ms: int
+    names: list[tuple[str, AttemptCounts, AttemptCounts]]
+    """Each name with its attempts in the period and in the previous one."""
+    points: list[tuple[int, AttemptCounts]]
+    """The attempts of this page's names in each step of the period."""
+    has_more: bool
+    began_at_ms: int | None
+    """A time by which this group had certainly counted an attempt, or null if it has none."""
+    lost_until_ms: int
+    """The history may lack attempts up to this time."""
     coverage: Coverage
 
 
@@ -440,7 +551,7 @@ class ScheduleRuns(Struct, array_like=True, frozen=True, tag=86):
 
 
 class TaskFinding(Struct, array_like=True, frozen=True):
-    """A problem with tasks. `code` is `failing_task`, `failing_schedule` or `no_worker`."""
+    """A problem with tasks: `failing_task`, `slow_task`, `failing_schedule` or `no_worker`."""
 
     code: str
     subject: str
@@ -455,6 +566,8 @@ class TaskFindings(Struct, array_like=True, frozen=True, tag=87):
 
     findings: list[TaskFinding]
     coverage: Coverage
+    checks_slowdowns: bool = False
+    """False if the leader runs a version that does not look for slow tasks."""
 
 
 class HistoryContent(Struct, array_like=True, frozen=True, tag=88):
@@ -467,6 +580,7 @@ HistoryReply: TypeAlias = (
     SearchPage
     | TaskReport
     | Statistics
+    | Histograms
     | ErrorList
     | WorkflowList
     | Workflow

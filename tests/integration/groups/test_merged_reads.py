@@ -127,7 +127,7 @@ def test_statistics_are_added_up(client):
     (job,) = statistics.names
     assert job.runs == job.failures == sum(each.runs for each in statistics.points) == 3
     own = [client.run(lambda x, n=n: x.group(n).statistics(name="job")) for n in range(3)]
-    assert job.run.p95 == round(sum(each.names[0].run.p95 for each in own) / 3)
+    assert job.run.p95 == max(each.names[0].run.p95 for each in own)
 
 
 def test_equal_errors_are_one_row_with_the_latest_example(site, client):

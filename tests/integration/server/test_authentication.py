@@ -264,6 +264,8 @@ CALLS = [
     "GET /v1/findings",
     "GET /v1/workers",
     "GET /page/curves",
+    "GET /page/statistics",
+    "GET /page/histograms",
     "POST /page/mend",
     "POST /v1/backup",
     "GET /v1/openapi.json",

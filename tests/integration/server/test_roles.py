@@ -104,6 +104,8 @@ TABLE = [
     (calls.ResetTime(), "a!"),
     (values.SetResult("k", 0, b"1"), "pwoa!"),
     *((kind(), "voa") for kind in (history.SearchCall, history.StatisticsCall, history.ErrorsCall)),
+    (history.SortedStatisticsCall(), "voa"),
+    (history.HistogramsCall(), "voa"),
     (history.WorkflowsCall(), "voa"),
     (history.WorkflowCall(ID), "voa"),
     (history.ScheduleRunsCall("s"), "voa"),
@@ -189,6 +191,7 @@ def test_http_and_the_dashboard_enforce_the_same_roles(node):
     lines |= dict.fromkeys(
         ["GET /metrics", "POST /page/tasks", "POST /page/dead", "GET /page/curves"], "voa"
     )
+    lines |= dict.fromkeys(["GET /page/statistics", "GET /page/histograms"], "voa")
     for line, who in lines.items():
         for role in Role:  # The body is malformed, so that little is changed.
             status = http(node, role, line, None if line.startswith("GET") else b"[").status

@@ -76,8 +76,8 @@ def test_short_and_empty_pages_are_merged_in_order(seed):
 def test_findings_and_notices_name_their_groups():
     finding = TaskFinding("no_worker", "q", "q", "no worker", "")
     coverage = Coverage("n1", "it lags", is_current=False)
-    answers = [lambda _: TaskFindings([finding], Coverage("n1"))]
-    answers.append(lambda _: TaskFindings([finding], coverage))
+    answers = [lambda _: TaskFindings([finding], Coverage("n1"), True)]
+    answers.append(lambda _: TaskFindings([finding], coverage, True))
     reply = merged(answers, FindingsCall())
     assert [each.text for each in reply.findings] == ["no worker", "group 1: no worker"]
     assert reply.coverage == Coverage("n1", "group 1: it lags", is_current=False)

@@ -86,7 +86,7 @@ def test_only_the_last_runs_of_a_schedule_outlive_the_retention(recording, open_
     )
     store = open_store().catch_up(recording)
     assert len(store.ask(WorkflowCall(task_id(31))).tasks) == 2
-    recording.apply(wall_ms=9 * DAY_MS)
+    recording.apply(wall_ms=16 * DAY_MS)
     store.catch_up(recording)
     runs = store.ask(ScheduleRunsCall("s")).runs
     assert [(x.state, x.error) for x in runs] == [("cancelled", "broken")] * 20

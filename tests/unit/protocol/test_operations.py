@@ -75,6 +75,8 @@ search              voa   hidden -         -      -         all       safe no-le
 record              vpwoa hidden -         -      -         one_task  safe no-leader
 erase               oa    never  all       6:fail free      one_task  key evicted
 statistics          voa   hidden -         -      -         all       safe no-leader
+sorted_statistics   voa   hidden -         -      -         all       safe no-leader
+histograms          voa   hidden -         -      -         home      safe no-leader
 errors              voa   hidden -         -      -         all       safe no-leader
 workflows           voa   hidden -         -      -         all       safe no-leader
 workflow            voa   hidden -         -      -         one_task  safe no-leader

@@ -1,64 +1,125 @@
 """`raftq stats` and `raftq errors`: what the attempts of the last hour, day or week did."""
 
 import shlex
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
 from raftq.cli import output, times
 from raftq.cli.history_text import ADVICE, report_coverage
-from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
+from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected, option
 from raftq.cli.output import safe
 from raftq.cli.task_text import error_line
 from raftq.cli.terminal import Toned
-from raftq.protocol.history import SPAN_MS, NameStatistics, Percentiles, Span
+from raftq.protocol.history import (
+    NameStatistics,
+    Percentiles,
+    PreviousPeriod,
+    PreviousStatistics,
+    Span,
+    Statistics,
+    StatisticsSort,
+)
 
 Period = Annotated[Span, typer.Option("--span", help="The period, which ends now.")]
 Name = Annotated[str | None, option("NAME", "Only tasks with this name.", "--name")]
 Queue = Annotated[str | None, option("NAME", "Only tasks in this queue.", "--queue", "-q")]
+Sort = Annotated[
+    StatisticsSort,
+    option("COLUMN", f"Sort by this column: {', '.join(StatisticsSort)}.", "--sort"),
+]
+Compare = Annotated[
+    bool, typer.Option("--compare", help="Also show the previous period of the same length.")
+]
+
+_WAIT: Final = "wait p50/p95/p99"
+_RUN: Final = "run p50/p95/p99"
+_COLUMNS: Final = {
+    StatisticsSort.PER_MINUTE: "per min",
+    **{sort: _WAIT for sort in StatisticsSort if sort.startswith("wait")},
+}
+"""A narrow terminal keeps the column that is sorted."""
+_CHANGE_MIN: Final = 1.2
+"""Percentiles are accurate to 5%, so a smaller factor may be rounding."""
 
 
 def stats(
     span: Period = Span.HOUR,
     name: Name = None,
     queue: Queue = None,
+    sort: Sort = StatisticsSort.FAILURES,
+    reverse: Annotated[bool, typer.Option("--reverse", help="Reverse the order.")] = False,
+    compare: Compare = False,
+    group: Group = None,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Show attempts, failures and percentiles of the wait and run times, by task name."""
+    """Show attempts, failures and percentiles of the wait and run times, by task name.
+
+    `--sort change` lists first the tasks that have slowed down most since the previous period.
+    """
     report = connected(
         address,
         timeout,
-        lambda client: client.statistics(span, name=name, queue=queue),
+        lambda client: client.statistics(
+            span, name=name, queue=queue, sort=sort, reverse=reverse, compare=compare
+        ),
         advice=ADVICE,
+        group=group,
     )
     if as_json:
         output.print_json(output.json_of(report))
     elif report.names:
-        wait, run = "wait p50/p95/p99", "run p50/p95/p99"
-        output.print_table(
-            ("name", "attempts", "per min", "failed", "ratio", wait, run),
-            [_row(row, span) for row in report.names],
-            drop=("per min", wait, "failed"),
-            shorten=("name",),
-        )
+        _print_names(report, sort)
     else:
         output.notify(f"no matching attempt ended in the last {span}")
+    if report.has_more:
+        shown = f"{len(report.names):,}"
+        output.notify(f"these are the first {shown} names: --name or --queue narrows the list")
+    if report.previous and report.previous.notice:
+        output.notify(f"note: {report.previous.notice} `raftq doctor` reports sharp slowdowns.")
     report_coverage(report.coverage)
 
 
-def _row(row: NameStatistics, span: Span) -> tuple[object, ...]:
+def _print_names(report: Statistics, sort: StatisticsSort) -> None:
+    """Print a row for each name. A comparison adds a second one, with the previous period."""
+    columns = ["name", "attempts", "per min", "failed", "ratio", _WAIT, _RUN]
+    previous = report.previous if report.previous and report.previous.is_covered else None
+    rows: list[tuple[object, ...]] = []
+    for row in report.names:
+        cells = safe(row.name or "(unnamed)"), *_cells(row, report)
+        if previous is None or row.previous is None:
+            rows.append(cells)
+        else:
+            rows.append((*cells, _change(row.run_change)))
+            rows.append((Toned("  before", "dim"), *_cells(row.previous, previous), ""))
+    optional = [column for column in ("per min", _WAIT, "failed") if column != _COLUMNS.get(sort)]
+    if previous is not None:
+        columns.append("run time")
+    output.print_table(columns, rows, drop=optional, shorten=("name",))
+
+
+def _cells(
+    row: NameStatistics | PreviousStatistics, period: Statistics | PreviousPeriod
+) -> tuple[object, ...]:
     ratio = f"{row.failures / max(row.runs, 1):.1%}".rjust(len("100.0%"))
     return (
-        safe(row.name or "(unnamed)"),
         row.runs,
-        round(row.runs * 60_000 / SPAN_MS[span], 2),
+        round(row.runs * 60_000 / (period.until_ms - period.from_ms), 2),
         row.failures,
         Toned(ratio, "bad" if row.failures else "plain"),
         _percentiles(row.wait),
         _percentiles(row.run),
     )
+
+
+def _change(factor: float | None) -> Toned | str:
+    if factor is None:
+        return ""
+    if factor >= _CHANGE_MIN:
+        return Toned(f"{factor:,.1f}x slower", "bad" if factor >= 2 else "plain")
+    return f"{1 / max(factor, 1e-6):,.1f}x faster" if factor <= 1 / _CHANGE_MIN else "same"
 
 
 def _percentiles(ms: Percentiles | None) -> str:

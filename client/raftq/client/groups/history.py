@@ -7,30 +7,44 @@ cursor. A cursor of the home group alone is therefore valid too.
 import asyncio
 from collections import deque
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, cast
 
 from msgspec import structs
 
 from raftq.client.groups.by_task import Handler
 from raftq.client.groups.directory import Directory, RaftGroup
 from raftq.client.groups.totals import added, by_key
-from raftq.protocol.errors import OutcomeUnknown, UnavailableError
+from raftq.protocol.errors import OutcomeUnknown, RaftqError, UnavailableError, UnknownMethod
 from raftq.protocol.fields import Consistency
+from raftq.protocol.group_statistics import (
+    SILENT,
+    TOO_OLD,
+    GroupMissing,
+    combined_coverage,
+    merged_statistics,
+)
 from raftq.protocol.history import (
+    SPAN_MS,
     Coverage,
     ErrorGroup,
     ErrorList,
     ErrorsCall,
     FindingsCall,
-    Percentiles,
+    Histograms,
+    HistogramsCall,
+    PreviousPeriod,
     SearchCall,
     SearchPage,
+    SortedStatisticsCall,
+    Statistics,
     StatisticsCall,
     TaskFindings,
     WorkflowList,
     WorkflowsCall,
 )
 from raftq.protocol.placement import HOME
+from raftq.protocol.statistics import NAMES_MAX, first_names
 
 CURSOR_BITS: Final = 64
 _FINISHED: Final = 1
@@ -38,6 +52,7 @@ _FINISHED: Final = 1
 _SKIPPED: Final = (1 << CURSOR_BITS) - 1
 """The cursor of a group that did not answer. Later pages report that without waiting for it."""
 _TABLE_SECONDS: Final = 1.0
+_NO_SLOWDOWNS: Final = "the leader runs an older version of raftq, which finds no slow tasks"
 _SILENCE: Final = (UnavailableError, OutcomeUnknown)
 
 
@@ -64,18 +79,10 @@ async def _ask(
             raise error
     asked: dict[int, Any] = dict(zip((group.number for group in calls), outcomes, strict=True))
     replies = {number: reply for number, reply in asked.items() if reply not in errors}
-    silent = Coverage(notice="it did not answer, so its tasks are missing", is_available=False)
+    silent = Coverage(notice=SILENT, is_available=False)
     parts = dict.fromkeys(sorted([*asked, *skipped]), silent)
     parts.update({number: reply.coverage for number, reply in replies.items()})
-    notices = [f"group {number}: {part.notice}" for number, part in parts.items() if part.notice]
-    return replies, Coverage(
-        next((part.node for part in parts.values() if part.node), ""),
-        "; ".join(notices),
-        all(part.is_available for part in parts.values()),
-        all(part.is_current for part in parts.values()),
-        [gap for part in parts.values() for gap in part.gaps],
-        max(part.trimmed_until_ms or 0 for part in parts.values()) or None,
-    )
+    return replies, combined_coverage(parts)
 
 
 async def _ask_all(
@@ -114,35 +121,65 @@ async def _page(directory: Directory, call: SearchCall | WorkflowsCall, timeout:
     return (SearchPage if is_search else WorkflowList)(rows, before if has_more else None, coverage)
 
 
-def _percentiles(rows: Sequence[Any], field: str) -> Percentiles | None:
-    """Approximate the percentiles by the groups' mean, weighted by their runs."""
-    known = [(getattr(row, field), max(row.runs, 1)) for row in rows if getattr(row, field)]
-    if not known:
-        return None
-    runs = sum(weight for _, weight in known)
-    names = ("p50", "p95", "p99")
-    sums = [sum(getattr(times, name) * weight for times, weight in known) for name in names]
-    return Percentiles(*(round(total / runs) for total in sums))
+async def _statistics(
+    directory: Directory, call: StatisticsCall | SortedStatisticsCall, timeout: float
+) -> object:
+    if isinstance(call, StatisticsCall):
+        call = SortedStatisticsCall(call.span, call.name, call.queue)
+    groups = await _groups(directory, call, timeout)
+    outages: dict[RaftGroup, RaftqError] = {}
+
+    async def read(group: RaftGroup, request: HistogramsCall) -> Histograms:
+        try:
+            return cast(Histograms, await group.call(request, timeout))
+        except _SILENCE as error:
+            outages[group] = error
+            raise GroupMissing(SILENT) from None
+        except UnknownMethod:
+            raise GroupMissing(TOO_OLD) from None
+
+    readers = {group.number: partial(read, group) for group in groups}
+    if (statistics := await merged_statistics(readers, call)) is not None:
+        return statistics
+    if len(outages) == len(groups):
+        raise outages[groups[0]]
+    # No group has histograms: their versions are too old, or their histories are unavailable.
+    plain = StatisticsCall(call.span, call.name, call.queue)
+    calls = {group: plain for group in groups if group not in outages}
+    replies, coverage = await _ask(calls, timeout, [group.number for group in outages])
+    return without_histograms(list(replies.values()), coverage, call)
 
 
-def _attempts(rows: Sequence[Any]) -> Any:
-    wait, run = _percentiles(rows, "wait"), _percentiles(rows, "run")
-    return added(rows, "runs", "failures", wait=wait, run=run)
+def without_histograms(
+    parts: Sequence[Statistics], coverage: Coverage, call: SortedStatisticsCall
+) -> Statistics:
+    """Add up and sort what released nodes return. Report what that cannot provide."""
 
+    def total(rows: Sequence[Any]) -> Any:
+        return rows[0] if len(rows) == 1 else added(rows, "runs", "failures", wait=None, run=None)
 
-async def _statistics(directory: Directory, call: StatisticsCall, timeout: float) -> object:
-    replies, coverage = await _ask_all(directory, call, timeout)
-    parts = list(replies.values())
-    names = map(_attempts, by_key([part.names for part in parts], lambda row: row.name))
-    points = map(_attempts, by_key([part.points for part in parts], lambda row: row.at_ms))
-    return structs.replace(
-        parts[0],
-        step_ms=min(part.step_ms for part in parts),
-        from_ms=min(part.from_ms for part in parts),
-        until_ms=max(part.until_ms for part in parts),
-        names=sorted(names, key=lambda row: (-row.failures, -row.runs, row.name or "")),
-        points=sorted(points, key=lambda row: row.at_ms),
-        coverage=coverage,
+    same_names = by_key([part.names for part in parts], lambda row: row.name)
+    same_times = by_key([part.points for part in parts], lambda row: row.at_ms)
+    names, has_more = first_names(map(total, same_names), call)
+    notices = [coverage.notice]
+    if any(len(rows) > 1 for rows in (*same_names, *same_times)):
+        notices.append("The nodes are too old to merge the percentiles of groups: upgrade them.")
+    if is_cut := any(len(part.names) >= NAMES_MAX for part in parts):
+        notices.append(f"The nodes return only the {NAMES_MAX:,} names with the most failures.")
+    from_ms, previous = min(part.from_ms for part in parts), None
+    if call.is_comparison:
+        reason = "the nodes are too old" if coverage.is_available else "the history is unavailable"
+        notice = f"There is no comparison with the previous {call.span}: {reason}."
+        previous = PreviousPeriod(from_ms - SPAN_MS[call.span], from_ms, False, notice)
+    return Statistics(
+        from_ms,
+        max(part.until_ms for part in parts),
+        min(part.step_ms for part in parts),
+        names,
+        sorted(map(total, same_times), key=lambda row: row.at_ms),
+        structs.replace(coverage, notice=" ".join(filter(None, notices))),
+        has_more or is_cut,
+        previous,
     )
 
 
@@ -166,13 +203,29 @@ async def _findings(directory: Directory, call: FindingsCall, timeout: float) ->
         for number, reply in replies.items()
         for row in reply.findings
     ]
-    return TaskFindings(findings, coverage)
+    old = [number for number, reply in replies.items() if _skips_slowdowns(reply)]
+    notices = [coverage.notice, *(f"group {number}: {_NO_SLOWDOWNS}" for number in old)]
+    coverage = structs.replace(coverage, notice="; ".join(filter(None, notices)))
+    return TaskFindings(findings, coverage, all(x.checks_slowdowns for x in replies.values()))
+
+
+def _skips_slowdowns(reply: TaskFindings) -> bool:
+    return reply.coverage.is_available and not reply.checks_slowdowns
+
+
+def with_version_notice(reply: TaskFindings) -> TaskFindings:
+    """Report in the findings of a single group that its leader does not look for slow tasks."""
+    if not _skips_slowdowns(reply) or _NO_SLOWDOWNS in reply.coverage.notice:
+        return reply
+    notice = "; ".join(filter(None, [reply.coverage.notice, _NO_SLOWDOWNS]))
+    return structs.replace(reply, coverage=structs.replace(reply.coverage, notice=notice))
 
 
 HANDLERS: Final[Mapping[type, Handler]] = {
     SearchCall: _page,
     WorkflowsCall: _page,
     StatisticsCall: _statistics,
+    SortedStatisticsCall: _statistics,
     ErrorsCall: _errors,
     FindingsCall: _findings,
 }

@@ -1,13 +1,15 @@
 """Methods that search and read the history of tasks. The contacted node answers from its own."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Unpack
 
 from raftq.client.arguments.filters import SearchKeywords, needing_new_filters, search_call
 from raftq.client.arguments.ids import AnyId, task_id
 from raftq.client.arguments.times import Duration, Moment
-from raftq.client.groups.history import CURSOR_BITS
+from raftq.client.groups.history import CURSOR_BITS, with_version_notice, without_histograms
 from raftq.client.methods.base import ClientBase
+from raftq.protocol.errors import UnknownMethod
 from raftq.protocol.fields import Consistency
 from raftq.protocol.history import (
     AttemptReport,
@@ -21,9 +23,11 @@ from raftq.protocol.history import (
     ScheduleRunsCall,
     SearchPage,
     ShownState,
+    SortedStatisticsCall,
     Span,
     Statistics,
     StatisticsCall,
+    StatisticsSort,
     TaskFindings,
     TaskReport,
     Workflow,
@@ -116,15 +120,40 @@ class HistoryMethods(ClientBase):
         *,
         name: str | None = None,
         queue: str | None = None,
+        sort: str = "failures",
+        reverse: bool = False,
+        compare: bool = False,
         timeout: Duration | None = None,
     ) -> Statistics:
         """Return runs, failures and percentiles by name for the last `hour`, `day` or `week`.
 
-        With several Raft groups, a percentile is approximate: it is the mean of the groups' values,
-        weighted by their runs. `group(n).statistics()` returns the values of one group.
+        With several Raft groups, their histograms are added up. A group that does not answer or is
+        too old for that is named in `coverage.notice`. `group(n).statistics()` reads one group.
+
+        Example:
+            >>> report = client.statistics("day", sort="change")
+            >>> slower = [row.name for row in report.names if (row.run_change or 0) > 2]
+
+        Args:
+            span: The period, which ends now. Defaults to `hour`.
+            name: Only tasks with this name.
+            queue: Only tasks in this queue.
+            sort: `name`, `attempts`, `per_minute`, `failures`, `ratio`, `change`, or a percentile
+                from `wait_p50` to `run_p99`. The first 1,000 names in this order are returned.
+                Names ascend, and numbers descend. Defaults to `failures`.
+            reverse: Sort in the opposite direction.
+            compare: Add the values of the previous period to each name. If the history does not
+                cover it, `previous.notice` explains why. Sorting by `change` implies this.
         """
-        call = StatisticsCall(one_of(Span, span, "span"), name, queue)
-        return await self._call(call, Statistics, timeout)
+        period, column = one_of(Span, span, "span"), one_of(StatisticsSort, sort, "sort")
+        call = SortedStatisticsCall(period, name, queue, column, reverse, compare)
+        plain = StatisticsCall(period, name, queue)
+        if call == SortedStatisticsCall(period, name, queue):
+            return await self._call(plain, Statistics, timeout)
+        with suppress(UnknownMethod):
+            return await self._call(call, Statistics, timeout)
+        reply = await self._call(plain, Statistics, timeout)
+        return without_histograms([reply], reply.coverage, call)
 
     async def errors(
         self,
@@ -154,8 +183,8 @@ class HistoryMethods(ClientBase):
         return await self._call(ScheduleRunsCall(name), ScheduleRuns, timeout)
 
     async def findings(self, *, timeout: Duration | None = None) -> TaskFindings:
-        """Return the failing tasks, the failing schedules and the queues without a worker."""
-        return await self._call(FindingsCall(), TaskFindings, timeout)
+        """Return the failing and slow tasks, failing schedules and queues without a worker."""
+        return with_version_notice(await self._call(FindingsCall(), TaskFindings, timeout))
 
     async def report_attempts(
         self, reports: Sequence[AttemptReport], *, timeout: Duration | None = None

@@ -28,6 +28,8 @@ from raftq.protocol.history import (
     Coverage,
     ErrorList,
     ErrorsCall,
+    Histograms,
+    HistogramsCall,
     HistoryRead,
     HistoryReply,
     RecordCall,
@@ -37,6 +39,7 @@ from raftq.protocol.history import (
     SearchCall,
     SearchPage,
     ShownState,
+    SortedStatisticsCall,
     Statistics,
     StatisticsCall,
     TaskReport,
@@ -46,6 +49,7 @@ from raftq.protocol.history import (
     WorkflowList,
     WorkflowsCall,
 )
+from raftq.protocol.statistics import Period
 from raftq.protocol.steps import StepList
 from raftq.server.history import in_memory
 from raftq.server.history.link import HistoryUnavailable
@@ -77,6 +81,8 @@ class Answers:
         now_ms = self._replica.machine.wall_now_ms
         if isinstance(call, RecordCall) and not self._is_in_memory(call):
             return await self._evicted_record(call, is_current=is_current)
+        if isinstance(call, HistogramsCall) and not call.until_ms:
+            call = structs.replace(call, until_ms=self._replica.wall_ms)
         empty = _empty_answer(call, now_ms)
         stored, failure = empty, ""
         try:
@@ -86,7 +92,7 @@ class Answers:
         since_ms, until_ms = 0, 0
         if isinstance(call, SearchCall):
             since_ms, until_ms = call.since_ms, call.until_ms
-        elif isinstance(call, StatisticsCall | ErrorsCall):
+        elif isinstance(call, StatisticsCall | SortedStatisticsCall | HistogramsCall | ErrorsCall):
             since_ms = now_ms - SPAN_MS[call.span]
         coverage = self._history.coverage(
             is_current=is_current, failure=failure, since_ms=since_ms, until_ms=until_ms
@@ -137,6 +143,14 @@ def _empty_answer(call: HistoryRead, now_ms: int) -> Any:
         case StatisticsCall():
             span_ms = SPAN_MS[call.span]
             return Statistics(now_ms - span_ms, now_ms, span_ms, [], [], _NO_GAPS)
+        case SortedStatisticsCall():
+            empty = _empty_answer(StatisticsCall(call.span), now_ms)
+            previous = Period(call.span, now_ms).previous(None, now_ms)
+            return structs.replace(empty, previous=previous if call.is_comparison else None)
+        case HistogramsCall():
+            period = Period(call.span, call.until_ms or now_ms)
+            times = period.from_ms, period.until_ms, period.step_ms
+            return Histograms(*times, [], [], False, None, period.until_ms, _NO_GAPS)
         case ErrorsCall():
             return ErrorList([], False, _NO_GAPS)
         case WorkflowsCall():

@@ -1,5 +1,7 @@
 """Finds the problems with tasks and with the history that an operator must know about."""
 
+import asyncio
+import shlex
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -7,7 +9,8 @@ from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
-from raftq.history.messages import GetFailures
+from raftq.history.messages import GetFailures, GetSlowdowns
+from raftq.history.slowdowns import Slowdown
 from raftq.protocol import limits
 from raftq.protocol.history import ScheduleRun, ShownState, TaskFinding, TaskFindings
 from raftq.protocol.replies import Finding
@@ -22,8 +25,12 @@ _FAILURE_RATIO_MIN: Final = 0.25
 _UNSERVED_MS: Final = 15 * limits.SECOND_MS
 _FINDINGS_MAX: Final = 200
 _READ_SECONDS: Final = 2.0
+_REUSE_PER_READ_SECOND: Final = 20
+"""A search for slowdowns that takes 0.1 s is reused for 2 s. Every dashboard and scrape asks."""
+_SLOWDOWNS_SECONDS: Final = 3.0
 _FAILED: Final = (ShownState.DEAD, ShownState.FAILED, ShownState.EXPIRED)
 _Failures = tuple[list[tuple[str, str, int, int]], list[list[ScheduleRun]]]
+_Slowdowns = list[tuple[str, str, Slowdown]]
 
 
 class TaskProblems:
@@ -36,21 +43,37 @@ class TaskProblems:
         self._history = history
         self._served = served
         self._reads: LongReads[list[TaskFinding]] = LongReads(replica)
+        self._slowdowns: _Slowdowns = []
+        self._slowdowns_fresh_until = 0.0
+        self._finding_slowdowns = asyncio.Lock()
+
+    async def _find_slowdowns(self) -> _Slowdowns:
+        clock = asyncio.get_running_loop().time
+        async with self._finding_slowdowns:
+            if (began_at := clock()) >= self._slowdowns_fresh_until:
+                request = GetSlowdowns(self._replica.wall_ms)
+                self._slowdowns = await self._history.ask(request, _Slowdowns, _SLOWDOWNS_SECONDS)
+                reuse_seconds = (clock() - began_at) * _REUSE_PER_READ_SECOND
+                self._slowdowns_fresh_until = clock() + reuse_seconds
+        return self._slowdowns
 
     async def find(self, scope: list[str]) -> TaskFindings:
         now_ms, failure = self._replica.wall_ms, ""
         schedules = self._replica.machine.schedules
         names = [row.name for row in schedules.rows() if not row.schedule.paused]
         stored: _Failures = ([], [])
+        slowdowns: _Slowdowns = []
         try:
             request = GetFailures(now_ms - _WINDOW_MS, names)
             stored = await self._history.ask(request, _Failures, _READ_SECONDS)
+            slowdowns = await self._find_slowdowns()
         except HistoryUnavailable as error:
             failure = str(error)
 
         def gather(machine: Machine) -> list[TaskFinding]:
             kinds = (
                 _failing_tasks(stored[0]),
+                _slow_tasks(slowdowns, now_ms),
                 _failing_schedules(machine, dict(zip(names, stored[1], strict=False))),
                 _unserved_queues(machine, self._served(), now_ms),
             )
@@ -61,7 +84,7 @@ class TaskProblems:
             return findings
 
         coverage = self._history.coverage(failure=failure, since_ms=now_ms - _WINDOW_MS)
-        return TaskFindings(await self._reads.run(gather), coverage)
+        return TaskFindings(await self._reads.run(gather), coverage, checks_slowdowns=True)
 
 
 def _failing_tasks(counts: list[tuple[str, str, int, int]]) -> Iterator[TaskFinding]:
@@ -71,6 +94,22 @@ def _failing_tasks(counts: list[tuple[str, str, int, int]]) -> Iterator[TaskFind
             text = f"{failures:,} of {runs:,} attempts of {tasks} failed in the last 15 min"
             advice = f"see why with `raftq errors --queue {queue}`"
             yield TaskFinding("failing_task", name, queue, text, advice)
+
+
+def _slow_tasks(slowdowns: _Slowdowns, now_ms: int) -> Iterator[TaskFinding]:
+    for name, queue, (usual_ms, latest_ms, began_at_ms) in slowdowns:
+        minutes = max((now_ms - began_at_ms) // limits.MINUTE_MS, 1)
+        text = (
+            f"the median run time of {name or 'unnamed tasks'} in {queue} rose from "
+            f"{_duration(usual_ms)} to {_duration(latest_ms)} about {minutes} min ago"
+        )
+        options = f"--name {shlex.quote(name)} " if name else ""
+        advice = f"see its times with `raftq stats {options}--queue {queue} --compare`"
+        yield TaskFinding("slow_task", name, queue, text, advice)
+
+
+def _duration(duration_ms: int) -> str:
+    return f"{duration_ms} ms" if duration_ms < 1_000 else f"{duration_ms / 1_000:,.1f} s"
 
 
 def _failing_schedules(

@@ -13,6 +13,7 @@ from raftq.server.history.local import History
 
 _FINDINGS: Final[dict[str, tuple[list[str], str]]] = {
     "failing_task": (["name"], "1 if a quarter of a task's attempts, and at least five, fail."),
+    "slow_task": (["name"], "1 if a task's median run time has risen sharply, by a factor of 4."),
     "failing_schedule": (["schedule"], "1 if the last run of a schedule did not succeed."),
     "no_worker": ([], "1 if a queue has ready tasks and no worker."),
 }

@@ -507,8 +507,16 @@ class HistoryEndpoint(Endpoint):
         return parameters.history_fields(self.operation.call, names, handler.get_query_arguments)
 
 
+class StatisticsEndpoint(Endpoint):
+    """Uses the call that can also sort and compare."""
+
+    def call(self, handler: Handler, values: list[Any]) -> tuple[Call, int]:
+        return parameters.statistics_call(handler.get_query_arguments), handler.query_timeout_ms()
+
+
 _KINDS: Final[Mapping[str, type[Endpoint]]] = {
-    **dict.fromkeys(("search", "statistics", "errors", "workflows"), HistoryEndpoint),
+    **dict.fromkeys(("search", "errors", "workflows"), HistoryEndpoint),
+    "statistics": StatisticsEndpoint,
     **dict.fromkeys(("steps", "record"), StepsEndpoint),
     "queue": QueueEndpoint,
     "payload": CallEndpoint,

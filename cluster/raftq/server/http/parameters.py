@@ -29,7 +29,14 @@ from raftq.protocol.fields import (
     WaitMs,
     WorkerName,
 )
-from raftq.protocol.history import SEARCH_FIELDS, SearchCall, ShownState, Span
+from raftq.protocol.history import (
+    SEARCH_FIELDS,
+    SearchCall,
+    ShownState,
+    SortedStatisticsCall,
+    Span,
+    StatisticsSort,
+)
 from raftq.protocol.options import TaskFilter
 from raftq.protocol.task_ids import TaskIdText, parse_task_id
 from raftq.protocol.topics import BindingKey
@@ -64,6 +71,9 @@ QUERY_KINDS: Final[Mapping[str, Any]] = {
     "before": Index,
     "state": list[ShownState],
     "span": Span,
+    "sort": StatisticsSort,
+    "reverse": bool,
+    "compare": bool,
     "task_id": TaskIdText,
     "task_ids": list[TaskIdText],
     "position": PositionText,
@@ -87,8 +97,10 @@ def reader_of(name: str, kind: Any) -> Callable[[str], Any]:
     """Return a parser for a parameter, which raises `InvalidRequest` for an invalid value."""
     if kind is TaskIdText:
         return task_id
-    if kind is Span:
-        return lambda text: one_of(Span, text, name)
+    if kind in (Span, StatisticsSort):
+        return lambda text: one_of(kind, text, name)
+    if kind is bool:
+        return lambda text: _parse_string(text, bool, name, "be true or false")
     if get_args(kind)[0] is int:
         return lambda text: whole_number(text, kind, name)
     field = "schedule" if name == "name" else name
@@ -104,7 +116,7 @@ _EXPECTED: Final[Mapping[Any, str]] = {
 
 def _parse_string(text: str, kind: Any, field: str, expected: str) -> str:
     try:
-        value: str = msgspec.convert(text, kind)
+        value: str = msgspec.convert(text, kind, strict=False)
     except msgspec.ValidationError:
         raise InvalidRequest(f"{field} is {text!r:.140}; it must {expected}") from None
     return value
@@ -144,13 +156,20 @@ def history_fields(
             fields["states"] = filter_states_of(values, is_search=True)
         elif len(values) > 1:
             raise InvalidRequest(f"{name} is given {len(values)} times; give it once")
+        elif values and name in ("span", "sort"):
+            fields[name] = one_of(QUERY_KINDS[name], values[0], name)
         elif values:
-            fields[name] = one_of(Span, values[0], name) if name == "span" else values[0]
+            fields[name] = values[0]
     try:
         query = msgspec.convert(fields, _query_type(call), strict=False)
     except msgspec.ValidationError as error:
         raise InvalidRequest(f"malformed query: {in_words(error)}") from None
     return {name: getattr(query, name) for name in fields}
+
+
+def statistics_call(values_of: Callable[[str], Sequence[str]]) -> SortedStatisticsCall:
+    names = [name for name in SortedStatisticsCall.__struct_fields__ if name != "scope"]
+    return SortedStatisticsCall(**history_fields(SortedStatisticsCall, names, values_of))
 
 
 @cache

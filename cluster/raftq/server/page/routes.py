@@ -3,10 +3,11 @@
 import asyncio
 import re
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Final, TypeVar
+from urllib.parse import urlencode
 
 import msgspec
 from tornado.iostream import StreamClosedError
@@ -24,13 +25,17 @@ from raftq.protocol.errors import (
     UnavailableError,
 )
 from raftq.protocol.fields import QueueName
+from raftq.protocol.group_statistics import SILENT, TOO_OLD, GroupMissing, Reader, merged_statistics
 from raftq.protocol.groups import CopySettings, GroupEntry, GroupState, SpreadSettings
+from raftq.protocol.history import Histograms, HistogramsCall
 from raftq.protocol.options import QueueChanges
 from raftq.protocol.replies import ScheduleList, Swept
 from raftq.protocol.wire.codec import MALFORMED
+from raftq.protocol.wire.json_form import to_json
 from raftq.server.http.application import Route
 from raftq.server.http.cookie import COOKIE, PAGE_HEADER
 from raftq.server.http.handler import Handler, HttpContext, deadline_in
+from raftq.server.http.parameters import statistics_call
 from raftq.server.page import search
 from raftq.server.page.bulk_actions import BulkActionRequest, plan_bulk_action, preview_bulk_action
 from raftq.server.page.overview import Page
@@ -52,6 +57,7 @@ _RELAYED: Final = (
 _STATUS_SECONDS: Final = 5.0
 _NO_STATUS_YET: Final = b'{"detail":"no response yet"}'
 _RELAY_SECONDS: Final = 20.0
+_HISTOGRAMS_SECONDS: Final = 8.0
 _BULK_ACTION_SECONDS: Final = 600.0
 _COPY_ROUNDS: Final = 3
 _WITH_TASKS: Final = (GroupState.OPEN, GroupState.DRAINING)
@@ -64,6 +70,8 @@ def routes(page: Page) -> list[Route]:
         "/page/session": _SessionHandler,
         "/page/live": _LiveStatusHandler,
         "/page/curves": _ChartsHandler,
+        "/page/statistics": _StatisticsHandler,
+        "/page/histograms": _HistogramsHandler,
         "/page/ticks": _TicksHandler,
         "/page/(tasks|dead)": _SearchHandler,
         "/page/mend": _BulkActionHandler,
@@ -276,6 +284,51 @@ class _ChartsHandler(_PageHandler):
         # The totals of all queues are always complete.
         wanted = [queue] if queue else filter(covers, machine.queues()) if covers else []
         self.reply({**series, "has_gaps": charts.has_gaps(is_long, wanted)})
+
+
+class _StatisticsHandler(_PageHandler):
+    """Returns the statistics of all groups, without waiting for those that are named as `down`."""
+
+    async def get(self) -> None:
+        self.grant.require("statistics")
+        call, groups = (
+            statistics_call(self.get_query_arguments),
+            self.context.service.machine.groups,
+        )
+        readers: dict[int, Reader] = {groups.number: self._read_own}
+        if call.queue is None or call.queue in groups.revisions:
+            extra = [group for group in groups.extra.values() if group.state in _WITH_TASKS]
+            readers |= {group.number: partial(self._read_extra, group) for group in extra}
+        merged = await merged_statistics(readers, call)
+        self.reply(to_json(merged or await self.execute(call, limits.TIMEOUT_MS_DEFAULT)))
+
+    async def _read_own(self, call: HistogramsCall) -> Histograms:
+        page = await self.execute(call, limits.TIMEOUT_MS_DEFAULT)
+        assert isinstance(page, Histograms)
+        return page
+
+    async def _read_extra(self, group: GroupEntry, call: HistogramsCall) -> Histograms:
+        if str(group.number) in self.get_query_argument("down", "").split(","):
+            raise GroupMissing(SILENT)
+        path = "page/histograms?" + urlencode({"call": msgspec.json.encode(call)})
+        status, body = await self.relay(group, "GET", path, b"", _HISTOGRAMS_SECONDS)
+        if status == 404:
+            raise GroupMissing(TOO_OLD)
+        if status != 200:
+            raise GroupMissing(f"{SILENT} ({msgspec.json.decode(body).get('detail')})")
+        return msgspec.json.decode(body, type=Histograms)
+
+
+class _HistogramsHandler(_PageHandler):
+    """Serves the home group's node. The call and the reply are the native arrays, in JSON."""
+
+    async def get(self) -> None:
+        self.grant.require("histograms")
+        try:
+            call = msgspec.json.decode(self.get_query_argument("call", ""), type=HistogramsCall)
+        except MALFORMED as error:
+            raise InvalidRequest(f"malformed call: {error}") from None
+        self.reply(await self.execute(call, limits.TIMEOUT_MS_DEFAULT))
 
 
 class _TicksHandler(_PageHandler):

@@ -1,0 +1,103 @@
+"""Finds the tasks whose run time has risen sharply, from the histograms of the last two hours.
+
+A fixed pair of windows would need an old history and a steady throughput: the attempts of a task
+that became slow are few, and vanish among the earlier ones. Instead, the latest attempts define
+what is slow, and the minute in which the share of slow attempts changed most is the start.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
+from math import sqrt
+from typing import Final, NamedTuple
+
+from raftq.protocol.histograms import bucket_of, percentiles
+from raftq.protocol.limits import HOUR_MS, MINUTE_MS, SECOND_MS
+
+LOOKBACK_MS: Final = 2 * HOUR_MS
+_STOPPED_MS: Final = 15 * MINUTE_MS
+"""A task without an attempt for this long is not reported."""
+_LATEST_MS_MIN: Final = 30 * SECOND_MS
+_LATEST_ATTEMPTS_MIN: Final = 10
+_USUAL_ATTEMPTS_MIN: Final = 20
+_FACTOR_MIN: Final = 4
+_INCREASE_MS_MIN: Final = 200
+_SLOW_FRACTION: Final = 3
+"""An attempt is slow if it takes at least a third of the latest median."""
+_USUAL_SLOW_SHARE_MAX: Final = 0.2
+_LATEST_SLOW_SHARE_MIN: Final = 0.75
+_Z_SCORE_MIN: Final = 5.0
+
+
+class Minute(NamedTuple):
+    at_ms: int
+    times: dict[int, int]
+
+
+class Slowdown(NamedTuple):
+    """The median run times before and after the start of a slowdown."""
+
+    usual_ms: int
+    latest_ms: int
+    began_at_ms: int
+
+
+def find_slowdown(newest_first: Iterator[Minute], now_ms: int) -> Slowdown | None:
+    """Examine the minutes of one task. Those of a quick task are not read to their end."""
+    minutes: list[Minute] = []
+    latest = Counter[int]()
+    for minute in newest_first:
+        minutes.append(minute)
+        latest.update(minute.times)
+        if latest.total() >= _LATEST_ATTEMPTS_MIN and minute.at_ms <= now_ms - _LATEST_MS_MIN:
+            break
+    else:
+        return None
+    latest_ms = _median(latest)
+    if latest_ms < _INCREASE_MS_MIN or minutes[0].at_ms < now_ms - _STOPPED_MS:
+        return None
+    slow_bucket = bucket_of(latest_ms // _SLOW_FRACTION)
+    if _slow_count(latest, slow_bucket) < _LATEST_SLOW_SHARE_MIN * latest.total():
+        return None
+    latest_count = len(minutes)
+    minutes += newest_first
+    if (count := _slow_minutes(minutes, latest_count, slow_bucket)) is None:
+        return None
+    # The slowdown may have begun within the last of the earlier minutes.
+    usual = Counter({key: n for key, n in minutes[count].times.items() if key < slow_bucket})
+    for minute in minutes[count + 1 :]:
+        usual.update(minute.times)
+    is_usually_quick = _slow_count(usual, slow_bucket) <= _USUAL_SLOW_SHARE_MAX * usual.total()
+    if usual.total() < _USUAL_ATTEMPTS_MIN or not is_usually_quick:
+        return None
+    usual_ms = _median(usual)
+    if latest_ms < max(_FACTOR_MIN * usual_ms, usual_ms + _INCREASE_MS_MIN):
+        return None
+    return Slowdown(usual_ms, latest_ms, minutes[count - 1].at_ms)
+
+
+def _slow_minutes(minutes: Sequence[Minute], count_min: int, slow_bucket: int) -> int | None:
+    """Return how many of the newest minutes follow the change, or None if it may be chance.
+
+    Each division of the minutes is rated by a z-test of the two shares of slow attempts.
+    """
+    totals = list(accumulate(sum(minute.times.values()) for minute in minutes))
+    slow = list(accumulate(_slow_count(minute.times, slow_bucket) for minute in minutes))
+    share = slow[-1] / totals[-1]
+
+    def z_score(count: int) -> float:
+        after, before = totals[count - 1], totals[-1] - totals[count - 1]
+        rise = slow[count - 1] / after - (slow[-1] - slow[count - 1]) / before
+        return rise / sqrt(share * (1 - share) * (1 / after + 1 / before)) if rise > 0 else 0
+
+    best = max(range(count_min, len(minutes)), key=z_score, default=None)
+    return best if best is not None and z_score(best) >= _Z_SCORE_MIN else None
+
+
+def _slow_count(times: Mapping[int, int], slow_bucket: int) -> int:
+    return sum(count for bucket, count in times.items() if bucket >= slow_bucket)
+
+
+def _median(times: Counter[int]) -> int:
+    values = percentiles(times)
+    return 0 if values is None else values.p50
