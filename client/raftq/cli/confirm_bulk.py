@@ -8,8 +8,7 @@ import sys
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
-from typing import Annotated, Any, Final, TypeAlias, cast
+from typing import Annotated, Any, Final, TypeAlias
 from uuid import UUID
 
 import typer
@@ -23,29 +22,23 @@ from raftq.cli.options import (
     Timeout,
     connected,
     given_bytes,
-    option,
     with_options,
 )
 from raftq.cli.suggestions import explain_unknown, read_id, require_queue
-from raftq.cli.times import read_past
 from raftq.client import (
     AsyncClient,
     FilterKeywords,
     RaftqError,
     RequestError,
-    TaskState,
     UnavailableError,
     UnknownTask,
 )
 from raftq.common.text_files import NotUtf8, content_lines, decode_text
-from raftq.protocol import limits
 from raftq.protocol.placement import HOME, spread_group
 from raftq.protocol.task_ids import uuid_in
-from raftq.protocol.vocabulary import states_of
 
 BulkAction: TypeAlias = Callable[[AsyncClient, bool], Coroutine[Any, Any, int]]
 """Changes the tasks, or only counts them if passed True. Returns their number."""
-RETRYING: Final = "retrying"
 _ADVICE: Final[output.Advice] = {
     "outcome_unknown": "some tasks may have been changed: repeat the command to change the rest"
 }
@@ -134,70 +127,6 @@ def _confirm(tasks: int, done: str) -> None:
     if not typer.confirm(f"{question}. Continue?", err=True):
         output.notify("nothing was done")
         raise typer.Exit(output.EXIT_FAILED)
-
-
-_FILTER_OPTIONS: Final[dict[str, Any]] = {
-    "queue": Annotated[str | None, option("NAME", "Only tasks in this queue.", "--queue", "-q")],
-    "name": Annotated[str | None, option("NAME", "Only tasks with this name.", "--name")],
-    "states": Annotated[
-        list[str] | None,
-        option(
-            "STATE",
-            f"Only these states, separated by commas: {', '.join(TaskState)}.",
-            "--state",
-            "-s",
-        ),
-    ],
-    "error_contains": Annotated[
-        str | None, option("TEXT", "Only tasks whose last error contains this.", "--error")
-    ],
-    "enqueued_before": Annotated[
-        str | None,
-        option(
-            "WHEN",
-            "Only tasks enqueued before this: an age such as 1h, or a timestamp.",
-            "--before",
-        ),
-    ],
-    "enqueued_after": Annotated[
-        str | None, option("WHEN", "Only tasks enqueued after this age or timestamp.", "--after")
-    ],
-    "priority": Annotated[
-        int | None, option("N", "Only this priority.", "--priority", min=0, max=limits.PRIORITY_MAX)
-    ],
-    "unique_key": Annotated[str | None, option("KEY", "Only tasks with this key.", "--unique-key")],
-    "order_key": Annotated[str | None, option("KEY", "Only tasks with this key.", "--order-key")],
-    "limit_key": Annotated[str | None, option("KEY", "Only tasks with this key.", "--limit-key")],
-    "fair_key": Annotated[str | None, option("KEY", "Only tasks with this key.", "--fair-key")],
-}
-
-
-def with_filter_options(
-    *without: str, allows_retrying: bool = False
-) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add the filter options, except `without`, to a command, which receives them as `where`.
-
-    With `allows_retrying`, the states may include "retrying", which the command must handle.
-    """
-    chosen = {name: (spec, None) for name, spec in _FILTER_OPTIONS.items() if name not in without}
-    return lambda command: with_options(
-        command, "where", chosen, partial(_keywords, allows_retrying)
-    )
-
-
-def _keywords(allows_retrying: bool, values: dict[str, Any]) -> FilterKeywords:
-    given = {name: value for name, value in values.items() if value not in (None, [])}
-    with output.exit_on_error():
-        if "states" in given:
-            words = [word.strip() for text in given["states"] for word in text.split(",")]
-            if allows_retrying and RETRYING in words:
-                given["states"] = [RETRYING, *states_of([x for x in words if x != RETRYING])]
-            else:
-                given["states"] = states_of(given["states"])
-        for name in ("enqueued_before", "enqueued_after"):
-            if name in given:
-                given[name] = read_past(given[name])
-    return cast(FilterKeywords, given)
 
 
 TaskAction: TypeAlias = Callable[[AsyncClient, UUID], Coroutine[Any, Any, str]]

@@ -1,6 +1,7 @@
 """Alternative spellings of options, and the messages for an invalid command line."""
 
 import difflib
+import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -73,6 +74,31 @@ def command_line_with(values: Mapping[str, str]) -> str:
         elif "=" not in word:
             next(words, None)
     return shlex.join(["raftq", *kept, *chain(*values.items()), *typed[end:]])
+
+
+def suggestion(command: str, options: Mapping[str, str | None], address: str) -> str:
+    """Return another command for the same cluster as an indented line of shell input.
+
+    Options without a value are omitted.
+    """
+    is_typed = address and address != os.environ.get("RAFTQ_ADDRESSES")
+    options = {**options, "--address": address if is_typed else None}
+    words = [f"{name} {_quoted(value)}" for name, value in options.items() if value is not None]
+    return " ".join([f"    raftq {command}", *words])
+
+
+def _quoted(word: str) -> str:
+    """Quote a word for the shell, without printing a character that could control a terminal."""
+    if word.isprintable():
+        return shlex.quote(word)
+    escaped = (
+        char if char.isprintable() and char not in "'\\" else _escaped(char) for char in word
+    )
+    return f"$'{''.join(escaped)}'"
+
+
+def _escaped(char: str) -> str:
+    return "".join(f"\\x{byte:02x}" for byte in char.encode(errors="surrogatepass"))
 
 
 def with_option_name(sentence: str) -> str:

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+import subprocess
 from collections import Counter
 from pathlib import Path
 
@@ -71,3 +72,12 @@ def test_messages_and_the_manual_suggest_only_shown_names():
         for match in hidden.finditer(path.read_text())
     ]
     assert mentions == []
+
+
+@pytest.mark.parametrize("word", ["", "a b", "it's $HOME", "tab\tand\x1b[31m 'é' \\n\u202e"])
+def test_a_shell_reads_the_values_of_a_suggested_command_unchanged(word):
+    line = usage.suggestion("search", {"--error-group": word, "--name": None}, "")
+    assert line.isprintable()
+    script = f'raftq() {{ printf "%s|" "$@"; }}\n{line}'
+    printed = subprocess.run(["bash", "-c", script], capture_output=True, check=True).stdout
+    assert printed.decode() == f"search|--error-group|{word}|"

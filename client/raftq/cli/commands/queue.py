@@ -6,8 +6,9 @@ import typer
 from typer.core import TyperGroup
 
 from raftq.cli import output, settings_text, times
-from raftq.cli.confirm_bulk import BulkOptions, change_many, with_bulk_options, with_filter_options
+from raftq.cli.confirm_bulk import BulkOptions, change_many, with_bulk_options
 from raftq.cli.descendants import Effect
+from raftq.cli.filters import with_filter_options
 from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected, option
 from raftq.cli.settings_text import settings_fields
 from raftq.cli.suggestions import home_queues, no_queue, require_queue
@@ -311,16 +312,22 @@ def delete(
 
 @app.command()
 @with_bulk_options
-def purge(name: Name, *, options: BulkOptions) -> None:
-    """Cancel all waiting tasks in a queue. Running and dead tasks are kept."""
-    where = FilterKeywords(queue=name)
-    change_many("cancelled", lambda client, dry: client.purge(name, dry_run=dry), options, where)
+@with_filter_options(has_queue_argument=True)
+def purge(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
+    """Cancel the tasks of a queue, except for the running and the dead ones."""
+    criteria = where.copy()
+    change_many(
+        "cancelled",
+        lambda client, dry: client.purge(name, dry_run=dry, **criteria),
+        options,
+        {**where, "queue": name},
+    )
 
 
 @app.command(hidden=True)
 @app.command("redrive", hidden=True)
 @with_bulk_options
-@with_filter_options("queue", "states")
+@with_filter_options(has_queue_argument=True)
 def retry(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
     """The same as `raftq task retry --queue NAME`."""
     where["queue"] = name
@@ -335,7 +342,7 @@ def retry(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
 
 @app.command()
 @with_bulk_options
-@with_filter_options("queue", "states")
+@with_filter_options(has_queue_argument=True)
 def discard(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
     """Permanently discard the dead tasks of a queue. Their descendants can no longer resume."""
     where["queue"] = name
@@ -350,7 +357,7 @@ def discard(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
 
 @app.command()
 @with_bulk_options
-@with_filter_options("queue")
+@with_filter_options(has_queue_argument=True)
 def move(
     name: Name,
     to: Annotated[str, typer.Argument(metavar="TO", help="The destination queue.")],
@@ -359,7 +366,7 @@ def move(
     create: Create = False,
     options: BulkOptions,
 ) -> None:
-    """Move waiting and dead tasks to another queue. Ready tasks go to the back of it."""
+    """Move tasks that are not running to another queue. Ready tasks go to the back of it."""
     where["queue"] = name
 
     async def act(client: AsyncClient, dry_run: bool) -> int:

@@ -6,10 +6,11 @@ from typing import Annotated, Final
 import typer
 
 from raftq.cli import output, terminal, times
+from raftq.cli.filters import with_filter_options
 from raftq.cli.history_text import ADVICE, report_coverage
 from raftq.cli.options import Addresses, Timeout, connected, option
 from raftq.cli.task_text import error_line, toned, wait_text
-from raftq.client import AsyncClient
+from raftq.client import AsyncClient, FilterKeywords
 from raftq.protocol import limits
 from raftq.protocol.history import ShownState, TaskSummary
 
@@ -18,29 +19,14 @@ _STATE_WIDTH: Final = max(map(len, ShownState))
 _ONE_LINE_WIDTH_MIN: Final = 120
 
 
+@with_filter_options()
 def search(
     words: Annotated[
         list[str] | None,
         typer.Argument(help="Words, whole numbers or parameters such as order=17. All must match."),
     ] = None,
-    name: Annotated[str | None, option("NAME", "Only tasks with this name.", "--name")] = None,
-    states: Annotated[
-        list[str] | None,
-        option(
-            "STATE",
-            f"Only these states, separated by commas: {', '.join(ShownState)}.",
-            "--state",
-            "-s",
-        ),
-    ] = None,
-    queue: Annotated[str | None, option("NAME", "Only this queue.", "--queue", "-q")] = None,
-    since: Annotated[
-        str | None, option("WHEN", "The earliest time: an age such as 1h, or a timestamp.")
-    ] = None,
-    until: Annotated[str | None, option("WHEN", "The latest time.")] = None,
-    error_group: Annotated[
-        str | None, option("GROUP", "Only this group of `raftq errors`, by the last error.")
-    ] = None,
+    *,
+    where: FilterKeywords,
     limit: Annotated[
         int | None,
         option("N", "Stop after N tasks: 50 by default, all with --json.", "--limit", "-n", min=1),
@@ -52,15 +38,13 @@ def search(
         bool, typer.Option("--json", help="Print JSON Lines, one for each task.")
     ] = False,
 ) -> None:
-    """Search finished and unfinished tasks, most recently enqueued first.
+    """Search all tasks, including the history, most recently enqueued first.
 
-    Matches are printed as they are found, and Ctrl-C cancels the search. A task's time is when it
-    finished, or else when it was enqueued. A task's id, or its id in Celery or Dramatiq, also works
-    as the only word. If the history is incomplete, a note is printed to stderr.
+    Matches are printed as they are found, and Ctrl-C cancels the search. A task's id, or its id in
+    Celery or Dramatiq, also works as the only word. If the history is incomplete, a note is printed
+    to stderr.
     """
-    with output.exit_on_error():
-        earliest, latest = (None if x is None else times.read_past(x) for x in (since, until))
-    wanted = [word.strip() for text in states or () for word in text.split(",")]
+    text = " ".join([*(words or ()), where.pop("text", "")]).strip()
     most = None if everything else limit or (None if as_json else _LIMIT)
 
     async def body(client: AsyncClient) -> int:
@@ -68,17 +52,8 @@ def search(
         before: int | None = 0
         while before is not None:
             size = limits.TASKS_PER_SWEEP_MAX
-            page = await client.search(
-                " ".join(words or ()),
-                name=name,
-                queue=queue,
-                states=wanted,
-                since=earliest,
-                until=latest,
-                error_group=error_group,
-                before=before,
-                count=size if most is None else min(size, most - count),
-            )
+            size = size if most is None else min(size, most - count)
+            page = await client.search(text, before=before, count=size, **where)
             if page.coverage.notice not in notices:
                 notices.add(page.coverage.notice)
                 report_coverage(page.coverage)
@@ -95,7 +70,7 @@ def search(
 
     if not connected(address, timeout, body, advice=ADVICE) and not as_json:
         output.notify("no task matches")
-        if words:
+        if text:
             output.notify("note: what an App's codecs have encrypted or offloaded is not searched")
 
 

@@ -19,9 +19,9 @@ from raftq.cli.confirm_bulk import (
     given_ids,
     print_total,
     with_bulk_options,
-    with_filter_options,
 )
 from raftq.cli.descendants import Effect
+from raftq.cli.filters import with_filter_options
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, given_bytes, option
 from raftq.cli.step_text import signal_names
 from raftq.cli.suggestions import explain_unknown, read_id

@@ -6,7 +6,7 @@ from uuid import UUID
 import typer
 
 from raftq.cli import output, times
-from raftq.cli.confirm_bulk import RETRYING, with_filter_options
+from raftq.cli.filters import with_filter_options
 from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected
 from raftq.cli.suggestions import require_queue
 from raftq.cli.task_text import error_line, toned, wait_text
@@ -14,13 +14,15 @@ from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, FilterKeywords, TaskPage, TaskStatus
 from raftq.protocol import limits
 from raftq.protocol.commands import WAITING
-from raftq.protocol.errors import UnknownMethod
+from raftq.protocol.errors import Conflict, ErrorReason, UnknownMethod
+from raftq.protocol.fields import ShownState
+from raftq.protocol.vocabulary import filter_states_of
 
 _LIMIT: Final = 50
 _COLUMNS: Final = ("task", "name", "queue", "state", "attempts", "time", "worker")
 
 
-@with_filter_options(allows_retrying=True)
+@with_filter_options()
 def list_tasks(
     where: FilterKeywords,
     limit: Annotated[
@@ -34,11 +36,10 @@ def list_tasks(
     as_json: AsJson = False,
     group: Group = None,
 ) -> None:
-    """List the tasks that match all filter options, newest first.
+    """List unfinished, dead and recently finished tasks, newest first.
 
-    With --json or --ids, tasks are listed in the order in which they were enqueued. The state
-    `retrying` selects the waiting tasks that have had a failed attempt. `raftq search` also finds
-    the tasks that are only in the history.
+    With --json or --ids, tasks are listed in the order in which they were enqueued. `raftq search`
+    also finds the tasks that are only in the history.
     """
     most = 0 if count else None if everything else limit
 
@@ -82,8 +83,18 @@ async def _read(
     client: AsyncClient, where: FilterKeywords, most: int | None, *, newest_first: bool
 ) -> TaskPage:
     """Read up to `most` tasks (None for all) into one page. With 0, only count them."""
-    if RETRYING in (where.get("states") or ()):
-        return await _read_retrying(client, where, most or None, newest_first)
+    try:
+        return await _read_pages(client, where, most, newest_first)
+    except Conflict as error:
+        states = filter_states_of(where.get("states") or ())
+        if not error.has_reason(ErrorReason.NEEDS_UPGRADE) or ShownState.RETRYING not in states:
+            raise
+    return await _read_retrying(client, where, most or None, newest_first)
+
+
+async def _read_pages(
+    client: AsyncClient, where: FilterKeywords, most: int | None, newest_first: bool
+) -> TaskPage:
     tasks: list[TaskStatus] = []
     matched = 0
     after: int | None = 0
@@ -102,8 +113,9 @@ async def _read(
 async def _read_retrying(
     client: AsyncClient, where: FilterKeywords, most: int | None, newest_first: bool
 ) -> TaskPage:
-    """Read as `_read` does. A node's filter does not know this state, so the client applies it."""
-    others = [state for state in where.get("states") or () if state != RETRYING]
+    """Read from released nodes, which lack the state `retrying`, by applying it in the client."""
+    states = filter_states_of(where.get("states") or ())
+    others = [state for state in states if state is not ShownState.RETRYING]
     wider: FilterKeywords = {**where, "states": list(dict.fromkeys([*others, *WAITING]))}
     tasks: list[TaskStatus] = []
     after: int | None = 0
