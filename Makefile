@@ -76,8 +76,9 @@ test-compose: setup ## Test the image, the Compose file and their documented com
 	tests/install-tools.sh docker.io docker-compose mmdebstrap iproute2 util-linux
 	$(BIN)/pytest -m compose -rs tests/compose
 
-test-kubernetes: setup helm ## Test the chart on a temporary Kubernetes (needs root and micromamba); ARGS='--kube-context NAME --image IMAGE' uses your cluster.
-	$(BIN)/pytest -m kubernetes -rs tests/kubernetes $(ARGS)
+test-kubernetes: setup ## Test the chart on a temporary Kubernetes (needs root and micromamba); ARGS='--kube-context=NAME --image=IMAGE' uses your cluster.
+	$(if $(findstring --kube,$(ARGS)),,tests/kubernetes/install-tools.sh)
+	$(BIN)/pytest -m kubernetes --verbose -rP tests/kubernetes $(ARGS)
 
 helm: ## Install Helm into build/tools, unless it is installed (needs micromamba).
 	@command -v helm >/dev/null || test -x build/tools/helm/bin/helm || micromamba create --quiet --yes --prefix $(CURDIR)/build/tools/helm --override-channels --channel conda-forge kubernetes-helm
