@@ -78,7 +78,8 @@ export function addRows(lists, keyOf, add) {
 }
 
 function addQueues(a, b) {
-  const added = (x, y, fields) => Object.fromEntries(fields.map((f) => [f, (x[f] ?? 0) + (y[f] ?? 0)]));
+  const added = (x, y, fields) =>
+    Object.fromEntries(fields.map((f) => [f, (x[f] ?? 0) + (y[f] ?? 0)]));
   const times = [a.oldest_ready_at_ms, b.oldest_ready_at_ms].filter(Boolean);
   return {
     ...a,
