@@ -1,11 +1,10 @@
 """`raftq stats` and `raftq errors`: what the attempts of the last hour, day or week did."""
 
-import shlex
 from typing import Annotated, Final
 
 import typer
 
-from raftq.cli import output, times
+from raftq.cli import output, times, usage
 from raftq.cli.history_text import ADVICE, report_coverage
 from raftq.cli.options import Addresses, AsJson, Group, Timeout, connected, option
 from raftq.cli.output import safe
@@ -170,8 +169,12 @@ def errors(
         )
         if report.has_more:
             output.notify("there are more groups: --name or --queue narrows the list")
-        group = shlex.quote(safe(report.groups[0].group))
-        output.notify(f"list the tasks of a group with:\n    raftq search --error-group {group}")
+        first = report.groups[0]
+        filters = {"--queue": first.queue, "--name": first.name, "--error-group": first.group}
+        search, retry = (usage.suggestion(x, filters, address) for x in ("search", "task retry"))
+        output.notify(
+            f"list the tasks of the first row, or retry its dead ones:\n{search}\n{retry}"
+        )
     else:
         output.notify(f"no matching attempt failed in the last {span}")
     report_coverage(report.coverage)
