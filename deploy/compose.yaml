@@ -269,7 +269,7 @@ services:
       g1-n3:
         condition: service_healthy
 
-  # The command line, for people: docker compose run --rm raftq queue mail
+  # The command line, for people: docker compose run --rm raftq queue show mail
   raftq:
     <<: *client
     profiles:

@@ -16,7 +16,7 @@ from raftq.client import Client
 from raftq.local_cluster import LocalCluster
 
 KEDA = DEPLOY / "kubernetes" / "keda"
-AUTHENTICATION, BY_HTTP = yaml.safe_load_all((KEDA / "scaled-object.yaml").read_text())
+BY_HTTP, AUTHENTICATION = yaml.safe_load_all((KEDA / "scaled-object.yaml").read_text())
 BY_PROMETHEUS = yaml.safe_load((KEDA / "scaled-object-prometheus.yaml").read_text())
 WORKER = yaml.safe_load((KEDA / "worker.yaml").read_text())
 DEMAND, AGE = "raftq_queue_demand", "raftq_queue_oldest_ready_age_seconds"

@@ -1,10 +1,14 @@
-"""The Kubernetes manifests are valid and preserve the quorum."""
+"""The plain manifests preserve the quorum, and apply to an installation from released ones."""
 
 import json
+import subprocess
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
+from tests.support.compatibility.released import THIRD_COMMIT
+from tests.support.deployment.chart import NAMESPACE, arguments_of, environment_of, objects_of
 from tests.support.deployment.files import (
     DEPLOY,
     ROOT,
@@ -21,24 +25,12 @@ POD: dict[str, Any] = STATEFUL_SET["template"]["spec"]
 CONTAINER: dict[str, Any] = POD["containers"][0]
 LABELS = {"app.kubernetes.io/name": "raftq"}
 NODES = [f"raftq-{number}" for number in range(STATEFUL_SET["replicas"])]
-NAMESPACE = "tasks"
 GROUPS = DEPLOY / "kubernetes" / "groups"
 GROUP_1 = list(yaml.safe_load_all((GROUPS / "group-1.yaml").read_text()))
 
 
 def environment(pod: str) -> dict[str, str]:
-    """Return the environment of a pod as the kubelet would make it."""
-    fields = {"metadata.name": pod, "metadata.namespace": NAMESPACE}
-    found: dict[str, str] = {}
-    for each in CONTAINER["env"]:
-        source = each.get("valueFrom")
-        if source and source.get("configMapKeyRef", {}).get("optional"):
-            continue  # The file does not exist at the first start.
-        value = fields[source["fieldRef"]["fieldPath"]] if source else each["value"]
-        for name, known in found.items():
-            value = value.replace(f"$({name})", known)
-        found[each["name"]] = value
-    return found
+    return environment_of(CONTAINER, pod)
 
 
 def test_the_manifests_are_valid_for_the_api() -> None:
@@ -48,11 +40,42 @@ def test_the_manifests_are_valid_for_the_api() -> None:
     assert output.count("passed for resource") == len(MANIFESTS) + len(GROUP_1) + 1
 
 
+def test_the_manifests_contain_no_secret() -> None:
+    for path in (DEPLOY / "kubernetes").rglob("*.yaml"):
+        text = path.read_text()
+        assert "Secret" not in {kind for kind, _ in objects_of(text)}
+        assert "-----BEGIN" not in text and "rq_" not in text
+
+
+def immutable_part(resource: dict[str, Any]) -> object:
+    """Return what Kubernetes does not let `kubectl apply` change, and the Secrets that are used."""
+    spec = resource["spec"]
+    fields = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates", "clusterIP")
+    volumes = spec.get("template", {}).get("spec", {}).get("volumes", [])
+    secrets = [volume["secret"] for volume in volumes if "secret" in volume]
+    return [spec.get(x) for x in fields], [(x["secretName"], x.get("items")) for x in secrets]
+
+
+@pytest.mark.parametrize(
+    "name", ["statefulset.yaml", "services.yaml", "groups/group-1.yaml", "keda/worker.yaml"]
+)
+def test_released_objects_keep_their_files_immutable_fields_and_secrets(name: str) -> None:
+    command = ["git", "show", f"{THIRD_COMMIT}:deploy/kubernetes/{name}"]
+    released = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    if released.returncode:
+        pytest.skip(f"the history is incomplete: {released.stderr}")
+    current = objects_of((DEPLOY / "kubernetes" / name).read_text())
+    for key, resource in objects_of(released.stdout).items():
+        assert immutable_part(current[key]) == immutable_part(resource)
+
+
 def test_an_extra_group_differs_from_the_home_group_only_in_its_names() -> None:
     text = json.dumps(GROUP_1)
     as_home = json.loads(text.replace("raftq-g1", "raftq"))
     assert as_home == [MANIFESTS[each["kind"], each["metadata"]["name"]] for each in as_home]
-    assert len(as_home) == len(MANIFESTS) - 1, "only the Service for clients is missing"
+    missing = set(MANIFESTS) - {(each["kind"], each["metadata"]["name"]) for each in as_home}
+    assert {key for key in missing if key[1] != "raftq-setup"} == {("Service", "raftq")}
+    text = text.replace('"app.kubernetes.io/part-of": "raftq"', "")
     for name in ('"raftq"', "raftq-nodes", "raftq-founded", "raftq-credentials", "raftq-0"):
         assert name not in text, "no selector or resource may be shared with the home group"
 
@@ -61,8 +84,7 @@ def test_the_job_adds_the_addresses_that_the_extra_group_advertises() -> None:
     pod = load_yaml(GROUPS / "add-group-1.yaml")["spec"]["template"]["spec"]
     (job,) = pod["containers"]
     advertised = ",".join(environment(each)["RAFTQ_ADVERTISE_NATIVE"] for each in NODES)
-    words = [each.replace("$(NAMESPACE)", NAMESPACE) for each in job["args"]]
-    assert words == ["raftq", "group", "add", advertised.replace("raftq", "raftq-g1")]
+    assert arguments_of(job)[3:] == ["add-group", "1", advertised.replace("raftq", "raftq-g1")]
     assert (job["image"], job["securityContext"]) == (
         CONTAINER["image"],
         CONTAINER["securityContext"],
@@ -90,10 +112,10 @@ def test_a_drain_evicts_one_node_at_a_time() -> None:
         budget["selector"]["matchLabels"],
         rules[0]["labelSelector"]["matchLabels"],
         STATEFUL_SET["selector"]["matchLabels"],
-        STATEFUL_SET["template"]["metadata"]["labels"],
         *(each["spec"]["selector"] for (kind, _), each in MANIFESTS.items() if kind == "Service"),
     ]
     assert all(selector == LABELS for selector in selectors)
+    assert LABELS.items() <= STATEFUL_SET["template"]["metadata"]["labels"].items()
 
 
 def test_every_pod_starts_secured_as_a_member_with_its_own_key(tmp_path: Path) -> None:
@@ -106,10 +128,14 @@ def test_every_pod_starts_secured_as_a_member_with_its_own_key(tmp_path: Path) -
         assert config.advertised_addresses["native"] == f"{pod}.raftq-nodes.{NAMESPACE}.svc:7601"
         assert config.peer_tls_ca and config.client_tls_cert and config.tokens_file
         assert not config.insecure
+        assert environment(pod)["RAFTQ_PEER_TLS_KEY"] == f"/run/raftq/nodes/{pod}/node.key"
         assert files[f"{pod}/node.key"] == f"{pod}.key"
         assert files[f"{pod}/node.crt"] == f"{pod}.crt"
         assert files[f"{pod}/ca.crt"] == "ca.crt"
     assert not any("ca.key" in each for pair in files.items() for each in pair)
+    assert {"name": "credentials", "mountPath": "/run/raftq/nodes", "readOnly": True} in CONTAINER[
+        "volumeMounts"
+    ], "a mount with subPath is never refreshed"
 
 
 def test_probes_ask_the_port_that_serves_http_and_liveness_needs_no_majority() -> None:

@@ -38,7 +38,7 @@ def _add_group(options: argparse.Namespace) -> int:
     from raftq.client import Client
     from raftq.kubernetes.groups import add_group_once
 
-    with Client(os.environ["RAFTQ_ADDRESSES"], timeout=60) as client:
+    with Client(timeout=60) as client:
         add_group_once(client, options.number, options.addresses)
     return 0
 

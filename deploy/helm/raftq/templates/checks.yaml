@@ -44,6 +44,8 @@
     {{- end }}
     {{- $founded := len (splitList "," $members) }}
     {{- $claim := (first .spec.volumeClaimTemplates).spec }}
+    {{- /* Kubernetes may store a size in another unit, so only sizes with the same unit are compared. */}}
+    {{- $size := $claim.resources.requests.storage }}
     {{- $usesCertManager := false }}
     {{- range .spec.template.spec.volumes }}
       {{- if eq .name "credentials" }}{{ $usesCertManager = hasKey . "projected" }}{{ end }}
@@ -55,6 +57,8 @@
       {{- fail (printf "replicas is %d, but %s has %d members, and that cannot change; to resize it, restore a backup into a new release" $replicas .metadata.name $founded) }}
     {{- else if ne (dig "storageClassName" "" $claim) $.Values.storage.className }}
       {{- fail (printf "storage.className is %q, but %s was created with %q, and Kubernetes cannot change that" $.Values.storage.className .metadata.name (dig "storageClassName" "" $claim)) }}
+    {{- else if and (ne $size $.Values.storage.size) (eq (trimAll "0123456789" $size) (trimAll "0123456789" $.Values.storage.size)) }}
+      {{- fail (printf "storage.size is %s, but %s was created with %s, and Kubernetes cannot change that; set it back, and edit each PersistentVolumeClaim instead" $.Values.storage.size .metadata.name $size) }}
     {{- else if and (ne $usesCertManager $.Values.tls.certManager.enabled) (not (has $number (toStrings $.Values.maintenance))) }}
       {{- fail (printf "tls.certManager.enabled has changed, and nodes with different CAs cannot connect during a rolling update; put group %s into maintenance for this change" $number) }}
     {{- end }}
