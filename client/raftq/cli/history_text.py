@@ -6,9 +6,8 @@ from uuid import UUID
 
 from raftq.cli import output, times
 from raftq.cli.output import safe
-from raftq.cli.task_text import cancellation_fields, error_line, readable_text, toned, value_text
+from raftq.cli.task_text import cancellation_fields, readable_text, toned, value_text
 from raftq.protocol.history import AttemptRecord, Coverage, TaskReport
-from raftq.protocol.replies import Attempt
 
 ADVICE: Final[output.Advice] = {
     "unknown_method": "this command needs nodes that keep a history; upgrade them",
@@ -46,24 +45,6 @@ def relation_fields(report: TaskReport) -> dict[str, object]:
         "schedule": report.schedule,
     }
     return {name: value for name, value in fields.items() if value}
-
-
-def print_attempts(attempts: Sequence[Attempt | AttemptRecord], omitted_error: str) -> None:
-    """Print a table of attempts, without an error that is printed in full below it."""
-    now = times.now_ms()
-    rows = [
-        (
-            attempt.number,
-            toned(attempt.end),
-            safe(attempt.worker),
-            times.short_timestamp(attempt.began_at_ms),
-            times.span((attempt.ended_at_ms or now) - attempt.began_at_ms),
-            "" if attempt.error == omitted_error else error_line(attempt.error),
-        )
-        for attempt in attempts
-    ]
-    columns = ("attempt", "end", "worker", "started", "took", "error")
-    output.print_table(columns, rows, drop=("started",), shorten=("worker",), cut_last=True)
 
 
 def print_logs(attempts: Sequence[AttemptRecord], *, all_logs: bool) -> None:

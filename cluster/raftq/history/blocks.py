@@ -39,6 +39,7 @@ _SEGMENT_MASK: Final = 0xFFFF
 """The bits in which the sequence numbers of a block can differ."""
 _NEARBY_REFERENCES: Final = (
     "SELECT id FROM attempts WHERE id BETWEEN :first AND :last UNION ALL "
+    "SELECT id FROM timelines WHERE id BETWEEN :first AND :last UNION ALL "
     "SELECT id FROM members WHERE id BETWEEN :first AND :last UNION ALL "
     f"SELECT id FROM ticks WHERE id BETWEEN :first AND :last LIMIT {_REFERENCES_MAX}"
 )

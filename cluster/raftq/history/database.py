@@ -18,7 +18,7 @@ import msgspec
 from raftq.history.messages import HistoryStatus, encode
 
 FILE_NAME: Final = "history.sqlite"
-FORMAT_VERSION: Final = 3
+FORMAT_VERSION: Final = 4
 ROW_BYTES: Final = 120
 """The estimated size of a row and its index entries, without its strings and bytes."""
 _WRITE_VERSION_OFFSET: Final = 18
@@ -86,7 +86,16 @@ CREATE TABLE feeds (
     id BLOB, sequence INT, queue TEXT, position INT, total_bytes INT, created INT, idx INT, at INT,
     crc INT, chunks BLOB, UNIQUE (id, sequence, position));
 """
-_MIGRATIONS: Final = {2: ("blocks", _ADDED_IN_FORMAT_2), 3: ("feeds", _ADDED_IN_FORMAT_3)}
+_ADDED_IN_FORMAT_4: Final = """
+-- What one entry added to the timeline of a task; see `timelines.py`.
+CREATE TABLE timelines (
+    id BLOB, sequence INT, queue TEXT, idx INT, at INT, events BLOB, UNIQUE (id, sequence, idx));
+"""
+_MIGRATIONS: Final = {
+    2: ("blocks", _ADDED_IN_FORMAT_2),
+    3: ("feeds", _ADDED_IN_FORMAT_3),
+    4: ("timelines", _ADDED_IN_FORMAT_4),
+}
 """The table that each format adds, and its definition."""
 MEASURED_COLUMNS: Final = {
     "attempts": ("error", "reported_error", "reported_log"),
@@ -95,6 +104,7 @@ MEASURED_COLUMNS: Final = {
     "errors": ("error_group", "last_error"),
     "members": ("name", "parents"),
     "feeds": ("queue", "chunks"),
+    "timelines": ("queue", "events"),
 }
 """Triggers keep the sizes of these tables in `usage`. Tasks are counted by kind, at less cost."""
 

@@ -23,6 +23,7 @@ from raftq.history.feeds import row_checksum
 from raftq.history.messages import RowPage
 from raftq.history.retention import BLOCKS_PER_STEP, ROWS_PER_STEP, windows
 from raftq.history.statistics import decode_histogram
+from raftq.history.timelines import decode_events
 from raftq.history.workflows import decode_parents
 from raftq.protocol import limits
 from raftq.protocol.fields import QueueName, TaskId
@@ -107,6 +108,8 @@ class _RowCheck:
                 return own.count(None) in (0, len(own))
             case "members":
                 decode_parents(row.parents)
+            case "timelines":
+                decode_events(row.events)
             case "statistics":
                 waits, times = decode_histogram(row.waits), decode_histogram(row.times)
                 counts = [*waits.items(), *times.items()]

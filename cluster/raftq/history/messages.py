@@ -17,6 +17,7 @@ from raftq.protocol.history import (
     WorkflowList,
 )
 from raftq.protocol.replies import Attempt, TaskStatus
+from raftq.protocol.timeline import Relative, TimelineEvent
 from raftq.protocol.wire.summaries import CallSummary
 
 FRAME_HEAD: Final = Layout("<I")
@@ -73,7 +74,10 @@ class FailedAttempt(Struct, array_like=True, tag=2, gc=False):
 
 
 class WorkflowMember(Struct, array_like=True, tag=3, gc=False):
-    """A task of a workflow. `state` is "" until the task is done, cancelled or expired."""
+    """A task of a workflow. `state` is "" until the task is done, cancelled or expired.
+
+    A negative number in `parents` is the task that started it. Older versions ignore that.
+    """
 
     sequence: int
     task_id: bytes
@@ -112,8 +116,23 @@ class FeedChunks(Struct, array_like=True, tag=8, gc=False):
     items: Sequence[Emitted]
 
 
+class TimelineEvents(Struct, array_like=True, tag=9, gc=False):
+    task_id: bytes
+    sequence: int
+    queue: str
+    events: list[TimelineEvent]
+
+
 Change: TypeAlias = (
-    Outcomes | FailedAttempt | WorkflowMember | Tick | Reports | Result | Erasure | FeedChunks
+    TimelineEvents
+    | Outcomes
+    | FailedAttempt
+    | WorkflowMember
+    | Tick
+    | Reports
+    | Result
+    | Erasure
+    | FeedChunks
 )
 
 
@@ -284,6 +303,12 @@ class StoredRecord(Struct, array_like=True):
     attempts: list[AttemptRecord]
     workflow: bytes | None
     schedule: str | None
+    timeline_sequence: int = 0
+    """The task to which the remaining fields belong. An id may have been used before."""
+    events: list[TimelineEvent] = []
+    children: list[Relative] = []
+    started_by: Relative | None = None
+    is_cut: bool = False
 
 
 class StoredWorkflows(Struct, array_like=True):

@@ -24,7 +24,16 @@ import msgspec
 from msgspec import Raw, Struct
 
 from raftq.common.parent_death import die_with
-from raftq.history import database, feeds, integrity, statistics, tasks, transfer, workflows
+from raftq.history import (
+    database,
+    feeds,
+    integrity,
+    statistics,
+    tasks,
+    timelines,
+    transfer,
+    workflows,
+)
 from raftq.history.messages import (
     FRAME_HEAD,
     AddNote,
@@ -191,7 +200,7 @@ def read(db: sqlite3.Connection, request: Request, now_ms: int) -> object:
         case SearchCall():
             return tasks.search(db, request)
         case RecordCall():
-            return tasks.record(db, request)
+            return timelines.with_timeline(db, request, tasks.record(db, request))
         case StatisticsCall() | SortedStatisticsCall():
             return statistics.statistics(db, request, now_ms)
         case HistogramsCall():

@@ -6,6 +6,7 @@ from typing import Final
 
 from raftq.history.database import Damaged
 from raftq.history.statistics import ERRORS_KEPT_MS, KEPT_MS
+from raftq.history.workflows import is_only_started
 from raftq.history.writer import TASK_BYTES
 from raftq.protocol import limits
 
@@ -22,6 +23,7 @@ def remove_old(
 
     A task stays at least until its result TTL ends, unless its queue has no history at all.
     """
+    db.create_function("is_only_started", 1, is_only_started, deterministic=True)
     for kind, queue in _kinds(db):
         kept_ms = history_ms.get(queue, default_ms)
         (last,) = db.execute(
@@ -40,6 +42,10 @@ def remove_old(
         "attempts": f"at < {now_ms - default_ms} AND {has_no_task}",
         "feeds": "ifnull((SELECT result_until FROM tasks WHERE sequence = old.sequence), "
         f"at + {_UNFINISHED_KEPT_MS}) <= {now_ms}",
+        "timelines": f"at < {very_old_ms} AND {has_no_task}",
+        # Without this, a chain of follow-ups that never ends would keep all of its members.
+        "members": f"enqueued < {now_ms - default_ms} AND state != '' AND workflow != sequence "
+        f"AND {has_no_task} AND is_only_started(parents)",
         # An offline node can keep results and the errors of schedules beyond the retention.
         "erasures": f"at < {min(very_old_ms, now_ms - max([default_ms, *history_ms.values()]))}",
         "ticks": f"(at < {very_old_ms} OR state != '' AND EXISTS ({newer_ticks} LIMIT 1 "
@@ -124,6 +130,7 @@ def remove_tasks(
         return 0, 0, 0
     db.execute(f"DELETE FROM attempts WHERE id IN (SELECT id {rows})")
     db.execute(f"DELETE FROM feeds WHERE (id, sequence) IN (SELECT id, sequence {rows})")
+    db.execute(f"DELETE FROM timelines WHERE (id, sequence) IN (SELECT id, sequence {rows})")
     db.execute(f"DELETE {rows}")
     db.execute(f"DELETE {packed}")
     db.execute("UPDATE kinds SET bytes = bytes - ? WHERE kind = ?", (size, kind))

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from raftq.history import blocks, erasure, feeds, statistics, workflows
+from raftq.history import blocks, erasure, feeds, statistics, timelines, workflows
 from raftq.history.blocks import TASK_COLUMNS
 from raftq.history.database import ROW_BYTES
 from raftq.history.messages import GetPage, RowPage, WorkflowMember
@@ -32,6 +32,7 @@ _SOURCES: Final = {
     "statistics": "* FROM statistics WHERE 1",
     "errors": "* FROM errors WHERE 1",
     "feeds": f"* FROM feeds WHERE {_CHANGED}",
+    "timelines": f"* FROM timelines WHERE {_WRITTEN}",
 }
 """The tables in the order of a copy. Tasks copy their outcomes to earlier tables."""
 _PAGE_BYTES: Final = 512 * limits.KIB
@@ -116,6 +117,11 @@ def merge_page(db: sqlite3.Connection, writer: Writer, page: RowPage) -> None:
             for feed_row in map(feeds.FeedRow._make, page.rows):
                 if not writer.is_erased(feed_row.id, feed_row.created - 1):
                     feeds.merge(db, feed_row)
+        case "timelines":
+            for row in page.rows:
+                if not writer.is_erased(row[0], row[3] - 1):
+                    blocks.unpack(db, row[0])
+                    db.execute(timelines.INSERT_ROW, row)
         case _:
             raise ValueError(f"unknown table {page.table!r}")
     if page.table in ("members", "ticks") and page.rows:

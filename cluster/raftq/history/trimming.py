@@ -55,6 +55,7 @@ _TABLES: Final = {
         "iif(value ISNULL, 0, ends)",
     ),
     "feeds": _Table("queue"),
+    "timelines": _Table("queue", "at"),
     "statistics": _Table("name, queue", "at"),
     "errors": _Table("name, queue", "last"),
     "members": _Table("(SELECT name FROM members WHERE sequence = old.workflow)", "enqueued"),

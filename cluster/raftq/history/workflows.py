@@ -1,7 +1,7 @@
 """Groups tasks into workflows, and reads workflows and the runs of schedules.
 
-A workflow is a connected part of the graph of dependencies. Its number is the lowest sequence
-number in it, so the order in which its tasks are recorded does not matter.
+A workflow is a set of tasks that depend on each other or have started each other. Its number is the
+lowest sequence number in it, so the order in which its tasks are recorded does not matter.
 """
 
 import sqlite3
@@ -37,11 +37,22 @@ _FINDING_CHARACTERS: Final = 200
 decode_parents: Final = msgspec.msgpack.Decoder(list[int]).decode
 
 
+def starter_among(parents: list[int]) -> int | None:
+    """Return the task that started a member; see `WorkflowMember`."""
+    return next((-parent for parent in parents if parent < 0), None)
+
+
+def is_only_started(stored_parents: bytes) -> bool:
+    """Return whether a member was started by a task and depends on none."""
+    parents = decode_parents(stored_parents)
+    return len(parents) == 1 and parents[0] < 0
+
+
 def add_member(
     db: sqlite3.Connection, member: WorkflowMember, created: int, index: int, workflow: int = NEWEST
 ) -> None:
     """Add a task to the workflow of its parents, and join their workflows if they differ."""
-    related = [member.sequence, *member.parents]
+    related = [member.sequence, *map(abs, member.parents)]
     rows = db.execute(
         f"SELECT DISTINCT workflow FROM members WHERE sequence IN ({', '.join(map(str, related))})"
     )
@@ -91,11 +102,14 @@ def workflow(db: sqlite3.Connection, call: WorkflowCall) -> Workflow:
     for id_, sequence, name, queue, state, stored in db.execute(
         f"SELECT id, sequence, name, queue, state, parents {members}", (*parameters, count_max)
     ):
-        parents = [shown[parent] for parent in decode_parents(stored) if parent in shown]
+        links = decode_parents(stored)
+        parents = [shown[parent] for parent in links if parent in shown]
         links_left -= len(parents)
         if links_left < 0:
             break
-        tasks.append(WorkflowTask(id_, sequence, name, queue, _state(state), parents))
+        starter = shown.get(starter_among(links))
+        fields = (id_, sequence, name, queue, _state(state), parents)
+        tasks.append(WorkflowTask(*fields, started_by=starter))
     return Workflow(tasks, len(tasks) < len(shown), Coverage())
 
 

@@ -9,7 +9,7 @@ from zlib import crc32
 
 import msgspec
 
-from raftq.history import blocks, call_columns, erasure, feeds, workflows
+from raftq.history import blocks, call_columns, erasure, feeds, timelines, workflows
 from raftq.history.database import ROW_BYTES, Damaged, checksum, read_status
 from raftq.history.messages import (
     EntryChanges,
@@ -21,6 +21,7 @@ from raftq.history.messages import (
     Reports,
     Result,
     Tick,
+    TimelineEvents,
     WorkflowMember,
 )
 from raftq.history.statistics import Tally
@@ -84,6 +85,8 @@ class Writer:
                     if change.state == "done":  # Its worker may have reported a failure.
                         blocks.unpack(self._db, change.task_id)
                         self.copy_outcomes([change.sequence])
+                case TimelineEvents():
+                    timelines.add(self._db, change, index, at_ms)
                 case Tick():
                     self._db.execute(
                         "INSERT OR IGNORE INTO ticks (sequence, id, queue, schedule, at, created, "
@@ -282,6 +285,7 @@ class Writer:
             db.execute("DELETE FROM tasks WHERE sequence = ?", (sequence,))
         db.execute("UPDATE ticks SET error = '' WHERE id = ? AND created <= ?", (task_id, index))
         db.execute("DELETE FROM feeds WHERE id = ? AND created <= ?", (task_id, index))
+        db.execute("DELETE FROM timelines WHERE id = ? AND idx <= ?", (task_id, index))
         erasure.leave_error_groups(db, task_id)
         db.execute(  # A row without a number is a report, which may have followed the erasure.
             "DELETE FROM attempts WHERE id = ? AND (created <= ? OR number ISNULL AND at < ?)",

@@ -57,6 +57,7 @@ from raftq.protocol.steps import (
     MaskedRepr,
     SignalName,
     SignalValue,
+    StepDuration,
     StepError,
     StepName,
     StepNote,
@@ -67,6 +68,9 @@ from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
 
 PrefetchCount: TypeAlias = Annotated[int, Meta(ge=0, le=limits.LEASES_PER_CALL_MAX)]
+StepDurations: TypeAlias = Annotated[
+    list[StepDuration], Meta(max_length=limits.STEP_FAILURES_MAX + 1)
+]
 FailedSteps: TypeAlias = Annotated[list[FailedStep], Meta(max_length=limits.STEP_FAILURES_MAX)]
 
 
@@ -217,6 +221,18 @@ class RecordFailures(Struct, array_like=True, frozen=True, tag=66, forbid_unknow
     """The wait whose error is about to end the attempt. A manual retry starts it again."""
     divergence: StepError | None = None
     """How this replay differed from the recorded steps. None keeps the earlier text."""
+
+
+class TimedStep(RecordStep, tag=75, frozen=True):
+    """A `RecordStep` with the durations that the history keeps for timelines (entry version 10)."""
+
+    durations: StepDurations = []
+
+
+class TimedFailures(RecordFailures, tag=76, frozen=True):
+    """A `RecordFailures` with the durations of the failed steps (entry version 10)."""
+
+    durations: StepDurations = []
 
 
 class SuspendItem(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -491,7 +507,7 @@ def swept_states(action: SweepAction, wanted: TaskFilter) -> list[FilterState]:
 
 
 Settlement: TypeAlias = Ack | Fail | Requeue | Extend | Suspend | StartWaits | EndRuns
-StepCommand: TypeAlias = Checkpoint | RecordStep | RecordFailures
+StepCommand: TypeAlias = Checkpoint | RecordStep | RecordFailures | TimedStep | TimedFailures
 GroupCommand: TypeAlias = (
     PutGroup | JoinGroup | RetireGroup | SpreadQueue | CopySettings | PreferLeader
 )

@@ -31,6 +31,7 @@ from raftq.protocol.options import TaskFilter
 from raftq.protocol.readable import TimeOf, UuidOf
 from raftq.protocol.steps import StepList, StepName
 from raftq.protocol.task_ids import parse_task_id
+from raftq.protocol.timeline import Relative, Timeline
 from raftq.protocol.waiting import ShownStateOf, TaskWait, with_waiting
 
 
@@ -216,7 +217,7 @@ class ErrorsCall(Struct, array_like=True, frozen=True, tag=83, forbid_unknown_fi
 
 
 class WorkflowsCall(Struct, array_like=True, frozen=True, tag=84, forbid_unknown_fields=True):
-    """List workflows, newest first. A workflow is a set of tasks that dependencies connect."""
+    """List workflows, newest first. Their tasks depend on or have started each other."""
 
     before: Index = 0
     count_max: PageSize = 50
@@ -355,6 +356,13 @@ class TaskReport(Struct, array_like=True, frozen=True, tag=81):
     """Null without steps and signals. A finished task keeps the values of up to 1 KiB."""
     is_resumable: bool = False
     replaced_by: TaskId | None = None
+    timeline: Timeline | None = None
+    """Null if the node is too old to build one."""
+    started_by: Relative | None = None
+    """The task whose step or follow-up enqueued this one."""
+    children: list[Relative] = []
+    """The tasks that it has enqueued in that way, or the 1,000 of them that matter most."""
+    child_counts: dict[str, int] = {}
 
 
 class Percentiles(Struct, array_like=True, frozen=True, gc=False):
@@ -515,6 +523,8 @@ class WorkflowTask(Struct, array_like=True, frozen=True, gc=False):
     state: ShownState | None
     parents: list[int]
     wait: TaskWait | None = None
+    started_by: int | None = None
+    """The sequence number of the task that started it."""
 
     uuid = UuidOf("id")
     shown_state = ShownStateOf()

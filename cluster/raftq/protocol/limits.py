@@ -235,6 +235,15 @@ EDITED_PAYLOAD_BYTES_MAX: Final = 1 * MIB
 """The payload with which a dead task is retried instead of its own."""
 SCHEDULE_RUNS_KEPT: Final = 20
 """Runs of each schedule whose outcomes are kept regardless of the history's retention."""
+TIMELINE_REQUEUE_MS_MIN: Final = 1 * SECOND_MS
+"""A shorter lease that is requeued without a delay or steps counts as time in the queue."""
+TIMELINE_EVENTS_MAX: Final = 5_000
+"""A timeline is built from the newest runs and step durations of a task, up to this many."""
+RELATIVE_CALL_CHARACTERS_MAX: Final = 100
+CHILDREN_COUNTED_MAX: Final = 20_000
+"""The children of one task whose states its record counts."""
+CHILDREN_LISTED_MAX: Final = 1_000
+"""The children that a record lists. Those that failed, are unfinished or were slow come first."""
 WORKFLOW_TASKS_SHOWN_MAX: Final = 20_000
 """Tasks of one workflow in a reply."""
 HISTORY_MS_MAX: Final = 3_660 * DAY_MS

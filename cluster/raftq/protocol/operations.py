@@ -57,6 +57,7 @@ _GROUPS: Final = VersionGate(6, "a group or a spread queue")
 _STEPS: Final = VersionGate(6, "a durable step", NotReady)
 _POSITIONS: Final = VersionGate(8, "recording the positions and failures of steps", NotReady)
 _ROUNDS: Final = VersionGate(10, "run.again, or a wait with close=True", NotReady)
+_DURATIONS: Final = VersionGate(10, "recording the durations of steps", NotReady)
 _FEEDS: Final = VersionGate(10, "a feed", NotReady)
 # fmt: off
 OPERATIONS: Final = (
@@ -109,6 +110,14 @@ OPERATIONS: Final = (
         "Record failed steps of a leased task",
         Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKEN, Work.WAITS,
         Logged(Admission.STEP, [_POSITIONS])),
+    Operation("timed_step", commands.TimedStep, steps.Recorded,
+        "Record a step, and its duration for the timeline",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKEN, Work.ADDS,
+        Logged(Admission.STEP, [_DURATIONS])),
+    Operation("timed_failures", commands.TimedFailures, replies.Done,
+        "Record failed steps, and their durations for the timeline",
+        Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKEN, Work.WAITS,
+        Logged(Admission.STEP, [_DURATIONS])),
     Operation("start_waits", commands.StartWaits, replies.Settled,
         "End a lease for a wait that has a position, or for a backoff",
         Roles.WORK, Scoping.QUEUES, Auditing.NEVER, Routing.TOKENS, Work.WAITS,
@@ -201,8 +210,7 @@ OPERATIONS: Final = (
         "Search finished and unfinished tasks",
         Roles.VIEW, Scoping.QUEUES, Auditing.NEVER, Routing.ALL, Work.NONE,
         Execution.HISTORY,
-        [HttpRoute("GET /v1/search?name&queue&state&text&since_ms&until_ms&error_group&before"
-                   "&count_max&timeout_ms")]),
+        [HttpRoute("GET /v1/search?filter&before&count_max&timeout_ms")]),
     Operation("record", history.RecordCall, history.TaskReport,
         "Read a task with its attempts and logs",
         Roles.ANY, Scoping.QUEUES, Auditing.NEVER, Routing.TASK, Work.NONE,

@@ -13,7 +13,7 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta, Struct, structs
 
 from raftq.protocol import limits
-from raftq.protocol.fields import TASK_NAME_PATTERN, Consistency, TaskId, TaskState
+from raftq.protocol.fields import TASK_NAME_PATTERN, Consistency, DelayMs, TaskId, TaskState
 from raftq.protocol.readable import TimeOf, UuidOf
 
 StepName: TypeAlias = Annotated[str, Meta(pattern=TASK_NAME_PATTERN)]
@@ -23,6 +23,8 @@ SignalValue: TypeAlias = Annotated[bytes, Meta(max_length=limits.SIGNAL_BYTES_MA
 StepPosition: TypeAlias = Annotated[int, Meta(ge=0, le=2**53)]
 StepNote: TypeAlias = Annotated[bytes, Meta(max_length=limits.STEP_NOTE_BYTES_MAX)]
 StepError: TypeAlias = Annotated[str, Meta(max_length=limits.STEP_ERROR_CHARACTERS_MAX)]
+StepDuration: TypeAlias = tuple[StepPosition, DelayMs, DelayMs]
+"""The position of a step or a failure, how long its function ran, and how long ago that ended."""
 SECRET_VALUE_PREFIX: Final = b"\xc1secret:"
 """Precedes a step's value that contains a secret and is never displayed. It is invalid in both
 MessagePack and UTF-8."""

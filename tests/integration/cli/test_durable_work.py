@@ -123,7 +123,7 @@ def test_the_status_shows_the_wait_the_steps_and_unread_signals(client, raftq, q
     raftq("task", "signal", id, "approved", "{by: 1}", code=2)
     assert "approved or rejected" in raftq("task", "signal", id, "aproved", '"\\u001b[2J"').err
     text = raftq("status", id).out
-    for part in ("suspended", "approved or rejected", "until", "{'shelf': 'B4'}", "aproved"):
+    for part in ("waiting", "approved or rejected", "until", "{'shelf': 'B4'}", "aproved"):
         assert part in text
     assert "\x1b" not in text
     assert raftq("task", "signal", id, "approved", '{"by": "Ada"}').err == ""
@@ -133,9 +133,10 @@ def test_the_status_shows_the_wait_the_steps_and_unread_signals(client, raftq, q
 
 
 def step_rows(text):
-    """Return the name and the outcome of each row in the table of steps."""
+    """Return the name and the outcome of each step in the timeline."""
     (table,) = [each for each in text.split("\n\n") if each.startswith("step ")]
-    return [tuple(re.split(" {2,}", line)[:2]) for line in table.splitlines()[1:]]
+    lines = [line.strip() for line in table.splitlines() if "◆" in line]
+    return [tuple(re.split(" {2,}", line)[:2]) for line in lines]
 
 
 def test_the_status_lists_failed_steps_in_order_and_a_retry_can_name_one(client, raftq, queue):
@@ -162,14 +163,16 @@ def test_steps_without_a_position_keep_their_place(client, raftq, queue):
     client.checkpoint(lease.token, "earlier", b"", position=4, failures=failures)
     client.checkpoint(lease.token, "old", b"")
     rows = step_rows(raftq("status", str(lease.uuid)).out)
-    assert " ".join(name for name, _ in rows) == "reserve charge earlier earlier later old last"
-    assert rows[2] == ("earlier", "failed")
+    names = [name for name, _ in rows if name in ("reserve", "charge", "old")]
+    assert len(rows) == 7 and names == ["reserve", "charge", "old"]
+    assert rows.index(("earlier", "failed")) < rows.index(("earlier", "done"))
 
 
 def test_a_long_run_of_failures_is_collapsed_except_in_json(client, raftq, queue):
     id = str(with_failed_steps(client, queue, tries=500).uuid)
     rows = step_rows(raftq("status", id).out)
-    assert len(rows) == 10 and rows[4] == ("...", "494 more failures")
+    assert [name for name, _ in rows] == ["charge", *["ship"] * 3, "refund", "mail"]
+    assert len(step_rows(raftq("status", id, "--all-steps").out)) == 503
     assert len(json.loads(raftq("status", id, "--json").out)["steps"]["failures"]) == 501
 
 

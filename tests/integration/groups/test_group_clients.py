@@ -186,6 +186,12 @@ FIRST_CALLS = {
     "checkpoint": lambda fresh, held: fresh.checkpoint(held.token, "s", b"").is_new,
     "record_step": lambda fresh, held: fresh.checkpoint(held.token, "s", b"", position=1).is_new,
     "record_failures": lambda fresh, held: fresh.record_failures(held.token, []) is None,
+    "timed_step": lambda fresh, held: (
+        fresh.checkpoint(held.token, "s", b"", position=1, durations=[(1, 5, 0)]).is_new
+    ),
+    "timed_failures": lambda fresh, held: (
+        fresh.record_failures(held.token, [], durations=[(1, 5, 0)]) is None
+    ),
     "start_waits": lambda fresh, held: fresh.suspend_many([WaitItem(held.token, "s", 0)])[0].state,
     "signal": lambda fresh, held: fresh.signal(held.task_id, "yes", b"") is None,
     "enqueue": lambda fresh, held: not fresh.enqueue(held.queue, b"p", id=held.task_id).created,

@@ -50,6 +50,8 @@ TABLE = [
     (commands.Suspend([commands.SuspendItem(10**9, "nap", 1)]), "wa"),
     (commands.RecordStep(10**9, "start", b"", [PART], 1), "wa!"),
     (commands.RecordFailures(10**9, []), "wa"),
+    (commands.TimedStep(10**9, "start", b"", [PART], 1), "wa!"),
+    (commands.TimedFailures(10**9, []), "wa"),
     (commands.StartWaits([commands.WaitItem(10**9, "nap", 1)]), "wa"),
     (commands.Signal(ID, "yes", b""), "pwoa"),
     (

@@ -57,6 +57,8 @@ from raftq.protocol.commands import (
     Suspend,
     SuspendItem,
     Sweep,
+    TimedFailures,
+    TimedStep,
     WaitItem,
     WorkerLease,
 )
@@ -534,7 +536,16 @@ _run_ends = weighted(
 _succeeding = some(
     TaskOptions, {"unique_key": unique_keys, "on_conflict": st.just(OnConflict.EXISTING)}
 )
+_durations = st.lists(st.tuples(_positions, st.just(20), st.just(5)), max_size=2)
 OF_LIFECYCLE: Final[Kinds] = {
+    TimedStep: st.builds(
+        lambda step, more: TimedStep(*astuple(step), more), OF_FAILURES[RecordStep], _durations
+    ),
+    TimedFailures: st.builds(
+        lambda failures, more: TimedFailures(*astuple(failures), more),
+        OF_FAILURES[RecordFailures],
+        _durations,
+    ),
     EndRuns: st.builds(EndRuns, st.lists(_run_ends, min_size=1, max_size=2)),
     RequestCancel: st.builds(RequestCancel, _place_ids, st.sampled_from([1, 900, 60_000])),
     SignalWithStart: st.builds(

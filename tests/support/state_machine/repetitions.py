@@ -55,6 +55,8 @@ from raftq.protocol.commands import (
     Suspend,
     SuspendItem,
     Sweep,
+    TimedFailures,
+    TimedStep,
     WaitItem,
     WorkerLease,
 )
@@ -171,6 +173,18 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     RecordFailures: Story(
         _LEASED,
         RecordFailures(1, [FailedStep("ship", 1, "OSError", True)]),
+        [RecordFailures(1, [FailedStep("ship", 1, "OSError", False)])],
+        hears=Done(False, 0),
+    ),
+    TimedStep: Story(
+        _LEASED,
+        TimedStep(1, "refund", b"1", [], 2, b"", [], [(2, 20, 0)]),
+        [RecordFailures(1, [FailedStep("ship", 1, "OSError", False)])],
+        hears=Recorded(RecordedStep("refund", StepKind.VALUE, START_AT_MS, b"1", "", 2), False),
+    ),
+    TimedFailures: Story(
+        _LEASED,
+        TimedFailures(1, [FailedStep("ship", 1, "OSError", True)], durations=[(1, 20, 5)]),
         [RecordFailures(1, [FailedStep("ship", 1, "OSError", False)])],
         hears=Done(False, 0),
     ),

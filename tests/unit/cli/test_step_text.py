@@ -1,11 +1,12 @@
-"""The table of steps, for the records that an App's worker really writes."""
+"""The steps in a timeline, for the records that an App's worker really writes."""
 
 import asyncio
 import re
 from contextlib import suppress
 
 from raftq import App, current
-from raftq.cli.step_text import print_steps
+from raftq.cli.timeline_text import print_timeline
+from raftq.protocol.timeline_periods import build
 
 
 def test_tries_and_cancelled_steps_are_distinguished_from_other_failures(capsys):
@@ -34,7 +35,8 @@ def test_tries_and_cancelled_steps_are_distinguished_from_other_failures(capsys)
         testing.run_pending()
         testing.advance("1m")
         testing.run_pending()
-        print_steps(job.steps(), job.status().state)
+        timeline = build(job.status(), [], job.steps(), 0)
+        print_timeline(timeline, [], job.steps(), [], is_unfolded=False)
     assert re.findall(r"\w+ \(\w+\)", capsys.readouterr().out) == [
         "failed (retried)",
         "failed (replayed)",

@@ -213,7 +213,7 @@ def test_an_id_finds_its_task_and_not_those_that_mention_it(tmp_path, is_waiting
     stored = store.catch_up(recording).ask(search)
     store.db.close()
     machine = recording.machine if is_waiting else _holding(NewTask(task_id(1), mention))
-    page = answers._complete(machine, search, stored, Coverage(), 0)
+    page = answers._complete(machine, search, stored, Coverage(), 0, 0)
     assert [each.id for each in page.tasks] == [wanted]
 
 

@@ -48,6 +48,8 @@ checkpoint          wa    denied -         6:wait reserve   by_token  evicted wa
 suspend             wa    hidden -         6:wait free      by_tokens evicted waits
 record_step         wa    denied -         8:wait reserve   by_token  evicted waits adds
 record_failures     wa    hidden -         8:wait reserve   by_token  waits
+timed_step          wa    denied -         10:wait reserve   by_token  evicted waits adds
+timed_failures      wa    hidden -         10:wait reserve   by_token  waits
 start_waits         wa    hidden -         8:wait free      by_tokens evicted waits
 end_runs            wa    denied -         10:wait reserve   by_tokens evicted waits adds
 emit                wa    hidden -         10:wait reserve   by_tokens waits

@@ -6,7 +6,7 @@ from typing import Annotated, NamedTuple
 import typer
 from msgspec import structs
 
-from raftq.cli import history_text, output, step_text
+from raftq.cli import history_text, output, step_text, timeline_text, times
 from raftq.cli.options import Addresses, AsJson, Timeout, connected, option
 from raftq.cli.suggestions import explain_unknown, read_id
 from raftq.cli.task_text import call_fields, call_json, error_lines, task_fields, toned
@@ -14,9 +14,12 @@ from raftq.cli.terminal import Toned
 from raftq.cli.waiting import final_status
 from raftq.client import AsyncClient, Consistency, RaftqError, TaskStatus, UnknownTask
 from raftq.client.arguments.times import seconds
+from raftq.protocol import timeline_periods
 from raftq.protocol.errors import RequestError
-from raftq.protocol.history import ShownState, TaskReport
+from raftq.protocol.fields import TaskState
+from raftq.protocol.history import AttemptRecord, ShownState, TaskReport
 from raftq.protocol.steps import StepList
+from raftq.protocol.tracebacks import fold_traceback
 
 Id = Annotated[str, typer.Argument(metavar="TASK_ID", help="The task's id.")]
 Freshness = Annotated[Consistency, typer.Option(help="With stale, one node answers alone.")]
@@ -40,12 +43,18 @@ def show(
     all_logs: Annotated[
         bool, typer.Option("--all-logs", help="Show the log of every attempt, not only the last.")
     ] = False,
+    all_steps: Annotated[
+        bool, typer.Option("--all-steps", help="List every step and child, without folding.")
+    ] = False,
+    full_traceback: Annotated[
+        bool, typer.Option("--full-traceback", help="Show the frames of libraries too.")
+    ] = False,
     consistency: Freshness = Consistency.LINEARIZABLE,
     address: Addresses = "",
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Show a task's call, state, steps, result, errors and logs. `raftq status` is a shortcut.
+    """Show a task's call, state, timeline, children, result, errors and logs.
 
     A finished task is shown for as long as the history keeps it. With --wait, a debounced call
     that is replaced is followed to the call that runs in its place.
@@ -83,11 +92,18 @@ def show(
     details = connected(address, timeout, body)
     if no_arguments and details.report is not None:
         task = structs.replace(details.report.task, call="")
-        details = details._replace(report=structs.replace(details.report, task=task))
+        parent = details.report.started_by
+        report = structs.replace(
+            details.report,
+            task=task,
+            started_by=parent and structs.replace(parent, call=""),
+            children=[structs.replace(child, call="") for child in details.report.children],
+        )
+        details = details._replace(report=report)
     if as_json:
         output.print_json(_json(details))
     else:
-        _print(details, all_logs)
+        _print(details, all_logs=all_logs, all_steps=all_steps, full_traceback=full_traceback)
 
 
 def _json(details: _Details) -> dict[str, object]:
@@ -102,7 +118,7 @@ def _json(details: _Details) -> dict[str, object]:
     return fields | call_json(details.payload) | {"record": record}
 
 
-def _print(details: _Details, all_logs: bool) -> None:
+def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback: bool) -> None:
     status, payload, report, steps = details
     called = call_fields(payload)
     if status is not None:
@@ -117,12 +133,12 @@ def _print(details: _Details, all_logs: bool) -> None:
         if status and report.task.state in (ShownState.RETRYING, ShownState.FAILED):
             state = report.task.state
             fields["state"] = Toned(f"{status.state} ({state})", toned(state).tone)
-        fields |= history_text.relation_fields(report)
+        fields |= history_text.relation_fields(report) | _family_fields(report)
         newest = newest or next((x.error for x in reversed(report.attempts) if x.error), "")
     if "call" in called:
         fields.pop("name", None)
     if steps is not None and steps.wait is not None:
-        fields["state"] = "scheduled (suspended)"
+        fields["state"] = "waiting"  # An older node's status does not show the wait.
         fields.pop("not before", None)
         fields |= step_text.wait_fields(steps, steps.wait)
     if steps is not None:
@@ -131,19 +147,55 @@ def _print(details: _Details, all_logs: bool) -> None:
     if steps is not None and steps.divergence:
         fields["diverged"] = Toned(output.safe(steps.divergence), "warning")
     output.print_fields({"id": fields.pop("id"), **called, **fields})
+    _print_timeline(details, all_steps)
     if steps is not None:
-        step_text.print_steps(steps, None if status is None else status.state)
-    if report is not None and report.attempts:
-        print()
-        history_text.print_attempts(report.attempts, newest)
-    elif status is not None and status.history:
-        print("\nattempts that did not succeed")
-        history_text.print_attempts(status.history, newest)
+        step_text.print_advice_and_signals(steps, None if status is None else status.state)
     if newest:
-        print("\nthe last error", *error_lines(newest), sep="\n")
+        error = newest if full_traceback else fold_traceback(newest)
+        print("\nthe last error", *error_lines(error), sep="\n")
+        if error != newest:
+            print("\n--full-traceback shows all frames")
     if report is not None:
         history_text.print_logs(report.attempts, all_logs=all_logs)
         history_text.report_coverage(report.coverage)
+
+
+def _family_fields(report: TaskReport) -> dict[str, object]:
+    fields: dict[str, object] = {}
+    if (parent := report.started_by) is not None:
+        name = output.safe(parent.name or "the task")
+        fields["started by"] = f"{name} {parent.uuid} ({parent.state})"
+    if report.child_counts:
+        counts = report.child_counts.items()
+        fields["children"] = ", ".join(f"{count:,} {state}" for state, count in counts)
+    return fields
+
+
+def _print_timeline(details: _Details, all_steps: bool) -> None:
+    status, _, report, steps = details
+    if report is not None:
+        timeline, attempts = report.timeline, report.attempts
+    else:
+        assert status is not None
+        timeline, attempts = None, [AttemptRecord(*structs.astuple(x)) for x in status.history]
+        if status.worker and status.leased_at_ms and not status.finished_at_ms:
+            lease = (status.worker, status.leased_at_ms, None)
+            attempts.append(AttemptRecord(status.attempts, *lease, "running"))
+    if timeline is None:  # Older nodes return the records, but no timeline.
+        status = status or _status_of(details)
+        timeline = timeline_periods.build(status, attempts, steps, times.now_ms())
+    children = report.children if report else []
+    timeline_text.print_timeline(timeline, attempts, steps, children, is_unfolded=all_steps)
+
+
+def _status_of(details: _Details) -> TaskStatus:
+    """Return what a timeline needs of the status of a task that has left memory."""
+    assert details.report is not None
+    task = details.report.task
+    state = TaskState.DONE if task.state is ShownState.FAILED else TaskState(task.state)
+    counts = (0, 0, 0, task.attempts, 0)
+    moments = (timeline_periods.UNKNOWN_TIME, task.enqueued_at_ms, task.finished_at_ms)
+    return TaskStatus(task.id, task.queue, state, *counts, None, None, [], *moments)
 
 
 status = show  # The released name, in `raftq.cli.control.status`.

@@ -1,4 +1,4 @@
-"""`raftq workflow`: list the sets of tasks that dependencies connect, and show their states."""
+"""`raftq workflow`: list the sets of tasks that depend on or have started each other."""
 
 from typing import Annotated, Final
 
@@ -47,7 +47,7 @@ def list_all(
                 workflow.uuid,
                 output.safe(workflow.name or ""),
                 f"{times.span(now - workflow.created_at_ms)} ago",
-                ", ".join(f"{count:,} {state}" for state, count in workflow.counts.items()),
+                ", ".join(f"{count:,} {state}" for state, count in workflow.shown_counts.items()),
             )
             for workflow in listing.workflows
         ]
@@ -87,12 +87,13 @@ def show(
             task.uuid,
             output.safe(task.name or ""),
             task.queue,
-            toned(task.state or "unknown"),
+            toned(task.shown_state or "unknown"),
+            numbers.get(task.started_by or 0),
             _parents([str(numbers.get(parent, "?")) for parent in task.parents]),
         )
         for task in workflow.tasks
     ]
-    columns = ("#", "task", "name", "queue", "state", "after")
+    columns = ("#", "task", "name", "queue", "state", "started by", "after")
     output.print_table(columns, rows, drop=("queue",), shorten=("name", "queue"), cut_last=True)
     if workflow.has_more:
         output.notify(f"only the first {len(workflow.tasks):,} tasks are shown")

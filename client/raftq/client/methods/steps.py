@@ -17,12 +17,14 @@ from raftq.protocol.commands import (
     StartWaits,
     Suspend,
     SuspendItem,
+    TimedFailures,
+    TimedStep,
     WaitItem,
 )
 from raftq.protocol.fields import Consistency
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Done, Enqueued, EnqueuedTask, Settled, SettledTask
-from raftq.protocol.steps import FailedStep, Recorded, StepList, StepsCall
+from raftq.protocol.steps import FailedStep, Recorded, StepDuration, StepList, StepsCall
 
 
 class StepMethods(ClientBase):
@@ -36,6 +38,7 @@ class StepMethods(ClientBase):
         position: int = 0,
         note: bytes = b"",
         failures: Sequence[FailedStep] = (),
+        durations: Sequence[StepDuration] = (),
         timeout: Duration | None = None,
     ) -> Recorded:
         """Record a step of a leased task, and enqueue its children atomically with it.
@@ -53,13 +56,19 @@ class StepMethods(ClientBase):
             note: Up to 32 KiB for a later replay, which are never displayed. Empty by default.
             failures: Failures to record atomically with the step, as `record_failures` does. They
                 are also recorded if the step exists. None by default.
+            durations: For the timeline, the position of the step and of each failure, how many
+                milliseconds its function ran, and how many have passed since. Use it only if the
+                lease has `keeps_feeds` set. None by default.
 
         Raises:
             LeaseLost: The lease has ended, or the task was cancelled.
             InvalidRequest, PayloadTooLarge: The task has too many steps, or they are too large.
         """
         call: Checkpoint
-        if position or note or failures:
+        if durations:
+            fields = (token, name, value, list(children), position, note, list(failures))
+            call = TimedStep(*fields, list(durations))
+        elif position or note or failures:
             call = RecordStep(token, name, value, list(children), position, note, list(failures))
         else:
             call = Checkpoint(token, name, value, list(children))
@@ -72,6 +81,7 @@ class StepMethods(ClientBase):
         *,
         escaped_wait: str | None = None,
         divergence: str | None = None,
+        durations: Sequence[StepDuration] = (),
         timeout: Duration | None = None,
     ) -> None:
         """Record failed steps of a leased task whose lease has `keeps_failures` set.
@@ -87,12 +97,14 @@ class StepMethods(ClientBase):
                 this is its last step, a retry starts the wait again. None by default.
             divergence: How the replay differed from the recorded steps, in up to 1,000 characters.
                 By default an earlier text is kept.
+            durations: The same as for `checkpoint`.
 
         Raises:
             LeaseLost: The lease has ended, or the task was cancelled.
             InvalidRequest, PayloadTooLarge: The task has too many failures, or they are too large.
         """
-        call = RecordFailures(token, list(failures), escaped_wait, divergence)
+        fields = (token, list(failures), escaped_wait, divergence)
+        call = TimedFailures(*fields, list(durations)) if durations else RecordFailures(*fields)
         await self._call(call, Done, timeout)
 
     async def suspend_many(

@@ -7,7 +7,7 @@ from uuid import UUID
 
 from google_crc32c import value as crc32c
 
-from raftq.core.commands import control, feeds, readiness, settle, task_end, waits
+from raftq.core.commands import control, feeds, readiness, settle, task_end, timeline, waits
 from raftq.core.commands.durable_rules import ALL_FULL, changing, is_being_checked
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_of
@@ -71,6 +71,7 @@ def _again(table: Table, item: AgainItem) -> SettledTask:
         return SettledTask(None, rejection.code, rejection.message)
     table.work += 30
     table.tasks.names.count_attempt(task, table.wall_now_ms, has_failed=False)
+    timeline.note_lease(table, task, "again")
     settle.release(table, task, SettledBy.REQUEUE)
     if task.durable is not None:
         task_end.release_steps(table, task, old)
@@ -82,8 +83,10 @@ def _again(table: Table, item: AgainItem) -> SettledTask:
     table.mix(task.sequence, new.restarts, crc32c(item.payload))
     readiness.place(table, task)
     if item.follow_ups:
+        before = table.last_sequence
         enqueued = enqueue_parts(table, item.follow_ups, passes_quotas=True)
         assert isinstance(enqueued, Enqueued), "validated follow-ups were rejected"
+        timeline.note_children(table, task, before)
     return settle.answer(table, task, item.token, SettledBy.REQUEUE)
 
 

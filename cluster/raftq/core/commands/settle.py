@@ -5,7 +5,7 @@ from typing import Final
 
 from google_crc32c import value as crc32c
 
-from raftq.core.commands import debounce, readiness, task_end
+from raftq.core.commands import debounce, readiness, task_end, timeline
 from raftq.core.commands.enqueue import enqueue_parts
 from raftq.core.commands.enqueue_plan import rejection_code
 from raftq.core.queues.ready_queue import ReadyQueue
@@ -97,14 +97,18 @@ def _ack(table: Table, item: AckItem) -> SettledTask:
         if item.follow_ups and (code := rejection_code(table, item.follow_ups, task)):
             return SettledTask(None, code)
         table.tasks.names.count_attempt(task, table.wall_now_ms, has_failed=False)
+        if task.ready_at_ms:  # It was blocked or dead, which its outcome does not show.
+            timeline.note_lease(table, task, "done")
         lease = release(table, task, SettledBy.ACK)
         task.result = item.result
         table.mix(result_number(item.result))
         signals = () if task.durable is None else task.durable.signals
         task_end.end(table, task, DONE, lease)
         if item.follow_ups:
+            before = table.last_sequence
             enqueued = enqueue_parts(table, item.follow_ups, passes_quotas=True)
             assert isinstance(enqueued, Enqueued), "validated follow-ups were rejected"
+            timeline.note_children(table, task, before)
         if signals and table.entry_version >= ENTRY_VERSION_8:
             return SettledTask(DONE, unread_signals=tuple([each.name for each in signals]))
         return ACKED
@@ -128,6 +132,8 @@ def _finish_run(table: Table, items: Sequence[AckItem], begin: int) -> int:
             break
         if item.follow_ups or task.durable is not None or (task.queue != queue_name and tasks):
             break
+        if task.ready_at_ms:
+            timeline.note_lease(table, task, "done")
         queue_name = task.queue
         if task.label.name is not None:
             table.tasks.names.count_attempt(task, now_ms, has_failed=False)
@@ -207,7 +213,10 @@ def requeue(table: Table, item: RequeueItem) -> SettledTask:
     task = task_of(table, item.token)
     if task is None or task.state is not LEASED:
         return answer_retry(table, task, item.token, SettledBy.REQUEUE)
-    release(table, task, SettledBy.REQUEUE)
+    lease = release(table, task, SettledBy.REQUEUE)
+    is_long = table.wall_now_ms - lease.granted_at_ms >= limits.TIMELINE_REQUEUE_MS_MIN
+    if is_long or item.delay_ms or task.durable is not None:
+        timeline.note_run(table, task, lease.granted_at_ms, lease.worker, "requeued")
     if item.delay_ms:
         if debounce.replace_if_superseded(table, task):
             return answer(table, task, item.token, SettledBy.REQUEUE)

@@ -6,7 +6,7 @@ from typing import TypeAlias
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import child_outcomes
+from raftq.core.commands import child_outcomes, timeline
 from raftq.core.commands.durable_rules import (
     ALL_FULL,
     NO_STEPS,
@@ -21,7 +21,7 @@ from raftq.core.state.table import Table
 from raftq.core.tasks.durable import ITEM_BYTES, Durable, bytes_of, failure_bytes
 from raftq.core.tasks.task import CANCELLED, LEASED, TaskRecord
 from raftq.protocol import limits
-from raftq.protocol.commands import Checkpoint, RecordFailures, RecordStep
+from raftq.protocol.commands import Checkpoint, RecordFailures, RecordStep, TimedFailures, TimedStep
 from raftq.protocol.errors import InvalidRequest, LeaseLost, TaskCancelled
 from raftq.protocol.replies import Done, Enqueued, Rejected
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepKind
@@ -58,17 +58,23 @@ def checkpoint(table: Table, command: Checkpoint) -> Recorded | Rejected:
         table.add_step(task, step)
         table.durable.size_bytes += ITEM_BYTES + step_bytes + len(note)
         task.failures = task.crashes = 0
+        if type(command) is TimedStep:
+            timeline.note_steps(table, task, command.durations, (position,))
         return Recorded(step, True)
     if children and (rejection := rejection_of(table, command.follow_ups)):
         return rejection
+    if type(command) is TimedStep:
+        timeline.note_steps(table, task, command.durations, {position, *changes})
     with changing(table, task) as durable:
         if changes:
             _store_failures(table, task, durable, changes)
         table.add_step(task, step)
         task.failures = task.crashes = 0  # Each step has its own attempts.
         if children:
+            before = table.last_sequence
             enqueued = enqueue_parts(table, command.follow_ups, passes_quotas=True)
             assert isinstance(enqueued, Enqueued), "validated children were rejected"
+            timeline.note_children(table, task, before, command.name)
             child_outcomes.watch(table, task, durable, [each.id for each in enqueued.tasks])
     return Recorded(step, True)
 
@@ -82,6 +88,8 @@ def record_failures(table: Table, command: RecordFailures) -> Done | Rejected:
     changes = _failure_changes(table, known, command.failures)
     if rejection := _record_failures(table, task, changes):
         return rejection
+    if type(command) is TimedFailures:
+        timeline.note_steps(table, task, command.durations, changes)
     escaped_wait = command.escaped_wait or known.escaped_wait
     divergence = known.divergence if command.divergence is None else command.divergence
     if (escaped_wait, divergence) == (known.escaped_wait, known.divergence):

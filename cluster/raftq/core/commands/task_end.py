@@ -5,9 +5,9 @@ from typing import Final
 
 from google_crc32c import value as crc32c
 
-from raftq.core.commands import feeds, readiness
+from raftq.core.commands import feeds, readiness, timeline
 from raftq.core.queues.ready_queue import ReadyQueue
-from raftq.core.state.history_events import AttemptEnded, StepsDropped
+from raftq.core.state.history_events import AttemptEnded, StepsDropped, Timed
 from raftq.core.state.table import Table
 from raftq.core.tasks.durable import Durable
 from raftq.core.tasks.packed_outcomes import OUTCOMES_PER_BLOCK
@@ -32,6 +32,7 @@ from raftq.protocol.commands import WAITING
 from raftq.protocol.fields import FINISHED_STATES, OnParentFailure, TaskState
 from raftq.protocol.replies import Attempt
 from raftq.protocol.steps import StepKind
+from raftq.protocol.timeline import Died
 from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_8, ENTRY_VERSION_WITH_IDEMPOTENCY
 
 _WAIT_ERRORS: Final = {StepKind.TIMEOUT: "WaitTimeout", StepKind.TASKS: "TaskFailed"}
@@ -64,6 +65,8 @@ def end(table: Table, task: TaskRecord, state: TaskState, acked: LeaseRecord | N
     task.finished_at_ms, task.ready_at_ms = table.wall_now_ms, 0
     if state is not DEAD and not is_resumable(task):  # Those keep their payloads and stay live.
         _drop_contents(table, task, acked)
+    elif state is DEAD:
+        table.history_events.append(Timed(task, Died(table.wall_now_ms)))
     if task.extras is not None:
         _end_extras(table, task, task.extras, state)
     if task.lease is None:
@@ -163,6 +166,7 @@ def note_attempt(table: Table, task: TaskRecord, lease: LeaseRecord, how: str, e
     table.history_events.append(
         AttemptEnded(task, task.queue, task.token, attempt, due_since_ms(task))
     )
+    timeline.note_run(table, task, lease.granted_at_ms, lease.worker, how)
     history = [*(task.history or ()), attempt]
     task.history = history[-limits.ERRORS_KEPT_PER_TASK :]
     table.mix(crc32c(error.encode()))

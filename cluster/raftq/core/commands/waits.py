@@ -5,7 +5,7 @@ from typing import Final
 from google_crc32c import value as crc32c
 from msgspec import structs
 
-from raftq.core.commands import child_outcomes, readiness, settle
+from raftq.core.commands import child_outcomes, readiness, settle, timeline
 from raftq.core.commands.durable_rules import (
     ALL_FULL,
     NO_STEPS,
@@ -50,6 +50,10 @@ def suspend(table: Table, item: SuspendItem) -> SettledTask:
     has_new_rules = table.entry_version >= ENTRY_VERSION_8
     if is_new and has_new_rules and (deadlock := deadlock_of(table, task, item)):
         return SettledTask(None, Conflict.code, deadlock)
+    if is_new:
+        timeline.note_suspension(table, task, item)
+    else:
+        timeline.note_lease(table, task, "requeued")
     settle.release(table, task, SettledBy.REQUEUE)
     if is_new:
         _start_wait(table, task, item)

@@ -11,6 +11,7 @@ from raftq.core.tasks.task import LeaseRecord, TaskRecord
 from raftq.protocol.feeds import LatestValue
 from raftq.protocol.history import Erase, ReportAttempts
 from raftq.protocol.replies import Attempt
+from raftq.protocol.timeline import TimelineEvent
 
 Finished: TypeAlias = tuple[TaskRecord, LeaseRecord | None, int]
 """A task that is done, cancelled or expired, the lease that acked it, and its payload's size."""
@@ -31,6 +32,19 @@ class Linked(NamedTuple):
 
     task: TaskRecord
     parents: list[TaskRecord]
+
+
+class Started(NamedTuple):
+    """New tasks that a task has enqueued with a step, or without one as its follow-ups."""
+
+    task: TaskRecord
+    step: str
+    children: list[TaskRecord]
+
+
+class Timed(NamedTuple):
+    task: TaskRecord
+    event: TimelineEvent
 
 
 class Ticked(NamedTuple):
@@ -69,6 +83,8 @@ HistoryEvent: TypeAlias = (
     | StepsDropped
     | FeedEnded
     | Linked
+    | Started
+    | Timed
     | Ticked
     | ResultWritten
     | ResultsRemoved

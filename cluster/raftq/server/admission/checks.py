@@ -24,6 +24,7 @@ from raftq.protocol.commands import (
     SignalWithStart,
     StepCommand,
     Sweep,
+    TimedStep,
     follow_ups_of,
     new_tasks,
 )
@@ -51,6 +52,7 @@ from raftq.protocol.versions import (
     ENTRY_VERSION,
     ENTRY_VERSION_6,
     ENTRY_VERSION_8,
+    ENTRY_VERSION_10,
     ENTRY_VERSION_WITH_TOPICS,
 )
 from raftq.server.schedules import first_tick
@@ -102,6 +104,8 @@ def admit(
         )
         return command
     if type(command) is RecordStep and version >= ENTRY_VERSION_8 and not command.follow_ups:
+        return command
+    if type(command) is TimedStep and version >= ENTRY_VERSION_10 and not command.follow_ups:
         return command
     if version < ENTRY_VERSION:
         command = _for_version(command, version)

@@ -30,6 +30,7 @@ from raftq.protocol.commands import (
     SignalWithStart,
     StartWaits,
     Suspend,
+    TimedStep,
     new_tasks,
 )
 from raftq.protocol.errors import (
@@ -62,7 +63,7 @@ _ByIds: TypeAlias = Cancel | RequestCancel | Confirm | Edit
 _RECALL_SECONDS: Final = limits.RECALL_MS / 2_000
 """A recall must end well before the first tasks that it holds are released."""
 _WITH_PARENTS: Final = frozenset(
-    {Enqueue, EnqueueParts, SignalWithStart, Publish, Checkpoint, RecordStep}
+    {Enqueue, EnqueueParts, SignalWithStart, Publish, Checkpoint, RecordStep, TimedStep}
 )
 _WITH_IDS: Final = (
     calls_with(Routing.TASK, Routing.TASKS) | _WITH_PARENTS | {Ack, EndRuns, Suspend, StartWaits}

@@ -51,7 +51,7 @@ from raftq.protocol.history import (
 )
 from raftq.protocol.statistics import Period
 from raftq.protocol.steps import StepList
-from raftq.server.history import in_memory
+from raftq.server.history import in_memory, timelines
 from raftq.server.history.link import HistoryUnavailable
 from raftq.server.history.local import SWITCHED_OFF, History
 from raftq.server.history.lookups import Lookups
@@ -101,7 +101,9 @@ class Answers:
         recorded_until_ms = 0 if failure or coverage.gaps else now_ms
         try:
             reply: HistoryReply = await self._reads.run(
-                lambda machine: _complete(machine, call, stored, coverage, recorded_until_ms)
+                lambda machine: _complete(
+                    machine, call, stored, coverage, recorded_until_ms, self._replica.wall_ms
+                )
             )
         except UnknownTask:
             if not isinstance(call, RecordCall):
@@ -124,14 +126,15 @@ class Answers:
         coverage = self._history.coverage(is_current=is_current, failure=failure)
         record = stored or _empty_answer(call, 0)
         report: TaskReport = await self._reads.run(
-            lambda machine: _report(machine, call, record, coverage)
+            lambda machine: _report(machine, call, record, coverage, self._replica.wall_ms)
         )
         return report
 
 
 def answer_from_memory(machine: Machine, call: HistoryRead, coverage: Coverage) -> HistoryReply:
     """Answer a read without any history."""
-    return _complete(machine, call, _empty_answer(call, machine.wall_now_ms), coverage, 0)
+    now_ms = machine.wall_now_ms
+    return _complete(machine, call, _empty_answer(call, now_ms), coverage, 0, now_ms)
 
 
 def _empty_answer(call: HistoryRead, now_ms: int) -> Any:
@@ -164,7 +167,12 @@ def _empty_answer(call: HistoryRead, now_ms: int) -> Any:
 
 
 def _complete(
-    machine: Machine, call: HistoryRead, stored: Any, coverage: Coverage, recorded_until_ms: int
+    machine: Machine,
+    call: HistoryRead,
+    stored: Any,
+    coverage: Coverage,
+    recorded_until_ms: int,
+    now_ms: int,
 ) -> HistoryReply:
     """Add what only the state machine knows to the history's answer."""
     reply: Any = stored
@@ -177,7 +185,7 @@ def _complete(
             stored, live = in_memory.narrowed_to_id(call, stored, live)
             reply = _merged(stored, live, call.count_max)
         case RecordCall():
-            return _report(machine, call, stored, coverage)
+            return _report(machine, call, stored, coverage, now_ms)
         case WorkflowsCall():
             reply = _with_live_counts(machine, stored)
         case WorkflowCall():
@@ -214,7 +222,7 @@ def _merged(stored: SearchPage, live: SearchPage, count_max: int) -> SearchPage:
 
 
 def _report(
-    machine: Machine, call: RecordCall, stored: StoredRecord, coverage: Coverage
+    machine: Machine, call: RecordCall, stored: StoredRecord, coverage: Coverage, now_ms: int
 ) -> TaskReport:
     task, status, attempts = stored.task, stored.status, stored.attempts
     live = machine.record_of(call.task_id)
@@ -241,10 +249,11 @@ def _report(
         steps = StepList(
             task.id, status.steps, failures=status.failed_steps, divergence=status.divergence
         )
-    return TaskReport(
+    report = TaskReport(
         *(task, status.result, status.is_call, attempts, stored.workflow, stored.schedule),
         *(coverage, steps, status.is_resumable, status.replaced_by),
     )
+    return timelines.with_timeline(machine, report, status, stored, call.scope, now_ms)
 
 
 def _without_notes(steps: StepList) -> StepList:

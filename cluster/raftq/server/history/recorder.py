@@ -22,6 +22,7 @@ from raftq.protocol.errors import CorruptRecord
 from raftq.protocol.feeds import Emitted
 from raftq.protocol.history import Erase, ReportAttempts
 from raftq.protocol.steps import SECRET_VALUE_PREFIX, FailedStep, RecordedStep
+from raftq.protocol.timeline import ChildrenStarted, TimelineEvent
 from raftq.protocol.wire.summaries import CallSummary, size_summary, summary_of
 from raftq.server.history.link import HistoryLink
 
@@ -142,7 +143,8 @@ class _EntryReader:
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._changes: list[Change] = []
-        self._members: set[int] = set()
+        self._members: dict[int, list[int]] = {}
+        self._timelines: dict[int, messages.TimelineEvents] = {}
         self._durable: dict[int, Durable] = {}
         self._feeds: dict[int, events.FeedEnded] = {}
         self._causes: dict[int, TaskRecord] = {}
@@ -188,6 +190,10 @@ class _EntryReader:
                         self._add_member(parent, [])
                 self._add_member(task, [parent.sequence for parent in parents])
                 self._count_work(len(parents))
+            case events.Timed(task, timed) if is_recorded(task.queue):
+                self._add_to_timeline(task, timed)
+            case events.Started(task, step, children) if is_recorded(task.queue):
+                self._add_children(task, step, [x for x in children if is_recorded(x.queue)])
             case events.Ticked(schedule, tick_at_ms, task) if is_recorded(task.queue):
                 add(messages.Tick(task.sequence, task.id, task.queue, schedule, tick_at_ms))
             case events.StepsDropped(task, durable):
@@ -203,9 +209,25 @@ class _EntryReader:
             case _:
                 pass
 
+    def _add_to_timeline(self, task: TaskRecord, event: TimelineEvent) -> None:
+        if (change := self._timelines.get(task.sequence)) is None:
+            change = messages.TimelineEvents(task.id, task.sequence, task.queue, [])
+            self._timelines[task.sequence] = change
+            self._changes.append(change)
+        change.events.append(event)
+
+    def _add_children(self, task: TaskRecord, step: str, children: list[TaskRecord]) -> None:
+        if not children:
+            return
+        self._add_to_timeline(task, ChildrenStarted(step, [child.sequence for child in children]))
+        self._add_member(task, [])
+        for child in children:  # A child with dependencies is added again, with one more link.
+            self._add_member(child, [-task.sequence, *self._members.pop(child.sequence, [])])
+            self._count_work(2)
+
     def _add_member(self, task: TaskRecord, parents: list[int]) -> None:
         if task.sequence not in self._members:
-            self._members.add(task.sequence)
+            self._members[task.sequence] = parents
             state = str(task.state) if is_final(task) else ""
             name, enqueued_at_ms = task.label.name, task.enqueued_at_ms
             self._changes.append(

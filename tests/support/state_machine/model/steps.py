@@ -16,6 +16,8 @@ from raftq.protocol.commands import (
     StartWaits,
     Suspend,
     SuspendItem,
+    TimedFailures,
+    TimedStep,
     WaitItem,
 )
 from raftq.protocol.replies import Done, Rejected, Settled, SettledTask
@@ -270,6 +272,8 @@ RULES = {
     Checkpoint: lambda world, command: checkpoint(world, RecordStep(*astuple(command))),
     RecordStep: checkpoint,
     RecordFailures: record_failures,
+    TimedStep: checkpoint,
+    TimedFailures: record_failures,
     Suspend: _suspend_all,
     StartWaits: _suspend_all,
     Signal: signal,

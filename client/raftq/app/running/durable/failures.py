@@ -7,6 +7,7 @@ retry runs its step again.
 
 import asyncio
 import threading
+import time
 from collections.abc import Sequence
 from contextvars import Context
 from dataclasses import dataclass
@@ -55,6 +56,8 @@ class Failures:
         self.received: Final[list[StepFailure]] = []
         """The held and the recorded failures, in the order in which the task received them."""
         self.received_count = 0
+        self.periods: Final[dict[int, tuple[float, float]]] = {}
+        """By position, when the new failures of this run began and ended."""
         self.contexts: Final = _ExceptionContexts()
 
     def hold(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
@@ -112,6 +115,8 @@ class Failures:
                 note = structs.replace(note, exception=exception, children=None)
             text = shortened(prefix + self._secrets.text(text))
             stored = FailedStep(operation.name, position, text, True, notes.encode(note))
+            if operation.began_at:
+                self.periods[position] = operation.began_at, operation.ended_at or time.monotonic()
             self._count += 1
             self._bytes += _bytes_of(stored)
             return stored
@@ -143,6 +148,7 @@ class Failures:
         for failure in failures:
             self._held.remove(failure)
             self.received.remove(failure)
+            self.periods.pop(failure.stored.position, None)
             self._count -= 1
             self._bytes -= _bytes_of(failure.stored)
 

@@ -36,7 +36,7 @@ from raftq.protocol.commands import AgainItem, CancelledItem, SuspendItem
 from raftq.protocol.errors import Conflict, InvalidRequest, LeaseLost, RequestError, UnknownTask
 from raftq.protocol.fields import TASK_NAME_PATTERN
 from raftq.protocol.options import NewTask
-from raftq.protocol.steps import FailedStep, RecordedStep, StepList
+from raftq.protocol.steps import FailedStep, RecordedStep, StepDuration, StepList
 
 T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
@@ -384,6 +384,7 @@ class StepJournal:
         self, driver: StepDriver, step: DurableOperation, value: bytes
     ) -> RecordedStep:
         """Record a step with its follow-ups and its earlier failures. The first value is kept."""
+        ended_at = time.monotonic()
         _check_size(step, value, self.value_bytes_max)
         codec, stored, follow_ups = self.codec, value, step.follow_ups
         if codec is not None:
@@ -397,6 +398,8 @@ class StepJournal:
             driver.turns.line_up(step)
         held = self.failures.held_before(step) if step.seen_failures and self.keeps_failures else []
         note = notes.encode(step.note) if self.keeps_failures else b""
+        periods = self._periods_of([failure.stored for failure in held]) if held else {}
+        periods[step.position] = step.began_at or ended_at, ended_at
         reply = await self._send(
             driver,
             f"step {step.name!r}",
@@ -408,6 +411,7 @@ class StepJournal:
                 position=step.position if self.keeps_failures else 0,
                 note=note if codec is None else codec.note_for(stored, note),
                 failures=[failure.stored for failure in held] if held else (),
+                durations=self._durations(periods),
             ),
         )
         if held:
@@ -448,7 +452,11 @@ class StepJournal:
             driver,
             "the failure of a step",
             lambda client: client.record_failures(
-                self.token, failures, escaped_wait=escaped_wait, divergence=divergence
+                self.token,
+                failures,
+                escaped_wait=escaped_wait,
+                divergence=divergence,
+                durations=self._durations(self._periods_of(failures)),
             ),
         )
         self.failures.note_recorded(held)
@@ -457,6 +465,20 @@ class StepJournal:
                 self._unsent.remove(failure)
         self._reported_divergence = divergence or self._reported_divergence
         return True
+
+    def _periods_of(self, failures: Sequence[FailedStep]) -> dict[int, tuple[float, float]]:
+        periods = self.failures.periods
+        return {x.position: period for x in failures if (period := periods.get(x.position))}
+
+    def _durations(self, periods: dict[int, tuple[float, float]]) -> list[StepDuration]:
+        """Return times that are relative to now, because the cluster has another clock."""
+        if not self._keeps_feeds:  # Durations came with the same entry version.
+            return []
+        now = time.monotonic()
+        return [
+            (position, round(1_000 * (ended_at - began_at)), round(1_000 * (now - ended_at)))
+            for position, (began_at, ended_at) in periods.items()
+        ]
 
     async def _send(self, driver: StepDriver, what: str, request: Request[T]) -> T:
         if self.feed is not None:  # A replay relies on the items before a record being written.

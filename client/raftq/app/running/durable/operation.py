@@ -39,6 +39,9 @@ class DurableOperation(Struct, eq=False):
     """If it was cancelled, whether a timer or I/O did that, rather than another outcome."""
     is_running: bool = False
     """Whether it is a step or a spawn that has begun."""
+    began_at: float = 0.0
+    ended_at: float = 0.0
+    """When a new operation ran, by `time.monotonic`. Each is 0 until it is known."""
     follow_ups: list[tuple[str, NewTask]] = []
     """The tasks to enqueue when it is recorded."""
     settle: "Callable[[DurableOperation], Awaitable[None]] | None" = None

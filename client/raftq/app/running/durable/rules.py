@@ -6,6 +6,7 @@ failures that the task has seen, and only then lets the new operation begin.
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Final, NoReturn, TypeAlias, TypeVar
@@ -239,10 +240,12 @@ async def _perform(
     if operation.seen_failures or journal.has_unsent:
         await record_seen_failures(journal, driver, operation)
     journal.last_step = None
+    operation.began_at = time.monotonic()
     try:
         outcome = await perform(operation)
     except Exception as error:
         outcome = error
+    operation.ended_at = time.monotonic()
     operation.is_running = False
     if isinstance(outcome, RecordedStep):
         operation.new_step = outcome

@@ -1,0 +1,49 @@
+"""Reports the events of a task's timeline to the history. The replicated state does not change."""
+
+from collections.abc import Collection, Sequence
+
+from raftq.core.state.history_events import Started, Timed
+from raftq.core.state.table import Table
+from raftq.core.tasks.task import TaskRecord
+from raftq.protocol.commands import WaitItem
+from raftq.protocol.steps import StepDuration
+from raftq.protocol.timeline import RunEnded, StepRan
+
+
+def note_run(
+    table: Table, task: TaskRecord, began_at_ms: int, worker: str, end: str, wait: str = ""
+) -> None:
+    """Report a lease that ends. Call this before the task's start time changes."""
+    due_at_ms, now_ms = task.not_before_at_ms, table.wall_now_ms
+    ready_at_ms = max(due_at_ms, task.ready_at_ms)
+    run = RunEnded(due_at_ms, ready_at_ms, began_at_ms, now_ms, worker, end, wait)
+    table.history_events.append(Timed(task, run))
+
+
+def note_lease(table: Table, task: TaskRecord, end: str, wait: str = "") -> None:
+    """Like `note_run`, for the lease that the task still has."""
+    assert task.lease is not None
+    note_run(table, task, task.lease.granted_at_ms, task.lease.worker, end, wait)
+
+
+def note_suspension(table: Table, task: TaskRecord, item: WaitItem) -> None:
+    kind = "signal" if item.signals else "join" if item.tasks else "sleep"
+    note_lease(table, task, "backoff" if item.is_backoff else kind, item.name)
+
+
+def note_steps(
+    table: Table, task: TaskRecord, times: Sequence[StepDuration], new_positions: Collection[int]
+) -> None:
+    """Report when the steps ran that a command has recorded. Its retry reports nothing."""
+    now_ms = table.wall_now_ms
+    for position, run_ms, age_ms in times:
+        if position in new_positions:
+            ran = StepRan(position, now_ms, now_ms - age_ms - run_ms, now_ms - age_ms)
+            table.history_events.append(Timed(task, ran))
+
+
+def note_children(table: Table, task: TaskRecord, after: int, step: str = "") -> None:
+    """Report that a task has started all tasks above the sequence number `after`."""
+    children = [table.tasks.get(sequence) for sequence in range(after + 1, table.last_sequence + 1)]
+    if children:
+        table.history_events.append(Started(task, step, children))

@@ -1,0 +1,100 @@
+"""Stores the events of timelines, and reads them with a task's children and its parent.
+
+A row has the events that one log entry added to one task. The children and their parent are also
+members of a workflow, whose rows supply their names and states.
+"""
+
+import sqlite3
+from typing import Any, Final
+
+import msgspec
+from msgspec import structs
+
+from raftq.history.database import scope_condition
+from raftq.history.messages import StoredRecord, TimelineEvents, encode
+from raftq.history.workflows import decode_parents, starter_among
+from raftq.protocol import limits
+from raftq.protocol.history import RecordCall
+from raftq.protocol.timeline import ChildrenStarted, Relative, RunEnded, TimelineEvent
+
+decode_events: Final = msgspec.msgpack.Decoder(list[TimelineEvent]).decode
+INSERT_ROW: Final = "INSERT OR IGNORE INTO timelines VALUES (?, ?, ?, ?, ?, ?)"
+
+
+def _begins_round(event: TimelineEvent) -> bool:
+    return isinstance(event, RunEnded) and event.end == "again"
+
+
+def add(db: sqlite3.Connection, change: TimelineEvents, index: int, at_ms: int) -> None:
+    """Add a row. A new round replaces the earlier rows, so that an endless task stays small."""
+    key = (change.task_id, change.sequence)
+    if any(map(_begins_round, change.events)):
+        db.execute("DELETE FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ?", (*key, index))
+    db.execute(INSERT_ROW, (*key, change.queue, index, at_ms, encode(change.events)))
+
+
+def with_timeline(db: sqlite3.Connection, call: RecordCall, record: StoredRecord) -> StoredRecord:
+    """Add the events and the visible relatives of the newest task that has had an id."""
+    (sequence,) = db.execute(
+        "SELECT max(sequence) FROM (SELECT max(sequence) AS sequence FROM timelines WHERE id = ?1 "
+        "UNION ALL SELECT max(sequence) FROM members WHERE id = ?1)",
+        (call.task_id,),
+    ).fetchone()
+    if sequence is None:
+        return record
+    events, spawns, is_cut = _events(db, call.task_id, sequence)
+    children: list[Relative] = []
+    for spawn in spawns:
+        sequences = spawn.sequences[: limits.CHILDREN_COUNTED_MAX - len(children)]
+        is_cut = is_cut or len(sequences) < len(spawn.sequences)
+        children += _relatives(db, sequences, call.scope, spawn.step)
+    row = db.execute("SELECT parents FROM members WHERE sequence = ?", (sequence,)).fetchone()
+    starter = row and starter_among(decode_parents(row[0]))
+    parents = _relatives(db, [starter], call.scope) if starter else []
+    return structs.replace(
+        record,
+        timeline_sequence=sequence,
+        events=events,
+        children=children,
+        started_by=parents[0] if parents else None,
+        is_cut=is_cut,
+    )
+
+
+def _events(
+    db: sqlite3.Connection, task_id: bytes, sequence: int
+) -> tuple[list[TimelineEvent], list[ChildrenStarted], bool]:
+    """Return the newest events of the current round, its spawns, and whether any are missing."""
+    events: list[TimelineEvent] = []
+    spawns: list[ChildrenStarted] = []
+    is_cut = False
+    for (stored,) in db.execute(
+        "SELECT events FROM timelines WHERE (id, sequence) = (?, ?) ORDER BY idx DESC",
+        (task_id, sequence),
+    ):
+        row = decode_events(stored)
+        for event in reversed(row):
+            if isinstance(event, ChildrenStarted):
+                spawns.append(event)
+            elif len(events) < limits.TIMELINE_EVENTS_MAX or _begins_round(event):
+                events.append(event)
+            else:
+                is_cut = True
+            if _begins_round(event):  # A peer may have supplied rows of earlier rounds.
+                return events[::-1], spawns[::-1], is_cut
+    return events[::-1], spawns[::-1], is_cut
+
+
+def _relatives(
+    db: sqlite3.Connection, sequences: list[int], scope: list[str], step: str = ""
+) -> list[Relative]:
+    """Return members of workflows. The state is empty if only the state machine can know it."""
+    condition, queues = scope_condition(scope)
+    rows: list[Any] = db.execute(
+        "SELECT members.id, name, queue, state, members.enqueued, finished, "
+        f"ifnull(substr(call, 1, {limits.RELATIVE_CALL_CHARACTERS_MAX}), '') "
+        f"FROM members LEFT JOIN tasks USING (sequence) WHERE {condition} "
+        f"AND sequence IN ({', '.join(map(str, sequences))}) ORDER BY sequence",
+        queues,
+    ).fetchall()
+    return [Relative(*row, step) for row in rows]  # type: ignore[call-arg]

@@ -1,0 +1,201 @@
+"""Makes a timeline readable: it folds similar rows into groups, and shortens long waits."""
+
+import re
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import groupby, pairwise
+from typing import Final
+
+from msgspec import structs
+
+from raftq.protocol import limits
+from raftq.protocol.timeline import Period, Relative, Stretch, Timeline
+
+_UNFOLDED_MAX: Final = 8
+"""More similar rows than this in succession, or more children of one step, become a group."""
+_ROWS_MAX: Final = 60
+"""If more rows remain, all are folded except for `_UNFOLDED_MAX` at each end."""
+_REPEATS_MIN: Final = 4
+_NOTABLE_FAILURES_MAX: Final = 3
+_NAMES_MAX: Final = 3
+_DIGITS: Final = re.compile(r"\d+")
+_SHORTENED_MS_MIN: Final = 5 * limits.SECOND_MS
+_SHORTENED_FACTOR: Final = 2
+"""A wait is shortened if it is this many times as long as everything that is drawn to scale."""
+_SHORTENED_SHARE: Final = 0.14
+_ALL_SHORTENED_SHARE: Final = 0.42
+_BAD_OUTCOMES: Final = ("dead", "failed", "crashed", "lease ran out", "retrying", "expired")
+_FINISHED: Final = ("done", "failed", "dead", "cancelled", "expired", "unknown")
+
+
+def laid_out(timeline: Timeline, children: Sequence[Relative], now_ms: int) -> Timeline:
+    """Add the children, the groups, the axis, and the duration and position of every period."""
+    for period in (*timeline.phases, *timeline.rows):
+        _measure(period, now_ms)
+    rows = _with_children(timeline.rows, children, now_ms)
+    periods = [*timeline.phases, *rows]
+    times = {timeline.began_at_ms, timeline.ended_at_ms}
+    times.update(at_ms for period in periods for at_ms in _bounds(period, now_ms))
+    busy = [_bounds(phase, now_ms) for phase in timeline.phases if phase.kind == "running"]
+    axis = _axis(sorted(times), busy)
+    starts = [stretch.began_at_ms for stretch in axis]
+
+    def position(at_ms: int) -> float:
+        began, ended, left, right, _ = structs.astuple(axis[bisect_right(starts, at_ms) - 1])
+        return round(left + (right - left) * (at_ms - began) / max(ended - began, 1), 5)
+
+    for period in periods:
+        period.left, period.right = map(position, _bounds(period, now_ms))
+    ends = {"began_at_ms": min(times), "ended_at_ms": max(times)}
+    return structs.replace(timeline, rows=rows, axis=axis, **ends)
+
+
+def _bounds(period: Period, now_ms: int) -> tuple[int, int]:
+    ended_at_ms = now_ms if period.ended_at_ms is None else period.ended_at_ms
+    began_at_ms = ended_at_ms if period.began_at_ms is None else period.began_at_ms
+    return began_at_ms, max(began_at_ms, ended_at_ms)
+
+
+def _measure(period: Period, now_ms: int) -> Period:
+    began_at_ms, ended_at_ms = _bounds(period, now_ms)
+    period.duration_ms = None if period.began_at_ms is None else ended_at_ms - began_at_ms
+    return period
+
+
+# ---------------------------------------------------------------- children
+
+
+def listed_children(children: Sequence[Relative]) -> list[Relative]:
+    """Return the children that matter most, in their own order."""
+
+    def rank(index: int) -> tuple[bool, bool, int]:
+        child = children[index]
+        duration_ms = (child.finished_at_ms or child.enqueued_at_ms) - child.enqueued_at_ms
+        return child.state not in _BAD_OUTCOMES, child.state == "done", -duration_ms
+
+    chosen = sorted(range(len(children)), key=rank)[: limits.CHILDREN_LISTED_MAX]
+    return [children[index] for index in sorted(chosen)]
+
+
+def _child_row(child: Relative, now_ms: int) -> Period:
+    """A child whose record was erased or has expired is only a point at its start."""
+    times: tuple[int | None, int | None] = (child.enqueued_at_ms, child.finished_at_ms)
+    if child.finished_at_ms is None and child.state in _FINISHED:
+        times = (None, child.enqueued_at_ms)
+    return _measure(Period("child", child.name or "", *times, child.state, task=child.id), now_ms)
+
+
+def _with_children(rows: list[Period], children: Sequence[Relative], now_ms: int) -> list[Period]:
+    """Fold the rows, and put each child below the step that started it, or else by its time."""
+    listed = {child.id for child in listed_children(children)}
+    families: dict[str, list[Period]] = {}
+    for child in children:
+        families.setdefault(child.step, []).append(_child_row(child, now_ms))
+    blocks = [
+        [row, *_family(families.pop(row.name, []), listed, now_ms)]
+        if row.step is not None
+        else [row]
+        for row in rows
+    ]
+    for family in families.values():
+        starts = [_bounds(block[0], now_ms)[0] for block in blocks]
+        if block := _family(family, listed, now_ms):
+            blocks.insert(bisect_right(starts, _bounds(family[0], now_ms)[0]), block)
+    return _folded(blocks, now_ms)
+
+
+def _family(family: list[Period], listed: set[bytes], now_ms: int) -> list[Period]:
+    rows = [row for row in family if row.task in listed]
+    if len(family) <= _UNFOLDED_MAX and len(rows) == len(family):
+        return rows
+    return [_group(family, rows, now_ms), *rows]
+
+
+# ---------------------------------------------------------------- groups
+
+
+def _stem(row: Period) -> str:
+    return _DIGITS.sub("#", row.name) if row.kind != "backoff" and row.name else row.kind
+
+
+def _folded(blocks: list[list[Period]], now_ms: int) -> list[Period]:
+    """Fold successive rows whose names repeat. A block is a row with its children."""
+    stems = [_stem(block[0]) for block in blocks]
+    repeats = Counter(stems)
+    is_open = [block[0].ended_at_ms is None for block in blocks]
+    flags = [repeats[stem] >= _REPEATS_MIN for stem in stems]
+    runs = list(_runs(blocks, [flag and not x for flag, x in zip(flags, is_open, strict=True)]))
+    if sum(1 if is_group else len(run) for is_group, run in runs) > _ROWS_MAX:
+        middle = range(_UNFOLDED_MAX, len(blocks) - _UNFOLDED_MAX)
+        runs = list(_runs(blocks, [index in middle for index in range(len(blocks))]))
+    rows: list[Period] = []
+    for is_group, run in runs:
+        members = [row for block in run for row in block]
+        if is_group:
+            members = [row for row in members if row.kind != "group"]  # Groups do not nest.
+            rows.append(_group(members, members, now_ms))
+        rows += members
+    return rows
+
+
+def _runs(
+    blocks: list[list[Period]], flags: list[bool]
+) -> Iterator[tuple[bool, list[list[Period]]]]:
+    for flag, pairs in groupby(zip(flags, blocks, strict=True), key=lambda pair: pair[0]):
+        run = [block for _, block in pairs]
+        yield flag and len(run) > _UNFOLDED_MAX, run
+
+
+def _group(members: list[Period], rows: list[Period], now_ms: int) -> Period:
+    """Return the row that stands for `members`, of which `rows` follow it."""
+    names = [*dict.fromkeys(map(_stem, members))]
+    name = ", ".join(names[:_NAMES_MAX]) + ", …" * (len(names) > _NAMES_MAX)
+    counts = Counter(row.outcome.partition(" (")[0] or row.kind for row in members)
+    bounds = [_bounds(row, now_ms) for row in members]
+    is_open = any(row.ended_at_ms is None for row in members)
+    ended_at_ms = None if is_open else max(ended for _, ended in bounds)
+    group = Period("group", name, min(began for began, _ in bounds), ended_at_ms, rows=len(rows))
+    group.counts = dict(counts.most_common())
+    group.outcome = "children" if all(row.kind == "child" for row in members) else "rows"
+    for row in rows:
+        row.is_notable = False
+    failed = [row for row in rows if row.outcome.startswith(_BAD_OUTCOMES)]
+    timed = [row for row in rows if row.duration_ms]
+    slowest = sorted(timed, key=lambda row: row.duration_ms or 0)[-1:]
+    for row in (*failed[: _NOTABLE_FAILURES_MAX - 1], *failed[-1:], *slowest):
+        row.is_notable = True
+    return _measure(group, now_ms)
+
+
+# ---------------------------------------------------------------- the axis
+
+
+def _axis(times: list[int], busy: list[tuple[int, int]]) -> list[Stretch]:
+    """Shorten the longest intervals in which nothing ran, began or ended."""
+    starts = [began_at_ms for began_at_ms, _ in busy]
+
+    def is_idle(began_at_ms: int) -> bool:
+        index = bisect_right(starts, began_at_ms)
+        return not index or busy[index - 1][1] <= began_at_ms
+
+    intervals = [(a, b) for a, b in pairwise(times) if b - a >= _SHORTENED_MS_MIN and is_idle(a)]
+    intervals.sort(key=lambda interval: interval[0] - interval[1])
+    scaled_ms = rest_ms = times[-1] - times[0]
+    count = 0
+    for number, (began_at_ms, ended_at_ms) in enumerate(intervals, 1):
+        rest_ms -= ended_at_ms - began_at_ms
+        if rest_ms and ended_at_ms - began_at_ms >= _SHORTENED_FACTOR * rest_ms:
+            count, scaled_ms = number, rest_ms
+    shortened = set(intervals[:count])
+    share = min(_SHORTENED_SHARE, _ALL_SHORTENED_SHARE / max(count, 1))
+    edges = sorted({times[0], times[-1], *(at_ms for pair in shortened for at_ms in pair)})
+    axis: list[Stretch] = []
+    left = 0.0
+    for began_at_ms, ended_at_ms in pairwise(edges):
+        is_shortened = (began_at_ms, ended_at_ms) in shortened
+        scaled = (1 - share * count) * (ended_at_ms - began_at_ms) / scaled_ms
+        right = min(left + (share if is_shortened else scaled), 1.0)
+        axis.append(Stretch(began_at_ms, ended_at_ms, left, right, is_shortened))
+        left = right
+    return axis or [Stretch(times[0], times[0], 0.0, 1.0, False)]

@@ -1,0 +1,337 @@
+"""Derives a task's timeline from its record and from the events that the history has stored.
+
+A task's life is a series of *runs*, which are its leases. How a run ended explains the time until
+the task was due again. It was then blocked until it was ready, and queued until the next run.
+Nothing is estimated: time without such a record is `unknown`, and a step without one has no start.
+"""
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+from typing import Final, NamedTuple
+
+from raftq.protocol import timeline_layout
+from raftq.protocol.error_texts import CANCELLED_STEP, was_retried
+from raftq.protocol.fields import TERMINAL_STATES, TaskState
+from raftq.protocol.history import AttemptRecord
+from raftq.protocol.placement import home_option
+from raftq.protocol.replies import TaskStatus
+from raftq.protocol.steps import FailedStep, RecordedStep, StepKind, StepList, Wait
+from raftq.protocol.timeline import (
+    Died,
+    Period,
+    Relative,
+    RunEnded,
+    StepRan,
+    Timeline,
+    TimelineEvent,
+)
+
+UNKNOWN_TIME: Final = -1
+"""The `not_before_at_ms` of a status that was derived from an older node's record."""
+_WAITS: Final = ("sleep", "signal", "join")
+_GAP_AFTER: Final = {
+    **{kind: kind for kind in (*_WAITS, "backoff")},
+    **dict.fromkeys(("failed", "crashed", "lease ran out"), "backoff"),
+    **dict.fromkeys(("enqueued", "requeued", "again"), "delayed"),
+}
+"""The kind of the period that follows each end of a run."""
+_KIND_OF_STEP: Final = {StepKind.VALUE: "step", StepKind.SLEEP: "sleep", StepKind.TASKS: "join"}
+_LISTED_MS_MIN: Final = 1_000
+_LISTED_SHARE_MIN: Final = 0.1
+"""A later time in the queue has its own row if it is that long, or that share of the whole."""
+_NOT_RECORDED: Final = (
+    "Some times are unknown, because a worker or a node was too old to record them, the history "
+    "is off or incomplete, or the task has too many runs and steps."
+)
+
+
+class _Run(NamedTuple):
+    began_at_ms: int
+    ended_at_ms: int | None
+    end: str
+    wait: str = ""
+    due_at_ms: int | None = None
+    ready_at_ms: int | None = None
+    is_recorded: bool = False
+    """Whether it has an event, so that the history was recording the timeline at its end."""
+
+
+def build(
+    status: TaskStatus,
+    attempts: Sequence[AttemptRecord],
+    steps: StepList | None,
+    now_ms: int,
+    events: Sequence[TimelineEvent] = (),
+    children: Sequence[Relative] = (),
+    *,
+    is_cut: bool = False,
+    ready_at_ms: int | None = None,
+) -> Timeline:
+    """Return the timeline of a task.
+
+    Args:
+        is_cut: Whether earlier events are missing.
+        ready_at_ms: When an unfinished task became ready, 0 for its start time, or None if unknown.
+    """
+    steps = steps or StepList(status.id)
+    life = _Life(status, attempts, steps, now_ms, events, is_cut, ready_at_ms)
+    phases = [phase for phase in life.phases() if phase.began_at_ms != phase.ended_at_ms]
+    rows = [*life.attempt_rows(), *life.step_rows(), *life.failure_rows()]
+    rows += life.phase_rows(phases)
+    rows.sort(key=life.order)
+    totals = Counter[str]()
+    for phase in phases:
+        totals[phase.kind] += (phase.ended_at_ms or life.now_ms) - (phase.began_at_ms or 0)
+    is_partial = is_cut or "unknown" in totals or any(row.began_at_ms is None for row in rows)
+    return timeline_layout.laid_out(
+        Timeline(
+            *(life.began_at_ms, life.ended_at_ms, dict(totals.most_common()), phases, rows, []),
+            _NOT_RECORDED if is_partial else "",
+        ),
+        children,
+        life.now_ms,
+    )
+
+
+class _Life:
+    def __init__(
+        self,
+        status: TaskStatus,
+        attempts: Sequence[AttemptRecord],
+        steps: StepList,
+        now_ms: int,
+        events: Sequence[TimelineEvent],
+        is_cut: bool,
+        ready_at_ms: int | None,
+    ) -> None:
+        self._status, self._attempts, self._steps, self._is_cut = status, attempts, steps, is_cut
+        self._ready_at_ms = ready_at_ms
+        runs = [event for event in events if isinstance(event, RunEnded)]
+        self._first = _Run(status.enqueued_at_ms, status.enqueued_at_ms, "enqueued")
+        if runs and runs[0].end == "again":
+            at_ms = runs.pop(0).ended_at_ms
+            self._first = _Run(at_ms, at_ms, "again", is_recorded=True)
+        self.began_at_ms = self._first.began_at_ms
+        self._runs = self._all_runs(runs)
+        self._deaths = {event.at_ms for event in events if isinstance(event, Died)}
+        self._ran = {(x.position, x.recorded_at_ms): x for x in events if isinstance(x, StepRan)}
+        self._step_times = sorted(step.at_ms for step in steps.steps)
+        self._step_ends = {step.name: step.at_ms for step in steps.steps}
+        # A step of an older worker has no position, and follows those that were stored before it.
+        highest = accumulate((step.position for step in steps.steps), max)
+        self._positions = [x.position or top for x, top in zip(steps.steps, highest, strict=True)]
+        self._starts = [run.began_at_ms for run in self._runs]
+        known = [self.began_at_ms, *self._step_times[-1:]]
+        known += [run.ended_at_ms or run.began_at_ms for run in self._runs]
+        self.now_ms = max(now_ms, *known)
+        self.ended_at_ms = max(status.finished_at_ms or self.now_ms, *known)
+
+    def _is_in_round(self, attempt: AttemptRecord) -> bool:
+        return self._first.end != "again" or attempt.began_at_ms >= self.began_at_ms
+
+    def _all_runs(self, recorded: list[RunEnded]) -> list[_Run]:
+        """Add the attempts that have no event, which includes the last one of most tasks."""
+        runs = [
+            _Run(x.began_at_ms, x.ended_at_ms, x.end, x.wait, x.due_at_ms, x.ready_at_ms, True)
+            for x in recorded
+        ]
+        known = {(run.began_at_ms, run.end) for run in runs}
+        status = self._status
+        for attempt in filter(self._is_in_round, self._attempts):
+            is_last = attempt is self._attempts[-1]
+            is_acked = is_last and status.state is TaskState.DONE
+            if (attempt.began_at_ms, "done" if is_acked else attempt.end) not in known:
+                # Only the start time before the latest lease is still in the task's status.
+                is_current = is_acked or attempt.ended_at_ms is None
+                due_at_ms = status.not_before_at_ms if is_current else None
+                times = (attempt.began_at_ms, attempt.ended_at_ms)
+                runs.append(_Run(*times, attempt.end, "", due_at_ms, self._ready_at_ms))
+        return sorted(runs, key=lambda run: run.began_at_ms)
+
+    # ------------------------------------------------------------ phases
+
+    def phases(self) -> Iterator[Period]:
+        previous, at_ms = self._first, self.began_at_ms
+        for run in self._runs:
+            began_at_ms = max(run.began_at_ms, at_ms)  # The cluster's time may have been set back.
+            yield from self._between(previous, at_ms, run, began_at_ms)
+            at_ms = max(run.ended_at_ms or 0, began_at_ms)
+            yield Period("running", "", began_at_ms, run.ended_at_ms and at_ms, run.end)
+            previous = run
+        if previous.ended_at_ms is not None:
+            yield from self._after_last_run(previous, at_ms)
+
+    def _after_last_run(self, previous: _Run, at_ms: int) -> list[Period]:
+        status, end_ms = self._status, self.ended_at_ms
+        if status.state is TaskState.DONE:  # Without the history, its last run is not known.
+            return [Period("unknown", "", at_ms, end_ms)]
+        is_waiting = status.state is TaskState.SCHEDULED
+        due_at_ms = end_ms if is_waiting else status.not_before_at_ms
+        ready_at_ms = end_ms if status.state is TaskState.BLOCKED else self._ready_at_ms
+        run = _Run(end_ms, end_ms, "", "", due_at_ms, ready_at_ms)
+        periods = [x for x in self._between(previous, at_ms, run, end_ms) if _has_length(x)]
+        if status.finished_at_ms is None:
+            kind, name = _current_kind(status, self._steps.wait, previous)
+            if periods and periods[-1].kind == kind:
+                periods[-1].ended_at_ms = None
+            else:
+                periods.append(Period(kind, name, end_ms, None))
+        return periods
+
+    def _between(self, previous: _Run, from_ms: int, run: _Run, until_ms: int) -> Iterator[Period]:
+        """Divide the time between two runs."""
+
+        def within(at_ms: int) -> int:
+            return min(max(at_ms, from_ms), until_ms)
+
+        if run.due_at_ms is None or run.due_at_ms == UNKNOWN_TIME:
+            yield Period("unknown", "", from_ms, until_ms)
+            return
+        due_at_ms = within(run.due_at_ms)
+        is_dead = previous.ended_at_ms in self._deaths and previous.end not in _WAITS
+        kind = _GAP_AFTER.get(previous.end, "unknown")
+        explained_ms = due_at_ms
+        if previous.end in _WAITS and from_ms <= self._step_ends.get(previous.wait, -1) < due_at_ms:
+            explained_ms = self._step_ends[previous.wait]
+        if not self._is_explained(previous, from_ms, explained_ms):
+            kind = "unknown"
+        yield Period(kind, previous.wait if kind != "unknown" else "", from_ms, explained_ms)
+        yield Period("unknown", "", explained_ms, due_at_ms)
+        if run.ready_at_ms is not None:
+            ready_at_ms = max(within(run.ready_at_ms), due_at_ms)
+            yield Period("dead" if is_dead else "blocked", "", due_at_ms, ready_at_ms)
+            yield Period("queued", "", ready_at_ms, until_ms)
+        elif is_dead and self._status.state in TERMINAL_STATES and not run.end:
+            yield Period("dead", "", due_at_ms, until_ms)
+        else:
+            # A retry of a dead task starts the count of attempts again.
+            is_recounted = previous is not self._first and self._status.attempts <= 1
+            may_be_dead = is_dead or (is_recounted and not previous.is_recorded)
+            is_unclear = may_be_dead or _may_be_blocked(self._status)
+            yield Period("unknown" if is_unclear else "queued", "", due_at_ms, until_ms)
+
+    def _is_explained(self, previous: _Run, from_ms: int, until_ms: int) -> bool:
+        """Return False if runs may be missing in a period, as steps or rounds in it show."""
+        if previous is self._first and (
+            self._is_cut or (self._steps.rounds and not previous.is_recorded)
+        ):
+            return False
+        times = self._step_times
+        if previous.end in _WAITS:  # The wait itself ends with a step.
+            until_ms -= 1
+        is_suspended = self._steps.wait is not None and until_ms >= self.ended_at_ms - 1
+        if is_suspended and self._steps.wait and previous.wait != self._steps.wait.name:
+            return False
+        return bisect_right(times, until_ms) <= bisect_right(times, from_ms)
+
+    # ------------------------------------------------------------ rows
+
+    def attempt_rows(self) -> Iterator[Period]:
+        has_waited = any(run.wait for run in self._runs)
+        for index, attempt in enumerate(self._attempts):
+            # After a wait, an attempt that has not failed is only the last of the task's runs.
+            is_last_run = has_waited and attempt.end in ("done", "running")
+            is_plain = is_last_run and attempt.end == "done" and not attempt.log
+            if self._is_in_round(attempt) and not is_plain:
+                times = (attempt.began_at_ms, attempt.ended_at_ms)
+                name = "latest run" if is_last_run else f"attempt {attempt.number}"
+                yield Period("attempt", name, *times, attempt.end, attempt=index)
+
+    def step_rows(self) -> Iterator[Period]:
+        waits = {(run.wait, run.end != "backoff"): run for run in self._runs if run.wait}
+        for index, step in enumerate(self._steps.steps):
+            kind = _KIND_OF_STEP.get(step.kind, "signal")
+            began_at_ms, ended_at_ms = self._times_of(step)
+            run = None if step.kind is StepKind.VALUE else waits.get((step.name, True))
+            if run is not None and run.ended_at_ms is not None:
+                kind, began_at_ms = run.end, min(run.ended_at_ms, step.at_ms)
+            row = Period(kind, step.name, began_at_ms, ended_at_ms, _outcome(step), step=index)
+            row.task = step.value if step.kind is StepKind.TASKS and step.value else None
+            yield row
+
+    def failure_rows(self) -> Iterator[Period]:
+        records: list[RecordedStep | FailedStep] = [*self._steps.failures, *self._steps.steps]
+        newest = {x.name: x for x in sorted(records, key=lambda x: x.position or 2**53)}
+        may_replay = self._status.state not in TERMINAL_STATES or self._status.is_resumable
+        for index, failure in enumerate(self._steps.failures):
+            outcome = "cancelled" if failure.error == CANCELLED_STEP else "failed"
+            if may_replay and failure.is_replayed:
+                outcome += " (retried)" if was_retried(failure.error) else " (replayed)"
+            elif may_replay and newest[failure.name] is failure:
+                outcome += " (runs again)"
+            yield Period("step", failure.name, *self._times_of(failure), outcome, failure=index)
+
+    def _times_of(self, record: RecordedStep | FailedStep) -> tuple[int | None, int]:
+        """Return when a step ran. The worker's clock must not place it before its lease."""
+        ran = self._ran.get((record.position, record.at_ms))
+        if ran is None:
+            return None, record.at_ms
+        runs = bisect_right(self._starts, record.at_ms)
+        earliest_ms = self._starts[runs - 1] if runs else self.began_at_ms
+        if runs > 1 and earliest_ms == record.at_ms:  # The next run began in the same millisecond.
+            earliest_ms = self._starts[runs - 2]
+        return max(ran.began_at_ms, earliest_ms), max(ran.ended_at_ms, earliest_ms)
+
+    def phase_rows(self, phases: list[Period]) -> Iterator[Period]:
+        """Yield the phases that no attempt and no step stands for."""
+        long_ms = min(_LISTED_MS_MIN, _LISTED_SHARE_MIN * (self.ended_at_ms - self.began_at_ms))
+        first_run_ms = self._starts[0] if self._starts else self.ended_at_ms
+        for phase in phases:
+            began_at_ms, ended_at_ms = phase.began_at_ms or 0, phase.ended_at_ms or self.now_ms
+            is_long = ended_at_ms - began_at_ms >= long_ms or phase.ended_at_ms is None
+            if phase.kind == "running":
+                is_listed = phase.outcome == "requeued"
+            elif phase.kind in _WAITS:
+                is_listed = self._step_ends.get(phase.name, -1) < began_at_ms
+            elif phase.kind in ("queued", "unknown"):
+                is_listed = is_long or (phase.kind == "queued" and ended_at_ms <= first_run_ms)
+            else:
+                is_listed = True
+            if is_listed:
+                is_open_wait = phase.kind in _WAITS and phase.ended_at_ms is None
+                outcome = "waiting" if is_open_wait else phase.outcome
+                yield Period(phase.kind, phase.name, began_at_ms, phase.ended_at_ms, outcome)
+
+    def order(self, row: Period) -> tuple[int, int, int]:
+        """Within one millisecond, an attempt precedes its steps, and they precede their waits."""
+        at_ms = (row.ended_at_ms or 0) if row.began_at_ms is None else row.began_at_ms
+        if row.step is not None:
+            return at_ms, 1, self._positions[row.step]
+        if row.failure is not None:
+            return at_ms, 1, self._steps.failures[row.failure].position
+        return at_ms, 0 if row.kind in ("attempt", "running") else 2, 0
+
+
+def _has_length(period: Period) -> bool:
+    return period.began_at_ms != period.ended_at_ms
+
+
+def _may_be_blocked(status: TaskStatus) -> bool:
+    options = status.options
+    return options is not None and bool(options.depends_on or home_option(options))
+
+
+def _current_kind(status: TaskStatus, wait: Wait | None, previous: _Run) -> tuple[str, str]:
+    """Return the kind and the name of the period in which a task that is not running is now."""
+    if wait is not None:
+        kind = "signal" if wait.signals else "join" if wait.tasks else "sleep"
+        return "backoff" if wait.is_backoff else kind, wait.name
+    if status.state is TaskState.SCHEDULED:
+        return "backoff" if _GAP_AFTER.get(previous.end) == "backoff" else "delayed", ""
+    return "blocked" if status.state is TaskState.BLOCKED else "queued", ""
+
+
+def _outcome(step: RecordedStep) -> str:
+    match step.kind:
+        case StepKind.VALUE:
+            return "done"
+        case StepKind.SLEEP:
+            return "slept"
+        case StepKind.SIGNAL:
+            return f"signal {step.signal}"
+        case StepKind.TIMEOUT:
+            return "cancellation requested" if step.is_cancel_request else "timed out"
+        case StepKind.TASKS:
+            return "task finished first" if step.value else "tasks finished"

@@ -1,0 +1,104 @@
+"""Adds the timeline, the children and the parent to a task's record."""
+
+from collections import Counter
+from typing import Final
+from uuid import UUID
+
+from msgspec import structs
+
+from raftq.consensus.background.pausable import pause
+from raftq.core.machine import Machine
+from raftq.core.state.refined_states import is_waiting
+from raftq.core.tasks.task import TaskRecord
+from raftq.history.messages import StoredRecord
+from raftq.protocol import limits, timeline_periods
+from raftq.protocol.history import TaskReport
+from raftq.protocol.replies import TaskStatus
+from raftq.protocol.steps import StepKind
+from raftq.protocol.timeline import Relative
+from raftq.protocol.timeline_layout import listed_children
+from raftq.server.history import in_memory
+
+_PAYLOADS_READ_MAX: Final = 50
+
+
+def with_timeline(
+    machine: Machine,
+    report: TaskReport,
+    status: TaskStatus,
+    stored: StoredRecord,
+    scope: list[str],
+    now_ms: int,
+) -> TaskReport:
+    """This runs as a `LongReads` job."""
+    if stored.timeline_sequence != report.task.sequence:  # An earlier task had the same id.
+        stored = StoredRecord(None, None, [], None, None)
+    live, events = machine.record_of(status.id), stored.events
+    children = [_current(machine, child, count) for count, child in enumerate(stored.children, 1)]
+    ready_at_ms = None
+    if live is not None and live.sequence == report.task.sequence:
+        ready_at_ms = None if live.finished_at_ms else live.ready_at_ms
+        children += _unrecorded_children(machine, live, {child.id for child in children})
+    children = [child for child in children if in_memory.is_in_scope(child.queue, scope)]
+    parents = [_current(machine, stored.started_by, 1)] if stored.started_by else []
+    parents = [parent for parent in parents if in_memory.is_in_scope(parent.queue, scope)]
+    timeline = timeline_periods.build(
+        *(status, report.attempts, report.steps, now_ms, events, children),
+        is_cut=stored.is_cut,
+        ready_at_ms=ready_at_ms,
+    )
+    return structs.replace(
+        report,
+        timeline=timeline,
+        started_by=next(iter(_with_calls(machine, parents)), None),
+        children=_with_calls(machine, listed_children(children)),
+        child_counts=dict(Counter(child.state for child in children).most_common()),
+    )
+
+
+def _with_calls(machine: Machine, relatives: list[Relative]) -> list[Relative]:
+    """Add the calls of unfinished tasks, unless so many payloads would have to be read."""
+    missing = [at for at, relative in enumerate(relatives) if not relative.call]
+    for at in missing if len(missing) <= _PAYLOADS_READ_MAX else ():
+        if (task := machine.record_of(relatives[at].id)) is not None and task.sequence:
+            call = in_memory.summary(machine, task).call[: limits.RELATIVE_CALL_CHARACTERS_MAX]
+            relatives[at] = structs.replace(relatives[at], call=call)
+            pause()
+    return relatives
+
+
+def _current(machine: Machine, stored: Relative, count: int) -> Relative:
+    if not count % 500:
+        pause()
+    if stored.state:
+        return stored
+    task = machine.record_of(stored.id)
+    if task is None or not task.sequence:
+        return structs.replace(stored, state="unknown")
+    return _relative(task, stored.step)
+
+
+def _relative(task: TaskRecord, step: str) -> Relative:
+    state = "waiting" if is_waiting(task) else str(in_memory.shown_state(task))
+    times = (task.enqueued_at_ms, task.finished_at_ms or None)
+    return Relative(task.id, task.label.name, task.queue, state, *times, step=step)
+
+
+def _unrecorded_children(machine: Machine, task: TaskRecord, known: set[bytes]) -> list[Relative]:
+    """Return the children that only memory has: those that the task watches and a step lists."""
+    if task.durable is None:
+        return []
+    steps: dict[int, list[tuple[str, bytes]]] = {}
+    for step in task.durable.steps:
+        if step.kind is StepKind.VALUE:
+            steps.setdefault(step.at_ms, []).append((step.name, step.value))
+    children: list[Relative] = []
+    for count, child_id in enumerate(list(task.durable.children or ()), 1):
+        if not count % 200:
+            pause()
+        if child_id in known or (child := machine.record_of(child_id)) is None:
+            continue
+        text = str(UUID(bytes=child_id)).encode()
+        names = [name for name, value in steps.get(child.enqueued_at_ms, ()) if text in value]
+        children += [_relative(child, name) for name in names[:1]]
+    return children
