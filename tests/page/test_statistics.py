@@ -139,8 +139,9 @@ def test_a_limited_token_sees_its_queues_in_all_groups(browser, clusters):
         expect_names(page, "send", "bounce")
 
 
-def test_a_group_that_is_down_is_named_and_the_rest_is_shown(page, clusters):
+def test_a_group_that_is_down_is_named_and_the_rest_is_shown(page, clusters, request):
     clusters[1].kill_all()
+    request.addfinalizer(clusters[1].start)
     expect(page.get_by_label("Ready and leased")).to_contain_text("ready 3")
     expect(page.get_by_role("note").last).to_contain_text("Group 1")
     open_view(page, "statistics")

@@ -21,7 +21,7 @@ const VALUES = {
   attempts: ["Attempts", (each) => number(each.runs)],
   per_minute: ["Per minute", perMinute],
   failures: ["Failures", (each) => number(each.failures)],
-  ratio: ["Failed", (each) => (each.runs ? percent(each.failures / each.runs) : "–")],
+  ratio: ["Ratio", (each) => (each.runs ? percent(each.failures / each.runs) : "–")],
   ...Object.fromEntries([...durations("Wait", "wait"), ...durations("Run", "run")]),
 };
 const HEADINGS = {

@@ -71,7 +71,8 @@ const queryInUrl = () => Object.fromEntries(new URLSearchParams(location.hash.sp
 // Return the statistics of one group or of all, with their `order`.
 async function readStatistics({ group, ...selection }, order) {
   const query = { ...selection, ...order, compare: true };
-  if (!group && groupsWith(selection).length > 1)
+  // This route reads the names in pages, so two weeks of many names do not exceed a time limit.
+  if (!group && (groupsWith(selection).length > 1 || selection.span === "week"))
     return { ...(await get("page/statistics", { ...query, down: groupsDown().join() })), order };
   const path = `${baseOf(group)}v1/statistics`;
   try {

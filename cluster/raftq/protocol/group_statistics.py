@@ -23,12 +23,13 @@ from raftq.protocol.history import (
     Statistics,
 )
 from raftq.protocol.limits import MINUTE_MS
+from raftq.protocol.placement import HOME
 from raftq.protocol.statistics import Period, first_names, name_statistics, points_of
 
 SILENT: Final = "it did not answer, so its tasks are missing"
 TOO_OLD: Final = "it runs an older version of raftq, so its tasks are missing"
-_NAMES_PER_STEP: Final = 20
-"""The event loop may run something else after this many names."""
+_ROWS_PER_STEP: Final = 20
+"""The event loop may run something else after this many names or points."""
 
 Reader: TypeAlias = Callable[[HistogramsCall], Awaitable[Histograms]]
 
@@ -109,7 +110,8 @@ async def _merge(groups: _Groups, call: SortedStatisticsCall) -> Statistics | No
     total = _Total(call, period, is_compared=previous is not None and previous.is_covered)
     while groups.readers.keys() == until_by_group.keys():
         if not (cursors := await total.add(pages)):
-            coverage = combined_coverage(_with_clocks(groups.coverages, until_by_group, period))
+            parts = _with_clocks(groups.coverages, until_by_group, period)
+            coverage = parts[HOME] if parts.keys() == {HOME} else combined_coverage(parts)
             return Statistics(
                 *(period.from_ms, period.until_ms, period.step_ms, total.names),
                 *(points_of(total.by_time), coverage, total.has_more, previous),
@@ -150,8 +152,10 @@ class _Total:
     async def add(self, pages: Mapping[int, Histograms]) -> dict[int, str]:
         """Add pages. Return the cursors of the groups whose next pages are needed, if any."""
         for number, page in pages.items():
-            for at_ms, counts in page.points:
+            for count, (at_ms, counts) in enumerate(page.points, 1):
                 self.by_time[at_ms].add_message(counts)
+                if not count % _ROWS_PER_STEP:
+                    await asyncio.sleep(0)
             self._rows[number] = deque(page.names)
             self._cursors.pop(number, None)
             if page.has_more:
@@ -159,7 +163,7 @@ class _Total:
         rows = list(self.names)
         for count, row in enumerate(self._complete_rows(), 1):
             rows.append(row)
-            if not count % _NAMES_PER_STEP:
+            if not count % _ROWS_PER_STEP:
                 await asyncio.sleep(0)
         self.names, has_more = first_names(rows, self._call)
         self.has_more |= has_more

@@ -64,6 +64,8 @@ def test_one_command_lists_the_tasks_that_got_slower(site):
     _, sync, before, send, _ = ended.out.splitlines()
     assert sync.startswith("sync") and "x slower" in sync and "before" in before
     assert send.split()[:2] == ["send", "1000"] and "group 2" in ended.err
+    for column in ("run_p50", "run-p50"):
+        assert shell("stats", "--sort", column, "--reverse").out.splitlines()[1].startswith("send")
     assert shell.json("stats", "--group", "1")["names"][0]["runs"] == 100
     ended = shell("stats", "--span", "week", "--compare")
     assert "no comparison" in ended.err and "before" not in ended.out
@@ -108,8 +110,9 @@ def test_a_slow_task_is_a_problem_for_current_and_released_clients(site, tmp_pat
         assert process.communicate(timeout=120)[0].split() == ["slow_task", "1000"]
 
 
-def test_a_group_that_is_down_is_named_and_the_rest_is_shown(site):
+def test_a_group_that_is_down_is_named_and_the_rest_is_shown(site, request):
     site.groups[1].kill_all()
+    request.addfinalizer(site.groups[1].start)
     found = site.client.statistics(sort="attempts", compare=True, timeout=5)
     page = call(site.groups[0].nodes[0], "GET", "/page/statistics?sort=attempts").json
     assert found.names[0].runs == page["names"][0]["runs"] == 900

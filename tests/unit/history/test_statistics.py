@@ -7,14 +7,16 @@ import pytest
 from msgspec import structs
 from tests.support.fakes.counted_attempts import count, exact_percentiles
 
+from raftq.core.machine import Machine
 from raftq.history import retention, statistics
 from raftq.history.database import write_status
 from raftq.history.messages import IndexGap
 from raftq.history.process import read
 from raftq.protocol import statistics as ranking
 from raftq.protocol.group_statistics import GroupMissing, merged_statistics
-from raftq.protocol.history import SPAN_MS, SortedStatisticsCall, Span, StatisticsSort
+from raftq.protocol.history import SPAN_MS, Coverage, SortedStatisticsCall, Span, StatisticsSort
 from raftq.protocol.limits import DAY_MS, HOUR_MS, MINUTE_MS
+from raftq.server.history.answers import answer_from_memory
 
 NOW_MS = 500_000 * HOUR_MS + 10 * MINUTE_MS + 5_000
 COMPARED = SortedStatisticsCall(compare=True)
@@ -192,6 +194,19 @@ def test_a_group_that_fails_after_its_first_page_is_left_out_as_a_whole(history,
     assert (found.names, found.points) == (ask(home).names, ask(home).points)
     assert (found.coverage.notice, found.coverage.is_available) == ("group 1: it is down", False)
     assert merged([failing]) is None
+
+
+def test_a_group_without_a_history_does_not_prevent_the_comparison_of_the_others(history):
+    store = history([ago(150, "old", [1]), ago(90, "send", [30]), ago(5, "send", [900])])
+    off = Coverage("n1", "it is switched off", is_available=False)
+
+    async def switched_off(call):
+        return answer_from_memory(Machine(), call, off)
+
+    found = merged([reader(store), switched_off])
+    assert (found.names, found.coverage.notice) == (ask(store).names, f"group 1: {off.notice}")
+    alone = answer_from_memory(Machine(), COMPARED, off)
+    assert (alone.names, alone.previous.is_covered, alone.coverage) == ([], False, off)
 
 
 def test_a_group_with_a_wrong_clock_is_named(history):

@@ -77,7 +77,9 @@ def stats(
         shown = f"{len(report.names):,}"
         output.notify(f"these are the first {shown} names: --name or --queue narrows the list")
     if report.previous and report.previous.notice:
-        output.notify(f"note: {report.previous.notice} `raftq doctor` reports sharp slowdowns.")
+        output.notify(f"note: {safe(report.previous.notice)}")
+        if sort is StatisticsSort.CHANGE:
+            output.notify("`raftq doctor` reports the sharp slowdowns of the last two hours")
     report_coverage(report.coverage)
 
 

@@ -5,6 +5,8 @@ import shlex
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from msgspec import structs
+
 from raftq.consensus.background.long_reads import LongReads
 from raftq.consensus.background.pausable import pause
 from raftq.consensus.contract import Replica
@@ -26,11 +28,36 @@ _UNSERVED_MS: Final = 15 * limits.SECOND_MS
 _FINDINGS_MAX: Final = 200
 _READ_SECONDS: Final = 2.0
 _REUSE_PER_READ_SECOND: Final = 20
-"""A search for slowdowns that takes 0.1 s is reused for 2 s. Every dashboard and scrape asks."""
+"""A search for slowdowns that takes 0.1 s is reused for 2 s."""
 _SLOWDOWNS_SECONDS: Final = 3.0
 _FAILED: Final = (ShownState.DEAD, ShownState.FAILED, ShownState.EXPIRED)
 _Failures = tuple[list[tuple[str, str, int, int]], list[list[ScheduleRun]]]
 _Slowdowns = list[tuple[str, str, Slowdown]]
+
+
+class _SlowdownSearch:
+    """Shares a costly search among dashboards and scrapes. One that timed out is shared too."""
+
+    def __init__(self, replica: Replica, history: History) -> None:
+        self._replica = replica
+        self._history = history
+        self._outcome: tuple[_Slowdowns, str] = [], ""
+        self._fresh_until = 0.0
+        self._searching = asyncio.Lock()
+
+    async def outcome(self) -> tuple[_Slowdowns, str]:
+        """Return the slowdowns, and why the search failed if it did."""
+        clock = asyncio.get_running_loop().time
+        async with self._searching:
+            if (began_at := clock()) >= self._fresh_until:
+                request = GetSlowdowns(self._replica.wall_ms)
+                try:
+                    found = await self._history.ask(request, _Slowdowns, _SLOWDOWNS_SECONDS)
+                    self._outcome = found, ""
+                except HistoryUnavailable as error:
+                    self._outcome = [], str(error)
+                self._fresh_until = clock() + (clock() - began_at) * _REUSE_PER_READ_SECOND
+        return self._outcome
 
 
 class TaskProblems:
@@ -43,32 +70,19 @@ class TaskProblems:
         self._history = history
         self._served = served
         self._reads: LongReads[list[TaskFinding]] = LongReads(replica)
-        self._slowdowns: _Slowdowns = []
-        self._slowdowns_fresh_until = 0.0
-        self._finding_slowdowns = asyncio.Lock()
-
-    async def _find_slowdowns(self) -> _Slowdowns:
-        clock = asyncio.get_running_loop().time
-        async with self._finding_slowdowns:
-            if (began_at := clock()) >= self._slowdowns_fresh_until:
-                request = GetSlowdowns(self._replica.wall_ms)
-                self._slowdowns = await self._history.ask(request, _Slowdowns, _SLOWDOWNS_SECONDS)
-                reuse_seconds = (clock() - began_at) * _REUSE_PER_READ_SECOND
-                self._slowdowns_fresh_until = clock() + reuse_seconds
-        return self._slowdowns
+        self._slowdowns = _SlowdownSearch(replica, history)
 
     async def find(self, scope: list[str]) -> TaskFindings:
         now_ms, failure = self._replica.wall_ms, ""
         schedules = self._replica.machine.schedules
         names = [row.name for row in schedules.rows() if not row.schedule.paused]
         stored: _Failures = ([], [])
-        slowdowns: _Slowdowns = []
         try:
             request = GetFailures(now_ms - _WINDOW_MS, names)
             stored = await self._history.ask(request, _Failures, _READ_SECONDS)
-            slowdowns = await self._find_slowdowns()
         except HistoryUnavailable as error:
             failure = str(error)
+        slowdowns, search_failure = ([], "") if failure else await self._slowdowns.outcome()
 
         def gather(machine: Machine) -> list[TaskFinding]:
             kinds = (
@@ -84,6 +98,9 @@ class TaskProblems:
             return findings
 
         coverage = self._history.coverage(failure=failure, since_ms=now_ms - _WINDOW_MS)
+        if search_failure:
+            notice = f"{coverage.notice} Slow tasks were not checked: {search_failure}.".strip()
+            coverage = structs.replace(coverage, notice=notice, is_available=False)
         return TaskFindings(await self._reads.run(gather), coverage, checks_slowdowns=True)
 
 
