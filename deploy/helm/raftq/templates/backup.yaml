@@ -41,7 +41,8 @@ template:
     volumes:
       - name: raftq
         secret:
-          secretName: {{ $name }}
+          # A backup needs an admin token, and running nodes would accept a new one only after a minute.
+          secretName: {{ include "raftq.name" . }}-operator
           defaultMode: 288  # 0440
       - name: backups
         persistentVolumeClaim:

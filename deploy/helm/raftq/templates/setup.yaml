@@ -12,9 +12,6 @@
   {{- end -}}
 {{- end -}}
 {{- $tokens := list (dict "secret" (printf "%s-operator" $name) "role" "admin") -}}
-{{- if .Values.backup.enabled -}}
-  {{- $tokens = append $tokens (dict "secret" (printf "%s-backup" $name) "role" "admin") -}}
-{{- end -}}
 {{- if .Values.monitoring.enabled -}}
   {{- $tokens = append $tokens (dict "secret" (printf "%s-metrics" $name) "role" "view") -}}
 {{- end -}}
