@@ -255,11 +255,17 @@ tests:
     input_series:
       - {series: 'raftq_failing_task{job="raftq", instance="n1", queue="mail", name="send"}', values: 1x9}
       - {series: 'raftq_failing_task{job="raftq", instance="n2", queue="mail", name="send"}', values: 1x9}
+      - {series: 'raftq_slow_task{job="raftq", instance="n1", queue="mail", name="render"}', values: 1x9}
       - series: 'raftq_failing_schedule{job="raftq", instance="n1", queue="mail", schedule="digest"}'
         values: 1x5 stale
       - {series: 'raftq_no_worker{job="raftq", instance="n1", queue="pay"}', values: 1x9}
       - {series: 'raftq_no_worker{job="raftq", instance="n1", queue="deploying"}', values: _x4 1x3 stale}
     alert_rule_test:
+      - alertname: RaftqTaskSlow
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: raftq, queue: mail, name: render, severity: ticket}
+            exp_annotations: {summary: render in mail has become much slower.}
       - alertname: RaftqTaskFailing
         eval_time: 3m
         exp_alerts:

@@ -202,6 +202,13 @@ groups:
           severity: ticket
         annotations:
           summary: "Many attempts of {{ $labels.name }} in {{ $labels.queue }} fail."
+      - alert: RaftqTaskSlow
+        expr: max by (job, queue, name) (raftq_slow_task) == 1
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.name }} in {{ $labels.queue }} has become much slower."
       - alert: RaftqScheduleFailing
         # Only the leader reports the series. The range keeps the alert firing during an election.
         expr: max by (job, queue, schedule) (max_over_time(raftq_failing_schedule[3m])) == 1
