@@ -105,6 +105,11 @@ def change_many(
 
     tasks = connected(options.address, options.timeout, change, advice=_ADVICE) if total else 0
     print_total(tasks, done, options, also)
+    if tasks != total:
+        output.notify(
+            f"note: the count was {total:,}; tasks have changed since then, or some could not be "
+            f"{done}. `raftq task list` with the same filters shows what is left"
+        )
 
 
 def print_total(

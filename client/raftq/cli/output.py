@@ -174,8 +174,11 @@ def json_of(value: "Struct") -> dict[str, Any]:
 
 
 def _without_unset_reasons(fields: dict[str, Any]) -> dict[str, Any]:
-    """Keep a field such as `result_hidden` only if the value is hidden."""
-    return {name: x for name, x in fields.items() if x is not None or not name.endswith("_hidden")}
+    """Keep a field such as `result_hidden` only if it is set, and likewise the `wait` of a task."""
+    reasons = {name for name in fields if name.endswith("_hidden")}
+    if "state" in fields:
+        reasons.add("wait")
+    return {name: x for name, x in fields.items() if x is not None or name not in reasons}
 
 
 def _to_builtins(value: Any) -> Any:

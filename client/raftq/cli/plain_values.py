@@ -11,8 +11,11 @@ from functools import cache
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
+import typer
 from typer.core import TyperArgument, TyperOption
 
+TYPER_VERSIONS: Final = ("0.29.",)
+"""This module uses internals of these versions. Any other keeps its validators, which is slower."""
 NOT_PLAIN: Final = object()
 _DIGITS_MAX: Final = 18
 
@@ -20,9 +23,9 @@ _DIGITS_MAX: Final = 18
 @cache
 def install() -> None:
     """Let all parameters convert plain values themselves, including Typer's own `--help`."""
-    for kind in (TyperOption, TyperArgument):
-        if hasattr(kind, "get_runtime_param"):  # Older versions do not use Pydantic.
-            _replace_validator(kind)
+    if typer.__version__.startswith(TYPER_VERSIONS):
+        _replace_validator(TyperOption)
+        _replace_validator(TyperArgument)
 
 
 def _replace_validator(kind: Any) -> None:

@@ -229,3 +229,10 @@ def test_the_commands_that_errors_suggests_work_as_printed(cluster, client):
     assert tasks.raftq(f"{retry} --yes").out == "1 task retried\n"
     assert tasks.changed_since(before) == {"timed_out"}
     assert not bystanders.changed_since(others_before)
+
+
+def test_a_bulk_action_reports_that_it_changed_fewer_tasks_than_it_counted(cluster, client):
+    tasks = Tasks(cluster, client)
+    client.enqueue(tasks.queue, b"", unique_key=tasks.queue)  # It keeps `timed_out` dead.
+    ended = tasks.raftq(f"task retry -q {tasks.queue} --yes")
+    assert ended.out == "1 task retried\n" and "the count was 2" in ended.err

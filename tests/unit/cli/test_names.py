@@ -57,6 +57,19 @@ def test_an_option_is_shown_under_one_name_and_accepts_both(command, shown, hidd
     assert old == new != absent
 
 
+@pytest.mark.parametrize(
+    ("typed", "offered"),
+    [
+        ("raftq sta", {"stats"}),
+        ("raftq queue re", {"resume"}),
+        ("raftq task retry --si", {"--since", "--signal"}),
+    ],
+)
+def test_completion_offers_the_shown_names(typed, offered):
+    line = {"COMP_WORDS": typed, "COMP_CWORD": str(typed.count(" "))}
+    assert set(raftq_inside(_RAFTQ_COMPLETE="complete_bash", **line).out.split()) == offered
+
+
 def test_messages_and_the_manual_suggest_only_shown_names():
     hidden = re.compile(
         rf"raftq ({'|'.join(HIDDEN_COMMANDS)})\b|raftq backup (?!take|verify)\S+\.backup"

@@ -3,17 +3,19 @@
 from itertools import product
 
 import pytest
-import typer.main
+import typer
 from tests.support.command_tree import commands
 
-from raftq.cli.plain_values import NOT_PLAIN, plain_value
+from raftq.cli.plain_values import NOT_PLAIN, TYPER_VERSIONS, plain_value
 
 TEXTS = ["", " a ", "é\udcff", "0", "1", "007", "9", "10", "-1", "+1", " 1", "1_0", "1.0", "٣", "²"]
 TEXTS += ["65501", "9" * 18, "9" * 5_000, "stale", "STALE", "hour", "True"]
 
 
+@pytest.mark.skipif(not typer.__version__.startswith(TYPER_VERSIONS), reason="another Typer")
 def test_a_plain_value_equals_the_validated_one():
-    coercion = pytest.importorskip("typer._coercion", reason="This Typer has no validators.")
+    from typer._coercion import build_runtime_param
+
     context = typer.Context(commands()["enqueue"])
     kinds = {}
     for command in commands().values():
@@ -27,7 +29,7 @@ def test_a_plain_value_equals_the_validated_one():
         is_list = parameter.multiple or parameter.nargs == -1
         for value in (None, parameter.default, (text, text) if is_list else text):
             if (plain := plain_value(value, parameter)) is not NOT_PLAIN:
-                validator = coercion.build_runtime_param(parameter.type_descriptor)
+                validator = build_runtime_param(parameter.type_descriptor)
                 validated = validator.coerce(value, parameter, context)
                 assert (type(plain), plain) == (type(validated), validated), parameter.name
                 plain_types.add(type(plain).__name__)

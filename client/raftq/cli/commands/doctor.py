@@ -28,7 +28,7 @@ def doctor(address: Addresses = "", timeout: Timeout = "10s", as_json: AsJson = 
 
     Changes nothing. Exits with status 0 if the cluster is healthy, 4 if no leader answers in one
     of its Raft groups, and 1 for any other problem, which includes dead tasks and tasks that fail
-    often.
+    often or have slowed down sharply.
     """
 
     async def body(client: AsyncClient) -> tuple[Survey, int]:

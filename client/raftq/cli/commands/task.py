@@ -107,7 +107,7 @@ def edit(
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Change a waiting task's start time or priority. Omitted options keep their values."""
+    """Change a queued task's start time or priority. Omitted options keep their values."""
     if (delay, at, priority) == (None, None, None):
         output.abort("nothing to change: pass --delay, --at or --priority")
     with output.exit_on_error():
@@ -116,7 +116,7 @@ def edit(
     async def change(client: AsyncClient, id: UUID) -> TaskState:
         return await client.edit(id, delay=delay, not_before=moment, priority=priority)
 
-    advice = {"conflict": "only a waiting task can be changed; `raftq task show` shows its state"}
+    advice = {"conflict": "only a queued task can be changed; `raftq task show` shows its state"}
     state = connected(address, timeout, _on_task(task_id, change), advice=advice)
     output.print_state(state, as_json)
 
@@ -204,7 +204,7 @@ def cancel(
 ) -> None:
     """Cancel tasks by id, or all tasks that match the filter options.
 
-    Waiting tasks never run, and dead tasks are discarded. The worker of a running task is notified,
+    Queued tasks never run, and dead tasks are discarded. The worker of a running task is notified,
     and its result is rejected. Neither the tasks nor their descendants can resume afterwards.
 
     With --grace, a task receives CancelRequested at its current or next wait. It is cancelled when
