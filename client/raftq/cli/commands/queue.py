@@ -315,7 +315,7 @@ def delete(
 @with_filter_options(has_queue_argument=True)
 def purge(name: Name, *, where: FilterKeywords, options: BulkOptions) -> None:
     """Cancel the tasks of a queue, except for the running and the dead ones."""
-    criteria = where.copy()
+    criteria: dict[str, Any] = {**where}
     change_many(
         "cancelled",
         lambda client, dry: client.purge(name, dry_run=dry, **criteria),

@@ -1,7 +1,7 @@
 """`raftq search`: find finished and unfinished tasks."""
 
 import sys
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -44,7 +44,8 @@ def search(
     Celery or Dramatiq, also works as the only word. If the history is incomplete, a note is printed
     to stderr.
     """
-    text = " ".join([*(words or ()), where.pop("text", "")]).strip()
+    criteria: dict[str, Any] = {**where}
+    text = " ".join([*(words or ()), criteria.pop("text", "")]).strip()
     most = None if everything else limit or (None if as_json else _LIMIT)
 
     async def body(client: AsyncClient) -> int:
@@ -53,7 +54,7 @@ def search(
         while before is not None:
             size = limits.TASKS_PER_SWEEP_MAX
             size = size if most is None else min(size, most - count)
-            page = await client.search(text, before=before, count=size, **where)
+            page = await client.search(text, before=before, count=size, **criteria)
             if page.coverage.notice not in notices:
                 notices.add(page.coverage.notice)
                 report_coverage(page.coverage)

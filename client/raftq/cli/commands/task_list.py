@@ -115,7 +115,7 @@ async def _read_retrying(
 ) -> TaskPage:
     """Read from released nodes, which lack the state `retrying`, by applying it in the client."""
     states = filter_states_of(where.get("states") or ())
-    others = [state for state in states if state is not ShownState.RETRYING]
+    others: list[str] = [state for state in states if state is not ShownState.RETRYING]
     wider: FilterKeywords = {**where, "states": list(dict.fromkeys([*others, *WAITING]))}
     tasks: list[TaskStatus] = []
     after: int | None = 0
