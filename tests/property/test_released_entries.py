@@ -29,6 +29,7 @@ from raftq.core.commands import settle
 from raftq.core.machine import Machine
 from raftq.core.state.table import Table
 from raftq.protocol.commands import (
+    ChosenSweep,
     Command,
     DeleteQueue,
     FoundCluster,
@@ -54,6 +55,7 @@ SINCE: Final = {
     **dict.fromkeys(OF_FAILURES, 8),
     **dict.fromkeys(OF_LIFECYCLE, 10),
     Emit: 10,
+    ChosenSweep: 10,
     RecallTasks: 9,
 }
 """The entry version that introduced each command."""

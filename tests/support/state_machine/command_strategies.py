@@ -19,6 +19,7 @@ from raftq.protocol.commands import (
     Cancel,
     CancelledItem,
     Checkpoint,
+    ChosenSweep,
     ClosingWaitItem,
     Command,
     Confirm,
@@ -68,6 +69,7 @@ from raftq.protocol.fields import (
     OnConflict,
     OnParentFailure,
     Overlap,
+    ShownState,
     SweepAction,
     TaskState,
 )
@@ -555,6 +557,22 @@ OF_LIFECYCLE: Final[Kinds] = {
         _signal_names,
     ),
 }
+_newest_filters = some(
+    TaskFilter,
+    states=st.lists(
+        st.sampled_from([ShownState.WAITING, ShownState.RETRYING, TaskState.DEAD]), max_size=2
+    ),
+    signal=_signal_names,
+    is_waiting=st.booleans(),
+    since_ms=instants,
+    until_ms=instants,
+)
+_newest_sweeps = st.builds(lambda x, wanted: replace(x, filter=wanted), sweeps, _newest_filters)
+_chosen_sweeps = st.builds(
+    lambda sweep, numbers: ChosenSweep(*astuple(sweep), sorted(numbers), 7, 9),
+    sweeps | _newest_sweeps,
+    st.sets(st.integers(1, 8)),
+)
 _feed_entries = weighted(
     *[st.builds(FeedEntry, st.sampled_from("aabc"), st.sampled_from([b"", b"1", b"333"]))] * 3,
     st.just(FeedEntry("", b"", "ask", 0)),
@@ -615,6 +633,7 @@ DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
         weighted(st.one_of(*THEMES.values()), _succeeding, _debounced),
         *[_replay_leases, *OF_LIFECYCLE.values()] * 4,
         *[OF_FAILURES[StartWaits], OF_STEPS[Signal], OF_STEPS[Checkpoint]] * 2,
+        *(_newest_sweeps, _chosen_sweeps),
         st.builds(RetryTask, _place_ids, st.none(), st.none() | _step_names),
     ),
     "feeds": _durable_commands(
@@ -691,6 +710,7 @@ KINDS: Final[Kinds] = {
     Confirm: confirms,
     Edit: edits,
     Sweep: sweeps,
+    ChosenSweep: _chosen_sweeps,
     SetQueue: queue_settings,
     DeleteQueue: queue_deletions,
     SetLimit: key_limits,

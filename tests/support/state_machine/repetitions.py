@@ -18,6 +18,7 @@ from raftq.protocol.commands import (
     AgainItem,
     Cancel,
     Checkpoint,
+    ChosenSweep,
     Command,
     Confirm,
     DeleteQueue,
@@ -219,6 +220,7 @@ STORIES: Final[Mapping[type[Command], Story]] = {
         [_lease("r")],
     ),
     Sweep: Story([_TASKS], Sweep(SweepAction.CANCEL, TaskFilter(queue="q")), [_TASK]),
+    ChosenSweep: Story([_TASKS], ChosenSweep(SweepAction.CANCEL, TaskFilter(), sequences=[1, 2])),
     SetQueue: Story(
         [_TASK],
         SetQueue("q", QueueChanges(paused=True)),

@@ -20,7 +20,7 @@ from tests.support.state_machine.model.world import (
 )
 
 from raftq.protocol import limits
-from raftq.protocol.commands import Edit, SetLimit, SetQueue, Sweep
+from raftq.protocol.commands import ChosenSweep, Edit, SetLimit, SetQueue, Sweep
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.options import KeyLimit, QueueChanges, QueueSettings, Quota, TaskFilter
 from raftq.protocol.replies import Done, Rejected, Settled, SettledTask, Swept
@@ -119,14 +119,28 @@ def edit(world: World, command: Edit) -> Settled | Rejected:
 # ---------------------------------------------------------------- many at once
 
 
+def states_of(task: SlowTask) -> set[str]:
+    """Return the states by which a filter selects a task."""
+    if task.state in WAITING and task.failures + task.crashes:
+        return {str(task.state), "retrying"}
+    return (
+        {str(task.state), "waiting"} if task.state in WAITING and task.wait else {str(task.state)}
+    )
+
+
 def matches(task: SlowTask, wanted: TaskFilter) -> bool:
     """Return whether a task matches a filter."""
     options = task.options
     newest = task.history[-1].error if task.history else ""
+    is_waiting, at_ms = "waiting" in states_of(task), task.finished_at_ms or task.enqueued_at_ms
     return all(
         (
+            wanted.is_waiting in (None, is_waiting),
+            wanted.signal is None or (is_waiting and wanted.signal in task.wait.signals),
+            at_ms >= wanted.since_ms,
+            not wanted.until_ms or at_ms <= wanted.until_ms,
             wanted.queue in (None, task.queue),
-            not wanted.states or task.state in wanted.states,
+            not wanted.states or not states_of(task).isdisjoint(wanted.states),
             wanted.unique_key in (None, options.unique_key),
             wanted.order_key in (None, options.order_key),
             wanted.limit_key in (None, options.limit_key),
@@ -146,6 +160,8 @@ def sweep(world: World, command: Sweep) -> Swept | Rejected:
     is_move = command.action is SweepAction.MOVE
     if is_move and (not command.to_queue or (is_new and len(world.queues) >= limits.QUEUES_MAX)):
         return Rejected("invalid_request", "")
+    if isinstance(command, ChosenSweep):
+        return _sweep_chosen(world, command)
     until = command.until or world.last_number
     changed, looked_at, last = 0, 0, command.after
     page = world.where(lambda each: command.after < each.number <= until)
@@ -157,6 +173,15 @@ def sweep(world: World, command: Sweep) -> Swept | Rejected:
         if changed == command.tasks_max or looked_at == limits.TASKS_LOOKED_AT_MAX:
             return Swept(changed, last, until, world.index)
     return Swept(changed, None, until, world.index)
+
+
+def _sweep_chosen(world: World, command: ChosenSweep) -> Swept:
+    changed = 0
+    for task in world.where(lambda each: each.number in command.sequences):
+        if matches(task, command.filter):
+            changed += _sweep_one(world, task, command)
+            moves.notify_children(world)
+    return Swept(changed, command.next_after, command.next_until, world.index)
 
 
 def _sweep_one(world: World, task: SlowTask, command: Sweep) -> bool:

@@ -1,5 +1,6 @@
 """The expected results of queries."""
 
+from tests.support.state_machine.model.control import states_of
 from tests.support.state_machine.model.debounce import replacement
 from tests.support.state_machine.model.leases import leasable
 from tests.support.state_machine.model.limit_keys import held_slots
@@ -15,6 +16,7 @@ from raftq.protocol.replies import (
     Settings,
     TaskStatus,
 )
+from raftq.protocol.waiting import TaskWait
 
 
 def status(world: World, task: SlowTask) -> TaskStatus:
@@ -50,7 +52,16 @@ def status(world: World, task: SlowTask) -> TaskStatus:
         is_resumable=task.is_resumable,
         replaced_by=replacement(world, task),
         feed_position=len(task.feed),
+        wait=_wait(task),
     )
+
+
+def _wait(task: SlowTask) -> TaskWait | None:
+    if (wait := task.wait) is None or "waiting" not in states_of(task):
+        return None
+    until_ms = task.not_before_at_ms if wait.has_timeout else None
+    kinds = (wait.is_first, wait.is_backoff)
+    return TaskWait(wait.name, wait.signals, len(wait.tasks), until_ms, *kinds)
 
 
 def counts(world: World, queue: str) -> dict[str, int]:
@@ -76,6 +87,7 @@ def queue_status(world: World, queue: str) -> QueueStatus:
         expires_unused_ms=found and found.expires_unused_ms,
         retrying=sum(x.state in WAITING and x.failures + x.crashes > 0 for x in live),
         history_ms=found and found.history_ms,
+        waiting=sum("waiting" in states_of(each) for each in live),
     )
 
 
