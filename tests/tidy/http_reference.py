@@ -142,6 +142,7 @@ if_absent: Write only if the key has no value.
 is_crash: Count the attempt as a crash instead of a failure.
 is_final: Make the task dead without further retries.
 is_leaving: Remove the worker from the list now.
+is_waiting: Only waiting tasks, or with false none of them. The state `scheduled` includes them.
 jitter_ms: The maximum random delay of each run.
 jitter_percent: The maximum share by which the delay is shortened.
 kind: How the delay grows after failure n: `base`, `base * n` or `base * 2^(n-1)`.
@@ -182,11 +183,12 @@ result_base64: {_BASE64}
 result_ttl_ms: How long the outcome is kept. On a task, 0 uses the queue's setting.
 result_value: The result of an App's call as any JSON value, for `job.result()`.
 secret: The positions and keywords of the arguments that are never shown.
+signal: Only tasks that are waiting for this signal.
 since_ms: The earliest finish time, or enqueue time of an unfinished task.
 slots: The concurrency of the worker.
 span: The period, which ends now.
 started_at_ms: The start time of the worker.
-state: Only this state. The parameter can be repeated.
+state: Only this state. The parameter can be repeated. Only a search accepts `failed`.
 states: Only tasks in these states.
 task: The task to copy to each subscriber.
 task_id: Only events of this task.

@@ -160,7 +160,10 @@ def test_http_and_the_metrics_add_the_waiting_tasks_to_what_they_reported(cluste
         assert (task["state"], task["wait"]["signals"]) == ("scheduled", ["paid"])
     assert len(call(node, "GET", f"/v1/tasks?queue={queue}&state=scheduled").json["tasks"]) == 5
     assert len(call(node, "GET", f"/v1/search?queue={queue}&state=scheduled").json["tasks"]) == 4
-    assert call(node, "GET", f"/v1/search/export?queue={queue}&signal=paid").body.decode().count("\n") == 1
+    assert (
+        call(node, "GET", f"/v1/search/export?queue={queue}&signal=paid").body.decode().count("\n")
+        == 1
+    )
     assert call(node, "GET", "/v1/events?state=waiting").status == 400
     metrics = call(node, "GET", "/metrics").body.decode()
     assert f'raftq_queue_waiting_tasks{{queue="{queue}"}} 3.0' in metrics

@@ -1,10 +1,11 @@
 """Hypothesis strategies for messages, made from their own types and ranges."""
 
-from typing import cast
-
 import msgspec
 from hypothesis import strategies as st
 from msgspec import inspect
+
+from raftq.protocol.history import SEARCH_FIELDS, SearchCall
+from raftq.protocol.options import TaskFilter
 
 _RAW = msgspec.Raw(msgspec.msgpack.encode([105]))
 _LIST_LENGTH_MAX = 4
@@ -19,10 +20,7 @@ def messages_of(type_: object) -> st.SearchStrategy[object]:
 def _values(info: inspect.Type) -> st.SearchStrategy[object]:
     match info:
         case inspect.StructType(cls=cls, fields=fields):
-            return st.builds(
-                lambda *values: cast(object, cls(*values)),
-                *[_field(each) for each in fields],
-            )
+            return st.builds(lambda *values: _valid(cls, values), *map(_field, fields))
         case inspect.UnionType(types=types):
             return st.one_of(*[_values(each) for each in types])
         case inspect.ListType(item_type=item):
@@ -38,6 +36,18 @@ def _values(info: inspect.Type) -> st.SearchStrategy[object]:
             return st.sampled_from(list(cls))
         case _:
             return _scalars(info)
+
+
+def _valid(cls: type, values: tuple[object, ...]) -> object:
+    """Build a struct, without the values that its `__post_init__` rejects."""
+    named = dict(zip(cls.__struct_fields__, values, strict=True))
+    if cls is TaskFilter:
+        named["states"] = [state for state in named["states"] if state != "failed"]
+        named["text"] = (named["text"] or "").strip() or None
+    if cls is SearchCall and (more := named["more"]) is not None:
+        kept = set(TaskFilter.__struct_fields__).difference(SEARCH_FIELDS)
+        named["more"] = TaskFilter(**{name: getattr(more, name) for name in kept})
+    return cls(**named)
 
 
 def _field(field: inspect.Field) -> st.SearchStrategy[object]:
@@ -62,6 +72,8 @@ def _scalars(info: inspect.Type) -> st.SearchStrategy[object]:
         case inspect.BytesType(min_length=shortest):
             least = shortest or 0
             return st.binary(min_size=least, max_size=max(least, _BYTES_LENGTH_MAX * (not least)))
+        case inspect.FloatType():
+            return st.floats(allow_nan=False)
         case inspect.BoolType():
             return st.booleans()
         case inspect.NoneType():
