@@ -2,7 +2,6 @@
 // protocol/tracebacks.py has the same rules, and a test compares the two.
 import { html } from "./components.js";
 import { pluralize, withoutCiphertext } from "./format.js";
-import "./traceback.css";
 
 const HEADLINE = /^(?: {2}\+ Exception Group )?Traceback \(most recent call/gm;
 const FRAME =
