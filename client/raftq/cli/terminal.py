@@ -19,6 +19,8 @@ _NAME_WIDTH: Final = 14
 _NAME_WIDTH_MIN: Final = 6
 _NOTE_WIDTH_MIN: Final = 40
 """With less space than this, the last column moves to its own line."""
+_ONE_CELL_EACH: Final = re.compile("[ -~·…→◆█░]*")
+"""ASCII and the symbols that raftq prints itself, whose width is known without importing Rich."""
 
 
 class Toned(NamedTuple):
@@ -51,7 +53,7 @@ def text_and_tone(value: object) -> tuple[str, Tone]:
 
 def cells(text: str) -> int:
     """Return the display width of a string. Chinese characters and emoji take two cells."""
-    if text.isascii():
+    if text.isascii() or _ONE_CELL_EACH.fullmatch(text):
         return len(text)
     from rich.cells import cell_len
 
