@@ -87,7 +87,7 @@ def test_a_slowdown_is_a_finding_that_links_to_the_statistics(page):
     expect(findings).to_contain_text("sync in crm rose from 29 ms to 1.2 s")
     expect(findings).not_to_contain_text("Healthy")
     click(findings, "View statistics")
-    expect(row(page, "sync")).to_contain_text(re.compile(r"4\d× slower"))
+    expect(row(page, "sync")).to_contain_text(re.compile(r"4\d. slower"))
 
 
 def test_a_heading_sorts_and_the_url_keeps_the_order(page):

@@ -167,7 +167,7 @@ def _counts_by_name(
 def _extent(db: sqlite3.Connection) -> tuple[int | None, int]:
     """Return `began_at_ms` and `lost_until_ms`, as `Histograms` describes them."""
     query = "SELECT min(at) + step FROM statistics WHERE step = ?"
-    ends = [db.execute(query, (step,)).fetchone()[0] for step in KEPT_MS]
+    ends: list[int | None] = [db.execute(query, (step,)).fetchone()[0] for step in KEPT_MS]
     status = read_status(db)
     lost_until_ms = max([status.statistics_lost_until_ms or 0, *(x.until_ms for x in status.gaps)])
     return min(filter(None, ends), default=None), lost_until_ms

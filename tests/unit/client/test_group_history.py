@@ -8,14 +8,19 @@ import pytest
 from raftq.client.groups import history
 from raftq.client.groups.directory import Directory, RaftGroup
 from raftq.client.transport.endpoints import Endpoints
-from raftq.protocol.errors import NoLeader
+from raftq.protocol.errors import NoLeader, UnknownMethod
 from raftq.protocol.groups import GroupEntry, GroupsCall, GroupState, GroupTable
 from raftq.protocol.history import (
     Coverage,
     FindingsCall,
+    NameStatistics,
+    Percentiles,
     SearchCall,
     SearchPage,
     ShownState,
+    Statistics,
+    StatisticsCall,
+    StatisticsPoint,
     TaskFinding,
     TaskFindings,
     TaskSummary,
@@ -83,9 +88,28 @@ def test_findings_and_notices_name_their_groups():
     assert reply.coverage == Coverage("n1", "group 1: it lags", is_current=False)
 
 
+def test_released_groups_are_counted_and_their_percentiles_are_not_averaged():
+    def released(own_name, ms):
+        def answer(call):
+            if not isinstance(call, StatisticsCall):
+                raise UnknownMethod("there is no such method")
+            times = Percentiles(ms, ms, ms)
+            names = [NameStatistics(name, 2, 1, times, times) for name in ("both", own_name)]
+            points = [StatisticsPoint(0, 4, 2, times, times)]
+            return Statistics(0, 1, 1, names, points, Coverage("n1"))
+
+        return answer
+
+    reply = merged([released("a", 10), released("b", 900)], StatisticsCall())
+    rows = [(row.name, row.runs, row.run and row.run.p50) for row in reply.names]
+    assert rows == [("both", 4, None), ("a", 2, 10), ("b", 2, 900)]
+    assert "too old" in reply.coverage.notice
+
+
 def test_a_read_fails_if_no_group_answers():
     def silent(_):
         raise NoLeader("down")
 
-    with pytest.raises(NoLeader):
-        merged([silent, silent], FindingsCall())
+    for call in (FindingsCall(), StatisticsCall()):
+        with pytest.raises(NoLeader):
+            merged([silent, silent], call)

@@ -162,7 +162,7 @@ def without_histograms(
     same_times = by_key([part.points for part in parts], lambda row: row.at_ms)
     names, has_more = first_names(map(total, same_names), call)
     notices = [coverage.notice]
-    if any(len(rows) > 1 for rows in (*same_names, *same_times)):
+    if any(len(rows) > 1 for rows in same_times):
         notices.append("The nodes are too old to merge the percentiles of groups: upgrade them.")
     if is_cut := any(len(part.names) >= NAMES_MAX for part in parts):
         notices.append(f"The nodes return only the {NAMES_MAX:,} names with the most failures.")
