@@ -132,7 +132,7 @@ export function Filter({ query, queues }) {
     <${Field} label="Task name" name="name" value=${query.name} size="14" />
     ${choice("Queue", "queue", { "": "any", ...labelled(queues.map((each) => each.queue)) })}
     ${choice("State", "state", { "": "any", ...labelled(STATES), [PROBLEMS]: "any failure" })}
-    ${(query.signal || chosen.state?.includes("waiting")) && html`<${Field} label="Signal" name="signal" value=${query.signal} size="12" />`}
+    ${(query.signal || chosen.state?.includes("waiting")) && html`<${Field} label="Signal" name="signal" value=${query.signal} size="8" />`}
     ${choice("Time", "last", { "": "any", ...periods, range: "range…" })}
     ${chosen.last === "range" && [time("From", "from"), time("Until", "until")]}
     ${choice("Sort by", "sort", ORDERS)}

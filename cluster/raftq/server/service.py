@@ -463,8 +463,12 @@ class Service:
     ) -> Reply:
         await self._replica.read_barrier(deadline)
         chosen = await self._choices.run(lambda machine: choose_tasks(machine, command))
+        try:
+            proposed = self._replica.propose(chosen, deadline, idempotency_key)
+        except RaftqError as rejection:
+            return await answer_retry(self._replica, command, deadline, idempotency_key, rejection)
         self._expiry.on_proposed(command)
-        return await self._replica.propose(chosen, deadline, idempotency_key)
+        return await proposed
 
     def _lease(self, call: LeaseCall, deadline: float) -> "asyncio.Future[Reply]":
         self._expiry.use(call.queues)

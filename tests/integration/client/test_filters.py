@@ -133,6 +133,14 @@ def test_a_criterion_that_would_widen_a_bulk_action_is_rejected(cluster, client,
     assert client.queue(queue).counts["cancelled"] == 0
 
 
+def test_a_bulk_action_by_an_id_never_reaches_the_tasks_that_mention_it(client):
+    queue = new_queue()
+    task = client.enqueue(queue, payload("fulfil"))
+    client.enqueue(queue, payload("audit", str(task.uuid)))
+    for expected in (1, 0):
+        assert client.cancel_where(queue=queue, states="ready", text=str(task.uuid)) == expected
+
+
 def test_one_command_shows_which_orders_wait_for_approval(cluster, client):
     queue, shell = new_queue(), Shell(cluster)
     approval = str(UUID(bytes=next(iter(populate(client, queue)))))

@@ -1,4 +1,4 @@
-"""Waiting tasks are counted and selected. Each command is followed by a snapshot and a full scan."""
+"""Waiting tasks are counted and selected. A snapshot and a full scan follow each command."""
 
 import pytest
 from tests.support.state_machine.machines import task_id

@@ -169,7 +169,11 @@ def text_test(machine: Machine, wanted: TaskFilter) -> filters.TaskTest | None:
     """Return the test of a filter's `text` and `error_group`, or None if it has neither."""
     if not wanted.has_text_criteria:
         return None
-    return matcher(machine, SearchCall(text=wanted.text or "", error_group=wanted.error_group))
+    # The text is matched alone. Otherwise, an id whose task fails another criterion, as it may
+    # after the first page of a bulk action, would select the tasks that mention it.
+    has_text = matcher(machine, SearchCall(text=wanted.text or ""))
+    has_error = matcher(machine, SearchCall(error_group=wanted.error_group))
+    return lambda task: has_error(task) and has_text(task)
 
 
 def task_states(shown: list[ShownState]) -> list[FilterState]:
