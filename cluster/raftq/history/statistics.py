@@ -28,7 +28,7 @@ from raftq.protocol.history import (
     StatisticsCall,
 )
 from raftq.protocol.limits import DAY_MS, HOUR_MS, MINUTE_MS
-from raftq.protocol.statistics import Period, first_names, name_statistics, points_of
+from raftq.protocol.statistics import StatisticsPeriod, first_names, name_statistics, points_of
 
 KEPT_MS: Final = {MINUTE_MS: 3 * HOUR_MS, HOUR_MS: 15 * DAY_MS}
 """How long the rows of each step are kept. A comparison needs two periods, and a row before them
@@ -138,7 +138,7 @@ def _rows_by_name(
 def _counts_by_name(
     db: sqlite3.Connection,
     call: SortedStatisticsCall | HistogramsCall,
-    period: Period,
+    period: StatisticsPeriod,
     by_time: defaultdict[int, Counts],
     *,
     with_previous: bool,
@@ -178,7 +178,7 @@ def statistics(
 ) -> Statistics:
     if isinstance(call, StatisticsCall):
         call = SortedStatisticsCall(call.span, call.name, call.queue, scope=call.scope)
-    period = Period(call.span, now_ms)
+    period = StatisticsPeriod(call.span, now_ms)
     previous = period.previous(*_extent(db)) if call.is_comparison else None
     is_compared = previous is not None and previous.is_covered
     by_time: defaultdict[int, Counts] = defaultdict(Counts)
@@ -193,7 +193,7 @@ def statistics(
 
 
 def histograms(db: sqlite3.Connection, call: HistogramsCall, now_ms: int) -> Histograms:
-    period = Period(call.span, call.until_ms or now_ms)
+    period = StatisticsPeriod(call.span, call.until_ms or now_ms)
     by_time: defaultdict[int, Counts] = defaultdict(Counts)
     totals = _counts_by_name(db, call, period, by_time, with_previous=call.compare)
     names = [
@@ -207,7 +207,7 @@ def histograms(db: sqlite3.Connection, call: HistogramsCall, now_ms: int) -> His
 
 
 def errors(db: sqlite3.Connection, call: ErrorsCall, now_ms: int) -> ErrorList:
-    period = Period(call.span, now_ms)
+    period = StatisticsPeriod(call.span, now_ms)
     steps = period.step_ms, period.from_ms
     rows = _rows_by_name(db, "errors", "at, count, first, last, rowid", steps, call)
 

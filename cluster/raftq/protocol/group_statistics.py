@@ -24,7 +24,7 @@ from raftq.protocol.history import (
 )
 from raftq.protocol.limits import MINUTE_MS
 from raftq.protocol.placement import HOME
-from raftq.protocol.statistics import Period, first_names, name_statistics, points_of
+from raftq.protocol.statistics import StatisticsPeriod, first_names, name_statistics, points_of
 
 SILENT: Final = "it did not answer, so its tasks are missing"
 TOO_OLD: Final = "it runs an older version of raftq, so its tasks are missing"
@@ -97,7 +97,7 @@ async def _merge(groups: _Groups, call: SortedStatisticsCall) -> Statistics | No
         return None
     # Each group has chosen its period by its own clock, and a step may have begun in between.
     until_by_group = {number: page.until_ms for number, page in pages.items()}
-    period = Period(call.span, until_by_group[min(pages)])
+    period = StatisticsPeriod(call.span, until_by_group[min(pages)])
     request = structs.replace(request, until_ms=period.until_ms)
     shifted = [number for number, page in pages.items() if page.from_ms != period.from_ms]
     pages |= await groups.read(dict.fromkeys(shifted, request))
@@ -123,7 +123,7 @@ async def _merge(groups: _Groups, call: SortedStatisticsCall) -> Statistics | No
 
 
 def _with_clocks(
-    coverages: Mapping[int, Coverage], until_by_group: Mapping[int, int], period: Period
+    coverages: Mapping[int, Coverage], until_by_group: Mapping[int, int], period: StatisticsPeriod
 ) -> dict[int, Coverage]:
     """Add a notice for each group whose attempts are shifted in time."""
     result = dict(coverages)
@@ -137,7 +137,9 @@ def _with_clocks(
 class _Total:
     """The sum of the pages so far."""
 
-    def __init__(self, call: SortedStatisticsCall, period: Period, *, is_compared: bool) -> None:
+    def __init__(
+        self, call: SortedStatisticsCall, period: StatisticsPeriod, *, is_compared: bool
+    ) -> None:
         self.names: list[NameStatistics] = []
         self.has_more = False
         self.by_time: defaultdict[int, Counts] = defaultdict(Counts)

@@ -24,7 +24,7 @@ from raftq.protocol.limits import HOUR_MS, MINUTE_MS
 NAMES_MAX: Final = 1_000
 
 
-class Period(NamedTuple):
+class StatisticsPeriod(NamedTuple):
     """A period that ends within a step, because that step has only just begun.
 
     The previous period has as many steps, but its last one is complete. It is therefore longer by
@@ -62,7 +62,7 @@ class Period(NamedTuple):
 
 
 def name_statistics(
-    name: str, counts: Counts, previous: Counts | None, period: Period
+    name: str, counts: Counts, previous: Counts | None, period: StatisticsPeriod
 ) -> NameStatistics:
     runs, failures, wait, run = counts.fields()
     if previous is None:

@@ -49,7 +49,7 @@ from raftq.protocol.history import (
     WorkflowList,
     WorkflowsCall,
 )
-from raftq.protocol.statistics import Period
+from raftq.protocol.statistics import StatisticsPeriod
 from raftq.protocol.steps import StepList
 from raftq.server.history import in_memory, timelines
 from raftq.server.history.link import HistoryUnavailable
@@ -148,10 +148,10 @@ def _empty_answer(call: HistoryRead, now_ms: int) -> Any:
             return Statistics(now_ms - span_ms, now_ms, span_ms, [], [], _NO_GAPS)
         case SortedStatisticsCall():
             empty = _empty_answer(StatisticsCall(call.span), now_ms)
-            previous = Period(call.span, now_ms).previous(None, now_ms)
+            previous = StatisticsPeriod(call.span, now_ms).previous(None, now_ms)
             return structs.replace(empty, previous=previous if call.is_comparison else None)
         case HistogramsCall():
-            period = Period(call.span, call.until_ms or now_ms)
+            period = StatisticsPeriod(call.span, call.until_ms or now_ms)
             times = period.from_ms, period.until_ms, period.step_ms
             return Histograms(*times, [], [], False, None, period.until_ms, _NO_GAPS)
         case ErrorsCall():
