@@ -78,7 +78,7 @@ def test_the_cron_line_of_the_page_keeps_two_days(tmp_path: Path, *, is_taken: b
         old.touch()
         os.utime(old, (time.time() - hours * 3_600 + 60,) * 2)
     raftq = programs / "raftq"
-    raftq.write_text('#!/bin/sh\n: > "$2"\n' if is_taken else "#!/bin/sh\nexit 1\n")
+    raftq.write_text('#!/bin/sh\n: > "$3"\n' if is_taken else "#!/bin/sh\nexit 1\n")
     raftq.chmod(0o755)
     command = (
         line.split(None, 5)[5].replace("\\%", "%").replace("/var/backups/raftq", str(directory))
