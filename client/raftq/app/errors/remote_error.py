@@ -1,7 +1,7 @@
 """Convert an exception to the text that is stored with a failed attempt, and back.
 
-The text is meant for people (`raftq status` prints it). It has the exception's type, its message
-and the traceback in Python's format. Nothing in it is ever imported or executed.
+The text is meant for people (`raftq task show` prints it). It has the exception's type, its
+message and the traceback in Python's format. Nothing in it is ever imported or executed.
 """
 
 import re
