@@ -101,7 +101,7 @@ def ask_whether_a_customer_got_the_mail(page):
     page.keyboard.type("receipt bob@example.org\n")
     expect(row(page, "send_receipt")).to_have_count(1)
     click(page, "send_receipt('bob@example.org', order=7)")
-    expect_text(page, "250 accepted", re.compile(r"attempt 1 on w1, [\d.]+\sm?s"))
+    expect_text(page, "250 accepted", re.compile(r"attempt 1 on w1\s*[\d.,]+\sm?s"))
     expect(page.locator("h1")).to_contain_text("done")
 
 

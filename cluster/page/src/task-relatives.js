@@ -1,6 +1,7 @@
 // The section of a task's view that lists the tasks that it depends on and that depend on it.
 import { call, get, useRead } from "./api.js";
 import { html, State, TaskLink } from "./components.js";
+import { shownState } from "./waiting.js";
 
 const SHOWN = 10;
 
@@ -32,10 +33,10 @@ export function Relatives({ record }) {
   const column = (label, tasks) =>
     tasks.length > 0 &&
     html`<ul aria-label=${label}>
-      ${tasks.slice(0, SHOWN).map((each) => html`<li class="card"><${TaskLink} of=${each} /><${State} of=${each.state} /></li>`)}
+      ${tasks.slice(0, SHOWN).map((each) => html`<li class="card"><${TaskLink} of=${each} /><${State} of=${shownState(each)} /></li>`)}
       ${tasks.length > SHOWN && html`<li class="dim">and more</li>`}
     </ul>`;
-  return html`<h2>Parents and children</h2>
+  return html`<h2>Dependencies</h2>
     <div class="relatives">
       ${column("Parents", parents)}${column("This task", [{ ...record.task, call: "" }])}${column("Children", children)}
     </div>`;

@@ -1,15 +1,25 @@
 // The view of one task. Each of its `SECTIONS` receives everything that `read` returns.
 import { get, getState, useRead } from "./api.js";
-import { Details, Hidden, html, QueueLink, renderResult, State, TaskLink } from "./components.js";
+import {
+  Counts,
+  Details,
+  Hidden,
+  html,
+  QueueLink,
+  renderResult,
+  State,
+  TaskLink,
+} from "./components.js";
 import { link, whyHidden } from "./format.js";
 import { groupName, hasGroups, readTask } from "./groups.js";
 import { Actions } from "./task-actions.js";
 import { Feed } from "./task-feed.js";
 import { Relatives } from "./task-relatives.js";
-import { lifecycleDetails, NIL_BASE64, Steps, waitDetails } from "./task-steps.js";
+import { lifecycleDetails, NIL_BASE64, UnreadSignals, waitDetails } from "./task-steps.js";
 import { Timeline } from "./task-timeline.js";
+import { shownState } from "./waiting.js";
 
-const SECTIONS = [Summary, Feed, Steps, Timeline, Relatives];
+const SECTIONS = [Summary, Timeline, UnreadSignals, Feed, Relatives];
 const ENCODED_CALL = /^[^(]*\(<((?:encrypted|offloaded|encoded)[a-z ]*)>\)$/;
 const FINISHED = ["done", "failed", "cancelled", "expired"];
 
@@ -41,7 +51,7 @@ function valueOf(owner, field) {
 }
 
 function Summary({ record, readAt }) {
-  const { task, status, why, schedule, workflow } = record;
+  const { task, status, why, schedule, workflow, started_by: parent } = record;
   const keys = Object.entries(status?.options ?? {}).filter(([name]) => name.endsWith("_key"));
   const call = record.fullCall || task.call;
   const encoding = ENCODED_CALL.exec(call)?.[1];
@@ -57,9 +67,11 @@ function Summary({ record, readAt }) {
     Result: valueOf(record, "result"),
     Error: task.state !== "done" && task.error && html`<code class="failed">${task.error}</code>`,
     Status: reasons?.map((each) => each.text).join("; "),
-    ...waitDetails(record.steps, readAt),
+    ...waitDetails(record, readAt),
     ...lifecycleDetails(record.steps, task.finished_at_ms, readAt),
     Diverged: divergence && html`<span class="failed">${divergence}</span>`,
+    "Started by": parent && html`<${TaskLink} of=${parent} /><${State} of=${parent.state} />`,
+    Children: record.children?.length > 0 && html`<${Counts} of=${record.child_counts} />`,
     "Caused by": status?.cause && html`<${TaskLink} of=${status.cause} />`,
     Resumes: record.is_resumable && "when its dead ancestor is retried",
     "Replaced by": newer && html`<${TaskLink} of=${{ id: newer }} />`,
@@ -82,7 +94,9 @@ export function Task({ query }) {
   const record = found.value;
   const name = record?.task.name;
   return html`<div class="row head">
-      <h1><span>${name ?? "Task"}</span>${record && html`<${State} of=${record.task.state} />`}</h1>
+      <h1>
+        <span>${name ?? "Task"}</span>${record && html`<${State} of=${shownState(record.task)} />`}
+      </h1>
       ${name && html`<a href=${link("statistics", { name })}>Statistics</a>`}
       ${record && html`<${Actions} record=${record} />`}
     </div>

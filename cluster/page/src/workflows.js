@@ -4,6 +4,7 @@ import { get, useRead } from "./api.js";
 import { Counts, html, renderResult, State, Table, TaskLink, tone } from "./components.js";
 import { link, nameOf, number, pluralize, sum, timestamp } from "./format.js";
 import { baseOf, GroupChoice, hasGroups, readTask } from "./groups.js";
+import { shownCounts, shownState } from "./waiting.js";
 import { BOX, layOut } from "./workflow-layout.js";
 
 const ROWS = 50;
@@ -14,19 +15,20 @@ const BY_URGENCY = [
   "expired",
   "leased",
   "ready",
+  "waiting",
   "scheduled",
   "blocked",
   "cancelled",
   "unknown",
   "done",
 ];
-const urgency = (task) => BY_URGENCY.indexOf(tone(task.state));
+const urgency = (task) => BY_URGENCY.indexOf(tone(shownState(task)));
 const inOrder = (counts) =>
   Object.fromEntries(BY_URGENCY.filter((each) => counts[each]).map((each) => [each, counts[each]]));
 
 function countsOf(tasks) {
   const counts = {};
-  for (const { state } of tasks) counts[tone(state)] = (counts[tone(state)] ?? 0) + 1;
+  for (const state of tasks.map(shownState)) counts[tone(state)] = (counts[tone(state)] ?? 0) + 1;
   return inOrder(counts);
 }
 
@@ -46,7 +48,7 @@ export function Workflows({ query: { before, group } }) {
       ({ id, name }) => html`<a href=${link("workflow", { id })}>${nameOf(name)}</a>`,
       "text",
     ],
-    ["States", (each) => html`<${Counts} of=${inOrder(each.counts)} />`],
+    ["States", (each) => html`<${Counts} of=${inOrder(shownCounts(each.counts, each.waiting))} />`],
     ["Tasks", (each) => number(sum(Object.values(each.counts))), "number wide"],
     ["Started", (each) => timestamp(each.created_at_ms), "number nowrap dim"],
   ];
@@ -61,7 +63,7 @@ export function Workflows({ query: { before, group } }) {
           columns=${columns}
           rows=${workflows}
           keyOf=${(each) => each.sequence}
-          empty="No workflows. Tasks that depend on each other form one."
+          empty="No workflows. Tasks form one if they depend on each other or start each other."
         />
         <div class="row">
           ${before && html`<a href=${link("workflows", { group })}>Newest</a>`}
@@ -109,7 +111,7 @@ function Group({ tasks, onClose }) {
           <div class="dim">${each.id}</div>`,
       "text",
     ],
-    ["State", (each) => html`<${State} of=${each.state} />`],
+    ["State", (each) => html`<${State} of=${shownState(each)} />`],
   ];
   return html`<dialog ref=${dialog} aria-label=${titleOf(tasks)} onClose=${onClose}>
     <div class="row head">
@@ -158,6 +160,10 @@ function Drawing({ tasks, current }) {
     ${openGroup && html`<${Group} tasks=${openGroup} onClose=${() => setOpened(null)} />`}`;
 }
 
+// A task that depends on others is drawn below those, and any other below the task that started it.
+const belowStarter = (task) =>
+  task.started_by && !task.parents.length ? { ...task, parents: [task.started_by] } : task;
+
 export function Workflow({ query: { id } }) {
   const found = useRead(() => readTask(id, (path) => get(`${path}/workflow`)), "", {
     everyMs: 2000,
@@ -167,10 +173,10 @@ export function Workflow({ query: { id } }) {
   const show = ({ tasks, has_more }) =>
     tasks.length
       ? html`${has_more && html`<p class="finding warning">Only the first ${number(tasks.length)} tasks are drawn.</p>`}
-          <${Drawing} tasks=${tasks} current=${id !== tasks[0].id && id} />
+          <${Drawing} tasks=${tasks.map(belowStarter)} current=${id !== tasks[0].id && id} />
           <p class="dim hint">
-            A task starts after those above it that it is connected to. Select a stack to list its
-            tasks.
+            A task is below those that it depends on, or the one that started it. Select a stack to
+            list its tasks.
           </p>`
       : html`<p class="card dim">This task has no workflow, or its records have been removed.</p>`;
   return html`<div class="row head">
