@@ -42,8 +42,9 @@ def laid_out(timeline: Timeline, children: Sequence[Relative], now_ms: int) -> T
     starts = [stretch.began_at_ms for stretch in axis]
 
     def position(at_ms: int) -> float:
-        began, ended, left, right, _ = structs.astuple(axis[bisect_right(starts, at_ms) - 1])
-        return round(left + (right - left) * (at_ms - began) / max(ended - began, 1), 5)
+        part = axis[bisect_right(starts, at_ms) - 1]
+        share = (at_ms - part.began_at_ms) / max(part.ended_at_ms - part.began_at_ms, 1)
+        return round(part.left + (part.right - part.left) * share, 5)
 
     for period in periods:
         period.left, period.right = map(position, _bounds(period, now_ms))
