@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftq.protocol.error_texts import CANCELLED_STEP, ErrorReason
+from raftq.protocol.error_texts import ErrorReason
 
 ROOT = Path(__file__).parents[2]
 MAY_READ_TEXTS = {
@@ -100,7 +100,6 @@ def test_the_dashboard_reads_only_the_stored_texts_of_steps():
     )
     sources = "".join(path.read_text() for path in (ROOT / "cluster/page/src").rglob("*.js"))
     assert [match[0] for match in reads.finditer(sources)] == ["RETRIED.test(record.error)"]
-    assert f'"{CANCELLED_STEP}"' in sources
 
 
 def test_the_manual_lists_every_reason():

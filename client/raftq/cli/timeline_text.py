@@ -11,7 +11,7 @@ from raftq.cli.task_text import error_line
 from raftq.cli.terminal import Tone, Toned, cut
 from raftq.protocol.history import AttemptRecord
 from raftq.protocol.steps import StepList
-from raftq.protocol.timeline import Period, Relative, Timeline
+from raftq.protocol.timeline import Bar, Relative, Timeline
 from raftq.protocol.wire import encoded
 
 _WIDTH: Final = 28
@@ -63,7 +63,7 @@ def print_timeline(
         print(timeline.notice)
 
 
-def _visible(rows: Sequence[Period], is_unfolded: bool) -> Iterator[tuple[int, Period]]:
+def _visible(rows: Sequence[Bar], is_unfolded: bool) -> Iterator[tuple[int, Bar]]:
     """Yield the rows to print, each with its indentation."""
     members_left = depth = 0
     for row in rows:
@@ -86,13 +86,13 @@ def _took(duration_ms: int) -> str:
     return f"{duration_ms / 1_000:.1f}s" if duration_ms < 59_000 else times.span(duration_ms)
 
 
-def _name(row: Period) -> str:
+def _name(row: Bar) -> str:
     if row.kind == "group":
         return f"{sum(row.counts.values()):,} x {safe(row.name)}"
     return safe(row.name) or ("(unnamed)" if row.kind == "child" else _label(row.kind))
 
 
-def _outcome(row: Period) -> Toned:
+def _outcome(row: Bar) -> Toned:
     if row.kind == "group":
         return Toned("", "plain")
     text = row.outcome or ("backoff" if row.name and row.kind == "backoff" else "")
@@ -101,7 +101,7 @@ def _outcome(row: Period) -> Toned:
 
 
 def _note(
-    row: Period, attempts: Sequence[AttemptRecord], steps: StepList | None, spawns: Collection[str]
+    row: Bar, attempts: Sequence[AttemptRecord], steps: StepList | None, spawns: Collection[str]
 ) -> str:
     if row.task is not None:
         return str(UUID(bytes=row.task))
@@ -117,7 +117,7 @@ def _note(
     return ", ".join(f"{count:,} {safe(outcome)}" for outcome, count in row.counts.items())
 
 
-def _bars(timeline: Timeline, periods: Sequence[Period]) -> str:
+def _bars(timeline: Timeline, periods: Sequence[Bar]) -> str:
     """Draw periods into one line. Each takes at least one cell, and work covers waiting."""
     cells = [" "] * _WIDTH
     shortened = [stretch for stretch in timeline.axis if stretch.is_shortened]
@@ -131,7 +131,7 @@ def _bars(timeline: Timeline, periods: Sequence[Period]) -> str:
     return f"|{''.join(cells)}|"
 
 
-def _symbol(period: Period) -> str:
+def _symbol(period: Bar) -> str:
     if period.began_at_ms is None:
         return "◆"
     if period.outcome.startswith(_FAILURES):

@@ -36,9 +36,9 @@ def add(db: sqlite3.Connection, change: TimelineEvents, index: int, at_ms: int) 
 def with_timeline(db: sqlite3.Connection, call: RecordCall, record: StoredRecord) -> StoredRecord:
     """Add the events and the visible relatives of the newest task that has had an id."""
     (sequence,) = db.execute(
-        "SELECT max(sequence) FROM (SELECT max(sequence) AS sequence FROM timelines WHERE id = ?1 "
-        "UNION ALL SELECT max(sequence) FROM members WHERE id = ?1)",
-        (call.task_id,),
+        "SELECT max(sequence) FROM (SELECT max(sequence) AS sequence FROM timelines WHERE id = ? "
+        "UNION ALL SELECT max(sequence) FROM members WHERE id = ?)",
+        (call.task_id, call.task_id),
     ).fetchone()
     if sequence is None:
         return record

@@ -76,7 +76,7 @@ class Relative(Struct, array_like=True, frozen=True, gc=False):
     finished_at = TimeOf("finished_at_ms")
 
 
-class Period(Struct, array_like=True, gc=False):
+class Bar(Struct, array_like=True, gc=False):
     """One bar of a timeline.
 
     `kind` is `delayed`, `blocked`, `queued`, `running`, `sleep`, `signal`, `join`, `backoff`,
@@ -130,7 +130,7 @@ class Timeline(Struct, array_like=True, frozen=True):
     began_at_ms: int
     ended_at_ms: int
     totals_ms: dict[str, int]
-    phases: list[Period]
-    rows: list[Period]
+    phases: list[Bar]
+    rows: list[Bar]
     axis: list[Stretch]
     notice: str = ""

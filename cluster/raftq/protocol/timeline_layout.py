@@ -1,17 +1,19 @@
 """Makes a timeline readable: it folds similar rows into groups, and shortens long waits."""
 
 import re
-from bisect import bisect_right
+from bisect import bisect_right, insort
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, pairwise
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec import structs
 
 from raftq.protocol import limits
-from raftq.protocol.timeline import Period, Relative, Stretch, Timeline
+from raftq.protocol.timeline import Bar, Relative, Stretch, Timeline
 
+T = TypeVar("T")
+_ROWS_PER_PAUSE: Final = 500
 _UNFOLDED_MAX: Final = 8
 """More similar rows than this in succession, or more children of one step, become a group."""
 _ROWS_MAX: Final = 60
@@ -29,14 +31,23 @@ _BAD_OUTCOMES: Final = ("dead", "failed", "crashed", "lease ran out", "retrying"
 _FINISHED: Final = ("done", "failed", "dead", "cancelled", "expired", "unknown")
 
 
-def laid_out(timeline: Timeline, children: Sequence[Relative], now_ms: int) -> Timeline:
+def paced(items: Iterable[T], pause: Callable[[], None]) -> Iterator[T]:
+    for count, item in enumerate(items):
+        if not count % _ROWS_PER_PAUSE:
+            pause()
+        yield item
+
+
+def laid_out(
+    timeline: Timeline, children: Sequence[Relative], now_ms: int, pause: Callable[[], None]
+) -> Timeline:
     """Add the children, the groups, the axis, and the duration and position of every period."""
-    for period in (*timeline.phases, *timeline.rows):
+    for period in paced((*timeline.phases, *timeline.rows), pause):
         _measure(period, now_ms)
-    rows = _with_children(timeline.rows, children, now_ms)
+    rows = _folded(_with_children(timeline.rows, children, now_ms, pause), now_ms, pause)
     periods = [*timeline.phases, *rows]
     times = {timeline.began_at_ms, timeline.ended_at_ms}
-    times.update(at_ms for period in periods for at_ms in _bounds(period, now_ms))
+    times.update(at_ms for period in paced(periods, pause) for at_ms in _bounds(period, now_ms))
     busy = [_bounds(phase, now_ms) for phase in timeline.phases if phase.kind == "running"]
     axis = _axis(sorted(times), busy)
     starts = [stretch.began_at_ms for stretch in axis]
@@ -46,19 +57,19 @@ def laid_out(timeline: Timeline, children: Sequence[Relative], now_ms: int) -> T
         share = (at_ms - part.began_at_ms) / max(part.ended_at_ms - part.began_at_ms, 1)
         return round(part.left + (part.right - part.left) * share, 5)
 
-    for period in periods:
+    for period in paced(periods, pause):
         period.left, period.right = map(position, _bounds(period, now_ms))
     ends = {"began_at_ms": min(times), "ended_at_ms": max(times)}
     return structs.replace(timeline, rows=rows, axis=axis, **ends)
 
 
-def _bounds(period: Period, now_ms: int) -> tuple[int, int]:
+def _bounds(period: Bar, now_ms: int) -> tuple[int, int]:
     ended_at_ms = now_ms if period.ended_at_ms is None else period.ended_at_ms
     began_at_ms = ended_at_ms if period.began_at_ms is None else period.began_at_ms
     return began_at_ms, max(began_at_ms, ended_at_ms)
 
 
-def _measure(period: Period, now_ms: int) -> Period:
+def _measure(period: Bar, now_ms: int) -> Bar:
     began_at_ms, ended_at_ms = _bounds(period, now_ms)
     period.duration_ms = None if period.began_at_ms is None else ended_at_ms - began_at_ms
     return period
@@ -79,34 +90,34 @@ def listed_children(children: Sequence[Relative]) -> list[Relative]:
     return [children[index] for index in sorted(chosen)]
 
 
-def _child_row(child: Relative, now_ms: int) -> Period:
+def _child_row(child: Relative, now_ms: int) -> Bar:
     """A child whose record was erased or has expired is only a point at its start."""
     times: tuple[int | None, int | None] = (child.enqueued_at_ms, child.finished_at_ms)
     if child.finished_at_ms is None and child.state in _FINISHED:
         times = (None, child.enqueued_at_ms)
-    return _measure(Period("child", child.name or "", *times, child.state, task=child.id), now_ms)
+    return _measure(Bar("child", child.name or "", *times, child.state, task=child.id), now_ms)
 
 
-def _with_children(rows: list[Period], children: Sequence[Relative], now_ms: int) -> list[Period]:
-    """Fold the rows, and put each child below the step that started it, or else by its time."""
+def _with_children(
+    rows: list[Bar], children: Sequence[Relative], now_ms: int, pause: Callable[[], None]
+) -> list[list[Bar]]:
+    """Put each child below the step that started it, or else by its time."""
     listed = {child.id for child in listed_children(children)}
-    families: dict[str, list[Period]] = {}
-    for child in children:
+    families: dict[str, list[Bar]] = {}
+    for child in paced(children, pause):
         families.setdefault(child.step, []).append(_child_row(child, now_ms))
     blocks = [
         [row, *_family(families.pop(row.name, []), listed, now_ms)]
         if row.step is not None
         else [row]
-        for row in rows
+        for row in paced(rows, pause)
     ]
     for family in families.values():
-        starts = [_bounds(block[0], now_ms)[0] for block in blocks]
-        if block := _family(family, listed, now_ms):
-            blocks.insert(bisect_right(starts, _bounds(family[0], now_ms)[0]), block)
-    return _folded(blocks, now_ms)
+        insort(blocks, _family(family, listed, now_ms), key=lambda x: _bounds(x[0], now_ms)[0])
+    return blocks
 
 
-def _family(family: list[Period], listed: set[bytes], now_ms: int) -> list[Period]:
+def _family(family: list[Bar], listed: set[bytes], now_ms: int) -> list[Bar]:
     rows = [row for row in family if row.task in listed]
     if len(family) <= _UNFOLDED_MAX and len(rows) == len(family):
         return rows
@@ -116,13 +127,13 @@ def _family(family: list[Period], listed: set[bytes], now_ms: int) -> list[Perio
 # ---------------------------------------------------------------- groups
 
 
-def _stem(row: Period) -> str:
+def _stem(row: Bar) -> str:
     return _DIGITS.sub("#", row.name) if row.kind != "backoff" and row.name else row.kind
 
 
-def _folded(blocks: list[list[Period]], now_ms: int) -> list[Period]:
+def _folded(blocks: list[list[Bar]], now_ms: int, pause: Callable[[], None]) -> list[Bar]:
     """Fold successive rows whose names repeat. A block is a row with its children."""
-    stems = [_stem(block[0]) for block in blocks]
+    stems = [_stem(block[0]) for block in paced(blocks, pause)]
     repeats = Counter(stems)
     is_open = [block[0].ended_at_ms is None for block in blocks]
     flags = [repeats[stem] >= _REPEATS_MIN for stem in stems]
@@ -130,25 +141,24 @@ def _folded(blocks: list[list[Period]], now_ms: int) -> list[Period]:
     if sum(1 if is_group else len(run) for is_group, run in runs) > _ROWS_MAX:
         middle = range(_UNFOLDED_MAX, len(blocks) - _UNFOLDED_MAX)
         runs = list(_runs(blocks, [index in middle for index in range(len(blocks))]))
-    rows: list[Period] = []
+    rows: list[Bar] = []
     for is_group, run in runs:
         members = [row for block in run for row in block]
         if is_group:
+            pause()
             members = [row for row in members if row.kind != "group"]  # Groups do not nest.
             rows.append(_group(members, members, now_ms))
         rows += members
     return rows
 
 
-def _runs(
-    blocks: list[list[Period]], flags: list[bool]
-) -> Iterator[tuple[bool, list[list[Period]]]]:
+def _runs(blocks: list[list[Bar]], flags: list[bool]) -> Iterator[tuple[bool, list[list[Bar]]]]:
     for flag, pairs in groupby(zip(flags, blocks, strict=True), key=lambda pair: pair[0]):
         run = [block for _, block in pairs]
         yield flag and len(run) > _UNFOLDED_MAX, run
 
 
-def _group(members: list[Period], rows: list[Period], now_ms: int) -> Period:
+def _group(members: list[Bar], rows: list[Bar], now_ms: int) -> Bar:
     """Return the row that stands for `members`, of which `rows` follow it."""
     names = [*dict.fromkeys(map(_stem, members))]
     name = ", ".join(names[:_NAMES_MAX]) + ", …" * (len(names) > _NAMES_MAX)
@@ -156,7 +166,7 @@ def _group(members: list[Period], rows: list[Period], now_ms: int) -> Period:
     bounds = [_bounds(row, now_ms) for row in members]
     is_open = any(row.ended_at_ms is None for row in members)
     ended_at_ms = None if is_open else max(ended for _, ended in bounds)
-    group = Period("group", name, min(began for began, _ in bounds), ended_at_ms, rows=len(rows))
+    group = Bar("group", name, min(began for began, _ in bounds), ended_at_ms, rows=len(rows))
     group.counts = dict(counts.most_common())
     group.outcome = "children" if all(row.kind == "child" for row in members) else "rows"
     for row in rows:

@@ -7,11 +7,10 @@ Nothing is estimated: time without such a record is `unknown`, and a step withou
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate, chain
 from typing import Final, NamedTuple
 
-from raftq.protocol import timeline_layout
 from raftq.protocol.error_texts import CANCELLED_STEP, was_retried
 from raftq.protocol.fields import TERMINAL_STATES, TaskState
 from raftq.protocol.history import AttemptRecord
@@ -19,14 +18,15 @@ from raftq.protocol.placement import home_option
 from raftq.protocol.replies import TaskStatus
 from raftq.protocol.steps import FailedStep, RecordedStep, StepKind, StepList, Wait
 from raftq.protocol.timeline import (
+    Bar,
     Died,
-    Period,
     Relative,
     RunEnded,
     StepRan,
     Timeline,
     TimelineEvent,
 )
+from raftq.protocol.timeline_layout import laid_out, paced
 
 UNKNOWN_TIME: Final = -1
 """The `not_before_at_ms` of a status that was derived from an older node's record."""
@@ -68,30 +68,35 @@ def build(
     *,
     is_cut: bool = False,
     ready_at_ms: int | None = None,
+    pause: Callable[[], None] = lambda: None,
 ) -> Timeline:
     """Return the timeline of a task.
 
     Args:
         is_cut: Whether earlier events are missing.
         ready_at_ms: When an unfinished task became ready, 0 for its start time, or None if unknown.
+        pause: Called after every few hundred rows, so that a node stays responsive.
     """
     steps = steps or StepList(status.id)
     life = _Life(status, attempts, steps, now_ms, events, is_cut, ready_at_ms)
-    phases = [phase for phase in life.phases() if phase.began_at_ms != phase.ended_at_ms]
-    rows = [*life.attempt_rows(), *life.step_rows(), *life.failure_rows()]
-    rows += life.phase_rows(phases)
+    phases = [
+        phase for phase in paced(life.phases(), pause) if phase.began_at_ms != phase.ended_at_ms
+    ]
+    sources = (life.attempt_rows(), life.step_rows(), life.failure_rows(), life.phase_rows(phases))
+    rows = list(paced(chain(*sources), pause))
     rows.sort(key=life.order)
     totals = Counter[str]()
     for phase in phases:
         totals[phase.kind] += (phase.ended_at_ms or life.now_ms) - (phase.began_at_ms or 0)
     is_partial = is_cut or "unknown" in totals or any(row.began_at_ms is None for row in rows)
-    return timeline_layout.laid_out(
+    return laid_out(
         Timeline(
             *(life.began_at_ms, life.ended_at_ms, dict(totals.most_common()), phases, rows, []),
             _NOT_RECORDED if is_partial else "",
         ),
         children,
         life.now_ms,
+        pause,
     )
 
 
@@ -152,21 +157,21 @@ class _Life:
 
     # ------------------------------------------------------------ phases
 
-    def phases(self) -> Iterator[Period]:
+    def phases(self) -> Iterator[Bar]:
         previous, at_ms = self._first, self.began_at_ms
         for run in self._runs:
             began_at_ms = max(run.began_at_ms, at_ms)  # The cluster's time may have been set back.
             yield from self._between(previous, at_ms, run, began_at_ms)
             at_ms = max(run.ended_at_ms or 0, began_at_ms)
-            yield Period("running", "", began_at_ms, run.ended_at_ms and at_ms, run.end)
+            yield Bar("running", "", began_at_ms, run.ended_at_ms and at_ms, run.end)
             previous = run
         if previous.ended_at_ms is not None:
             yield from self._after_last_run(previous, at_ms)
 
-    def _after_last_run(self, previous: _Run, at_ms: int) -> list[Period]:
+    def _after_last_run(self, previous: _Run, at_ms: int) -> list[Bar]:
         status, end_ms = self._status, self.ended_at_ms
         if status.state is TaskState.DONE:  # Without the history, its last run is not known.
-            return [Period("unknown", "", at_ms, end_ms)]
+            return [Bar("unknown", "", at_ms, end_ms)]
         is_waiting = status.state is TaskState.SCHEDULED
         due_at_ms = end_ms if is_waiting else status.not_before_at_ms
         ready_at_ms = end_ms if status.state is TaskState.BLOCKED else self._ready_at_ms
@@ -177,17 +182,17 @@ class _Life:
             if periods and periods[-1].kind == kind:
                 periods[-1].ended_at_ms = None
             else:
-                periods.append(Period(kind, name, end_ms, None))
+                periods.append(Bar(kind, name, end_ms, None))
         return periods
 
-    def _between(self, previous: _Run, from_ms: int, run: _Run, until_ms: int) -> Iterator[Period]:
+    def _between(self, previous: _Run, from_ms: int, run: _Run, until_ms: int) -> Iterator[Bar]:
         """Divide the time between two runs."""
 
         def within(at_ms: int) -> int:
             return min(max(at_ms, from_ms), until_ms)
 
         if run.due_at_ms is None or run.due_at_ms == UNKNOWN_TIME:
-            yield Period("unknown", "", from_ms, until_ms)
+            yield Bar("unknown", "", from_ms, until_ms)
             return
         due_at_ms = within(run.due_at_ms)
         is_dead = previous.ended_at_ms in self._deaths and previous.end not in _WAITS
@@ -197,20 +202,20 @@ class _Life:
             explained_ms = self._step_ends[previous.wait]
         if not self._is_explained(previous, from_ms, explained_ms):
             kind = "unknown"
-        yield Period(kind, previous.wait if kind != "unknown" else "", from_ms, explained_ms)
-        yield Period("unknown", "", explained_ms, due_at_ms)
+        yield Bar(kind, previous.wait if kind != "unknown" else "", from_ms, explained_ms)
+        yield Bar("unknown", "", explained_ms, due_at_ms)
         if run.ready_at_ms is not None:
             ready_at_ms = max(within(run.ready_at_ms), due_at_ms)
-            yield Period("dead" if is_dead else "blocked", "", due_at_ms, ready_at_ms)
-            yield Period("queued", "", ready_at_ms, until_ms)
+            yield Bar("dead" if is_dead else "blocked", "", due_at_ms, ready_at_ms)
+            yield Bar("queued", "", ready_at_ms, until_ms)
         elif is_dead and self._status.state in TERMINAL_STATES and not run.end:
-            yield Period("dead", "", due_at_ms, until_ms)
+            yield Bar("dead", "", due_at_ms, until_ms)
         else:
             # A retry of a dead task starts the count of attempts again.
             is_recounted = previous is not self._first and self._status.attempts <= 1
             may_be_dead = is_dead or (is_recounted and not previous.is_recorded)
             is_unclear = may_be_dead or _may_be_blocked(self._status)
-            yield Period("unknown" if is_unclear else "queued", "", due_at_ms, until_ms)
+            yield Bar("unknown" if is_unclear else "queued", "", due_at_ms, until_ms)
 
     def _is_explained(self, previous: _Run, from_ms: int, until_ms: int) -> bool:
         """Return False if runs may be missing in a period, as steps or rounds in it show."""
@@ -228,7 +233,7 @@ class _Life:
 
     # ------------------------------------------------------------ rows
 
-    def attempt_rows(self) -> Iterator[Period]:
+    def attempt_rows(self) -> Iterator[Bar]:
         has_waited = any(run.wait for run in self._runs)
         for index, attempt in enumerate(self._attempts):
             # After a wait, an attempt that has not failed is only the last of the task's runs.
@@ -237,9 +242,9 @@ class _Life:
             if self._is_in_round(attempt) and not is_plain:
                 times = (attempt.began_at_ms, attempt.ended_at_ms)
                 name = "latest run" if is_last_run else f"attempt {attempt.number}"
-                yield Period("attempt", name, *times, attempt.end, attempt=index)
+                yield Bar("attempt", name, *times, attempt.end, attempt=index)
 
-    def step_rows(self) -> Iterator[Period]:
+    def step_rows(self) -> Iterator[Bar]:
         waits = {(run.wait, run.end != "backoff"): run for run in self._runs if run.wait}
         for index, step in enumerate(self._steps.steps):
             kind = _KIND_OF_STEP.get(step.kind, "signal")
@@ -247,11 +252,11 @@ class _Life:
             run = None if step.kind is StepKind.VALUE else waits.get((step.name, True))
             if run is not None and run.ended_at_ms is not None:
                 kind, began_at_ms = run.end, min(run.ended_at_ms, step.at_ms)
-            row = Period(kind, step.name, began_at_ms, ended_at_ms, _outcome(step), step=index)
+            row = Bar(kind, step.name, began_at_ms, ended_at_ms, _outcome(step), step=index)
             row.task = step.value if step.kind is StepKind.TASKS and step.value else None
             yield row
 
-    def failure_rows(self) -> Iterator[Period]:
+    def failure_rows(self) -> Iterator[Bar]:
         records: list[RecordedStep | FailedStep] = [*self._steps.failures, *self._steps.steps]
         newest = {x.name: x for x in sorted(records, key=lambda x: x.position or 2**53)}
         may_replay = self._status.state not in TERMINAL_STATES or self._status.is_resumable
@@ -261,7 +266,7 @@ class _Life:
                 outcome += " (retried)" if was_retried(failure.error) else " (replayed)"
             elif may_replay and newest[failure.name] is failure:
                 outcome += " (runs again)"
-            yield Period("step", failure.name, *self._times_of(failure), outcome, failure=index)
+            yield Bar("step", failure.name, *self._times_of(failure), outcome, failure=index)
 
     def _times_of(self, record: RecordedStep | FailedStep) -> tuple[int | None, int]:
         """Return when a step ran. The worker's clock must not place it before its lease."""
@@ -274,7 +279,7 @@ class _Life:
             earliest_ms = self._starts[runs - 2]
         return max(ran.began_at_ms, earliest_ms), max(ran.ended_at_ms, earliest_ms)
 
-    def phase_rows(self, phases: list[Period]) -> Iterator[Period]:
+    def phase_rows(self, phases: list[Bar]) -> Iterator[Bar]:
         """Yield the phases that no attempt and no step stands for."""
         long_ms = min(_LISTED_MS_MIN, _LISTED_SHARE_MIN * (self.ended_at_ms - self.began_at_ms))
         first_run_ms = self._starts[0] if self._starts else self.ended_at_ms
@@ -292,9 +297,9 @@ class _Life:
             if is_listed:
                 is_open_wait = phase.kind in _WAITS and phase.ended_at_ms is None
                 outcome = "waiting" if is_open_wait else phase.outcome
-                yield Period(phase.kind, phase.name, began_at_ms, phase.ended_at_ms, outcome)
+                yield Bar(phase.kind, phase.name, began_at_ms, phase.ended_at_ms, outcome)
 
-    def order(self, row: Period) -> tuple[int, int, int]:
+    def order(self, row: Bar) -> tuple[int, int, int]:
         """Within one millisecond, an attempt precedes its steps, and they precede their waits."""
         at_ms = (row.ended_at_ms or 0) if row.began_at_ms is None else row.began_at_ms
         if row.step is not None:
@@ -304,7 +309,7 @@ class _Life:
         return at_ms, 0 if row.kind in ("attempt", "running") else 2, 0
 
 
-def _has_length(period: Period) -> bool:
+def _has_length(period: Bar) -> bool:
     return period.began_at_ms != period.ended_at_ms
 
 

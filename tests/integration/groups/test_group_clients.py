@@ -62,6 +62,14 @@ def states(client, ids):
     return [client.task(each).state for each in ids]
 
 
+def test_a_task_of_an_extra_group_is_linked_with_its_follow_up(client, queue):
+    parent, child = put(client, queue, 2), NewTask(in_group(client.new_id(), 2), b"p")
+    client.ack(lease(client, queue, 2)[0].token, follow_ups=[(queue, [child])])
+    assert [(x.id, x.state) for x in client.record(parent).children] == [(child.id, "ready")]
+    assert client.record(child.id).started_by.id == parent
+    assert parent in [workflow.id for workflow in client.workflows().workflows]
+
+
 def test_a_pause_and_other_settings_reach_every_group(client, queue):
     client.pause(queue)
     client.set_queue(queue, max_tasks=1)

@@ -46,6 +46,7 @@ def with_timeline(
         *(status, report.attempts, report.steps, now_ms, events, children),
         is_cut=stored.is_cut,
         ready_at_ms=ready_at_ms,
+        pause=pause,
     )
     return structs.replace(
         report,
