@@ -136,6 +136,8 @@ def _symbol(period: Bar) -> str:
         return "◆"
     if period.outcome.startswith(_FAILURES):
         return "x"
+    if period.kind == "child" and period.outcome not in ("done", "leased"):
+        return "·" if period.outcome == "ready" else "░"
     if period.kind in _WORK_KINDS:
         return "█"
     return {"queued": "·", "unknown": "?"}.get(period.kind, "░")

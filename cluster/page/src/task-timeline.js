@@ -133,11 +133,12 @@ function Outcome({ row, record }) {
 
 function Detail({ row, record }) {
   const { attempt, step, failure } = recordsOf(row, record);
-  const from = row.began_at_ms === null ? "Recorded at" : `From ${precise(row.began_at_ms)} until`;
+  const until = row.ended_at_ms === null ? "now" : precise(row.ended_at_ms);
+  const from = row.began_at_ms === null ? "an unknown time" : precise(row.began_at_ms);
   const error = (attempt ?? failure)?.error;
   return html`<tr class="detail">
     <td colspan="4">
-      <div class="dim">${from} ${row.ended_at_ms === null ? "now" : precise(row.ended_at_ms)}</div>
+      <div class="dim">From ${from} until ${until}</div>
       ${step && !row.task && valueCell(step)} ${error && html`<${Traceback} text=${error} />`}
       ${attempt?.log && html`<pre aria-label="Log">${withoutCiphertext(attempt.log)}</pre>`}
     </td>

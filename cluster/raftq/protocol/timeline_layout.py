@@ -4,7 +4,7 @@ import re
 from bisect import bisect_right, insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby, pairwise
+from itertools import accumulate, groupby, pairwise
 from typing import Final, TypeVar
 
 from msgspec import structs
@@ -137,32 +137,48 @@ def _folded(blocks: list[list[Bar]], now_ms: int, pause: Callable[[], None]) -> 
     repeats = Counter(stems)
     is_open = [block[0].ended_at_ms is None for block in blocks]
     flags = [repeats[stem] >= _REPEATS_MIN for stem in stems]
-    runs = list(_runs(blocks, [flag and not x for flag, x in zip(flags, is_open, strict=True)]))
+    last = {stem: index for index, stem in enumerate(stems)}
+    # A loop ends where none of its names occurs again, so that successive loops stay apart.
+    ends = list(accumulate((last[stem] for stem in stems), max))
+    loops = accumulate(index == 0 or ends[index - 1] < index for index in range(len(stems)))
+    keys = [loop * (flag and not x) for loop, flag, x in zip(loops, flags, is_open, strict=True)]
+    runs = list(_runs(blocks, keys))
     if sum(1 if is_group else len(run) for is_group, run in runs) > _ROWS_MAX:
         middle = range(_UNFOLDED_MAX, len(blocks) - _UNFOLDED_MAX)
-        runs = list(_runs(blocks, [index in middle for index in range(len(blocks))]))
+        runs = list(_runs(blocks, [int(index in middle) for index in range(len(blocks))]))
     rows: list[Bar] = []
     for is_group, run in runs:
         members = [row for block in run for row in block]
         if is_group:
             pause()
-            members = [row for row in members if row.kind != "group"]  # Groups do not nest.
-            rows.append(_group(members, members, now_ms))
+            # Groups do not nest. That of a step's children still counts those without a row.
+            counted = [row for block in run for row in _counted(block)]
+            members = [row for row in members if row.kind != "group"]
+            rows.append(_group(counted, members, now_ms))
         rows += members
     return rows
 
 
-def _runs(blocks: list[list[Bar]], flags: list[bool]) -> Iterator[tuple[bool, list[list[Bar]]]]:
-    for flag, pairs in groupby(zip(flags, blocks, strict=True), key=lambda pair: pair[0]):
+def _counted(block: list[Bar]) -> list[Bar]:
+    """Return the rows of a block, without those that its group stands for."""
+    groups = [index for index, row in enumerate(block[:2]) if row.kind == "group"]
+    return block[: groups[0] + 1] if groups else block
+
+
+def _runs(blocks: list[list[Bar]], keys: list[int]) -> Iterator[tuple[bool, list[list[Bar]]]]:
+    """Yield successive blocks with the same key, and whether to fold them. Key 0 never is."""
+    for key, pairs in groupby(zip(keys, blocks, strict=True), key=lambda pair: pair[0]):
         run = [block for _, block in pairs]
-        yield flag and len(run) > _UNFOLDED_MAX, run
+        yield key > 0 and len(run) > _UNFOLDED_MAX, run
 
 
 def _group(members: list[Bar], rows: list[Bar], now_ms: int) -> Bar:
     """Return the row that stands for `members`, of which `rows` follow it."""
     names = [*dict.fromkeys(map(_stem, members))]
     name = ", ".join(names[:_NAMES_MAX]) + ", …" * (len(names) > _NAMES_MAX)
-    counts = Counter(row.outcome.partition(" (")[0] or row.kind for row in members)
+    counts = Counter[str]()
+    for row in members:
+        counts.update(row.counts or [row.outcome.partition(" (")[0] or row.kind])
     bounds = [_bounds(row, now_ms) for row in members]
     is_open = any(row.ended_at_ms is None for row in members)
     ended_at_ms = None if is_open else max(ended for _, ended in bounds)

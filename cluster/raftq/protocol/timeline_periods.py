@@ -113,6 +113,8 @@ class _Life:
     ) -> None:
         self._status, self._attempts, self._steps, self._is_cut = status, attempts, steps, is_cut
         self._ready_at_ms = ready_at_ms
+        self._open_wait: Bar | None = None
+        """What the task waits for, if `phases` has found no record of since when."""
         runs = [event for event in events if isinstance(event, RunEnded)]
         self._first = _Run(status.enqueued_at_ms, status.enqueued_at_ms, "enqueued")
         if runs and runs[0].end == "again":
@@ -170,7 +172,7 @@ class _Life:
 
     def _after_last_run(self, previous: _Run, at_ms: int) -> list[Bar]:
         status, end_ms = self._status, self.ended_at_ms
-        if status.state is TaskState.DONE:  # Without the history, its last run is not known.
+        if status.state in (TaskState.DONE, TaskState.LEASED):  # Its last run is not known.
             return [Bar("unknown", "", at_ms, end_ms)]
         is_waiting = status.state is TaskState.SCHEDULED
         due_at_ms = end_ms if is_waiting else status.not_before_at_ms
@@ -181,6 +183,8 @@ class _Life:
             kind, name = _current_kind(status, self._steps.wait, previous)
             if periods and periods[-1].kind == kind:
                 periods[-1].ended_at_ms = None
+            elif periods and periods[-1].kind == "unknown":
+                self._open_wait = Bar(kind, name, None, None, "waiting" * (kind in _WAITS))
             else:
                 periods.append(Bar(kind, name, end_ms, None))
         return periods
@@ -298,10 +302,12 @@ class _Life:
                 is_open_wait = phase.kind in _WAITS and phase.ended_at_ms is None
                 outcome = "waiting" if is_open_wait else phase.outcome
                 yield Bar(phase.kind, phase.name, began_at_ms, phase.ended_at_ms, outcome)
+        if self._open_wait is not None:
+            yield self._open_wait
 
     def order(self, row: Bar) -> tuple[int, int, int]:
         """Within one millisecond, an attempt precedes its steps, and they precede their waits."""
-        at_ms = (row.ended_at_ms or 0) if row.began_at_ms is None else row.began_at_ms
+        at_ms = (row.ended_at_ms or self.now_ms) if row.began_at_ms is None else row.began_at_ms
         if row.step is not None:
             return at_ms, 1, self._positions[row.step]
         if row.failure is not None:

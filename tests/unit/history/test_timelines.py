@@ -187,7 +187,7 @@ def test_without_a_history_the_missing_times_are_unknown(story):
     story.apply(wall_ms=500)
     timeline = answer_from_memory(story.machine, RecordCall(task_id(1)), Coverage()).timeline
     assert {kind for kind, ms in timeline.totals_ms.items() if ms} == {"unknown"}
-    assert [row.duration_ms for row in timeline.rows if row.step is not None] == [None, None]
+    assert [row.duration_ms for row in timeline.rows if row.name] == [None, None, None]
     assert timeline.notice
     assert story.phases()[2:] == [("sleep", 1_000), ("queued", 8), ("running", 5), ("signal", 500)]
 
@@ -225,6 +225,18 @@ def test_of_very_many_children_all_are_counted_and_the_failed_one_is_listed(stor
     assert len(report.children) == 10 and report.children[-1].name == "label"
     (group,) = [row for row in report.timeline.rows if row.kind == "group"]
     assert (group.rows, group.counts) == (10, report.child_counts)
+
+
+def test_successive_loops_are_folded_apart_and_count_children_without_a_row(story, monkeypatch):
+    monkeypatch.setattr(limits, "CHILDREN_LISTED_MAX", 10)
+    story.enqueue()
+    story.start(1)
+    for part in range(1, 11):
+        story.step(1, f"part {part}", 1, [("b", children(range(20 * part, 20 * part + 20)))])
+    for page in range(10):
+        story.step(1, f"page {page}", 1)
+    groups = [(x.name, x.counts) for x in story.record().timeline.rows if x.kind == "group"]
+    assert groups == [("part #, pack", {"ready": 200, "done": 10}), ("page #", {"done": 10})]
 
 
 def family(story):

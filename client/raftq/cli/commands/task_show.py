@@ -133,7 +133,7 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
         if status and report.task.state in (ShownState.RETRYING, ShownState.FAILED):
             state = report.task.state
             fields["state"] = Toned(f"{status.state} ({state})", toned(state).tone)
-        fields |= history_text.relation_fields(report) | _family_fields(report)
+        fields |= history_text.relation_fields(report)
         newest = newest or next((x.error for x in reversed(report.attempts) if x.error), "")
     if "call" in called:
         fields.pop("name", None)
@@ -146,6 +146,8 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
         fields |= step_text.lifecycle_fields(steps, is_finished)
     if steps is not None and steps.divergence:
         fields["diverged"] = Toned(output.safe(steps.divergence), "warning")
+    if report is not None:
+        fields |= _family_fields(report)
     output.print_fields({"id": fields.pop("id"), **called, **fields})
     _print_timeline(details, all_steps)
     if steps is not None:
