@@ -34,8 +34,9 @@ def print_timeline(
     children: Sequence[Relative],
     *,
     is_unfolded: bool,
+    omitted_error: str = "",
 ) -> None:
-    """Print the totals and the rows."""
+    """Print the totals and the rows, without an error that is printed in full below them."""
     spawns = {child.step for child in children}
     calls = {child.id: child.call for child in children}
     whole_ms = sum(timeline.totals_ms.values())
@@ -48,7 +49,7 @@ def print_timeline(
     ]
     for depth, row in shown:
         took = "" if row.duration_ms is None else _took(row.duration_ms)
-        note = _note(row, attempts, steps, spawns)
+        note = _note(row, attempts, steps, spawns, omitted_error)
         call = calls.get(row.task or b"") if row.kind == "child" else None
         name = cut(safe(call), _CALL_WIDTH_MAX) if call else _name(row)
         rows.append(("  " * depth + name, _outcome(row), took, _bars(timeline, [row]), note))
@@ -101,14 +102,19 @@ def _outcome(row: Bar) -> Toned:
 
 
 def _note(
-    row: Bar, attempts: Sequence[AttemptRecord], steps: StepList | None, spawns: Collection[str]
+    row: Bar,
+    attempts: Sequence[AttemptRecord],
+    steps: StepList | None,
+    spawns: Collection[str],
+    omitted_error: str,
 ) -> str:
     if row.task is not None:
         return str(UUID(bytes=row.task))
     if row.attempt is not None:
         attempt = attempts[row.attempt]
         worker = f"on {safe(attempt.worker)}" if attempt.worker else ""
-        return ": ".join(filter(None, [worker, error_line(attempt.error)]))
+        error = "" if attempt.error == omitted_error else error_line(attempt.error)
+        return ": ".join(filter(None, [worker, error]))
     if steps is not None and row.failure is not None:
         return safe(encoded.without_ciphertext(steps.failures[row.failure].error))
     if steps is not None and row.step is not None:

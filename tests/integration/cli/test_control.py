@@ -233,9 +233,8 @@ def test_show_waits_for_a_task_to_finish(shell: Shell) -> None:
 
 def test_attempts_that_failed_are_shown(shell: Shell) -> None:
     shown = shell.words("task", "show", shell.die())
-    header, row = shown.splitlines()[-5:-3]
-    assert header.split() == ["attempt", "end", "worker", "started", "took", "error"]
-    assert row.startswith("      1  failed") and shown.endswith("the last error\nno luck\n")
+    (row,) = [line for line in shown.splitlines() if line.startswith("attempt 1")]
+    assert row.split()[2] == "failed" and shown.endswith("the last error\nno luck\n")
 
 
 # ---------------------------------------------------------------- lists

@@ -15,6 +15,7 @@ _TYPES: dict[str, tuple[type, ...]] = {
     "object": (dict,),
     "array": (list,),
     "string": (str,),
+    "number": (int, float),
     "integer": (int,),
     "boolean": (bool,),
     "null": (type(None),),

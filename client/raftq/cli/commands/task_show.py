@@ -149,7 +149,7 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
     if report is not None:
         fields |= _family_fields(report)
     output.print_fields({"id": fields.pop("id"), **called, **fields})
-    _print_timeline(details, all_steps)
+    _print_timeline(details, all_steps, newest)
     if steps is not None:
         step_text.print_advice_and_signals(steps, None if status is None else status.state)
     if newest:
@@ -173,7 +173,7 @@ def _family_fields(report: TaskReport) -> dict[str, object]:
     return fields
 
 
-def _print_timeline(details: _Details, all_steps: bool) -> None:
+def _print_timeline(details: _Details, all_steps: bool, omitted_error: str) -> None:
     status, _, report, steps = details
     if report is not None:
         timeline, attempts = report.timeline, report.attempts
@@ -187,7 +187,9 @@ def _print_timeline(details: _Details, all_steps: bool) -> None:
         status = status or _status_of(details)
         timeline = timeline_periods.build(status, attempts, steps, times.now_ms())
     children = report.children if report else []
-    timeline_text.print_timeline(timeline, attempts, steps, children, is_unfolded=all_steps)
+    timeline_text.print_timeline(
+        timeline, attempts, steps, children, is_unfolded=all_steps, omitted_error=omitted_error
+    )
 
 
 def _status_of(details: _Details) -> TaskStatus:
