@@ -76,7 +76,7 @@ test-compose: setup ## Test the image, the Compose file and their documented com
 	tests/install-tools.sh docker.io docker-compose mmdebstrap iproute2 util-linux
 	$(BIN)/pytest -m compose -rs tests/compose
 
-test-kubernetes: setup ## Test the chart on a temporary Kubernetes (needs root and micromamba); ARGS='--kube-context=NAME --image=IMAGE' uses your cluster.
+test-kubernetes: crd-schemas ## Test the chart on a temporary Kubernetes (needs root and micromamba); ARGS='--kube-context=NAME --image=IMAGE' uses your cluster.
 	$(if $(findstring --kube,$(ARGS)),,tests/kubernetes/install-tools.sh)
 	$(BIN)/pytest -m kubernetes --verbose -rP tests/kubernetes $(ARGS)
 
