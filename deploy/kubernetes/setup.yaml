@@ -144,6 +144,7 @@ spec:
                     "secret": "raftq-g1-credentials"
                   }
                 ],
+                "name": "raftq",
                 "tokens": [
                   {
                     "role": "admin",
@@ -267,6 +268,7 @@ spec:
                         "secret": "raftq-g1-credentials"
                       }
                     ],
+                    "name": "raftq",
                     "tokens": [
                       {
                         "role": "admin",

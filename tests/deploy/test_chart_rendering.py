@@ -163,6 +163,20 @@ def test_backup_omits_the_history_if_nodes_keep_none():
         assert ("--history" in arguments_of(container)) == expected
 
 
+def test_backup_that_never_starts_does_not_block_later_ones():
+    objects = render({"backup": {"enabled": True, "timeout": "2h"}, "extraGroups": [1, 2]})
+    job = objects["CronJob", "raftq-backup"]["spec"]["jobTemplate"]["spec"]
+    assert job["activeDeadlineSeconds"] > 3 * 2 * 3_600
+
+
+def test_cert_manager_lists_an_extra_address_as_an_address():
+    tls = {"certManager": {"enabled": True}, "extraHosts": ["10.0.0.1", "queue.example.org"]}
+    objects = render({"tls": tls})
+    certificate = objects["Certificate", "raftq-0"]["spec"]
+    assert "10.0.0.1" in set(certificate["ipAddresses"]) - set(certificate["dnsNames"])
+    assert "queue.example.org" in certificate["dnsNames"]
+
+
 def test_cert_manager_issues_the_certificate_that_each_node_mounts():
     objects = render(VALUES["cert-manager"])
     issued = {
@@ -230,6 +244,7 @@ def test_alerts_are_the_shared_ones_restricted_to_the_release(tmp_path):
         ({"backup": {"keep": 0}}, "keep"),
         ({"fullnameOverride": "Queue"}, "invalid name"),
         ({"workers": {"mail": {"app": "mail:app"}}}, "workers.mail needs image and app"),
+        ({"workers": {"w" * 48: {"image": "x", "app": "x", "keda": {"enabled": True}}}}, "KEDA"),
         ({"tokens": {"raftq-ca": {"role": "view"}}}, "the Secret raftq-ca would have two uses"),
     ],
 )

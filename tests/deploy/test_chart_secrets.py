@@ -144,6 +144,25 @@ def test_removing_a_worker_revokes_its_tokens(server):
     assert grant_of(server, "mail-worker") is grant_of(server, "mail-scaler") is None
 
 
+def test_secret_of_another_release_is_neither_changed_nor_accepted(server, capsys):
+    values = {"tokens": {"shop": {"role": "produce"}}}
+    before = setup(server, values)
+    assert server.run_setup(render(values, "raftq-new"), name="raftq-new") == 1
+    assert "the Secret shop belongs to the installation raftq" in capsys.readouterr().err
+    assert server.stored["secrets"]["shop"] == before["shop"]
+    (line,) = server.secret("raftq-new-tokens")["tokens"].decode().splitlines()
+    assert parse_grant(line).name == "chart.raftq-new-operator"
+
+
+def test_unrelated_secret_is_reported_and_does_not_delay_a_revocation(server, capsys):
+    setup(server, SCALED)
+    server.put_secret("shop", {"password": b"database"})
+    assert server.run_setup(render({"tokens": {"shop": {"role": "produce"}}})) == 1
+    assert "the Secret shop already exists and has no token" in capsys.readouterr().err
+    assert server.secret("shop") == {"password": b"database"}
+    assert grant_of(server, "mail-worker") is None
+
+
 def test_installation_by_hand_keeps_its_ca_and_tokens(server, capsys):
     ca = install_by_hand(server)
     server.put_secret("mail-scaler", {"token": b"revoked", "ca.crt": ca.certificate})

@@ -13,6 +13,7 @@ from typing import Any, Final
 _SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _TIMEOUT_SECONDS: Final = 10.0
 _CREATED_BY: Final = {"app.kubernetes.io/created-by": "raftq-setup"}
+_PART_OF: Final = "app.kubernetes.io/part-of"
 
 
 class KubernetesError(Exception):
@@ -21,12 +22,12 @@ class KubernetesError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """A Secret as it was read. `is_generated` is false if somebody else has created it."""
+    """A Secret as it was read. `owner` is the installation whose Job has created it, if any."""
 
     name: str
     data: dict[str, bytes]
     version: str
-    is_generated: bool
+    owner: str | None
 
 
 class KubernetesApi:
@@ -50,9 +51,10 @@ class KubernetesApi:
         stored = self._request("GET", f"secrets/{name}")
         return None if stored is None else _secret_of(stored)
 
-    def create_secret(self, name: str, data: Mapping[str, bytes]) -> Secret:
+    def create_secret(self, name: str, data: Mapping[str, bytes], owner: str) -> Secret:
         """Create a Secret. This fails if it exists, so concurrent Jobs cannot replace a key."""
-        body = {"metadata": {"name": name, "labels": _CREATED_BY}, "data": _encoded(data)}
+        metadata = {"name": name, "labels": _CREATED_BY | {_PART_OF: owner}}
+        body = {"metadata": metadata, "data": _encoded(data)}
         return _secret_of(self._request("POST", "secrets", body))
 
     def update_secret(self, secret: Secret, data: Mapping[str, bytes]) -> Secret:
@@ -112,9 +114,10 @@ def _encoded(data: Mapping[str, bytes]) -> dict[str, str]:
 
 def _secret_of(stored: Any) -> Secret:
     metadata = stored["metadata"]
+    labels = metadata.get("labels", {})
     return Secret(
         metadata["name"],
         {key: base64.b64decode(value) for key, value in stored.get("data", {}).items()},
         metadata["resourceVersion"],
-        is_generated=_CREATED_BY.items() <= metadata.get("labels", {}).items(),
+        owner=labels.get(_PART_OF) if _CREATED_BY.items() <= labels.items() else None,
     )

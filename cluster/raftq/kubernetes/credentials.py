@@ -40,6 +40,7 @@ class TokenPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=
 class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """The Secrets of an installation. The home group is the first of `groups`."""
 
+    name: str
     ca_secret: str
     tokens_secret: str
     days: int
@@ -63,7 +64,8 @@ def ensure_certificates(api: KubernetesApi, plan: Plan, now: datetime) -> bytes:
         return _value(home, _CA_CERTIFICATE)
     if stored is None:
         ca = new_ca(now)
-        stored = _create(api, plan.ca_secret, {_CA_CERTIFICATE: ca.certificate, _CA_KEY: ca.key})
+        data = {_CA_CERTIFICATE: ca.certificate, _CA_KEY: ca.key}
+        stored = _store(api, plan, plan.ca_secret, None, data)
     ca = CertifiedKey(_value(stored, _CA_CERTIFICATE), _value(stored, _CA_KEY))
     trusted = ca.certificate if home is None else _value(home, _CA_CERTIFICATE)
     for group in plan.groups:
@@ -81,7 +83,7 @@ def ensure_certificates(api: KubernetesApi, plan: Plan, now: datetime) -> bytes:
                 issued = new_node(ca, node, [*_hosts_of(previous), *hosts], plan.days, now)
                 data |= {f"{node}.crt": issued.certificate, f"{node}.key": issued.key}
                 print(f"issuing a certificate for {node}")
-        _store(api, group.secret, secret, data)
+        _store(api, plan, group.secret, secret, data)
     return trusted
 
 
@@ -106,37 +108,54 @@ def ensure_tokens(api: KubernetesApi, plan: Plan, trusted: bytes, now: datetime)
     """Give each client a Secret, and make the nodes accept exactly these generated tokens.
 
     Tokens and lines that an operator has created are never changed, so a revoked one stays revoked.
+
+    Raises:
+        ValueError: A client's Secret has another use. The other clients have been set up.
     """
     generated: list[str] = []
+    conflicts: list[str] = []
     for client in plan.tokens:
         roles, queues = roles_of(client.role), patterns_of(",".join(client.queues) or "*")
         secret = api.secret(client.secret)
+        if secret is not None and (conflict := _conflict(secret, plan)):
+            conflicts.append(f"the Secret {secret.name} {conflict}")
+            continue
         data = {"token": new_token().encode()} if secret is None else dict(secret.data)
-        if secret is None or secret.is_generated:
+        if secret is None or secret.owner == plan.name:
             data[_CA_CERTIFICATE] = trusted
         if client.needs_key_pair and "tls.key" not in data:
             # KEDA uses a CA only together with a client certificate. Nodes never request one from
             # clients, and its issuer is discarded, so this one grants nothing.
             pair = new_node(new_ca(now), "unused", [], CA_DAYS, now)
             data |= {"tls.crt": pair.certificate, "tls.key": pair.key}
-        secret = _store(api, client.secret, secret, data)
-        if secret.is_generated:
+        secret = _store(api, plan, client.secret, secret, data)
+        if secret.owner == plan.name:
             digest = token_hash(_value(secret, "token").decode().strip())
             generated.append(Grant(_GENERATED + client.secret, digest, roles, queues).line)
     tokens = api.secret(plan.tokens_secret)
     lines = tokens.data.get("tokens", b"").decode().splitlines() if tokens else []
     kept = [line for line in lines if not line.startswith(_GENERATED)]
     content = "".join(f"{line}\n" for line in (*kept, *generated))
-    _store(api, plan.tokens_secret, tokens, {"tokens": content.encode()})
+    _store(api, plan, plan.tokens_secret, tokens, {"tokens": content.encode()})
+    if conflicts:
+        advice = "rename the entry in tokens or workers, or delete the Secret if it is unused"
+        raise ValueError("; ".join([*conflicts, advice]))
 
 
-def _store(api: KubernetesApi, name: str, secret: Secret | None, data: dict[str, bytes]) -> Secret:
-    return _create(api, name, data) if secret is None else api.update_secret(secret, data)
+def _conflict(secret: Secret, plan: Plan) -> str | None:
+    """Return why an existing Secret cannot be that of a client, or None if it can."""
+    if secret.owner not in (None, plan.name):
+        return f"belongs to the installation {secret.owner}"
+    return None if "token" in secret.data else "already exists and has no token"
 
 
-def _create(api: KubernetesApi, name: str, data: dict[str, bytes]) -> Secret:
+def _store(
+    api: KubernetesApi, plan: Plan, name: str, secret: Secret | None, data: dict[str, bytes]
+) -> Secret:
+    if secret is not None:
+        return api.update_secret(secret, data)
     print(f"creating the Secret {name}")
-    return api.create_secret(name, data)
+    return api.create_secret(name, data, owner=plan.name)
 
 
 def _value(secret: Secret, key: str) -> bytes:

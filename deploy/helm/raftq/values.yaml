@@ -52,7 +52,7 @@ retiredGroups: []
 tls:
   # The lifetime of the nodes' certificates. They are renewed after two thirds of it.
   days: 365
-  # Further host names for the home group's certificates, for example that of a load balancer.
+  # Further host names or IPv4 addresses for the home group's certificates, such as a load balancer's.
   extraHosts: []
   certManager:
     enabled: false

@@ -48,8 +48,8 @@ class ApiServer(HTTPServer):
         stored = self.stored["configmaps"].setdefault(name, {"metadata": {"name": name}})
         stored["data"] = stored.get("data", {}) | data
 
-    def run_setup(self, objects, mounts=None):
-        pod = pod_templates(objects)["CronJob", "raftq-setup"]["spec"]
+    def run_setup(self, objects, mounts=None, name="raftq"):
+        pod = pod_templates(objects)["CronJob", f"{name}-setup"]["spec"]
         return self._run(objects, pod, pod["containers"][0], "", {}, mounts or {})
 
     def run_claim(self, objects, node, directory, **variables):

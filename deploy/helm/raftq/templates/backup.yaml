@@ -86,6 +86,10 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
+      {{- $unit := get (dict "s" 1 "m" 60 "h" 3600) (regexFind "[smh]" .Values.backup.timeout) }}
+      {{- $seconds := mul (trimAll "smh" .Values.backup.timeout) $unit (add1 (len .Values.extraGroups)) }}
+      # A Job whose pod cannot start never fails by itself, and would block every later backup.
+      activeDeadlineSeconds: {{ add 1800 (mul 2 $seconds) }}
       {{- include "raftq.backupJob" . | nindent 6 }}
 ---
 {{- if .Values.maintenance }}

@@ -56,10 +56,17 @@ spec:
   duration: {{ mul 24 (int $.Values.tls.days) }}h
   # Nodes identify each other by this URI.
   uris: ["raftq://node/{{ $node }}"]
+  {{- $addresses := list "127.0.0.1" "::1" }}
   dnsNames:
-    {{- $hosts := include "raftq.hosts" (list $ $group $node $.Release.Namespace) | fromJsonArray }}
-    {{- append $hosts "localhost" | toYaml | nindent 4 }}
-  ipAddresses: ["127.0.0.1", "::1"]
+    {{- range include "raftq.hosts" (list $ $group $node $.Release.Namespace) | fromJsonArray }}
+    {{- if regexMatch "^[0-9.]+$" . }}
+    {{- $addresses = append $addresses . }}
+    {{- else }}
+    - {{ quote . }}
+    {{- end }}
+    {{- end }}
+    - localhost
+  ipAddresses: {{ toJson $addresses }}
   usages: ["digital signature", "server auth", "client auth"]
   privateKey:
     algorithm: ECDSA

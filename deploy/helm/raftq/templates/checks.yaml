@@ -29,6 +29,9 @@
   {{- if not (and $worker.image $worker.app) }}
     {{- fail (printf "workers.%s needs image and app, for example {image: \"shop:1.0\", app: \"mail:app\"}" $key) }}
   {{- end }}
+  {{- if and $worker.keda.enabled (gt (len $key) 47) }}
+    {{- fail (printf "the name of workers.%s is too long for KEDA, which adds a prefix; expected at most 47 characters" $key) }}
+  {{- end }}
   {{- if gt (int $worker.keda.minReplicas) (int $worker.keda.maxReplicas) }}
     {{- fail (printf "workers.%s.keda.minReplicas is greater than maxReplicas" $key) }}
   {{- end }}

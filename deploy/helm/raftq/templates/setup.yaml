@@ -25,7 +25,7 @@
 {{- range $key, $token := .Values.tokens -}}
   {{- $tokens = append $tokens (merge (dict "secret" $key) $token) -}}
 {{- end -}}
-{{- $plan := dict "caSecret" (printf "%s-ca" $name) "tokensSecret" (printf "%s-tokens" $name) -}}
+{{- $plan := dict "name" $name "caSecret" (printf "%s-ca" $name) "tokensSecret" (printf "%s-tokens" $name) -}}
 {{- merge $plan (dict "days" .Values.tls.days "groups" $groups "tokens" $tokens) | toPrettyJson -}}
 {{- end }}
 
