@@ -18,8 +18,10 @@ def _filter(metavar: str, help: str, *names: str, **settings: Any) -> Any:
 
 
 _OPTIONS: Final[dict[str, Any]] = {
-    "queue": Annotated[str | None, _filter("NAME", "Only tasks in this queue.", "--queue", "-q")],
-    "name": Annotated[str | None, _filter("NAME", "Only tasks with this name.", "--name")],
+    "queue": Annotated[
+        list[str] | None, _filter("NAME", "Only tasks in this queue.", "--queue", "-q")
+    ],
+    "name": Annotated[list[str] | None, _filter("NAME", "Only tasks with this name.", "--name")],
     "states": Annotated[
         list[str] | None,
         _filter(
@@ -30,10 +32,11 @@ _OPTIONS: Final[dict[str, Any]] = {
         ),
     ],
     "signal": Annotated[
-        str | None, _filter("NAME", "Only tasks that are waiting for this signal.", "--signal")
+        list[str] | None,
+        _filter("NAME", "Only tasks that are waiting for this signal.", "--signal"),
     ],
     "since": Annotated[
-        str | None,
+        list[str] | None,
         _filter(
             "WHEN",
             "Only tasks that finished or died since this age, such as 1h, or timestamp. For an "
@@ -42,13 +45,13 @@ _OPTIONS: Final[dict[str, Any]] = {
         ),
     ],
     "until": Annotated[
-        str | None, _filter("WHEN", "Like --since, but the latest time.", "--until")
+        list[str] | None, _filter("WHEN", "Like --since, but the latest time.", "--until")
     ],
     "error_contains": Annotated[
-        str | None, _filter("TEXT", "Only tasks whose latest error contains this.", "--error")
+        list[str] | None, _filter("TEXT", "Only tasks whose latest error contains this.", "--error")
     ],
     "error_group": Annotated[
-        str | None,
+        list[str] | None,
         _filter(
             "GROUP",
             "Only tasks whose latest error is in this group of `raftq errors`.",
@@ -56,7 +59,7 @@ _OPTIONS: Final[dict[str, Any]] = {
         ),
     ],
     "text": Annotated[
-        str | None,
+        list[str] | None,
         _filter(
             "WORDS",
             "Only tasks with all of these words, whole numbers or parameters such as order=17.",
@@ -64,20 +67,28 @@ _OPTIONS: Final[dict[str, Any]] = {
         ),
     ],
     "priority": Annotated[
-        int | None,
+        list[int] | None,
         _filter("N", "Only this priority.", "--priority", min=0, max=limits.PRIORITY_MAX),
     ],
     **{
         f"{kind}_key": Annotated[
-            str | None, _filter("KEY", f"Only tasks with this {kind} key.", f"--{kind}-key")
+            list[str] | None, _filter("KEY", f"Only tasks with this {kind} key.", f"--{kind}-key")
         ]
         for kind in ("unique", "order", "limit", "fair")
     },
     # These are released. Unlike --since and --until, they bound the enqueue time of every task.
-    "enqueued_after": Annotated[str | None, _filter("WHEN", "", "--after", hidden=True)],
-    "enqueued_before": Annotated[str | None, _filter("WHEN", "", "--before", hidden=True)],
+    "enqueued_after": Annotated[list[str] | None, _filter("WHEN", "", "--after", hidden=True)],
+    "enqueued_before": Annotated[list[str] | None, _filter("WHEN", "", "--before", hidden=True)],
 }
-"""The option for each keyword of `FilterKeywords`."""
+"""The option for each keyword of `FilterKeywords`.
+
+All are lists, because Typer would otherwise drop all values of a repeated option except the last.
+"""
+_SHORTENED: Final = {
+    "error_contains": "error",
+    "enqueued_after": "after",
+    "enqueued_before": "before",
+}
 _TIMES: Final = ("since", "until", "enqueued_after", "enqueued_before")
 
 
@@ -92,10 +103,24 @@ def with_filter_options(
 
 
 def _keywords(values: dict[str, Any]) -> FilterKeywords:
-    given = {name: value for name, value in values.items() if value not in (None, [])}
+    given: dict[str, Any] = {
+        name: typed if name == "states" else _only_value(name, typed)
+        for name, typed in values.items()
+        if typed
+    }
     if "text" in given and not given["text"].strip():
         output.abort("--text is empty, so it would match every task")
     # An age is resolved once, so that a bulk action and its preview have the same bounds.
     with output.exit_on_error():
         given |= {name: read_past(given[name]) for name in _TIMES if name in given}
     return cast(FilterKeywords, given)
+
+
+def _only_value(keyword: str, values: list[object]) -> object:
+    if len(set(values)) > 1:
+        name = _SHORTENED.get(keyword, keyword).replace("_", "-")
+        output.abort(
+            f"--{name} is given {len(values)} times; give it once",
+            "to select either value, run the command once for each",
+        )
+    return values[0]

@@ -23,7 +23,7 @@ class _TakeByDefault(TyperGroup):
     """Reads `raftq backup FILE` as `raftq backup take FILE`."""
 
     def parse_args(self, ctx: typer.Context, args: list[str]) -> list[str]:  # type: ignore[override]  # Typer's own context is one
-        if args and args[0] not in (*self.commands, "-h", "--help"):
+        if args and args[0] not in ("-h", "--help") and self.commands.keys().isdisjoint(args):
             args = ["take", *args]
         return super().parse_args(ctx, args)
 

@@ -29,8 +29,12 @@ def default(
     """Without a subcommand, run `raftq cluster status`, which is the name that the help shows."""
     if context.invoked_subcommand is None:
         status(address, timeout, as_json, group)
-    elif group is not None:
-        output.abort(f"put --group after `{context.invoked_subcommand}`")
+        return
+    # A subcommand does not receive these options, so it could act on another cluster.
+    for parameter in context.command.params:
+        source = context.get_parameter_source(parameter.name or "")
+        if source is not None and source.name == "COMMANDLINE":
+            output.abort(f"put {' or '.join(parameter.opts)} after `{context.invoked_subcommand}`")
 
 
 @app.command()
