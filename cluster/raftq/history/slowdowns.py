@@ -7,7 +7,7 @@ what is slow, and the minute in which the share of slow attempts changed most is
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from math import sqrt
 from typing import Final, NamedTuple
 
@@ -15,7 +15,7 @@ from raftq.protocol.histograms import bucket_of, percentiles
 from raftq.protocol.limits import HOUR_MS, MINUTE_MS, SECOND_MS
 
 LOOKBACK_MS: Final = 2 * HOUR_MS
-_STOPPED_MS: Final = 15 * MINUTE_MS
+STOPPED_MS: Final = 15 * MINUTE_MS
 """A task without an attempt for this long is not reported."""
 _LATEST_MS_MIN: Final = 30 * SECOND_MS
 _LATEST_ATTEMPTS_MIN: Final = 10
@@ -27,6 +27,11 @@ _SLOW_FRACTION: Final = 3
 _USUAL_SLOW_SHARE_MAX: Final = 0.2
 _LATEST_SLOW_SHARE_MIN: Final = 0.75
 _Z_SCORE_MIN: Final = 5.0
+_BURST_FACTOR: Final = 5
+"""The slow attempts must outnumber an earlier slow minute's by this factor, and vice versa."""
+_LATER_ATTEMPTS_MIN: Final = 5
+_OVERLAP_MS: Final = 10 * SECOND_MS
+"""An attempt that may have begun this long before the end of a minute counts as a later one."""
 
 
 class Minute(NamedTuple):
@@ -54,7 +59,7 @@ def find_slowdown(newest_first: Iterator[Minute], now_ms: int) -> Slowdown | Non
     else:
         return None
     latest_ms = _median(latest)
-    if latest_ms < _INCREASE_MS_MIN or minutes[0].at_ms < now_ms - _STOPPED_MS:
+    if latest_ms < _INCREASE_MS_MIN or minutes[0].at_ms < now_ms - STOPPED_MS:
         return None
     slow_bucket = bucket_of(latest_ms // _SLOW_FRACTION)
     if _slow_count(latest, slow_bucket) < _LATEST_SLOW_SHARE_MIN * latest.total():
@@ -62,6 +67,8 @@ def find_slowdown(newest_first: Iterator[Minute], now_ms: int) -> Slowdown | Non
     latest_count = len(minutes)
     minutes += newest_first
     if (count := _slow_minutes(minutes, latest_count, slow_bucket)) is None:
+        return None
+    if _is_burst(minutes, count, slow_bucket) or _is_tail(minutes, count, slow_bucket):
         return None
     # The slowdown may have begun within the last of the earlier minutes.
     usual = Counter({key: n for key, n in minutes[count].times.items() if key < slow_bucket})
@@ -94,8 +101,39 @@ def _slow_minutes(minutes: Sequence[Minute], count_min: int, slow_bucket: int) -
     return best if best is not None and z_score(best) >= _Z_SCORE_MIN else None
 
 
+def _is_burst(minutes: Sequence[Minute], count: int, slow_bucket: int) -> bool:
+    """Return whether either side of the change is little more than a burst of the other side.
+
+    The z-test assumes independent attempts, but those of a batch or a fan-out are slow together.
+    """
+    slow = [_slow_count(minute.times, slow_bucket) for minute in minutes]
+    quick = [sum(minute.times.values()) - n for minute, n in zip(minutes, slow, strict=True)]
+    slow_bursts = [n if n > others else 0 for n, others in zip(slow, quick, strict=True)]
+    quick_bursts = [n if n > others else 0 for n, others in zip(quick, slow, strict=True)]
+    # The two minutes around the change can have attempts of both sides.
+    sides = (
+        (sum(takewhile(bool, slow_bursts[:count])), max(slow_bursts[count + 1 :], default=0)),
+        (sum(quick[count:]), max(quick_bursts[: count - 1], default=0)),
+    )
+    return any(attempts < _BURST_FACTOR * burst for attempts, burst in sides)
+
+
+def _is_tail(minutes: Sequence[Minute], count: int, slow_bucket: int) -> bool:
+    """Return whether the slow attempts began together with the quick ones.
+
+    An attempt is counted when it ends, so the slow calls of any mixture are the latest ones.
+    """
+    quick_until_ms = minutes[count].at_ms + MINUTE_MS - _OVERLAP_MS
+    later = sum(
+        _slow_count(times, slow_bucket)
+        - _slow_count(times, max(slow_bucket, bucket_of(at_ms - quick_until_ms)))
+        for at_ms, times in minutes[:count]
+    )
+    return later < _LATER_ATTEMPTS_MIN
+
+
 def _slow_count(times: Mapping[int, int], slow_bucket: int) -> int:
-    return sum(count for bucket, count in times.items() if bucket >= slow_bucket)
+    return sum([count for bucket, count in times.items() if bucket >= slow_bucket])
 
 
 def _median(times: Counter[int]) -> int:

@@ -3,6 +3,7 @@
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import closing
 from heapq import merge, nlargest
 from itertools import groupby, islice
 from operator import itemgetter
@@ -12,7 +13,7 @@ import msgspec
 
 from raftq.history.database import read_status, scope_condition
 from raftq.history.messages import encode
-from raftq.history.slowdowns import LOOKBACK_MS, Minute, Slowdown, find_slowdown
+from raftq.history.slowdowns import LOOKBACK_MS, STOPPED_MS, Minute, Slowdown, find_slowdown
 from raftq.protocol.error_groups import error_group, error_message
 from raftq.protocol.histograms import Counts
 from raftq.protocol.history import (
@@ -245,18 +246,36 @@ def failures(db: sqlite3.Connection, since_ms: int) -> list[tuple[str, str, int,
 
 def slowdowns(db: sqlite3.Connection, now_ms: int) -> list[tuple[str, str, Slowdown]]:
     """Return the name and the queue of the tasks that have slowed down most."""
-    period = MINUTE_MS, now_ms - LOOKBACK_MS
-    rows = _rows_by_name(db, "statistics", "at, runs, failures, times", period, StatisticsCall())
+    recent = _rows_by_name(
+        db, "statistics", "at", (MINUTE_MS, now_ms - STOPPED_MS), StatisticsCall()
+    )
+    usual, extended = (_select_minutes(now_ms, ms) for ms in (LOOKBACK_MS, KEPT_MS[MINUTE_MS]))
+
+    def examine(select: str, name: str, queue: str) -> Slowdown | None:
+        with closing(db.execute(select, (name, queue))) as rows:
+            minutes = (Minute(at_ms, decode_histogram(times)) for at_ms, times in rows)
+            return find_slowdown((minute for minute in minutes if minute.times), now_ms)
 
     def found() -> Iterator[tuple[str, str, Slowdown]]:
-        for (name, queue), same in groupby(rows, itemgetter(0, 1)):
-            # Attempts that fail at once would make a task look slow when it has been repaired.
-            minutes = (
-                Minute(at_ms, decode_histogram(times))
-                for _, _, at_ms, runs, failed, times in reversed([*same])
-                if 2 * failed <= runs
-            )
-            if slowdown := find_slowdown((each for each in minutes if each.times), now_ms):
-                yield name, queue, slowdown
+        for (name, queue), _ in groupby(recent, itemgetter(0, 1)):
+            if slowdown := examine(usual, name, queue):
+                # Few minutes precede an early change, and they may have been the exception.
+                is_early = slowdown.began_at_ms < now_ms - LOOKBACK_MS // 2
+                if not is_early or examine(extended, name, queue):
+                    yield name, queue, slowdown
 
     return nlargest(_SLOW_MAX, found(), key=lambda row: row[2].latest_ms / max(row[2].usual_ms, 1))
+
+
+def _select_minutes(now_ms: int, lookback_ms: int) -> str:
+    """Return a query for the run times of one name and queue, with the newest minute first.
+
+    The index starts with the time, so the query lists the minutes. It omits those in which most
+    attempts failed, because quick failures would make a task look slow once it has been repaired.
+    """
+    minutes = range(now_ms - now_ms % MINUTE_MS, now_ms - lookback_ms - 1, -MINUTE_MS)
+    return (
+        f"SELECT at, times FROM statistics WHERE step = {MINUTE_MS} "
+        f"AND at IN ({', '.join(map(str, minutes))}) AND name = ? AND queue = ? "
+        "AND 2 * failures <= runs ORDER BY at DESC"
+    )

@@ -34,12 +34,30 @@ def found_in(open_store):
         pytest.param([[30] * 100] + [[]] * 70 + [[1_200] * 20], id="after a pause"),
         pytest.param([[30] * 100] * 2 + [[1_200] * 100] * 100, id="long after its start"),
         pytest.param([[30] * 95 + [1_200] * 5] * 9 + [[1_200] * 20], id="despite outliers"),
+        pytest.param(
+            [[30] * 600] * 9 + [[1_200] * 25] * 9 + [[30] * 600] * 9 + [[1_200] * 25] * 5,
+            id="for the second time",
+        ),
     ],
 )
 def test_a_sharp_slowdown_is_found(found_in, minutes):
     ((name, queue, slowdown),) = found_in(*minutes)
     assert (name, queue) == ("send", "q")
     assert slowdown[:2] == pytest.approx((30, 1_200), rel=0.05)
+
+
+def test_a_slowdown_to_minutes_is_found_from_the_attempts_that_began_later(found_in):
+    ((_, _, slowdown),) = found_in(*[[30] * 180] * 3, [], *[[90_000] * 5] * 2)
+    assert slowdown.latest_ms == pytest.approx(90_000, rel=0.05)
+
+
+def test_the_old_minutes_of_quick_and_stopped_tasks_are_not_read(open_store):
+    db, rows_read = open_store().db, []
+    count(db, [(START_MS + n * MINUTE_MS, "quick", "q", [30] * 20) for n in range(100)])
+    count(db, [(START_MS + n * MINUTE_MS, "stopped", "q", [900] * 20) for n in range(80)])
+    db.row_factory = lambda _, row: rows_read.append(row) or row
+    assert read(db, GetSlowdowns(START_MS + 100 * MINUTE_MS), 0) == []
+    assert len(rows_read) < 50
 
 
 def test_the_start_is_reported(found_in):
@@ -60,6 +78,22 @@ def test_the_start_is_reported(found_in):
         pytest.param([[30] * 50] * 9 + [[1_200] * 50] + [[]] * 20, id="no longer running"),
         pytest.param([[30] * 50, [30] * 50, [1_200] * 50] * 9, id="regular bursts"),
         pytest.param([[30] * 50] + [[1_200] * 50] * 125, id="two hours ago"),
+        pytest.param(([[30] * 100] * 9 + [[1_200] * 100]) * 5, id="every tenth batch"),
+        pytest.param(
+            [[30] * 50] + ([[1_200] * 50] * 9 + [[30] * 50]) * 3 + [[1_200] * 50],
+            id="the first batch was quick",
+        ),
+        pytest.param(
+            [[1_200] * 50] * 60 + [[30] * 50] * 5 + [[1_200] * 50] * 117,
+            id="a few quick minutes two hours ago",
+        ),
+        pytest.param(
+            [[30] * 50, [1_200] * 50] + [[30] * 50] * 60 + [[30] * 50, [1_200] * 50] * 5,
+            id="alternating batches",
+        ),
+        pytest.param([[30] * 180, [5_000] * 20, [], []] * 5, id="the tail of each fan-out"),
+        pytest.param([[30] * 180, [90_000] * 20], id="slow calls that began with the quick ones"),
+        pytest.param([[30] * 180, *[[]] * 9, [600_000] * 20], id="the same, much later"),
     ],
 )
 def test_other_changes_are_no_finding(found_in, minutes):
