@@ -1,6 +1,7 @@
 """Errors are grouped by the application's innermost frame, and the other frames are folded."""
 
 import re
+from traceback import format_tb
 
 import pytest
 from hypothesis import given
@@ -8,6 +9,7 @@ from hypothesis import strategies as st
 from tests.support.installed_programs import shop_billing, stored_error
 
 from raftq import App
+from raftq.app.execution.failures import time_limit_text
 from raftq.protocol import limits
 from raftq.protocol.error_groups import error_group, is_in_group
 from raftq.protocol.tracebacks import fold_to_fit, fold_traceback, frames_of
@@ -31,6 +33,14 @@ def test_an_installed_application_is_found_behind_a_librarys_decorator(billing):
     text = stored_error(billing.traced_charge, "debit")
     assert error_group(text) == "TimeoutError at shop_billing.py:8 in debit"
     assert "… 1 frame in shop_tracing\n" in fold_traceback(text)
+
+
+def test_the_stack_of_an_attempt_at_its_time_limit_names_the_application(billing):
+    App().task(billing.traced_charge)
+    with pytest.raises(TimeoutError) as raised:
+        billing.traced_charge("debit")
+    stack = "Traceback (most recent call last):\n" + "".join(format_tb(raised.tb.tb_next))
+    assert error_group(time_limit_text(1, stack)).endswith(" at shop_billing.py:8 in debit")
 
 
 def test_folding_keeps_the_applications_frames_and_the_messages(billing):

@@ -7,6 +7,7 @@ from types import TracebackType
 from typing import Final, cast
 
 from raftq.app.errors import LimitReached, RunFailed, TimeLimitExceeded
+from raftq.app.errors.own_packages import with_own_paths
 from raftq.app.errors.remote_error import RemoteError, type_name
 from raftq.app.execution.outcomes import Interrupted, RunStopped, StillRunning
 from raftq.app.serialization.secrets import NO_SECRETS, SecretMask
@@ -70,7 +71,7 @@ def after_time_limit(error: BaseException, seconds: float, secrets: SecretMask) 
 def time_limit_text(seconds: float, where: str) -> str:
     """Return the error text of an attempt that was stopped at the traceback `where`."""
     message = f"the run was stopped at its time limit of {seconds:g} s"
-    return RemoteError(type_name(TimeLimitExceeded), message, where).text
+    return RemoteError(type_name(TimeLimitExceeded), message, with_own_paths(where)).text
 
 
 def is_time_limit_failure(error: RunFailed) -> bool:

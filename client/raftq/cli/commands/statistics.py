@@ -142,7 +142,7 @@ def errors(
     timeout: Timeout = "10s",
     as_json: AsJson = False,
 ) -> None:
-    """Show failed attempts, grouped by task name, exception class and raising line."""
+    """Show failed attempts, grouped by task name, exception class and line of your code."""
     report = connected(
         address, timeout, lambda client: client.errors(span, name=name, queue=queue), advice=ADVICE
     )
