@@ -90,6 +90,20 @@ def test_a_slowdown_is_a_finding_that_links_to_the_statistics(page):
     expect(row(page, "sync")).to_contain_text(re.compile(r"4\d. slower"))
 
 
+def test_a_slowdown_that_several_groups_find_is_shown_once(page):
+    def with_slow_task(route):
+        report = route.fetch().json()
+        slow = {"code": "slow_task", "subject": "send", "queue": "mail", "text": "send is slow"}
+        route.fulfill(json={**report, "findings": [{**slow, "advice": ""}]})
+
+    page.route("**/v1/findings", with_slow_task)
+    page.reload()
+    expect(page.get_by_text("Send is slow")).to_have_text(["Send is slow"])
+    page.unroute_all(behavior="ignoreErrors")
+    click(page.get_by_label("Findings"), "View statistics")
+    expect(page.locator("td[data-label=Attempts]")).to_contain_text("1,000")
+
+
 def test_a_heading_sorts_and_the_url_keeps_the_order(page):
     click(page, "Statistics")
     expect_names(page, "send", "bounce", "sync")

@@ -2,7 +2,7 @@
 import { get, useRead } from "./api.js";
 import { html, Notice } from "./components.js";
 import { link, number, pluralize, sum } from "./format.js";
-import { askGroups, coverageOf, groupsWith, hasGroups, named } from "./groups.js";
+import { addRows, askGroups, coverageOf, groupsWith, hasGroups, named } from "./groups.js";
 import { isLate } from "./queues.js";
 
 const RECENT_MS = 15 * 60e3;
@@ -14,7 +14,7 @@ const LINKS = {
   failing_task: ({ subject, queue }) =>
     to("View errors", "errors", { name: subject, queue, span: "hour" }),
   slow_task: ({ subject, queue, group }) =>
-    to("View statistics", "statistics", { name: subject, queue, group: hasGroups() && `${group}` }),
+    to("View statistics", "statistics", { name: subject, queue, group: hasGroups() && group }),
   failing_schedule: ({ subject }) => to("View runs", "schedule", { name: subject }),
   no_worker: () => to("View workers", "workers"),
 };
@@ -69,6 +69,15 @@ const uncheckedSlowdowns = ({ group, coverage, checks_slowdowns }) =>
     isWarning: true,
   };
 
+// Every group of a spread queue finds the same slowdown, which is shown once and without a group.
+function findingsOf(reports) {
+  const lists = reports.map(({ findings, group }) =>
+    findings.map((each) => ({ ...each, group: `${group}` })),
+  );
+  const keyOf = (each) => (each.code === "slow_task" ? `${each.queue} ${each.subject}` : each);
+  return addRows(lists, keyOf, (first) => ({ ...first, group: null }));
+}
+
 const Finding = ({ text, advice, isWarning }) =>
   html`<p class="finding ${isWarning ? "warning" : ""}"><b>${text}</b><span>${advice}</span></p>`;
 
@@ -82,14 +91,15 @@ export function Findings({ live }) {
     everyMs: 10000,
     isCostly: true,
   });
-  const findings = (checks.value?.values ?? []).flatMap(({ findings, group }) =>
-    findings.map((each) => ({ ...each, group })),
-  );
+  const findings = findingsOf(checks.value?.values ?? []);
   const error = leader && (checks.error ?? statistics.error);
-  const ofTasks = findings.map((each) => ({
-    text: named(each.group, each.text[0].toUpperCase() + each.text.slice(1)),
-    advice: LINKS[each.code]?.(each) ?? withCode(each.advice),
-  }));
+  const ofTasks = findings.map((each) => {
+    const text = each.text[0].toUpperCase() + each.text.slice(1);
+    return {
+      text: each.group ? named(each.group, text) : text,
+      advice: LINKS[each.code]?.(each) ?? withCode(each.advice),
+    };
+  });
   const hasFailingTask = findings.some((each) => each.code === "failing_task");
   const [first, last] = [
     [...live.groups.flatMap(nodeProblems), ...ofTasks.slice(0, SHOWN)],

@@ -88,6 +88,14 @@ def test_findings_and_notices_name_their_groups():
     assert reply.coverage == Coverage("n1", "group 1: it lags", is_current=False)
 
 
+def test_a_slowdown_in_a_spread_queue_is_reported_once():
+    send, sync = (TaskFinding("slow_task", name, "q", name, "") for name in ("send", "sync"))
+    answers = [lambda _: TaskFindings([send], Coverage("n1"), True)]
+    answers.append(lambda _: TaskFindings([sync, send], Coverage("n1"), True))
+    reply = merged(answers, FindingsCall())
+    assert [each.text for each in reply.findings] == ["send", "group 1: sync"]
+
+
 def test_released_groups_are_counted_and_their_percentiles_are_not_averaged():
     def released(own_name, ms):
         def answer(call):

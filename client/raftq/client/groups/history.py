@@ -39,6 +39,7 @@ from raftq.protocol.history import (
     SortedStatisticsCall,
     Statistics,
     StatisticsCall,
+    TaskFinding,
     TaskFindings,
     WorkflowList,
     WorkflowsCall,
@@ -198,11 +199,16 @@ async def _errors(directory: Directory, call: ErrorsCall, timeout: float) -> obj
 
 async def _findings(directory: Directory, call: FindingsCall, timeout: float) -> object:
     replies, coverage = await _ask_all(directory, call, timeout)
-    findings = [
-        row if number == HOME else structs.replace(row, text=f"group {number}: {row.text}")
-        for number, reply in replies.items()
-        for row in reply.findings
-    ]
+    findings: list[TaskFinding] = []
+    slow_tasks: set[tuple[str, str]] = set()
+    for number, reply in sorted(replies.items()):
+        for row in reply.findings:
+            if row.code == "slow_task":  # Every group of a spread queue finds the same slowdown.
+                if (row.subject, row.queue) in slow_tasks:
+                    continue
+                slow_tasks.add((row.subject, row.queue))
+            prefix = "" if number == HOME else f"group {number}: "
+            findings.append(structs.replace(row, text=prefix + row.text))
     old = [number for number, reply in replies.items() if _skips_slowdowns(reply)]
     notices = [coverage.notice, *(f"group {number}: {_NO_SLOWDOWNS}" for number in old)]
     coverage = structs.replace(coverage, notice="; ".join(filter(None, notices)))
