@@ -260,7 +260,8 @@ class TaskFilter(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=
     until_ms: Timestamp = 0
     """Both bounds apply to the finish time, or to the enqueue time of an unfinished task."""
     text: SearchText | None = None
-    """Words, numbers and `name=value` terms that a task must all have, as in a search."""
+    """Words, numbers and `name=value` terms that a task must all have, as in a search. A UUID or
+    a task's id must be enclosed in double quotes, and then selects the tasks that mention it."""
     error_group: ErrorGroupKey | None = None
     """The group of the latest error."""
 

@@ -462,8 +462,8 @@ class Service:
         self, command: Sweep, deadline: float, idempotency_key: IdempotencyKey | None
     ) -> Reply:
         await self._replica.read_barrier(deadline)
-        chosen = await self._choices.run(lambda machine: choose_tasks(machine, command))
         try:
+            chosen = await self._choices.run(lambda machine: choose_tasks(machine, command))
             proposed = self._replica.propose(chosen, deadline, idempotency_key)
         except RaftqError as rejection:
             return await answer_retry(self._replica, command, deadline, idempotency_key, rejection)

@@ -1,10 +1,12 @@
 """Listings, searches and bulk actions take the same filters, on nodes of every kind."""
 
 import json
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
+from msgspec import structs
 from tests.support.compatibility.released import THIRD_COMMIT, UpgradableNode, unpack
+from tests.support.real_nodes.clusters import raftq_inside
 from tests.support.real_nodes.durable_tasks import suspended
 from tests.support.real_nodes.group_reads import guarded, put
 from tests.support.real_nodes.history import found, payload, traced
@@ -16,6 +18,7 @@ from raftq.local_cluster import LocalCluster
 from raftq.protocol.commands import SuspendItem
 from raftq.protocol.error_groups import error_group
 from raftq.protocol.errors import ErrorReason
+from raftq.protocol.placement import in_group
 from raftq.testing.memory.cluster import open_cluster
 
 KEY_ERROR = traced("KeyError", "'sku'")
@@ -133,12 +136,39 @@ def test_a_criterion_that_would_widen_a_bulk_action_is_rejected(cluster, client,
     assert client.queue(queue).counts["cancelled"] == 0
 
 
-def test_a_bulk_action_by_an_id_never_reaches_the_tasks_that_mention_it(client):
+@pytest.mark.parametrize("id", [str(uuid4()), "order-17"], ids=["uuid", "string"])
+def test_a_bulk_action_reaches_the_tasks_that_mention_an_id_only_if_it_is_quoted(any_client, id):
+    client, queue = any_client, new_queue()
+    client.enqueue(queue, payload("fulfil"), id=id)
+    client.enqueue(queue, payload("audit", id))
+    for method in (client.tasks_page, client.resumes, client.cancel_where):
+        with pytest.raises(InvalidRequest, match="double quotes"):
+            method(queue=queue, text=id)
+    assert client.cancel_where(queue=queue, text=f'"{id}"') == 1
+    assert client.task(id).state == "ready"
+
+
+def test_a_uuid_is_rejected_as_a_text_even_if_its_task_is_not_in_memory(client):
+    queue, id = new_queue(), str(uuid4())  # It may be in the history, or a task's id in Celery.
+    client.enqueue(queue, payload("audit", id))
+    with pytest.raises(InvalidRequest):
+        client.cancel_where(queue=queue, text=id)
+
+
+def test_the_string_id_of_a_task_in_another_queue_is_an_ordinary_word(client):
     queue = new_queue()
-    task = client.enqueue(queue, payload("fulfil"))
-    client.enqueue(queue, payload("audit", str(task.uuid)))
-    for expected in (1, 0):
-        assert client.cancel_where(queue=queue, states="ready", text=str(task.uuid)) == expected
+    client.enqueue(new_queue(), payload("fulfil"), id="order-18")
+    client.enqueue(queue, payload("audit", "order-18"))
+    assert client.cancel_where(queue=queue, text="order-18") == 1
+
+
+@pytest.mark.parametrize("text", ["hunter2", "hunt", "password=hunter2", '"hunter2"'])
+def test_a_text_never_matches_a_secret_argument(any_client, text):
+    client, queue = any_client, new_queue()
+    client.enqueue(queue, payload("log_in", "ada", password="hunter2", secret=["password"]))
+    assert client.cancel_where(queue=queue, text="ada", dry_run=True) == 1
+    assert not client.tasks_page(queue=queue, text=text).tasks
+    assert client.cancel_where(queue=queue, text=text) == 0
 
 
 def test_one_command_shows_which_orders_wait_for_approval(cluster, client):
@@ -154,7 +184,7 @@ def test_one_command_shows_which_orders_wait_for_approval(cluster, client):
     header, *rows = (line.split() for line in shell.words("queue", "list").splitlines())
     counts = dict(zip(header, next(row for row in rows if row[0] == queue), strict=False))
     assert (counts["waiting"], counts["scheduled"]) == ("3", "2")
-    (top,) = [each for each in shell.json("top")["queues"] if each["queue"] == queue]
+    (top,) = [each for each in shell.json("top", "--once")["queues"] if each["queue"] == queue]
     assert (top["waiting"], top["counts"]["scheduled"]) == (3, 5)
 
 
@@ -208,6 +238,21 @@ def test_the_filters_cover_every_group(tmp_path):
         assert client.cancel_where(signal="approved") == 2
         assert client.cancel_where(queue="orders", text="fulfil") == 2
         assert client.queue("orders").waiting == 0
+
+
+def test_an_id_as_a_text_does_not_select_the_tasks_of_other_groups(tmp_path):
+    with guarded(tmp_path, 2, "orders") as site, site.client() as client:
+        ids = ["order-17", str(client.enqueue("orders", b"", id="order-17").uuid)]
+        task = client.new_task(payload("audit", *ids), name="audit")
+        client.enqueue_many("orders", [structs.replace(task, id=in_group(task.id, 1))])
+        for id in ids:
+            with pytest.raises(InvalidRequest):
+                client.cancel_where(text=id)
+        assert client.queue("orders").counts["ready"] == 2
+        with site.without(1):
+            line = "task cancel --since 1h --yes --timeout 2s"
+            assert raftq_inside(*line.split(), **site.variables).code == 4
+        assert client.task("order-17").state == "ready"
 
 
 READER = """

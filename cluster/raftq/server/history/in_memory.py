@@ -16,10 +16,12 @@ from raftq.core.tasks.task import DONE, TaskRecord, is_final, state_of
 from raftq.protocol import limits
 from raftq.protocol.commands import WAITING
 from raftq.protocol.error_groups import error_message, is_in_group
+from raftq.protocol.errors import InvalidRequest
 from raftq.protocol.fields import TaskState
 from raftq.protocol.history import Coverage, SearchCall, SearchPage, ShownState, TaskSummary
 from raftq.protocol.options import FilterState, TaskFilter
 from raftq.protocol.search.query import TextQuery, keys_text
+from raftq.protocol.task_ids import uuid_in
 from raftq.protocol.wire.summaries import CallSummary, size_summary, summary_of
 
 _SEARCH_SECONDS: Final = 0.5
@@ -169,11 +171,29 @@ def text_test(machine: Machine, wanted: TaskFilter) -> filters.TaskTest | None:
     """Return the test of a filter's `text` and `error_group`, or None if it has neither."""
     if not wanted.has_text_criteria:
         return None
-    # The text is matched alone. Otherwise, an id whose task fails another criterion, as it may
-    # after the first page of a bulk action, would select the tasks that mention it.
-    has_text = matcher(machine, SearchCall(text=wanted.text or ""))
+    query = TextQuery(wanted.text or "")
+    _reject_id(machine, query, wanted.queue)
     has_error = matcher(machine, SearchCall(error_group=wanted.error_group))
-    return lambda task: has_error(task) and has_text(task)
+    return lambda task: (
+        has_error(task) and (not query.terms or _text_match(machine, task, query) is not None)
+    )
+
+
+def _reject_id(machine: Machine, query: TextQuery, queue: str | None) -> None:
+    """Raise InvalidRequest if the text of a filter may be a task's id.
+
+    A search for an id finds only that task. A filter would select the tasks that mention it
+    whenever the task is in another group or only in the history. Any word can be a string id, but
+    such a task is in the home group, which a bulk action visits first.
+    """
+    if query.task_id is None:
+        return
+    own_queue = machine.queue_of_task(query.task_id)
+    if uuid_in(query.own_id) is not None or (own_queue and queue in (None, own_queue)):
+        raise InvalidRequest(
+            f"the text {query.own_id!r} may be a task's id; select that task by its id, or enclose "
+            "the text in double quotes to select the tasks that mention it"
+        )
 
 
 def task_states(shown: list[ShownState]) -> list[FilterState]:
