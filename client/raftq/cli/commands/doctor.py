@@ -79,7 +79,9 @@ async def _check_groups(client: AsyncClient, address: str, timeout: float, home:
     home.findings.extend(installation_findings(reports))
     extra = [report for report in reports[1:] if report.state is not GroupState.RETIRED]
     for answers, findings in await asyncio.gather(*map(check, extra)):
-        home.findings.extend(findings)
+        # Every group of a spread queue finds the same slowdown. The advice names task and queue.
+        slow = {finding.advice for finding in home.findings if finding.code == "slow_task"}
+        home.findings.extend(finding for finding in findings if finding.advice not in slow)
         if any(answer.leader for answer in home.answers):  # Their leaders cannot replace home's.
             home.answers.extend(answers)
     return 1 + len(extra)
