@@ -16,12 +16,13 @@ from raftq.local_cluster import LocalCluster
 from raftq.protocol.limits import MINUTE_MS
 
 TIMES = [[20] * 900, [3_000] * 80 + [60_000] * 20]
+SLOWDOWN = [(150, [30]), (90, [30] * 50), (2, [1_200] * 20)]
 RELEASED_PROGRAM = """
 import sys
 from raftq.client import Client
 
 with Client(sys.argv[1]) as client:
-    print(*[row.code for row in client.findings().findings], client.statistics().names[0].runs)
+    print(*{row.code for row in client.findings().findings}, client.statistics().names[0].runs)
 """
 
 
@@ -40,9 +41,9 @@ def site(tmp_path_factory):
         for number, times in enumerate(TIMES):
             client.group(number).statistics()
             count_in_cluster(groups[number], [(now_ms - 20 * MINUTE_MS, "send", "mail", times)])
-        rows = [(150, "sync", [30]), (90, "sync", [30] * 50), (2, "sync", [1_200] * 20)]
-        rows += [(90, "send", [3_000] * 9)]
-        count_in_cluster(groups[0], [(now_ms - n * MINUTE_MS, x, "mail", ms) for n, x, ms in rows])
+        rows = [(now_ms - n * MINUTE_MS, "sync", "mail", ms) for n, ms in SLOWDOWN]
+        count_in_cluster(groups[0], [*rows, (now_ms - 90 * MINUTE_MS, "send", "mail", [3_000] * 9)])
+        count_in_cluster(groups[1], rows)
         names = [("quick", [5] * 3), ("slow", [700])]
         count_in_cluster(old, [(now_ms - 5 * MINUTE_MS, x, "mail", ms) for x, ms in names])
         yield SimpleNamespace(groups=groups, old=old, client=client, release=release)
@@ -98,7 +99,9 @@ def test_a_released_node_is_sorted_by_the_client_and_cannot_compare(site):
 
 def test_a_slow_task_is_a_problem_for_current_and_released_clients(site, tmp_path):
     home, shell = site.groups[0], Shell(site.groups[0])
-    wait_until(lambda: site.client.findings().findings, "the finding")
+    for group in map(site.client.group, (0, 1)):
+        wait_until(lambda group=group: group.findings().findings, "the finding")
+    assert len(site.client.findings().findings) == 1
     report = shell.json("doctor", code=1)
     (slow,) = [each for each in report["findings"] if not each["is_note"]]
     assert slow["code"] == "slow_task"

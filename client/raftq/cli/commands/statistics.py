@@ -174,9 +174,10 @@ def errors(
         first = report.groups[0]
         filters = {"--queue": first.queue, "--name": first.name, "--error-group": first.group}
         search, retry = (usage.suggestion(x, filters, address) for x in ("search", "task retry"))
-        output.notify(
-            f"list the tasks of the first row, or retry its dead ones:\n{search}\n{retry}"
-        )
+        hint = "list the tasks of the first row, or retry its dead ones"
+        if not first.name:  # No filter selects only the tasks without a name.
+            hint = "list all tasks with the first row's queue and group, or retry the dead ones"
+        output.notify(f"{hint}:\n{search}\n{retry}")
     else:
         output.notify(f"no matching attempt failed in the last {span}")
     report_coverage(report.coverage)
