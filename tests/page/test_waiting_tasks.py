@@ -76,6 +76,7 @@ def test_two_clicks_show_the_orders_that_wait_for_approval(page, client):
     expect_text(page, "signal stop or one of 2 tasks, no timeout")
     click(page, "approved")
     expect(row(page, "waiting")).to_have_count(2)
+    expect(row(page, "waiting").locator("[data-label=Attempts]")).to_have_text(["1", "1"])
     expect(page.get_by_label("Signal")).to_have_value("approved")
 
     open_view(page, "tasks?signal=approved")

@@ -15,11 +15,13 @@ const FINISHED = ["done", "failed", "cancelled", "expired"];
 const NOT_SEARCHED = "What an App's codecs have encrypted or offloaded is not searched.";
 const EXPORT_ROWS = 1000;
 const IDS_MAX = 1000;
+// The API omits the attempt that a waiting task has suspended.
+const attemptsOf = (task) => task.attempts + (task.wait ? 1 : 0);
 const ORDERS = {
   newest: (task) => -task.enqueued_at_ms,
   oldest: (task) => task.enqueued_at_ms,
   state: shownState,
-  tries: (task) => -task.attempts,
+  tries: (task) => -attemptsOf(task),
 };
 
 // A URL omits the parameters that are false.
@@ -135,7 +137,7 @@ export function Tasks({ live, query }) {
     ["State", (each) => html`<${State} of=${shownState(each)} />`],
     ["Queue", (each) => each.queue],
     ["Worker", (each) => each.worker, "wide"],
-    ["Attempts", (each) => each.attempts, "number wide"],
+    ["Attempts", attemptsOf, "number wide"],
     ["Run time", runTime, "number wide nowrap"],
     [
       "Finished or enqueued",

@@ -179,6 +179,7 @@ def test_one_command_shows_which_orders_wait_for_approval(cluster, client):
         (line,) = [line for line in text.splitlines() if "fulfil" in line]
         assert approval in line
         assert " waiting " in line and "signal approved, times out in" in line
+    assert " 1/5 " in shell.words("task", "list", "-q", queue, "--signal", "approved")
     shown = shell.words("task", "show", approval)
     assert "waiting" in shown and "scheduled" not in shown
     header, *rows = (line.split() for line in shell.words("queue", "list").splitlines())

@@ -130,12 +130,14 @@ async def _read_retrying(
 
 
 def _row(task: TaskStatus, now: int) -> tuple[object, ...]:
+    # The API omits the attempt that a waiting task has suspended.
+    attempts = task.attempts + (task.wait is not None)
     return (
         task.uuid,
         output.safe(task.name or ""),
         task.queue,
         toned(task.shown_state),
-        f"{task.attempts}/{task.attempts_max}",
+        f"{attempts}/{task.attempts_max}",
         _time(task, now),
         task.worker if task.state == "leased" else None,
         _detail(task, now),

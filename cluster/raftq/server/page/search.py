@@ -31,7 +31,7 @@ _ORDERS: Final[dict[str, Callable[[TaskRecord], str | int]]] = {
     "name": lambda task: task.label.name or "",
     "queue": lambda task: task.queue,
     "state": lambda task: ShownState.WAITING if is_waiting(task) else task.state or "",
-    "tries": lambda task: -task.failures - task.crashes,
+    "tries": lambda task: -_shown_attempts(task),
 }
 
 
@@ -129,6 +129,11 @@ def _candidates(machine: Machine, query: TaskSearch) -> Iterator[TaskRecord]:
         yield from (
             task for task in later if task.extras and parent.id in task.extras.options.depends_on
         )
+
+
+def _shown_attempts(task: TaskRecord) -> int:
+    """Return the number in the dashboard's list, which includes a running or suspended attempt."""
+    return task.failures + task.crashes + (task.state in ("leased", "done") or is_waiting(task))
 
 
 def _call(machine: Machine, task: TaskRecord) -> str:
