@@ -208,7 +208,7 @@ class HistogramsCall(Struct, array_like=True, frozen=True, tag=99, forbid_unknow
 
 
 class ErrorsCall(Struct, array_like=True, frozen=True, tag=83, forbid_unknown_fields=True):
-    """Read the errors of attempts, grouped by task name, exception class and raising line."""
+    """Read the errors of attempts, grouped by task name, exception class and application line."""
 
     span: Span = Span.DAY
     name: TaskName | None = None
@@ -464,7 +464,7 @@ class Histograms(Struct, array_like=True, frozen=True, tag=99):
 
 
 class ErrorGroup(Struct, array_like=True, frozen=True):
-    """The failed attempts of one task name with one exception class and raising line."""
+    """The failed attempts of one task name with one exception class and application line."""
 
     name: str | None
     queue: QueueName
