@@ -1,9 +1,6 @@
-"""An order with every kind of bar in its timeline. `python -m tests.page.order_app DIR` saves
-pictures of it."""
+"""An order with every kind of bar in its timeline."""
 
 import asyncio
-import sys
-import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,8 +9,6 @@ from msgspec import msgpack
 from tests.support.real_nodes.clusters import start_raftq, wait_until
 
 from raftq import App, current
-from raftq.client import Client
-from raftq.local_cluster import LocalCluster
 from raftq.protocol.wire.envelope import call_payload
 
 app = App()
@@ -81,29 +76,3 @@ def run_order(client, order=4711, approval_seconds=0.0):
     client.signal(id, "approved", msgpack.encode({"by": "Ada"}))
     wait_until(lambda: client.record(id).child_counts == {"done": 4}, 120)
     return id
-
-
-def save_pictures(directory):
-    from tests.page.browser import chromium
-
-    with (
-        tempfile.TemporaryDirectory() as nodes,
-        LocalCluster(Path(nodes), size=1) as cluster,
-        Client(cluster.addresses) as client,
-        worker(RAFTQ_ADDRESSES=cluster.addresses),
-    ):
-        run_order(client, 4710)  # The first one waits for the worker to start.
-        id = run_order(client, approval_seconds=12)
-        with chromium() as browser:
-            page = browser.new_page()
-            page.goto(f"http://{cluster.nodes[0].http}/#/task?id={id}")
-            for width in (1_440, 390):
-                for scheme in ("light", "dark"):
-                    page.set_viewport_size({"width": width, "height": 900})
-                    page.emulate_media(color_scheme=scheme)
-                    path = f"{directory}/timeline-{width}-{scheme}.png"
-                    page.get_by_role("region", name="Timeline").screenshot(path=path)
-
-
-if __name__ == "__main__":
-    save_pictures(sys.argv[1])

@@ -80,7 +80,7 @@ def test_three_clicks_lead_to_the_timeline_and_on_to_a_child(page, order):
     expect(timeline.locator(".bar.success")).to_have_count(4)
     press(timeline, "book courier")
     expect(timeline).to_contain_text(re.compile(r"From .* until .*DHL 0034"))
-    click(timeline, "send_receipt(4711)")
+    timeline.get_by_role("link").filter(has_text="send_receipt(4711)").click()
     expect(page.locator("h1")).to_contain_text("send_receipt")
     page.locator("dt:text('Started by') + dd a").click()
     expect(page.locator("h1")).to_contain_text("fulfil")

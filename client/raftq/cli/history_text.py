@@ -8,6 +8,7 @@ from raftq.cli import output, times
 from raftq.cli.output import safe
 from raftq.cli.task_text import cancellation_fields, readable_text, toned, value_text
 from raftq.protocol.history import AttemptRecord, Coverage, TaskReport
+from raftq.protocol.timeline_periods import attempt_numbers
 
 ADVICE: Final[output.Advice] = {
     "unknown_method": "this command needs nodes that keep a history; upgrade them",
@@ -48,9 +49,9 @@ def relation_fields(report: TaskReport) -> dict[str, object]:
 
 
 def print_logs(attempts: Sequence[AttemptRecord], *, all_logs: bool) -> None:
-    logged = [attempt for attempt in attempts if attempt.log]
-    for attempt in logged if all_logs else logged[-1:]:
+    logged = [(n, x) for n, x in zip(attempt_numbers(attempts), attempts, strict=True) if x.log]
+    for number, attempt in logged if all_logs else logged[-1:]:
         lines = readable_text(attempt.log).expandtabs().rstrip("\n").split("\n")
-        print(f"\nthe log of attempt {attempt.number}", *(f"  {safe(x)}" for x in lines), sep="\n")
+        print(f"\nthe log of attempt {number}", *(f"  {safe(x)}" for x in lines), sep="\n")
     if len(logged) > 1 and not all_logs:
         print(f"\n--all-logs shows the logs of {len(logged)} attempts")

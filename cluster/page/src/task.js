@@ -50,13 +50,20 @@ function valueOf(owner, field) {
   return html`<code>${text}</code>`;
 }
 
+// The count that is limited restarts at each step and manual retry, but the record has all attempts.
+function attemptsOf({ task, status, attempts, isFinished }) {
+  if (!status || isFinished) return Math.max(attempts.length, task.attempts);
+  const counted = `${task.attempts} of ${status.attempts_max}`;
+  if (attempts.length <= task.attempts) return counted;
+  return `${attempts.length} in all, ${counted} since the last step or manual retry`;
+}
+
 function Summary({ record, readAt }) {
   const { task, status, why, schedule, workflow, started_by: parent } = record;
   const keys = Object.entries(status?.options ?? {}).filter(([name]) => name.endsWith("_key"));
   const call = record.fullCall || task.call;
   const encoding = ENCODED_CALL.exec(call)?.[1];
   const newer = status?.replaced_by ?? record.replaced_by;
-  const hasLimit = status && !record.isFinished;
   const divergence = record.steps?.divergence;
   const reasons = why?.reasons.filter(
     (each) => !["diverged", "cancel_requested"].includes(each.rule),
@@ -80,7 +87,7 @@ function Summary({ record, readAt }) {
     Group: hasGroups() && groupName(record.group),
     Schedule: schedule && html`<a href=${link("schedule", { name: schedule })}>${schedule}</a>`,
     Workflow: workflow && html`<a href=${link("workflow", { id: task.id })}>View the graph</a>`,
-    Attempts: hasLimit ? `${task.attempts} of ${status.attempts_max}` : task.attempts,
+    Attempts: attemptsOf(record),
     Priority: status?.priority,
     Keys: keys.map(([name, key]) => `${name.replace("_key", "")}: ${key}`).join(", "),
     Id: task.id,

@@ -100,6 +100,11 @@ def build(
     )
 
 
+def attempt_numbers(attempts: Sequence[AttemptRecord]) -> list[int]:
+    """Number attempts in succession. Their own count restarts at each step and manual retry."""
+    return list(accumulate((x.number for x in attempts), lambda last, own: max(last + 1, own)))
+
+
 class _Life:
     def __init__(
         self,
@@ -239,13 +244,14 @@ class _Life:
 
     def attempt_rows(self) -> Iterator[Bar]:
         has_waited = any(run.wait for run in self._runs)
+        numbers = attempt_numbers(self._attempts)
         for index, attempt in enumerate(self._attempts):
             # After a wait, an attempt that has not failed is only the last of the task's runs.
             is_last_run = has_waited and attempt.end in ("done", "running")
             is_plain = is_last_run and attempt.end == "done" and not attempt.log
             if self._is_in_round(attempt) and not is_plain:
                 times = (attempt.began_at_ms, attempt.ended_at_ms)
-                name = "latest run" if is_last_run else f"attempt {attempt.number}"
+                name = "latest run" if is_last_run else f"attempt {numbers[index]}"
                 yield Bar("attempt", name, *times, attempt.end, attempt=index)
 
     def step_rows(self) -> Iterator[Bar]:

@@ -115,7 +115,9 @@ def test_delay_backoff_death_and_queue_are_told_apart(story):
         *[("delayed", 500), ("queued", 20), ("running", 30), ("backoff", 2_000), ("queued", 7)],
         *[("running", 40), ("dead", 60_000), ("queued", 9), ("running", 50)],
     ]
-    assert not story.record().timeline.notice
+    timeline = story.record().timeline
+    assert [row.name[-1] for row in timeline.rows if row.kind == "attempt"] == ["1", "2", "3"]
+    assert not timeline.notice
 
 
 def test_waiting_for_a_dependency_is_not_time_in_the_queue(story):

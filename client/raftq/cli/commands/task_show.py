@@ -148,6 +148,9 @@ def _print(details: _Details, *, all_logs: bool, all_steps: bool, full_traceback
         fields["diverged"] = Toned(output.safe(steps.divergence), "warning")
     if report is not None:
         fields |= _family_fields(report)
+        if (total := len(report.attempts)) > report.task.attempts and "attempts" in fields:
+            counted = f"; since the last step or manual retry: {fields['attempts']}"
+            fields["attempts"] = f"{total} in all" + ("" if report.task.finished_at_ms else counted)
     output.print_fields({"id": fields.pop("id"), **called, **fields})
     _print_timeline(details, all_steps, newest)
     if steps is not None:
