@@ -82,13 +82,15 @@ _OPTIONS: Final[dict[str, Any]] = {
 }
 """The option for each keyword of `FilterKeywords`.
 
-All are lists, because Typer would otherwise drop all values of a repeated option except the last.
+All are lists, because Typer would otherwise drop the earlier values of an option silently.
 """
 _SHORTENED: Final = {
     "error_contains": "error",
     "enqueued_after": "after",
     "enqueued_before": "before",
 }
+_NEVER_REPEATED: Final = ("signal", "text")
+"""For the other options, released versions let a later value override an earlier one."""
 _TIMES: Final = ("since", "until", "enqueued_after", "enqueued_before")
 
 
@@ -119,8 +121,8 @@ def _keywords(values: dict[str, Any]) -> FilterKeywords:
 def _only_value(keyword: str, values: list[object]) -> object:
     if len(set(values)) > 1:
         name = _SHORTENED.get(keyword, keyword).replace("_", "-")
-        output.abort(
-            f"--{name} is given {len(values)} times; give it once",
-            "to select either value, run the command once for each",
-        )
-    return values[0]
+        problem = f"--{name} is given {len(values)} times"
+        if keyword in _NEVER_REPEATED:
+            output.abort(f"{problem}; give it once", "run the command once for each value")
+        output.notify(f"{problem}; only the last value applies")
+    return values[-1]

@@ -1,13 +1,12 @@
-"""An option is never ignored because of its position or because it is repeated."""
+"""An option is never silently ignored because of its position or because it is repeated."""
 
 import pytest
 from tests.support.command_tree import commands
 from tests.support.real_nodes.clusters import raftq_inside
 
-from raftq.cli import output
+from raftq.cli import filters, output
 
 GROUPS = [name for name, command in commands().items() if name and hasattr(command, "commands")]
-OPTIONS = ["-a 127.0.0.1:1", "--address=127.0.0.1:1", "--timeout 10s", "--json", "--group 0"]
 
 
 class Connected(Exception):
@@ -23,17 +22,23 @@ def without_connections(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize("group", GROUPS)
+@pytest.mark.parametrize("group", sorted(set(GROUPS) - {"cluster"}))
 def test_an_option_before_a_subcommand_is_rejected(group):
     for subcommand in commands()[group].commands:
-        for option in OPTIONS if group == "cluster" else OPTIONS[:1]:
-            ended = raftq_inside(group, *option.split(), subcommand)
-            assert ended.code == 2 and option.split()[0].partition("=")[0] in ended.err, subcommand
+        ended = raftq_inside(group, "-a", "127.0.0.1:1", subcommand)
+        assert ended.code == 2 and "-a" in ended.err, subcommand
 
 
-def test_a_member_is_not_removed_from_the_default_cluster_instead_of_the_given_one():
-    ended = raftq_inside("cluster", "-a", "127.0.0.1:1", "remove", "n1")
-    assert ended.code == 2 and "after `remove`" in ended.err
+@pytest.mark.parametrize(
+    "options", ["-a given:1", "--json --address=given:1", "--timeout 10s -a given:1 --group 0"]
+)
+def test_a_member_is_removed_from_the_cluster_that_precedes_the_subcommand(monkeypatch, options):
+    def connected(address, *_, **__):
+        raise Connected(address)
+
+    monkeypatch.setattr("raftq.cli.commands.cluster.connected", connected)
+    with pytest.raises(Connected, match="given:1"):
+        raftq_inside("cluster", *options.split(), "remove", "n1", RAFTQ_ADDRESSES="default:1")
 
 
 @pytest.mark.parametrize("line", ["cluster -a 127.0.0.1:1", "cluster remove n1", "backup --json f"])
@@ -42,11 +47,14 @@ def test_the_environment_and_the_options_of_a_shortcut_are_accepted(line):
         raftq_inside(*line.split(), RAFTQ_ADDRESSES="127.0.0.1:1")
 
 
-def test_a_filter_with_two_values_is_rejected_instead_of_using_the_last():
-    for parameter in commands()["task cancel"].params:
-        option = parameter.opts[0]
-        if getattr(parameter, "rich_help_panel", None) == "Filters" and option != "--state":
-            ended = raftq_inside("task", "cancel", option, "1", option, "2", "--yes")
-            assert ended.code == 2 and option in ended.err
-            with pytest.raises(Connected):
-                raftq_inside("task", "cancel", option, "1", option, "1", "--yes")
+@pytest.mark.parametrize("option", ["--text", "--signal"])
+def test_a_new_filter_with_two_values_is_rejected(option):
+    ended = raftq_inside("task", "cancel", option, "1", option, "2", "--yes")
+    assert ended.code == 2 and option in ended.err
+    with pytest.raises(Connected):
+        raftq_inside("task", "cancel", option, "1", option, "1", "--yes")
+
+
+def test_a_released_filter_uses_its_last_value_with_a_warning(capsys):
+    assert filters._keywords({"queue": ["a", "b"]}) == {"queue": "b"}
+    assert "--queue" in capsys.readouterr().err

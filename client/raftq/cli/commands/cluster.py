@@ -3,6 +3,7 @@
 from typing import Annotated
 
 import typer
+from typer.core import TyperGroup
 
 from raftq.cli import output
 from raftq.cli.group_findings import in_group
@@ -12,7 +13,33 @@ from raftq.cli.terminal import Toned
 from raftq.client import AsyncClient, UnavailableError
 from raftq.protocol.replies import ClusterStatus, NodeStatus
 
-app = typer.Typer(help="Show the cluster and change its membership.", invoke_without_command=True)
+
+class _SubcommandFirst(TyperGroup):
+    """Reads `raftq cluster -a ADDRESS remove n1` as `raftq cluster remove -a ADDRESS n1`.
+
+    The subcommand would otherwise not receive the option, and act on the default cluster.
+    """
+
+    def parse_args(self, ctx: typer.Context, args: list[str]) -> list[str]:  # type: ignore[override]  # Typer's own context is one
+        with_value = {
+            name
+            for parameter in self.params
+            for name in parameter.opts
+            if not getattr(parameter, "is_flag", False)
+        }
+        index = 0
+        while index < len(args) and args[index].startswith("-") and args[index] != "--":
+            index += 2 if args[index] in with_value else 1
+        if index < len(args) and args[index] in self.commands:
+            args = [args[index], *args[:index], *args[index + 1 :]]
+        return super().parse_args(ctx, args)
+
+
+app = typer.Typer(
+    cls=_SubcommandFirst,
+    help="Show the cluster and change its membership.",
+    invoke_without_command=True,
+)
 _COLUMNS = ("id", "role", "native", "http", "peer")
 
 
@@ -29,12 +56,6 @@ def default(
     """Without a subcommand, run `raftq cluster status`, which is the name that the help shows."""
     if context.invoked_subcommand is None:
         status(address, timeout, as_json, group)
-        return
-    # A subcommand does not receive these options, so it could act on another cluster.
-    for parameter in context.command.params:
-        source = context.get_parameter_source(parameter.name or "")
-        if source is not None and source.name == "COMMANDLINE":
-            output.abort(f"put {' or '.join(parameter.opts)} after `{context.invoked_subcommand}`")
 
 
 @app.command()
