@@ -109,7 +109,8 @@ class _Download:
             first = last = (await self._ask(connection, GetStatus())).status
             cursor: tuple[int, int] | None = (0, 0)
             while cursor is not None:
-                answer = await self._ask(connection, GetPage(0, self._header.index, cursor))
+                request = GetPage(0, self._header.index, cursor, with_timelines=True)
+                answer = await self._ask(connection, request)
                 page, last = msgspec.msgpack.decode(answer.body, type=RowPage), answer.status
                 if last.history_id != first.history_id:
                     raise Conflict("the node has replaced its history")

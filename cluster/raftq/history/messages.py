@@ -246,6 +246,8 @@ class GetPage(Struct, array_like=True, tag=105):
     after: int
     through: int
     cursor: tuple[int, int] = (0, 0)
+    with_timelines: bool = False
+    """Version 0.2.0 does not set this, and fails on a page of a table that it does not know."""
 
 
 class RowPage(Struct, array_like=True, tag=106):
@@ -309,6 +311,8 @@ class StoredRecord(Struct, array_like=True):
     children: list[Relative] = []
     started_by: Relative | None = None
     is_cut: bool = False
+    missing_children: int = 0
+    """How many children have left the history or are too many to count, in any queue."""
 
 
 class StoredWorkflows(Struct, array_like=True):

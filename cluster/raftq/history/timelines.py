@@ -6,6 +6,7 @@ members of a workflow, whose rows supply their names and states.
 
 import sqlite3
 from typing import Any, Final
+from zlib import crc32
 
 import msgspec
 from msgspec import structs
@@ -19,6 +20,7 @@ from raftq.protocol.timeline import ChildrenStarted, Relative, RunEnded, Timelin
 
 decode_events: Final = msgspec.msgpack.Decoder(list[TimelineEvent]).decode
 INSERT_ROW: Final = "INSERT OR IGNORE INTO timelines VALUES (?, ?, ?, ?, ?, ?)"
+_ROWS_PER_PRUNING: Final = 256
 
 
 def _begins_round(event: TimelineEvent) -> bool:
@@ -30,7 +32,29 @@ def add(db: sqlite3.Connection, change: TimelineEvents, index: int, at_ms: int) 
     key = (change.task_id, change.sequence)
     if any(map(_begins_round, change.events)):
         db.execute("DELETE FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ?", (*key, index))
-    db.execute(INSERT_ROW, (*key, change.queue, index, at_ms, encode(change.events)))
+    stored = encode(change.events)
+    db.execute(INSERT_ROW, (*key, change.queue, index, at_ms, stored))
+    if not crc32(stored) % _ROWS_PER_PRUNING:  # The checksum saves a counter for each task.
+        _prune(db, *key)
+
+
+def _prune(db: sqlite3.Connection, task_id: bytes, sequence: int) -> None:
+    """Remove the rows that no read uses, of a task that is retried or requeued without end.
+
+    One event more than the limit stays, from which a read knows that earlier ones are missing.
+    """
+    count = 0
+    unused: list[tuple[int]] = []
+    for rowid, stored in db.execute(
+        "SELECT rowid, events FROM timelines WHERE (id, sequence) = (?, ?) ORDER BY idx DESC",
+        (task_id, sequence),
+    ):
+        row = decode_events(stored)
+        timed = [x for x in row if not isinstance(x, ChildrenStarted) and not _begins_round(x)]
+        if count > limits.TIMELINE_EVENTS_MAX and len(timed) == len(row):
+            unused.append((rowid,))
+        count += len(timed)
+    db.executemany("DELETE FROM timelines WHERE rowid = ?", unused)
 
 
 def with_timeline(db: sqlite3.Connection, call: RecordCall, record: StoredRecord) -> StoredRecord:
@@ -44,10 +68,12 @@ def with_timeline(db: sqlite3.Connection, call: RecordCall, record: StoredRecord
         return record
     events, spawns, is_cut = _events(db, call.task_id, sequence)
     children: list[Relative] = []
+    missing = 0
     for spawn in spawns:
         sequences = spawn.sequences[: limits.CHILDREN_COUNTED_MAX - len(children)]
-        is_cut = is_cut or len(sequences) < len(spawn.sequences)
         children += _relatives(db, sequences, call.scope, spawn.step)
+        (count,) = db.execute(f"SELECT count(*) FROM members WHERE {_among(sequences)}").fetchone()
+        missing += len(spawn.sequences) - count
     row = db.execute("SELECT parents FROM members WHERE sequence = ?", (sequence,)).fetchone()
     starter = row and starter_among(decode_parents(row[0]))
     parents = _relatives(db, [starter], call.scope) if starter else []
@@ -58,6 +84,7 @@ def with_timeline(db: sqlite3.Connection, call: RecordCall, record: StoredRecord
         children=children,
         started_by=parents[0] if parents else None,
         is_cut=is_cut,
+        missing_children=missing,
     )
 
 
@@ -85,6 +112,10 @@ def _events(
     return events[::-1], spawns[::-1], is_cut
 
 
+def _among(sequences: list[int]) -> str:
+    return f"sequence IN ({', '.join(map(str, sequences))})"
+
+
 def _relatives(
     db: sqlite3.Connection, sequences: list[int], scope: list[str], step: str = ""
 ) -> list[Relative]:
@@ -94,7 +125,7 @@ def _relatives(
         "SELECT members.id, name, queue, state, members.enqueued, finished, "
         f"ifnull(substr(call, 1, {limits.RELATIVE_CALL_CHARACTERS_MAX}), '') "
         f"FROM members LEFT JOIN tasks USING (sequence) WHERE {condition} "
-        f"AND sequence IN ({', '.join(map(str, sequences))}) ORDER BY sequence",
+        f"AND {_among(sequences)} ORDER BY sequence",
         queues,
     ).fetchall()
     return [Relative(*row, step) for row in rows]  # type: ignore[call-arg]

@@ -55,7 +55,8 @@ def read_page(db: sqlite3.Connection, request: GetPage, through: int) -> RowPage
             bounds,
         ).fetchone()
         first = lowest and max(first, lowest)
-    if first is None or first > highest:
+    is_unwanted = table == "timelines" and not request.with_timelines
+    if first is None or first > highest or is_unwanted:
         next_table = (position + 1, 0) if position + 1 < len(_SOURCES) else None
         return RowPage(table, [], through, next_table)
     rows: list[list[Any]] = []

@@ -218,7 +218,8 @@ class _Life:
             yield Bar("dead" if is_dead else "blocked", "", due_at_ms, ready_at_ms)
             yield Bar("queued", "", ready_at_ms, until_ms)
         elif is_dead and self._status.state in TERMINAL_STATES and not run.end:
-            yield Bar("dead", "", due_at_ms, until_ms)
+            was_revived = not self._status.attempts  # The time of that retry is not recorded.
+            yield Bar("unknown" if was_revived else "dead", "", due_at_ms, until_ms)
         else:
             # A retry of a dead task starts the count of attempts again.
             is_recounted = previous is not self._first and self._status.attempts <= 1
@@ -231,6 +232,8 @@ class _Life:
         if previous is self._first and (
             self._is_cut or (self._steps.rounds and not previous.is_recorded)
         ):
+            return False
+        if self._is_cut and not previous.is_recorded:
             return False
         times = self._step_times
         if previous.end in _WAITS:  # The wait itself ends with a step.

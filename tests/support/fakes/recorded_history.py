@@ -105,7 +105,7 @@ class OpenStore(Store):
         """Copy a gap from another store, as a node does from its peer."""
         through, cursor = min(gap.through, source.status.through), (0, 0)
         while cursor is not None:
-            page = source.ask(GetPage(gap.after, through, cursor))
+            page = source.ask(GetPage(gap.after, through, cursor, with_timelines=True))
             self.merge(msgpack.decode(encode(page), type=type(page)))
             cursor = page.next_cursor
         self.close_gaps(CloseGaps(gap.after, through, source.status))

@@ -2,11 +2,13 @@
 
 from itertools import pairwise
 
+import msgspec
 import pytest
 from tests.support.fakes.recorded_history import Recording
 from tests.support.real_nodes.history import payload
 from tests.support.state_machine.machines import START_AT_MS, task_id
 
+from raftq.history.messages import GetPage
 from raftq.protocol import commands, limits
 from raftq.protocol.commands import Ack, AckItem, EnqueuePart, Fail, FailItem, WaitItem
 from raftq.protocol.history import (
@@ -305,3 +307,65 @@ def test_an_endless_chain_of_follow_ups_keeps_only_its_recent_members(story):
         story.start(DAYS_MS)
         story.end(1, [EnqueuePart("a", children([number]))])
     assert [x.sequence for x in story.read(WorkflowCall(task_id(11))).tasks] == [1, 8, 9, 10, 11]
+
+
+def test_a_released_node_is_not_sent_a_table_that_it_would_reject(story):
+    approved_order(story)
+    store, tables, cursor = story.store.catch_up(story), set(), (0, 0)
+    while cursor is not None:
+        page = store.ask(msgspec.convert([105, 0, story.index, cursor], GetPage))
+        if page.rows:
+            tables.add(page.table)
+        cursor = page.next_cursor
+    assert "tasks" in tables and "timelines" not in tables
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_a_cancelled_task_was_not_dead_after_its_retry(story, is_retried):
+    story.enqueue()
+    story.start(1)
+    story.fail(1, is_final=True)
+    story.apply(*[RetryTask(task_id(1))] * is_retried, wall_ms=10)
+    story.apply(commands.Cancel([task_id(1)]), wall_ms=500)
+    assert story.phases()[-1] == ("unknown" if is_retried else "dead", 510)
+
+
+def test_a_relative_does_not_show_the_call_of_a_later_task_with_its_id(story):
+    family(story)
+    story.apply(Erase(task_id(2)))
+    for _ in range(60):
+        story.apply(wall_ms=limits.HOUR_MS, lease_ms=limits.MINUTE_MS)
+    story.apply(commands.Enqueue("secret", children([2], "salary")))
+    assert story.machine.task(task_id(2)).queue == "secret"
+    assert "salary" not in repr(story.record(scope=["a", "b"]))
+
+
+def test_children_that_have_passed_the_retention_are_not_silently_omitted(story):
+    story.enqueue()
+    story.start(1)
+    story.step(1, "spawn", 1, [("b", children([2])), ("c", children([3]))])
+    story.wait(1, "approval", signals=["yes"])
+    story.start(1, "b")
+    story.end(1)
+    assert not story.record().timeline.notice and not story.record(scope=["a"]).timeline.notice
+    for _ in range(100):
+        story.apply(wall_ms=3 * limits.HOUR_MS, lease_ms=limits.MINUTE_MS)
+    report = story.record()
+    assert report.child_counts == {"ready": 1}
+    assert report.timeline.notice and "unknown" not in report.timeline.totals_ms
+
+
+def test_a_task_that_is_requeued_without_end_keeps_only_its_newest_events(story, monkeypatch):
+    monkeypatch.setattr(limits, "TIMELINE_EVENTS_MAX", 5)
+    monkeypatch.setattr("raftq.history.timelines._ROWS_PER_PRUNING", 1)
+    story.enqueue()
+    story.start(1)
+    story.step(1, "spawn", 1, [("b", children([2]))])
+    story.fail(1, delay_ms=10)
+    for _ in range(30):
+        story.start(10)
+        story.apply(commands.Requeue([commands.RequeueItem(story.token, 10)]), wall_ms=5)
+    report = story.record()
+    assert report.child_counts == {"ready": 1} and report.timeline.notice
+    assert "backoff" not in report.timeline.totals_ms, "the runs after it are missing"
+    assert story.store.db.execute("SELECT count(*) FROM timelines").fetchone() == (7,)

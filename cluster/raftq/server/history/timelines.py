@@ -20,6 +20,9 @@ from raftq.protocol.timeline_layout import listed_children
 from raftq.server.history import in_memory
 
 _PAYLOADS_READ_MAX: Final = 50
+_CHILDREN_MISSING: Final = (
+    "Some children are neither listed nor counted, because the history no longer has them."
+)
 
 
 def with_timeline(
@@ -39,6 +42,7 @@ def with_timeline(
     if live is not None and live.sequence == report.task.sequence:
         ready_at_ms = None if live.finished_at_ms else live.ready_at_ms
         children += _unrecorded_children(machine, live, {child.id for child in children})
+    lacks_children = len(children) < len(stored.children) + stored.missing_children
     children = [child for child in children if in_memory.is_in_scope(child.queue, scope)]
     parents = [_current(machine, stored.started_by, 1)] if stored.started_by else []
     parents = [parent for parent in parents if in_memory.is_in_scope(parent.queue, scope)]
@@ -48,6 +52,10 @@ def with_timeline(
         ready_at_ms=ready_at_ms,
         pause=pause,
     )
+    if lacks_children:
+        timeline = structs.replace(
+            timeline, notice=f"{timeline.notice} {_CHILDREN_MISSING}".strip()
+        )
     return structs.replace(
         report,
         timeline=timeline,
@@ -61,11 +69,18 @@ def _with_calls(machine: Machine, relatives: list[Relative]) -> list[Relative]:
     """Add the calls of unfinished tasks, unless so many payloads would have to be read."""
     missing = [at for at, relative in enumerate(relatives) if not relative.call]
     for at in missing if len(missing) <= _PAYLOADS_READ_MAX else ():
-        if (task := machine.record_of(relatives[at].id)) is not None and task.sequence:
+        task = machine.record_of(relatives[at].id)
+        if task is not None and _is_same_task(task, relatives[at]):
             call = in_memory.summary(machine, task).call[: limits.RELATIVE_CALL_CHARACTERS_MAX]
             relatives[at] = structs.replace(relatives[at], call=call)
             pause()
     return relatives
+
+
+def _is_same_task(task: TaskRecord, relative: Relative) -> bool:
+    """The id may have been used again, even in a queue that the caller must not see."""
+    is_same_enqueue = (task.queue, task.enqueued_at_ms) == (relative.queue, relative.enqueued_at_ms)
+    return bool(task.sequence) and is_same_enqueue
 
 
 def _current(machine: Machine, stored: Relative, count: int) -> Relative:

@@ -89,7 +89,7 @@ class Upkeep:
                 continue
             cursor: tuple[int, int] | None = (0, 0)
             while cursor is not None:
-                request = GetPage(gap.after, through, cursor)
+                request = GetPage(gap.after, through, cursor, with_timelines=True)
                 page, status = await history.ask_peer(peer, request, RowPage)
                 if status.history_id != source.history_id:
                     raise HistoryUnavailable("the peer has replaced its history")
