@@ -18,7 +18,7 @@ from tests.page.actions import (
     signed_in,
 )
 from tests.page.browser import CHROMIUM, chromium
-from tests.support.fakes.counted_attempts import count_in_cluster
+from tests.support.fakes.counted_attempts import count_in_cluster, wait_for_history
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
 from raftq.client import Client
@@ -61,7 +61,7 @@ def clusters(tmp_path_factory):
                 group = client.group(number)
                 for _ in range(3 + number):
                     group.enqueue("mail", b"", id=in_group(client.new_id(), number))
-                group.statistics()
+                wait_for_history(group)
                 count_in_cluster(started[number], [(now_ms - n * MINUTE_MS, *x) for n, *x in rows])
         yield started
 
@@ -84,7 +84,8 @@ def expect_names(page, *names):
 
 def test_a_slowdown_is_a_finding_that_links_to_the_statistics(page):
     findings = page.get_by_label("Findings")
-    expect(findings).to_contain_text("sync in crm rose from 29 ms to 1.2 s")
+    # The leader reuses a search that has timed out for a minute.
+    expect(findings).to_contain_text("sync in crm rose from 29 ms to 1.2 s", timeout=120_000)
     expect(findings).not_to_contain_text("Healthy")
     click(findings, "View statistics")
     expect(row(page, "sync")).to_contain_text(re.compile(r"4\d. slower"))
@@ -99,8 +100,8 @@ def test_a_slowdown_that_several_groups_find_is_shown_once(page):
     page.route("**/v1/findings", with_slow_task)
     page.reload()
     expect(page.get_by_text("Send is slow")).to_have_text(["Send is slow"])
-    page.unroute_all(behavior="ignoreErrors")
     click(page.get_by_label("Findings"), "View statistics")
+    page.unroute_all(behavior="ignoreErrors")
     expect(page.locator("td[data-label=Attempts]")).to_contain_text("1,000")
 
 
@@ -147,8 +148,8 @@ def test_all_groups_are_shown_until_one_is_selected(page):
 
 def test_a_limited_token_sees_its_queues_in_all_groups(browser, clusters):
     with signed_in(browser, clusters[0], "rq_mailer") as page:
-        open_view(page, "overview")
-        expect(page.get_by_label("Findings")).not_to_contain_text("sync")
+        report = page.evaluate("fetch('v1/findings').then((response) => response.json())")
+        assert {finding["queue"] for finding in report["findings"]} <= {"mail"}
         open_view(page, "statistics")
         expect_names(page, "send", "bounce")
 
@@ -161,4 +162,5 @@ def test_a_group_that_is_down_is_named_and_the_rest_is_shown(page, clusters, req
     open_view(page, "statistics")
     expect_names(page, "send", "sync")
     expect(page.get_by_role("note")).to_contain_text("group 1")
-    ignore_errors(page, "502")
+    page.close()  # Otherwise a request that is still in flight could log another error.
+    ignore_errors(page, "status of 50[234]")

@@ -123,4 +123,5 @@ def test_thousands_of_children_are_one_row_that_shows_the_dead_one(page, client)
     expect(timeline.locator(".bar.failure")).to_have_count(1)
     assert timeline.get_by_role("row").count() < 15
     press(timeline, "1,000 \u00d7 convert", "Show more")
-    assert 200 < timeline.get_by_role("row").count() < 220
+    expect(timeline.get_by_role("row").nth(200)).to_be_attached()
+    assert timeline.get_by_role("row").count() < 220

@@ -81,7 +81,8 @@ def test_two_clicks_show_the_orders_that_wait_for_approval(page, client):
 
     open_view(page, "tasks?signal=approved")
     confirm_cancellation(page, 2)
-    assert [str(task.uuid) for task in client.tasks(states="cancelled")] == approvals
+    cancelled = client.tasks(queue="shop.orders", states="cancelled")
+    assert [str(task.uuid) for task in cancelled] == approvals
     assert client.task(hidden).shown_state == "waiting"
 
 

@@ -293,7 +293,10 @@ def test_old_nodes_and_a_mixed_cluster_reject_the_new_filters(release, tmp_path)
     cluster.nodes[:] = [UpgradableNode(cluster, number, release) for number in (1, 2, 3)]
     with cluster, Client(cluster.addresses, timeout=60) as client:
         suspended(client, "q", signals=["approved"])
-        assert [task.shown_state for task in found(client, "7")] == ["scheduled"]
+        wait_until(  # A follower that cannot catch up within a second answers from its own state.
+            lambda: [task.shown_state for task in found(client, "7")] == ["scheduled"],
+            "the suspended task",
+        )
         check_rejections(client.search, NEWEST)
         for method in (client.tasks_page, client.resumes, client.cancel_where):
             check_rejections(method, NEWEST + NEWEST_IN_LISTS)

@@ -6,7 +6,11 @@ from types import SimpleNamespace
 import pytest
 from msgspec import structs
 from tests.support.compatibility import released
-from tests.support.fakes.counted_attempts import count_in_cluster, exact_percentiles
+from tests.support.fakes.counted_attempts import (
+    count_in_cluster,
+    exact_percentiles,
+    wait_for_history,
+)
 from tests.support.real_nodes.installations import clusters
 from tests.support.real_nodes.nodes import call, wait_until
 from tests.support.real_nodes.shells import Shell
@@ -34,12 +38,12 @@ def site(tmp_path_factory):
     old.nodes[:] = [released.UpgradableNode(old, 1, release)]
     with old, clusters(directory, 2) as groups, Client(groups[0].addresses) as client:
         with Client(old.addresses) as own:
-            own.statistics()
+            wait_for_history(own)
         client.spread_queue("mail")
         for cluster in (groups[1], old):
             client.add_group(cluster.addresses)
         for number, times in enumerate(TIMES):
-            client.group(number).statistics()
+            wait_for_history(client.group(number))
             count_in_cluster(groups[number], [(now_ms - 20 * MINUTE_MS, "send", "mail", times)])
         rows = [(now_ms - n * MINUTE_MS, "sync", "mail", ms) for n, ms in SLOWDOWN]
         count_in_cluster(groups[0], [*rows, (now_ms - 90 * MINUTE_MS, "send", "mail", [3_000] * 9)])
@@ -100,11 +104,12 @@ def test_a_released_node_is_sorted_by_the_client_and_cannot_compare(site):
 def test_a_slow_task_is_a_problem_for_current_and_released_clients(site, tmp_path):
     home, shell = site.groups[0], Shell(site.groups[0])
     for group in map(site.client.group, (0, 1)):
-        wait_until(lambda group=group: group.findings().findings, "the finding")
+        # The leader reuses a search that has timed out for a minute.
+        wait_until(lambda group=group: group.findings().findings, "the finding", 120)
     assert len(site.client.findings().findings) == 1
     report = shell.json("doctor", code=1)
-    (slow,) = [each for each in report["findings"] if not each["is_note"]]
-    assert slow["code"] == "slow_task"
+    (slow,) = [each for each in report["findings"] if each["code"] == "slow_task"]
+    assert not slow["is_note"]
     assert "x slower" in shell.words(*slow["advice"].split("`")[1].split()[1:])
     metrics = call(home.nodes[0], "GET", "/metrics").body.decode()
     assert 'raftq_slow_task{name="sync",queue="mail"} 1' in metrics

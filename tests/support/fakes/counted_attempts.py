@@ -4,6 +4,8 @@ import sqlite3
 from contextlib import closing
 from math import ceil
 
+from tests.support.real_nodes.nodes import wait_until
+
 from raftq.history import database
 from raftq.history.statistics import Tally
 
@@ -20,8 +22,13 @@ def count(db, rows):
     tally.write()
 
 
+def wait_for_history(client):
+    """Wait until the history has created its file, which can take longer than a read waits."""
+    wait_until(lambda: client.statistics().coverage.is_available, "the history", 120)
+
+
 def count_in_cluster(cluster, rows):
-    """Count rows in the histories of running nodes, which must have answered a read before."""
+    """Count rows in the histories of running nodes. Call `wait_for_history` first."""
     for node in cluster.nodes:
         (path,) = node.directory.rglob(database.FILE_NAME)
         with closing(sqlite3.connect(path, timeout=60)) as db, db:
