@@ -45,10 +45,13 @@ def test_a_release_fills_its_gap_from_blocks_and_its_file_is_migrated(tmp_path):
     cluster.nodes[:] = old, new = [UpgradableNode(cluster, number, release) for number in (1, 2)]
     with cluster, Client(cluster.addresses, timeout=60) as client:
         new.upgrade()
+        client.enqueue("dead", b"")  # Its timeline is in a table that the release does not have.
+        client.fail(client.lease("dead", worker="w")[0].token, "OSError", is_final=True)
         finish(client, "q", [payload("mail", x, bytes([x, 255])) for x in range(COUNT)])
         wait_until(lambda: len(shown(new)) == COUNT, "the tasks", 60)
         expected = shown(new)
         assert count_of(new, "tasks") < blocks.TASKS_MIN and count_of(new, "blocks")
+        assert count_of(new, "timelines")
 
         wait_for_new_snapshot(old, client)  # Otherwise the node would replay the tasks.
         old.stop()
