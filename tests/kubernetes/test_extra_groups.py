@@ -13,7 +13,7 @@ def group_states(installation):
 
 
 def finished_in_group(installation, number):
-    return installation.raftq("task", "list", "load", "--state=done", f"--group={number}")["tasks"]
+    return installation.raftq("task", "list", "--state=done", f"--group={number}")["tasks"]
 
 
 def test_upgrades_add_and_retire_a_group(installation):
