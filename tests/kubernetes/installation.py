@@ -95,6 +95,15 @@ class Installation:
     def pod_ids(self, name="raftq"):
         return {pod["metadata"]["uid"] for pod in self.pods(name).values()}
 
+    def delete_pods(self, *names):
+        """Delete pods of nodes, and wait until they are gone.
+
+        kubectl's own wait can hang if a StatefulSet reuses the name at once.
+        """
+        deleted = {self.pods()[name]["metadata"]["uid"] for name in names}
+        self.cluster.kubectl("delete", "pod", *names, "--wait=false")
+        wait_for(lambda: deleted.isdisjoint(self.pod_ids()), "the end of the deleted pods")
+
     def wait_until_ready(self, *names):
         for condition in ("create", "condition=Ready"):
             for name in names:

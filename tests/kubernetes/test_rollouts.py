@@ -34,7 +34,7 @@ def test_namespace_rejects_a_pod_that_is_not_restricted(namespace):
 def test_deleting_the_leaders_pod_loses_nothing(installation):
     with installation.under_load():
         before = installation.status()
-        installation.cluster.kubectl("delete", "pod", before["leader"], TIMEOUT)
+        installation.delete_pods(before["leader"])
         installation.wait_until_ready(*NODES)
         assert installation.status()["term"] > before["term"]
 

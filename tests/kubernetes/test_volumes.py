@@ -5,7 +5,7 @@ import re
 
 import pytest
 from tests.kubernetes.cluster import wait_for
-from tests.kubernetes.installation import NODES, TIMEOUT
+from tests.kubernetes.installation import NODES
 from tests.kubernetes.manual import commands_under
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(3_600)]
@@ -15,7 +15,7 @@ def lose_volumes(installation, *nodes):
     """Delete the nodes' claims and pods, so that the StatefulSet creates empty ones."""
     claims = [f"persistentvolumeclaim/storage-{node}" for node in nodes]
     installation.cluster.kubectl("delete", *claims, "--wait=false")
-    installation.cluster.kubectl("delete", "pod", *nodes, TIMEOUT)
+    installation.delete_pods(*nodes)
 
 
 def rejection_of(installation, node):
