@@ -188,7 +188,7 @@ since_ms: The earliest finish time, or enqueue time of an unfinished task.
 slots: The concurrency of the worker.
 span: The period, which ends now.
 /v1/statistics.sort: The column by which the names are sorted. `change` implies `compare`.
-/v1/statistics.reverse: Whether to reverse the order. Otherwise names ascend, and all other columns descend.
+/v1/statistics.reverse: Whether to reverse the order, which is descending except for names.
 /v1/statistics.compare: Whether to compare with the previous period of the same length.
 started_at_ms: The start time of the worker.
 state: Only this state. The parameter can be repeated. Only a search accepts `failed`.

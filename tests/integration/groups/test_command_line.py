@@ -76,7 +76,7 @@ def test_the_group_option_addresses_one_group(groups):
     assert direct.json("quota", "show", "--group", "1")["tasks_max"] == 7
     assert shell.json("quota", "show")["tasks_max"] is None
     shell.refused("cluster", "status", "--group", "2", code=2)
-    shell.refused("cluster", "--group", "1", "reset-time", code=2)
+    assert shell.json("cluster", "--group", "1", "status")["cluster_id"] == cluster_id
     direct.refused("quota", "show", "--group", "0", code=2)
 
 

@@ -29,6 +29,8 @@ from raftq.local_cluster import LocalCluster
 
 FILE: Final = Path(__file__).parents[2] / "fixtures" / "contract" / "shell.txt"
 _MASKS: Final = (
+    # The bars depend on real durations. The recorded OpenAPI document has their fields.
+    (r'("timeline": )\{.*?\}(?=, "started_by")', r"\1{}"),
     (r"\b1[6-9]\d{11}\b", "1795000000000"),
     (r'("http(?:_address)?": )"127\.0\.0\.1:\d+"', r'\1"127.0.0.1:7611"'),
     (r'("peer_address": )"127\.0\.0\.1:\d+"', r'\1"127.0.0.1:7621"'),
