@@ -91,8 +91,13 @@ def build(
     is_partial = is_cut or "unknown" in totals or any(row.began_at_ms is None for row in rows)
     return laid_out(
         Timeline(
-            *(life.began_at_ms, life.ended_at_ms, dict(totals.most_common()), phases, rows, []),
-            _NOT_RECORDED if is_partial else "",
+            life.began_at_ms,
+            life.ended_at_ms,
+            dict(totals.most_common()),
+            phases,
+            rows,
+            axis=[],
+            notice=_NOT_RECORDED if is_partial else "",
         ),
         children,
         life.now_ms,

@@ -35,10 +35,9 @@ class SearchKeywords(TypedDict, total=False):
     """A substring of the most recent error."""
 
 
-class FilterKeywords(SearchKeywords, total=False):
-    """Criteria that select tasks. A task must match all that are given."""
+class InQueueKeywords(SearchKeywords, total=False):
+    """The criteria of `FilterKeywords` that select among the tasks of a given queue."""
 
-    queue: str
     name: str
     """The task's name. In an App, it is the name of the function."""
     states: StateName | Sequence[StateName]
@@ -52,6 +51,12 @@ class FilterKeywords(SearchKeywords, total=False):
     """The earliest finish time, or enqueue time of an unfinished task."""
     until: Moment
     """The latest such time."""
+
+
+class FilterKeywords(InQueueKeywords, total=False):
+    """Criteria that select tasks. A task must match all that are given."""
+
+    queue: str
 
 
 def task_filter(keywords: FilterKeywords) -> TaskFilter:

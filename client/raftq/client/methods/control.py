@@ -5,13 +5,18 @@ batch was applied.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Unpack, cast
+from typing import Final, Unpack, cast
 from uuid import UUID
 
 import msgspec
 
 from raftq.client.arguments.error_messages import either
-from raftq.client.arguments.filters import FilterKeywords, needing_new_filters, task_filter
+from raftq.client.arguments.filters import (
+    FilterKeywords,
+    InQueueKeywords,
+    needing_new_filters,
+    task_filter,
+)
 from raftq.client.arguments.ids import AnyId, task_id, task_ids
 from raftq.client.arguments.times import Duration, Moment, milliseconds, timestamp_ms
 from raftq.client.methods.base import ClientBase, needing_new_nodes, single
@@ -247,7 +252,12 @@ class ControlMethods(ClientBase):
         return await self._bulk_action(SweepAction.CANCEL, where, dry_run, timeout)
 
     async def purge(
-        self, queue: str, *, dry_run: bool = False, timeout: Duration | None = None, **criteria: Any
+        self,
+        queue: str,
+        *,
+        dry_run: bool = False,
+        timeout: Duration | None = None,
+        **criteria: Unpack[InQueueKeywords],
     ) -> int:
         """Cancel the scheduled, blocked and ready tasks of a queue, and return their number.
 
