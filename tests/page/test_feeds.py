@@ -139,10 +139,11 @@ def test_a_looping_task_shows_its_round_and_can_be_asked_to_clean_up(page, clien
 def test_encrypted_values_are_explained_and_never_shown(page, client, cluster, monkeypatch):
     run_encrypted_tasks(client, monkeypatch, **cluster.variables)
     open_view(page, "task?id=private-dead")
-    for name in ("Feed", "Steps", "Unread signals"):
+    for name in ("Feed", "Unread signals"):
         expect(page.get_by_role("region", name=name)).to_contain_text(REASON)
     expect(page.locator("dd", has_text=REASON)).to_have_count(2)  # The arguments and the progress.
-    expect(page.locator("pre", has_text=REASON)).to_have_count(2)  # The error and the log.
+    expect(row(page, "read").filter(has_text="done")).to_contain_text(REASON)  # The step.
+    expect(page.locator(".traceback, pre", has_text=REASON)).to_have_count(2)  # Error and log.
     expect(page.locator("main")).not_to_contain_text(re.compile(f"{WORD}|base64|raftq.codecs"))
     press(page, "Edit and retry")
     expect_text(page, f"cannot be edited: the call is {REASON}")
