@@ -52,11 +52,11 @@ def print_results():
     print(json.dumps(results))
 
 
-def print_certificate_names(host):
+def print_certificate_names(host, address):
     """Print the names in the certificate that a node presents to new connections."""
     context = ssl.create_default_context(cafile=os.environ["RAFTQ_TLS_CA"])
     with (
-        socket.create_connection((host, 7611), timeout=60) as plain,
+        socket.create_connection((address, 7611), timeout=60) as plain,
         context.wrap_socket(plain, server_hostname=host) as connection,
     ):
         print(*(name for _, name in connection.getpeercert()["subjectAltName"]))

@@ -66,8 +66,11 @@ def test_nodes_load_a_reissued_certificate_without_a_restart(installation):
 
 
 def has_certificate_for(installation, node, host):
-    program = "import load, sys; load.print_certificate_names(sys.argv[1])"
-    return host in installation.execute("python", "-c", program, f"{node}.raftq-nodes").split()
+    program = "import load, sys; load.print_certificate_names(*sys.argv[1:])"
+    # For 30 seconds after a rollout, the DNS cache can return the address of the previous pod.
+    address = installation.cluster.get("pod", node)["status"]["podIP"]
+    names = installation.execute("python", "-c", program, f"{node}.raftq-nodes", address)
+    return host in names.split()
 
 
 def test_rollback_keeps_tasks_and_credentials(installation):
