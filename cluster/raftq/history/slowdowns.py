@@ -31,7 +31,7 @@ _BURST_FACTOR: Final = 5
 """The slow attempts must outnumber an earlier slow minute's by this factor, and vice versa."""
 _LATER_ATTEMPTS_MIN: Final = 5
 _OVERLAP_MS: Final = 10 * SECOND_MS
-"""An attempt that may have begun this long before the end of a minute counts as a later one."""
+"""An attempt that may have started this long before the end of a minute counts as a later one."""
 
 
 class Minute(NamedTuple):
@@ -70,7 +70,7 @@ def find_slowdown(newest_first: Iterator[Minute], now_ms: int) -> Slowdown | Non
         return None
     if _is_burst(minutes, count, slow_bucket) or _is_tail(minutes, count, slow_bucket):
         return None
-    # The slowdown may have begun within the last of the earlier minutes.
+    # The slowdown may have started within the last of the earlier minutes.
     usual = Counter({key: n for key, n in minutes[count].times.items() if key < slow_bucket})
     for minute in minutes[count + 1 :]:
         usual.update(minute.times)
