@@ -19,7 +19,8 @@ from raftq.selftest.bench.cases import Case
 _FUNCTIONS_SHOWN: Final = 15
 _STOP_SECONDS: Final = 30.0
 _RECORD: Final = ("record", "--format=raw", "--nonblocking", "--nolineno", "--full-filenames")
-_FRAME: Final = re.compile(r"([^;]+) \((?:[^;]*/(?=raftq/)|[^;]*/site-packages/)?([^;]*)\)")
+_SAMPLE: Final = re.compile(r"(.*?) (\d+)\n", re.DOTALL)
+_FRAME: Final = re.compile(r"(.+?) \((?:.*/(?=raftq/)|.*/site-packages/)?(.+)\)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +62,7 @@ def profile_case(
     stacks_directory.mkdir(parents=True, exist_ok=True)
     for role, counts in stacks.items():
         lines = (f"{stack} {count}\n" for stack, count in counts.most_common())
-        (stacks_directory / f"{case.name}-{role}.folded").write_text("".join(lines))
+        (stacks_directory / f"{case.name}-{role}.folded").write_text("".join(lines), "utf-8")
     return [each for role, counts in stacks.items() for each in hottest(case.name, role, counts)]
 
 
@@ -89,17 +90,27 @@ def _recording(py_spy: str, pid: int, file: Path, stacks: Counter[str]) -> Gener
             process.kill()
     if not file.exists():
         raise RuntimeError(f"py-spy wrote no profile of process {pid}: {printed.strip()}")
-    stacks.update(parse_stacks(file.read_text()))
+    stacks.update(parse_stacks(file.read_text("utf-8", errors="replace")))
 
 
 def parse_stacks(raw: str) -> Counter[str]:
-    """Count the stacks in py-spy's raw output, and write each frame as `file:function`."""
+    """Count the stacks in py-spy's raw output, and write each frame as `file:function`.
+
+    py-spy does not pause the process, because that would change what is measured. It therefore
+    sometimes reads a frame that has just been overwritten, and reports arbitrary bytes, including
+    line breaks, as its name. Such samples are discarded.
+    """
     stacks: Counter[str] = Counter()
-    for line in raw.splitlines():
-        stack, _, count = line.rpartition(" ")
-        if stack:
-            stacks[_FRAME.sub(r"\2:\1", stack)] += int(count)
+    for stack, count in _SAMPLE.findall(raw):
+        frames = stack.split(";")
+        if all(map(_is_intact, frames)):
+            stacks[";".join(_FRAME.sub(r"\2:\1", frame) for frame in frames)] += int(count)
     return stacks
+
+
+def _is_intact(frame: str) -> bool:
+    is_text = frame.isprintable() and "\N{REPLACEMENT CHARACTER}" not in frame
+    return is_text and _FRAME.fullmatch(frame) is not None
 
 
 def hottest(case: str, role: str, stacks: Counter[str]) -> list[HotFunction]:

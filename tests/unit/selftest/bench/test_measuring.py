@@ -131,6 +131,26 @@ def test_py_spy_frames_are_shortened_and_equal_stacks_are_added() -> None:
     }
 
 
+@pytest.mark.parametrize(
+    "torn",
+    [
+        "\x01 (\x08\x00\x00\x00\x00\n\x00\x00)",
+        "\x01 (\x08\x00\x00\x00\x00\x0c\x00\x00)",
+        "\u0312\x00\x00\u84a0\x95 (\n\x00\x00)",
+        "\x00\nname (file.py)",
+        "name (\x00 12\n\x00)",
+        "name (\x1b[2J)",
+        "name (\ufffd)",
+        "na;me (file.py)",
+        " ()",
+    ],
+)
+@pytest.mark.parametrize("stack", ["{}", "{};inner (c.py)", "outer (c.py);{}"])
+def test_a_sample_with_a_torn_frame_is_discarded(stack: str, torn: str) -> None:
+    raw = f"before (a.py) 3\n{stack.format(torn)} 1\nafter (größe (1)/b.py) 2\n"
+    assert parse_stacks(raw) == {"a.py:before": 3, "größe (1)/b.py:after": 2}
+
+
 def test_own_and_total_are_percentages_of_all_samples() -> None:
     found = hottest("case", "leader", Counter({"a;b": 30, "a;b;c": 60, "a;d;d": 10}))
     assert [(each.function, each.own, each.total) for each in found] == [
