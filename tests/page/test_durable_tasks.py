@@ -12,7 +12,7 @@ from tests.page.actions import (
     row,
     signed_in,
 )
-from tests.page.browser import CHROMIUM, chromium
+from tests.page.browser import CHROMIUM
 from tests.support.real_nodes.durable_tasks import (
     dead_group,
     dead_with_steps,
@@ -24,8 +24,6 @@ from tests.support.real_nodes.durable_tasks import (
 )
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
-from raftq.client import Client
-
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
 
 
@@ -36,18 +34,6 @@ def cluster(tmp_path_factory):
         tokens.write(token_line("shop", "rq_shop") + ":role=operate:queue=shop.*\n")
     with cluster:
         yield cluster
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with chromium() as browser:
-        yield browser
 
 
 @pytest.fixture

@@ -13,12 +13,11 @@ from tests.page.actions import (
     row,
     signed_in,
 )
-from tests.page.browser import CHROMIUM, chromium
+from tests.page.browser import CHROMIUM
 from tests.support.real_nodes.durable_tasks import suspended
 from tests.support.real_nodes.encrypted import REASON, WORD, run_encrypted_tasks
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
-from raftq.client import Client
 from raftq.protocol.commands import AgainItem
 from raftq.protocol.feeds import FeedBatch, FeedEntry, pack_entries
 from raftq.protocol.wire.envelope import call_payload
@@ -33,18 +32,6 @@ def cluster(tmp_path_factory):
         tokens.write(token_line("shop", "rq_shop") + ":role=operate:queue=shop.*\n")
     with cluster:
         yield cluster
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with chromium() as browser:
-        yield browser
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from tests.support.real_nodes.clusters import wait_until
 from tests.support.real_nodes.history import finish, payload, traced
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
-from raftq.client import Client, UnknownTask
+from raftq.client import UnknownTask
 from raftq.protocol.history import AttemptReport
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
@@ -52,12 +52,6 @@ def cluster(tmp_path_factory):
             tokens.write(token_line(name, f"rq_{name}") + f":role=operate:queue={queue}\n")
     with cluster:
         yield cluster
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca) as client:
-        yield client
 
 
 @pytest.fixture(scope="module")

@@ -12,13 +12,11 @@ from tests.page.actions import (
     press,
     row,
     sign_in,
-    signed_in,
 )
 from tests.page.browser import CHROMIUM, announce, chromium, populate_cluster
 from tests.support.real_nodes.clusters import raftq_inside, wait_until
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
-from raftq.client import Client
 from raftq.protocol.wire.envelope import call_payload
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
@@ -35,12 +33,6 @@ def cluster(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def client(cluster):
-    with Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
 def shop(client):
     return populate_cluster(client)
 
@@ -49,12 +41,6 @@ def shop(client):
 def browser(shop):
     with chromium() as browser:
         yield browser
-
-
-@pytest.fixture
-def page(browser, cluster):
-    with signed_in(browser, cluster) as page:
-        yield page
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1_440, "light"), (390, "dark")])

@@ -17,7 +17,7 @@ from tests.page.actions import (
     row,
     signed_in,
 )
-from tests.page.browser import CHROMIUM, chromium
+from tests.page.browser import CHROMIUM
 from tests.support.fakes.counted_attempts import count_in_cluster, wait_for_history
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
@@ -64,12 +64,6 @@ def clusters(tmp_path_factory):
                 wait_for_history(group)
                 count_in_cluster(started[number], [(now_ms - n * MINUTE_MS, *x) for n, *x in rows])
         yield started
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with chromium() as browser:
-        yield browser
 
 
 @pytest.fixture

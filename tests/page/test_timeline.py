@@ -6,13 +6,12 @@ import re
 import pytest
 from playwright.sync_api import expect
 from tests.page import order_app
-from tests.page.actions import check_fit_and_accessibility, click, open_view, press, row, signed_in
-from tests.page.browser import CHROMIUM, chromium
+from tests.page.actions import check_fit_and_accessibility, click, open_view, press, row
+from tests.page.browser import CHROMIUM
 from tests.support.real_nodes.clusters import raftq
 from tests.support.real_nodes.history import payload
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
-from raftq.client import Client
 from raftq.protocol.commands import EnqueuePart
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
@@ -28,12 +27,6 @@ def cluster(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def client(cluster):
-    with Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
 def environment(cluster):
     names = ("RAFTQ_ADDRESSES", "RAFTQ_TOKEN", "RAFTQ_TLS_CA")
     return dict(zip(names, (cluster.addresses, cluster.token, str(cluster.ca)), strict=True))
@@ -43,18 +36,6 @@ def environment(cluster):
 def order(client, environment):
     with order_app.worker(**environment):
         return order_app.run_order(client)
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with chromium() as browser:
-        yield browser
-
-
-@pytest.fixture
-def page(browser, cluster):
-    with signed_in(browser, cluster) as page:
-        yield page
 
 
 def test_a_worker_reports_how_long_its_steps_ran(client, order):

@@ -12,7 +12,6 @@ from tests.support.real_nodes.clusters import raftq_inside, wait_until
 from tests.support.real_nodes.history import payload
 from tests.support.real_nodes.secured import SecuredCluster
 
-from raftq.client import Client
 from raftq.protocol.tracebacks import fold_traceback
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
@@ -24,12 +23,6 @@ REFUND = "TimeoutError at shop_billing.py:11 in refund"
 def cluster(tmp_path_factory):
     with SecuredCluster(tmp_path_factory.mktemp("nodes"), size=1) as cluster:
         yield cluster
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca) as client:
-        yield client
 
 
 @pytest.fixture(scope="module")

@@ -18,8 +18,6 @@ from tests.support.real_nodes.durable_tasks import suspended, waiting_for_first
 from tests.support.real_nodes.history import payload
 from tests.support.real_nodes.secured import SecuredCluster, token_line
 
-from raftq.client import Client
-
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="tests/install-tools.sh")
 DAY_MS = 86_400_000
 
@@ -31,12 +29,6 @@ def cluster(tmp_path_factory):
         tokens.write(token_line("shop", "rq_shop") + ":role=operate:queue=shop.*\n")
     with cluster:
         yield cluster
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with Client(cluster.addresses, token=cluster.token, tls_ca=cluster.ca) as client:
-        yield client
 
 
 @pytest.fixture(scope="module")
