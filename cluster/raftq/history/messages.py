@@ -71,6 +71,7 @@ class FailedAttempt(Struct, array_like=True, tag=2, gc=False):
     token: int
     due_at_ms: int
     attempt: Attempt
+    sequence: int = 0
 
 
 class WorkflowMember(Struct, array_like=True, tag=3, gc=False):
@@ -121,6 +122,7 @@ class TimelineEvents(Struct, array_like=True, tag=9, gc=False):
     sequence: int
     queue: str
     events: list[TimelineEvent]
+    name: str | None = None
 
 
 Change: TypeAlias = (
@@ -169,6 +171,8 @@ class HistoryStatus(Struct, array_like=True):
     """Changes when a damaged file is replaced."""
     statistics_lost_until_ms: int | None = None
     """Statistics up to this time may have been removed early. Released versions leave it unset."""
+    upgraded_at_ms: int = 0
+    """Up to this time, a released version counted only an attempt's last lease as run time."""
 
     def has_any(self, after: int, through: int) -> bool:
         """Return whether any entry above `after` and up to `through` is recorded."""

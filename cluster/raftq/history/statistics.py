@@ -249,7 +249,11 @@ def slowdowns(db: sqlite3.Connection, now_ms: int) -> list[tuple[str, str, Slowd
     recent = _rows_by_name(
         db, "statistics", "at", (MINUTE_MS, now_ms - STOPPED_MS), StatisticsCall()
     )
-    usual, extended = (_select_minutes(now_ms, ms) for ms in (LOOKBACK_MS, KEPT_MS[MINUTE_MS]))
+    # Without this bound, an upgrade would make durable tasks look slower.
+    comparable_ms = now_ms - read_status(db).upgraded_at_ms - 1
+    usual, extended = (
+        _select_minutes(now_ms, min(ms, comparable_ms)) for ms in (LOOKBACK_MS, KEPT_MS[MINUTE_MS])
+    )
 
     def examine(select: str, name: str, queue: str) -> Slowdown | None:
         with closing(db.execute(select, (name, queue))) as rows:

@@ -109,7 +109,9 @@ class Store:
         if batch.through <= self.status.through:
             return
         with self._transaction() as status:
-            status.statistics_lost_until_ms = _statistics_lost_until_ms(status)
+            if status.statistics_lost_until_ms is None:
+                status.statistics_lost_until_ms = _statistics_lost_until_ms(status)
+                status.upgraded_at_ms = status.through_ms
             if batch.after > status.through:
                 from_ms = min(status.through_ms, batch.after_ms)
                 _add_gap(status, IndexGap(status.through, batch.after, from_ms, batch.after_ms))

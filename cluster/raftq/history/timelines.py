@@ -5,7 +5,8 @@ members of a workflow, whose rows supply their names and states.
 """
 
 import sqlite3
-from typing import Any, Final
+from contextlib import closing
+from typing import Any, Final, TypeGuard
 from zlib import crc32
 
 import msgspec
@@ -23,14 +24,14 @@ INSERT_ROW: Final = "INSERT OR IGNORE INTO timelines VALUES (?, ?, ?, ?, ?, ?)"
 _ROWS_PER_PRUNING: Final = 256
 
 
-def _begins_round(event: TimelineEvent) -> bool:
+def begins_round(event: TimelineEvent) -> TypeGuard[RunEnded]:
     return isinstance(event, RunEnded) and event.end == "again"
 
 
 def add(db: sqlite3.Connection, change: TimelineEvents, index: int, at_ms: int) -> None:
     """Add a row. A new round replaces the earlier rows, so that an endless task stays small."""
     key = (change.task_id, change.sequence)
-    if any(map(_begins_round, change.events)):
+    if any(map(begins_round, change.events)):
         db.execute("DELETE FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ?", (*key, index))
     stored = encode(change.events)
     db.execute(INSERT_ROW, (*key, change.queue, index, at_ms, stored))
@@ -50,11 +51,27 @@ def _prune(db: sqlite3.Connection, task_id: bytes, sequence: int) -> None:
         (task_id, sequence),
     ):
         row = decode_events(stored)
-        timed = [x for x in row if not isinstance(x, ChildrenStarted) and not _begins_round(x)]
+        timed = [x for x in row if not isinstance(x, ChildrenStarted) and not begins_round(x)]
         if count > limits.TIMELINE_EVENTS_MAX and len(timed) == len(row):
             unused.append((rowid,))
         count += len(timed)
     db.executemany("DELETE FROM timelines WHERE rowid = ?", unused)
+
+
+def run_ms_before_waits(db: sqlite3.Connection, task_id: bytes, sequence: int, index: int) -> int:
+    """Return how long the attempt that ends at a log index had run before its last lease."""
+    total_ms = 0
+    query = (
+        "SELECT events FROM timelines WHERE (id, sequence) = (?, ?) AND idx < ? ORDER BY idx DESC"
+    )
+    with closing(db.execute(query, (task_id, sequence, index))) as rows:
+        for event in (x for (stored,) in rows for x in reversed(decode_events(stored))):
+            if not isinstance(event, RunEnded) or event.end == "requeued":
+                continue
+            if not event.wait:  # This is the end of the previous attempt or round.
+                break
+            total_ms += max(event.ended_at_ms - event.began_at_ms, 0)
+    return total_ms
 
 
 def with_timeline(db: sqlite3.Connection, call: RecordCall, record: StoredRecord) -> StoredRecord:
@@ -103,11 +120,11 @@ def _events(
         for event in reversed(row):
             if isinstance(event, ChildrenStarted):
                 spawns.append(event)
-            elif len(events) < limits.TIMELINE_EVENTS_MAX or _begins_round(event):
+            elif len(events) < limits.TIMELINE_EVENTS_MAX or begins_round(event):
                 events.append(event)
             else:
                 is_cut = True
-            if _begins_round(event):  # A peer may have supplied rows of earlier rounds.
+            if begins_round(event):  # A peer may have supplied rows of earlier rounds.
                 return events[::-1], spawns[::-1], is_cut
     return events[::-1], spawns[::-1], is_cut
 

@@ -86,6 +86,7 @@ class Writer:
                         blocks.unpack(self._db, change.task_id)
                         self.copy_outcomes([change.sequence])
                 case TimelineEvents():
+                    self._count_rounds(change, index)  # Adding a round removes the previous one.
                     timelines.add(self._db, change, index, at_ms)
                 case Tick():
                     self._db.execute(
@@ -175,7 +176,16 @@ class Writer:
             # Celery may ack a task before it runs it.
             if foreign := {sequence for _, sequence in self._own_ids[own_ids_before:]}:
                 rows = [row for row in rows if row[0] not in foreign]
-            counts.add_times([row[11] - row[4] for row in rows])
+            # Only a task that was due after its enqueue can have been suspended.
+            counts.add_times(
+                [
+                    row[11] - row[4] + (self._earlier_ms(row) if row[3] > row[2] else 0)
+                    for row in rows
+                ]
+            )
+
+    def _earlier_ms(self, row: OutcomeRow) -> int:
+        return timelines.run_ms_before_waits(self._db, row[1], row[0], row[10])
 
     def _add_block(self, group: Outcomes, shared: blocks.Shared, block: blocks.NewBlock) -> None:
         if block.overlaps_too_many(self._db):
@@ -340,10 +350,22 @@ class Writer:
             counts = self._tally.counts(at_ms, failed.name, failed.queue)
             counts.runs += 1
             counts.add_waits([attempt.began_at_ms - failed.due_at_ms])
-            counts.add_times([at_ms - attempt.began_at_ms])
+            task = failed.task_id, failed.sequence
+            earlier_ms = timelines.run_ms_before_waits(self._db, *task, index)
+            counts.add_times([at_ms - attempt.began_at_ms + earlier_ms])
             self._tally.add_error(
                 at_ms, failed.name, failed.queue, failed.task_id, attempt.error, attempt.end
             )
+
+    def _count_rounds(self, change: TimelineEvents, index: int) -> None:
+        """Count a run that ends with `run.again` as a successful attempt."""
+        for run in filter(timelines.begins_round, change.events):
+            task = change.task_id, change.sequence
+            earlier_ms = timelines.run_ms_before_waits(self._db, *task, index)
+            counts = self._tally.counts(run.ended_at_ms, change.name, change.queue)
+            counts.runs += 1
+            counts.add_waits([run.began_at_ms - run.due_at_ms])
+            counts.add_times([run.ended_at_ms - run.began_at_ms + earlier_ms])
 
     def _add_report(self, report: AttemptReport, index: int, at_ms: int) -> None:
         key = (report.task_id, report.token, report.queue)

@@ -3,6 +3,7 @@
 from random import Random
 
 import pytest
+from msgspec import structs
 from tests.support.fakes.counted_attempts import count
 
 from raftq.history.messages import GetSlowdowns
@@ -109,6 +110,22 @@ def test_a_repaired_task_has_not_slowed_down(open_store):
     count(db, [(START_MS, "send", "q", [2] * 500, 500)])
     count(db, [(START_MS + MINUTE_MS, "send", "q", [1_200] * 50)])
     assert read(db, GetSlowdowns(START_MS + 2 * MINUTE_MS), 0) == []
+
+
+@pytest.mark.parametrize("is_upgrade", [False, True])
+def test_the_run_times_of_a_release_are_not_the_usual_ones(open_store, recording, is_upgrade):
+    store = open_store()
+    recording.finish([1])
+    at_ms = store.catch_up(recording).now_ms
+    if is_upgrade:
+        store.status = structs.replace(store.status, statistics_lost_until_ms=None)
+    recording.finish([2])
+    db = store.catch_up(recording).db
+    count(db, [(at_ms, "send", "q", [30] * 500), (at_ms + MINUTE_MS, "send", "q", [1_200] * 50)])
+    assert len(read(db, GetSlowdowns(at_ms + 2 * MINUTE_MS), 0)) == (0 if is_upgrade else 1)
+    count(db, [(at_ms + 2 * MINUTE_MS, "send", "q", [9_000] * 50)])
+    ((_, _, slowdown),) = read(db, GetSlowdowns(at_ms + 3 * MINUTE_MS), 0)
+    assert slowdown.latest_ms == pytest.approx(9_000, rel=0.05)
 
 
 def test_random_run_times_are_no_finding_until_they_rise(open_store):

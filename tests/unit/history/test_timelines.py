@@ -16,6 +16,7 @@ from raftq.protocol.history import (
     Erase,
     RecordCall,
     RetryTask,
+    StatisticsCall,
     WorkflowCall,
     WorkflowsCall,
 )
@@ -369,3 +370,68 @@ def test_a_task_that_is_requeued_without_end_keeps_only_its_newest_events(story,
     assert report.child_counts == {"ready": 1} and report.timeline.notice
     assert "backoff" not in report.timeline.totals_ms, "the runs after it are missing"
     assert story.store.db.execute("SELECT count(*) FROM timelines").fetchone() == (7,)
+
+
+def run_times(story):
+    """Return the shortest and the longest run time of one or two attempts."""
+    (counted,) = story.read(StatisticsCall(name="order")).names
+    return pytest.approx((counted.run.p50, counted.run.p99), rel=0.05)
+
+
+def test_the_statistics_count_all_runs_of_a_durable_task_without_its_waits(story):
+    approved_order(story)
+    assert run_times(story) == (147, 147)
+
+
+def test_each_run_counts_for_one_attempt(story):
+    story.enqueue()
+    story.start(1)
+    story.wait(100, "nap", timeout_ms=5_000)
+    story.start(5_000)
+    story.fail(200, delay_ms=10)
+    story.start(10)
+    story.wait(1_000, "charge", timeout_ms=5_000, is_backoff=True)
+    story.start(5_000)
+    story.apply(commands.Requeue([commands.RequeueItem(story.token)]))
+    story.apply(commands.Signal(task_id(1), "yes", b""))
+    story.start(1)
+    story.wait(2_000, "approval", signals=["yes"])
+    story.start(0)
+    story.end(4_000)
+    assert run_times(story) == (300, 7_000)
+
+
+def test_each_round_counts_as_an_attempt_with_its_own_runs(story):
+    story.enqueue()
+    for run_ms in (100, 1_000):
+        story.start(30)
+        story.wait(run_ms, "nap", timeout_ms=50)
+        story.start(80)
+        again = commands.AgainItem(story.token, payload("order"))
+        story.apply(commands.EndRuns([again]), wall_ms=run_ms)
+    assert run_times(story) == (200, 2_000)
+    assert story.read(StatisticsCall()).names[0].wait.p99 == pytest.approx(30, rel=0.05)
+
+
+def test_rare_failures_of_an_endless_task_are_a_small_share_of_its_attempts(story):
+    story.enqueue()
+    for number in range(50):
+        story.start(1_000)
+        again = commands.EndRuns([commands.AgainItem(story.token, payload("order"))])
+        story.apply(again) if number % 10 else story.fail(1, delay_ms=0)
+    (counted,) = story.read(StatisticsCall()).names
+    assert (counted.runs, counted.failures) == (50, 5)
+    assert counted.wait.p99 == pytest.approx(1_000, rel=0.05)
+
+
+def test_an_earlier_task_with_the_same_id_does_not_count_as_run_time(story):
+    story.enqueue()
+    story.start(1)
+    story.wait(9_000, "approval", signals=["yes"])
+    story.apply(commands.Cancel([task_id(1)]))
+    for _ in range(60):
+        story.apply(wall_ms=limits.HOUR_MS, lease_ms=limits.MINUTE_MS)
+    story.enqueue()
+    story.start(1)
+    story.fail(100)
+    assert run_times(story) == (100, 100)

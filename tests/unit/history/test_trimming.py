@@ -13,6 +13,7 @@ from raftq.protocol import history
 from raftq.protocol.history import AttemptReport
 from raftq.protocol.limits import DAY_MS, MIB
 from raftq.protocol.replies import Attempt
+from raftq.protocol.timeline import Died
 
 NOW_MS = 20_000 * DAY_MS
 RARE = range(1, 21)
@@ -121,6 +122,7 @@ FLOODS = {
     "results": lambda n: finished(n) + released(n, bytes(1_000)),
     "workflows": lambda n: member(n, parents=[n - n % 5]),
     "runs of a schedule": tick,
+    "timelines": lambda n: [messages.TimelineEvents(task_id(n), n, "q", [Died(NOW_MS)] * 9)],
 }
 
 

@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 
 from raftq.core.state.history_events import Started, Timed
 from raftq.core.state.table import Table
-from raftq.core.tasks.task import TaskRecord
+from raftq.core.tasks.task import TaskRecord, due_since_ms
 from raftq.protocol.commands import WaitItem
 from raftq.protocol.steps import StepDuration
 from raftq.protocol.timeline import RunEnded, StepRan
@@ -14,7 +14,7 @@ def note_run(
     table: Table, task: TaskRecord, began_at_ms: int, worker: str, end: str, wait: str = ""
 ) -> None:
     """Report a lease that ends. Call this before the task's start time changes."""
-    due_at_ms, now_ms = task.not_before_at_ms, table.wall_now_ms
+    due_at_ms, now_ms = due_since_ms(task), table.wall_now_ms
     ready_at_ms = max(due_at_ms, task.ready_at_ms)
     run = RunEnded(due_at_ms, ready_at_ms, began_at_ms, now_ms, worker, end, wait)
     table.history_events.append(Timed(task, run))

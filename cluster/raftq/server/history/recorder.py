@@ -180,8 +180,8 @@ class _EntryReader:
         is_recorded, add = self._machine.is_recorded, self._changes.append
         match event:
             case events.AttemptEnded(task, queue, token, attempt, due_at_ms) if is_recorded(queue):
-                name = task.label.name
-                add(messages.FailedAttempt(task.id, name, queue, token, due_at_ms, attempt))
+                failed = (task.id, task.label.name, queue, token, due_at_ms, attempt)
+                add(messages.FailedAttempt(*failed, task.sequence))
             case events.Linked(task, parents) if is_recorded(task.queue):
                 queues = set(filter(is_recorded, {parent.queue for parent in parents}))
                 parents = [parent for parent in parents if parent.queue in queues]
@@ -211,7 +211,9 @@ class _EntryReader:
 
     def _add_to_timeline(self, task: TaskRecord, event: TimelineEvent) -> None:
         if (change := self._timelines.get(task.sequence)) is None:
-            change = messages.TimelineEvents(task.id, task.sequence, task.queue, [])
+            change = messages.TimelineEvents(
+                task.id, task.sequence, task.queue, [], task.label.name
+            )
             self._timelines[task.sequence] = change
             self._changes.append(change)
         change.events.append(event)
