@@ -9,7 +9,14 @@ import msgspec
 import pytest
 from pysyncobj import SyncObjConf
 from tests.support.asyncs import turns
-from tests.support.real_nodes.replicas import WAIT_SECONDS, Group, Member, run_group, until
+from tests.support.real_nodes.replicas import (
+    SHORT_TIMES,
+    WAIT_SECONDS,
+    Group,
+    Member,
+    run_group,
+    until,
+)
 from tests.support.state_machine.machines import task_id
 
 from raftq.consensus.peers.messages import (
@@ -39,6 +46,13 @@ def follower_of(group: Group, leader: Member) -> Member:
 
 def deadline(seconds: float = 5.0) -> float:
     return asyncio.get_running_loop().time() + seconds
+
+
+async def compact(leader: RaftReplica) -> None:
+    """Replace the applied entries with a snapshot."""
+    last_index = leader.applied_index
+    leader.request_snapshot()
+    await until(lambda: leader.log.first_index >= last_index - 1, "a compacted log")
 
 
 def test_an_entry_is_applied_on_every_member(tmp_path: Path) -> None:
@@ -127,12 +141,12 @@ def test_without_a_majority_the_leader_steps_down_and_nothing_is_accepted(tmp_pa
                 await member.stop()
         with pytest.raises((OutcomeUnknown, UnavailableError)):
             await leader.running.propose(enqueue(1), deadline(3))
-        await until(lambda: leader.running.view().leader is None, "the leader to step down", 2)
+        await until(lambda: leader.running.view().leader is None, "the leader to step down")
         assert leader.running.view().not_ready_reason == "no leader"
         with pytest.raises(NotLeader):
             await leader.running.read_barrier(deadline(1))
 
-    run_group(tmp_path, body)
+    run_group(tmp_path, body, times=SHORT_TIMES)
 
 
 def test_a_new_leader_is_found_and_the_old_one_follows_it(tmp_path: Path) -> None:
@@ -204,13 +218,13 @@ def test_a_snapshot_arrives_though_its_follower_cannot_take_it_at_once(
         for number in range(1, 30):
             await group.propose(enqueue(number, size=4_000))
         leader = (await group.leader()).running
-        await until(lambda: leader.log.first_index > 10, "a cut log")
+        await compact(leader)
         pauses = pause_every(leader, monkeypatch, parts=40)
         await behind.start()
         await group.equal()
         assert pauses
 
-    run_group(tmp_path, body, snapshot_entries=10, snapshot_bytes=1_000)
+    run_group(tmp_path, body)
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # PySyncObj never closes the file.
@@ -224,8 +238,7 @@ def test_a_snapshot_is_sent_again_only_if_it_arrived_damaged(
         for number in range(12):
             await group.propose(enqueue(number))
         leader = (await group.leader()).running
-        leader.request_snapshot()
-        await until(lambda: leader.log.first_index > 10, "a compacted log")
+        await compact(leader)
         await group.propose(enqueue(12))
         send, transfers, keeps_log = leader.router.send, list[SnapshotPart](), list[bool]()
 
@@ -267,9 +280,7 @@ def test_a_transfer_restarts_at_once_when_the_leader_has_taken_a_newer_snapshot(
         async def compact_after(numbers: range) -> None:
             for number in numbers:
                 await group.propose(enqueue(number, size=1_000))
-            last_index = leader.applied_index
-            leader.request_snapshot()
-            await until(lambda: leader.log.first_index >= last_index - 1, "a compacted log")
+            await compact(leader)
 
         send, parts = leader.router.send, list[SnapshotPart]()
 

@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.support.real_nodes.replicas import Group
+from tests.support.real_nodes.replicas import SHORT_TIMES, Group
 
 from raftq.consensus.raft.entry_versions import VersionsRead
 from raftq.core.machine import Machine
@@ -42,7 +42,7 @@ def test_the_first_call_already_meets_the_newest_version(tmp_path: Path, is_rest
         return leaders[0].machine.entry_version
 
     async def main() -> None:
-        group = Group(tmp_path)
+        group = Group(tmp_path, times=SHORT_TIMES)
         if is_restored:
             restore_first_release(group)
         try:

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 from tests.support.examples import variants
-from tests.support.real_nodes.replicas import Group, run_group
+from tests.support.real_nodes.replicas import SHORT_TIMES, Group, run_group
 
 from raftq.protocol.commands import Ack, AckItem, Enqueue, Lease
 from raftq.protocol.errors import OutcomeUnknown, UnavailableError
@@ -105,7 +105,7 @@ def test_random_restarts_lose_nothing_acknowledged(tmp_path: Path, seed: int) ->
                 task.cancel()
         await check(group, history)
 
-    run_group(tmp_path, body, snapshot_entries=300)
+    run_group(tmp_path, body, times=SHORT_TIMES, snapshot_entries=300)
 
 
 async def check(group: Group, history: History) -> None:

@@ -19,7 +19,10 @@ from raftq.protocol.replies import CommandReply, Reply
 from raftq.storage.data_dir import DataDir
 from raftq.storage.files import RealFiles
 
-TIMES = ElectionTimes(timeout=0.4, heartbeat=0.08)
+TIMES = ElectionTimes(timeout=3.0, heartbeat=0.08)
+"""The timeout is long, so that a busy machine does not depose the leader that a test observes."""
+SHORT_TIMES = ElectionTimes(timeout=0.4, heartbeat=0.08)
+"""For tests that wait for timeouts, and tolerate a change of the leader at any moment."""
 WAIT_SECONDS = 30.0
 
 
@@ -67,7 +70,7 @@ class Member:
         config = ReplicaConfig(
             self.node,
             tuple(self.group.ports),
-            TIMES,
+            self.group.times,
             {"native": f"{self.node}.example:7601"},
             addresses=addresses,
             **(self.group.settings | settings),
@@ -103,8 +106,11 @@ class Member:
 class Group:
     """Members of one cluster."""
 
-    def __init__(self, directory: Path, size: int = 3, **settings: int) -> None:
+    def __init__(
+        self, directory: Path, size: int = 3, times: ElectionTimes = TIMES, **settings: int
+    ) -> None:
         self.directory = directory
+        self.times = times
         self.settings = settings
         names = [f"n{number + 1}" for number in range(size)]
         self.ports = dict(zip(names, free_ports(size), strict=True))
@@ -113,6 +119,9 @@ class Group:
     async def start(self) -> None:
         for member in self.members.values():
             await member.start()
+        for replica in self.running:  # The first election need not wait for the long timeout.
+            replica.elector.on_leader_connection_lost()
+            replica.wake()
 
     async def stop(self) -> None:
         for member in self.members.values():
@@ -173,12 +182,16 @@ async def until(condition: Callable[[], bool], what: str, seconds: float = WAIT_
 
 
 def run_group(
-    directory: Path, body: Callable[[Group], Awaitable[None]], size: int = 3, **settings: int
+    directory: Path,
+    body: Callable[[Group], Awaitable[None]],
+    size: int = 3,
+    times: ElectionTimes = TIMES,
+    **settings: int,
 ) -> None:
     """Run a test body against a started group and stop it afterwards."""
 
     async def main() -> None:
-        group = Group(directory, size, **settings)
+        group = Group(directory, size, times, **settings)
         try:
             await group.start()
             await body(group)
