@@ -10,7 +10,7 @@ from tests.support.real_nodes.clusters import raftq_inside
 from tests.support.real_nodes.durable_tasks import suspended
 from tests.support.real_nodes.group_reads import guarded, put
 from tests.support.real_nodes.history import found, payload, traced
-from tests.support.real_nodes.nodes import call, new_queue, wait_until
+from tests.support.real_nodes.nodes import call, make_leader, new_queue, wait_until
 from tests.support.real_nodes.shells import Shell
 
 from raftq.client import Client, Conflict, InvalidRequest
@@ -304,7 +304,7 @@ def test_old_nodes_and_a_mixed_cluster_reject_the_new_filters(release, tmp_path)
             node.upgrade()
             cluster.wait_ready(60)
             check_rejections(client.cancel_where, NEWEST + NEWEST_IN_LISTS)
-        client.transfer_leadership(cluster.nodes[0].id)
+        make_leader(client, cluster.nodes[0])
         check_rejections(client.cancel_where, NEWEST + NEWEST_IN_LISTS)
         queue = call(cluster.nodes[0], "GET", "/v1/queues/q").json
         assert (queue["waiting"], queue["counts"]["cancelled"]) == (1, 0)

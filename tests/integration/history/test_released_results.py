@@ -5,7 +5,7 @@ import os
 import shutil
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import celery
 import pytest
@@ -14,10 +14,10 @@ from tests.support.compatibility import released
 from tests.support.faults import releasing_node
 from tests.support.processes import suspend
 from tests.support.real_nodes.history import history_pid
-from tests.support.real_nodes.nodes import wait_until
+from tests.support.real_nodes.nodes import make_leader, wait_until
 
 from raftq.celery.backend import Backend
-from raftq.client import Client, Conflict
+from raftq.client import Client
 from raftq.client.consuming import cluster_url
 from raftq.client.consuming.reports import AttemptReports
 from raftq.local_cluster import LocalCluster
@@ -46,11 +46,6 @@ def wait_for_release(client):
     """Wait until all earlier results have left memory, where a counter would see them."""
     client.set_result("probe", b"1", ttl=None)
     wait_until(lambda: client.add_to_value("probe", 0, ttl=None, at_most=0) == 0, "the release")
-
-
-def takes_over(client, node):
-    with suppress(Conflict):
-        return client.transfer_leadership(node.id)
 
 
 def store(client, results, ttl="1h"):
@@ -148,7 +143,7 @@ def test_released_results_survive_the_faults_of_nodes(tmp_path):
         rebuilt.start()
         cluster.wait_ready()
         wait_until(lambda: "history_copied" in rebuilt.log.read_text(), "the copy")
-        wait_until(lambda: takes_over(client, rebuilt), "the rebuilt node to vote again")
+        make_leader(client, rebuilt)
         check()
         store(client, {"later": b"x"})
         check()

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from tests.support.asyncs import asynchronous, until
 from tests.support.compatibility.released import UpgradableNode, unpack
-from tests.support.real_nodes.nodes import new_queue, wait_until
+from tests.support.real_nodes.nodes import make_leader, new_queue, wait_until
 
 from raftq.client import AsyncClient, Client, InvalidRequest
 from raftq.local_cluster import LocalCluster
@@ -131,7 +131,7 @@ def test_prefetch_is_off_until_a_rolling_upgrade_has_finished(tmp_path):
         assert [granted(leader, 2), granted(leader, 0)] == [2, 0]
         first.upgrade()  # A new follower forwards to the old leader.
         assert [granted(first, 2), granted(first, 0)] == [2, 0]
-        producer.transfer_leadership(first.id)
+        make_leader(producer, first)
         assert [granted(first, 2), granted(first, 0), granted(second, 2)] == [2, 0, 2]
         second.upgrade()
         leader.upgrade()

@@ -7,10 +7,12 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, cast
 from uuid import uuid4
 
+from raftq.client import Client, Conflict
 from raftq.core.state.state_hash import FIRST
 from raftq.local_cluster import LocalCluster, NodeProcess
 
@@ -142,3 +144,14 @@ def heal(cluster: LocalCluster) -> None:
         else:
             node.start()
     cluster.wait_ready(60)
+
+
+def make_leader(client: Client, node: NodeProcess) -> None:
+    """Transfer leadership as soon as a node that has just started is able to lead."""
+
+    def leads() -> bool:
+        with suppress(Conflict):
+            return bool(client.transfer_leadership(node.id))
+        return False
+
+    wait_until(leads, f"{node.id} to lead")
