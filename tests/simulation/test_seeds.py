@@ -50,6 +50,8 @@ FOUND: Final = (
     ("recalls", 3, 18),  # A recall that failed after a rejected enqueue counted as a false denial.
     ("recalls", 3, 22),  # A join lost a result to the first eviction of its cluster.
     ("resolved-dispute", 3, 0),  # A leader waited for a node that had ignored its snapshot.
+    ("graceful-cancel", 3, 3),  # The scenario did not expect the empty retry of a requeued lease.
+    ("home-outage", 5, 3),  # The check did not expect the current state from a retried enqueue.
 )
 """Runs that once showed a bug in raftq, or in its simulator."""
 

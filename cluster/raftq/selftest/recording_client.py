@@ -41,6 +41,7 @@ class RecordingClient(AsyncClient):
         )
         self._history = history
         self._recorded_as = name
+        self.last_reply: Reply | None = None
 
     async def _call(self, call: Call, kind: type[R], timeout: Duration | None) -> R:
         operation = self._history.invoke(self._recorded_as, call)
@@ -50,4 +51,5 @@ class RecordingClient(AsyncClient):
             self._history.fail(operation, error)
             raise
         self._history.ok(operation, reply)
+        self.last_reply = reply
         return reply

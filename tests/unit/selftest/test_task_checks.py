@@ -17,7 +17,9 @@ from tests.support.state_machine.histories import (
 from raftq.core.machine import Machine
 from raftq.protocol import limits
 from raftq.protocol.commands import Ack, AckItem, Command, Enqueue, Lease
-from raftq.protocol.options import NewTask
+from raftq.protocol.fields import TaskState
+from raftq.protocol.options import NewTask, TaskOptions
+from raftq.protocol.replies import Enqueued, EnqueuedTask
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire import codec
 from raftq.protocol.wire.entries import Entry
@@ -204,6 +206,23 @@ def test_one_id_is_created_once(script: Script) -> None:
     assert rules(script) == {"duplicate-task"}
     script.replace(1, script.enqueue(10, A, created=False))
     assert rules(script) == NOTHING
+
+
+@pytest.mark.parametrize(
+    ("options", "leased_at", "is_valid"),
+    [
+        (TaskOptions(unique_key="k"), 0, True),
+        (TaskOptions(unique_key="k"), 5, False),
+        (None, 0, False),
+    ],
+)
+def test_only_a_task_with_options_may_be_reported_as_leased_by_its_enqueue(
+    script, options, leased_at, is_valid
+):
+    reply = Enqueued([EnqueuedTask(A, TaskState.LEASED, True)])
+    script.call(0, Enqueue("q", [NewTask(A, b"p", options=options)]), reply)
+    script.lease(leased_at, lost=True)
+    assert rules(script) == (NOTHING if is_valid else {"wrong-state"})
 
 
 def test_a_task_is_created_in_the_state_that_was_asked_for(script: Script) -> None:

@@ -26,10 +26,21 @@ def check_enqueues(timeline: Timeline) -> Iterator[Violation]:
         for each in task.creations:
             if each.reply is not None and each.reply.created:
                 expected = TaskState.SCHEDULED if each.new.delay_ms else TaskState.READY
-                if each.reply.state is not expected:
+                if each.reply.state is not expected and not _may_have_run(timeline, each):
                     text = f"{task.name} was created {each.reply.state} instead of {expected}"
                     yield Violation("wrong-state", text, [each.operation])
     yield from _spurious_conflicts(timeline)
+
+
+def _may_have_run(timeline: Timeline, creation: Creation) -> bool:
+    """For a task with options, the retry of an enqueue returns its current state."""
+    enqueue = creation.operation
+    return creation.new.options is not None and any(
+        isinstance(other.call, LeaseCall)
+        and creation.queue in other.call.queues
+        and not (enqueue.ended_before(other) or other.ended_before(enqueue))
+        for other in timeline.lease_calls
+    )
 
 
 def _created_once(task: TaskView) -> Iterator[Violation]:

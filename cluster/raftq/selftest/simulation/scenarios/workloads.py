@@ -12,7 +12,7 @@ from raftq.protocol.errors import (
     RaftqError,
     UnavailableError,
 )
-from raftq.protocol.replies import LeasedTask
+from raftq.protocol.replies import Leased, LeasedTask
 from raftq.protocol.versions import ENTRY_VERSION_6
 from raftq.selftest.checks.events import ReceivedEvents
 from raftq.selftest.history import History
@@ -119,9 +119,12 @@ async def run_with_restarts(cluster: SimCluster, programs: Sequence[Program]) ->
 
 async def lease_one(context: ClientContext, queue: str) -> LeasedTask:
     """Lease the ready task of a queue that has no other worker, for longer than the run lasts."""
-    leases = await context.client.lease(queue, worker=queue, lease=600, takes_failures=True)
-    assert leases, f"no task of {queue} is ready"
-    return leases[0]
+    while True:
+        leases = await context.client.lease(queue, worker=queue, lease=600, takes_failures=True)
+        if leases:
+            return leases[0]
+        # The leader requeues the leases of a broken connection, so the call's retry returns none.
+        assert context.client.last_reply == Leased([], is_repeat=True), f"{queue} has no ready task"
 
 
 def own_queue(cluster: SimCluster) -> str:
