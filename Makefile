@@ -15,7 +15,7 @@ PYTEST := $(BIN)/pytest --numprocesses 5 --dist loadfile --no-loadscope-reorder
 .PHONY: $(shell sed -n 's/^\([a-z][a-z-]*\):.*/\1/p' Makefile)
 
 help:
-	@awk -F ':.*## ' '/^## /{print "\n" substr($$0, 4)} /^[a-z-]+:.*## /{printf "  %-18s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^## /{print "\n" substr($$0, 4)} /^[a-z-]+:.*## /{printf "  %-19s %s\n", $$1, $$2}' Makefile
 
 ## Every day
 
@@ -58,6 +58,9 @@ test-properties: setup ## Run the property tests on many new random examples.
 
 test-memory: setup ## Fill a node that has a memory limit with each kind of state; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.real_nodes.memory_fills $(ARGS)
+
+test-memory-cluster: setup ## Run a backlog that outgrows the memory of three nodes, with a failover; ARGS=--help lists the options.
+	$(BIN)/python -m tests.support.real_nodes.growing_backlog $(ARGS)
 
 test-replays: setup ## Check 20,000 generated durable tasks under faults in testing mode; ARGS=--help lists the options.
 	$(BIN)/python -m tests.support.oracle testing-mode --programs 20000 $(ARGS)

@@ -29,6 +29,7 @@ from raftq.core.commands import settle
 from raftq.core.machine import Machine
 from raftq.core.state.table import Table
 from raftq.protocol.commands import (
+    ChosenLease,
     ChosenSweep,
     Command,
     DeleteQueue,
@@ -57,6 +58,7 @@ SINCE: Final = {
     Emit: 10,
     ChosenSweep: 10,
     RecallTasks: 9,
+    ChosenLease: 11,
 }
 """The entry version that introduced each command."""
 RECORDINGS: Final = sorted(FIXTURES.glob("entries_*.bin"))

@@ -162,6 +162,18 @@ class ReplayLease(WorkerLease, tag=64, frozen=True):
     """
 
 
+class ChosenLease(Struct, array_like=True, frozen=True, tag=100, forbid_unknown_fields=True):
+    """A lease that takes its tasks from `sequences`, not from the front (entry version 11).
+
+    The leader proposes this while memory is short, so that started tasks pass a backlog that is
+    held back. All limits apply as usual, but fair keys are not charged.
+    """
+
+    lease: Lease | WorkerLease | ReplayLease
+    sequences: list[Index]
+    """Tasks that are no longer ready are skipped."""
+
+
 class Ack(Struct, array_like=True, frozen=True, tag=3, forbid_unknown_fields=True):
     """Record tasks as done. As in all settlements, each item succeeds or fails independently."""
 
@@ -547,6 +559,7 @@ Command: TypeAlias = (
     | Lease
     | WorkerLease
     | ReplayLease
+    | ChosenLease
     | Ack
     | Fail
     | Requeue

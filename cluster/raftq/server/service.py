@@ -40,7 +40,6 @@ from raftq.protocol.calls import (
 from raftq.protocol.commands import (
     ChosenSweep,
     DeleteQueue,
-    Edit,
     Enqueue,
     EnqueueParts,
     GroupDeleteQueue,
@@ -498,8 +497,6 @@ class Service:
         self, command: ClientCommand, deadline: float, idempotency_key: IdempotencyKey | None
     ) -> "asyncio.Future[Reply]":
         proposed = self._replica.propose(command, deadline, idempotency_key)
-        if type(command) is Edit:
-            self.waiters.gate.editing[command.id] = proposed
         self._expiry.on_proposed(command)
         if self.waiters.waiting and isinstance(command, Enqueue | EnqueueParts):
             self.waiters.on_enqueue(command)

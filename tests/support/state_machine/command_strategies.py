@@ -19,6 +19,7 @@ from raftq.protocol.commands import (
     Cancel,
     CancelledItem,
     Checkpoint,
+    ChosenLease,
     ChosenSweep,
     ClosingWaitItem,
     Command,
@@ -609,6 +610,12 @@ _step_leases = st.builds(
     st.integers(1, 1_000).map(str),
 )
 _replay_leases = _step_leases.map(lambda lease: ReplayLease(*astuple(lease)))
+_chosen_leases = st.builds(
+    lambda lease, queue, numbers: ChosenLease(replace(lease, queues=[queue]), numbers),
+    weighted(_replay_leases, worker_leases, leases),
+    queues,
+    st.permutations(range(8)) | st.lists(st.integers(0, 30), max_size=12),
+)
 
 
 def _durable_commands(options, *often):
@@ -638,6 +645,9 @@ DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
     ),
     "feeds": _durable_commands(
         st.one_of(*THEMES.values()), *[_replay_leases, emits, emits] * 3, OF_LIFECYCLE[EndRuns]
+    ),
+    "chosen leases": _durable_commands(
+        st.one_of(*THEMES.values(), _debounced), *[_chosen_leases] * 4, *OF_STEPS.values()
     ),
     "resuming": _durable_commands(_dependent, deaths, deaths, _retries),
     "debounce": _durable_commands(
@@ -711,6 +721,7 @@ KINDS: Final[Kinds] = {
     Confirm: confirms,
     Edit: edits,
     Sweep: sweeps,
+    ChosenLease: _chosen_leases,
     ChosenSweep: _chosen_sweeps,
     SetQueue: queue_settings,
     DeleteQueue: queue_deletions,

@@ -29,6 +29,7 @@ from raftq.protocol.commands import (
     RequestCancel,
     SetSchedule,
     SetTimeBack,
+    Signal,
     StartWaits,
     StepTime,
     Suspend,
@@ -95,6 +96,7 @@ _debounced = _ids.map(
     lambda new_id: Enqueue("a", [NewTask(new_id, b"", options=TaskOptions(debounce_key="d"))])
 )
 _cancellations = _ids.map(lambda known_id: RequestCancel(known_id, 60_000))
+_signals = _ids.map(lambda known_id: Signal(known_id, "unread", b""))
 _sleeps = st.builds(
     lambda token, name: StartWaits([WaitItem(token, name, 500, position=1)]),
     _tokens,
@@ -106,7 +108,7 @@ _MIXES = [
     _HOME_GROUP,
     _EXTRA_GROUP,
     [_debounced, _debounced, _leases, some.deaths, _retries, some.DURABLE["debounce"]],
-    [_enqueues, _leases, _cancellations, _sleeps, some.KINDS[EndRuns]],
+    [_enqueues, _leases, _signals, _cancellations, _sleeps, some.KINDS[EndRuns]],
     [_enqueues, _leases, _acks, _joins, _joins, some.DURABLE["steps"]],
     [_enqueues, _leases, _acks, *[_children] * 3, some.deaths, _retries, some.cancels],
     [_enqueues, _leases, _acks, some.emits, some.emits, some.plain_reports],

@@ -18,6 +18,7 @@ from raftq.protocol.commands import (
     AgainItem,
     Cancel,
     Checkpoint,
+    ChosenLease,
     ChosenSweep,
     Command,
     Confirm,
@@ -220,6 +221,7 @@ STORIES: Final[Mapping[type[Command], Story]] = {
         [_lease("r")],
     ),
     Sweep: Story([_TASKS], Sweep(SweepAction.CANCEL, TaskFilter(queue="q")), [_TASK]),
+    ChosenLease: Story([_TASKS], ChosenLease(_lease("mine", "w"), [2, 1]), [_lease("r")]),
     ChosenSweep: Story([_TASKS], ChosenSweep(SweepAction.CANCEL, TaskFilter(), sequences=[1, 2])),
     SetQueue: Story(
         [_TASK],

@@ -34,6 +34,7 @@ from raftq.protocol import limits
 from raftq.protocol.commands import (
     Ack,
     Cancel,
+    ChosenLease,
     Command,
     Confirm,
     DeleteQueue,
@@ -127,6 +128,8 @@ class SlowModel:
                 return enqueues.enqueue(world, [EnqueuePart(command.queue, command.tasks)])
             case EnqueueParts():
                 return enqueues.enqueue(world, command.parts)
+            case ChosenLease():
+                return leases.lease(world, command.lease, command.sequences)
             case Lease():
                 return leases.lease(world, command)
             case Ack(items=items):

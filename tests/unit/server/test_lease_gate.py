@@ -2,6 +2,7 @@
 
 import pytest
 from tests.support.asyncs import asynchronous
+from tests.support.fakes import fake_replica
 from tests.support.fakes.poll_bench import Bench
 from tests.support.state_machine.machines import task_id
 
@@ -11,6 +12,7 @@ from raftq.protocol.commands import (
     Ack,
     AckItem,
     Checkpoint,
+    Enqueue,
     EnqueuePart,
     Fail,
     FailItem,
@@ -120,15 +122,36 @@ async def test_below_the_floor_few_tasks_resume_until_those_have_finished():
     assert [lease.task_id for lease in await leader.take(wait=30)] == [ids[WINDOW]]
 
 
+@pytest.mark.parametrize("rival", [{"priority": 0}, {"options": TaskOptions(fair_key="a")}])
 @asynchronous
-async def test_a_woken_task_is_not_blocked_forever_by_other_fair_keys():
+async def test_a_woken_task_passes_other_priorities_and_fair_keys(rival):
     leader = Leader()
-    for key in "abcde":
-        leader.enqueue("fair", 20, options=TaskOptions(fair_key=key))
-    started = [(await leader.start_waiting(queues=["fair"]))[0] for _ in range(WINDOW)]
-    leader.apply(Signal(started[0], "go", b""))
-    later = [(await leader.start_waiting(queues=["fair"], wait=30))[0] for _ in range(3)]
-    assert later[-1] == started[0]
+    leader.enqueue("mixed", 1, options=TaskOptions(fair_key="b"))
+    (woken,) = await leader.start_waiting(queues=["mixed"])
+    leader.apply(Enqueue("mixed", [NewTask(task_id(900), b"", **rival)]))
+    leader.used_percent = 95
+    leader.apply(Signal(woken, "go", b""))
+    assert [lease.task_id for lease in await leader.take(queues=["mixed"], wait=5)] == [woken]
+
+
+@asynchronous
+async def test_a_woken_task_passes_the_backlog_only_once_all_nodes_can_apply_that(monkeypatch):
+    with monkeypatch.context() as upgrading:
+        upgrading.setattr(fake_replica, "ENTRY_VERSION", 10)
+        leader = Leader()
+        woken, *_ = await leader.start_waiting()
+        leader.apply(Signal(woken, "go", b""))
+        assert not await leader.take(wait=0.6)
+    assert [lease.task_id for lease in await leader.take(wait=30)] == [woken]
+
+
+@asynchronous
+async def test_concurrent_calls_get_one_woken_task_each():
+    leader = Leader()
+    woken = await leader.start_waiting()
+    polls = [leader.poll(count=1, wait=30) for _ in woken]
+    leader.apply(*[Signal(waiting, "go", b"") for waiting in woken])
+    assert [(await poll).leases[0].task_id for poll in polls] == woken
 
 
 @asynchronous

@@ -20,6 +20,7 @@ from raftq.consensus.state_machine.replicated_state import ReplicatedState
 from raftq.core.state.effects import Applied, AppliedReply, Granted, GrantedTask
 from raftq.protocol import limits
 from raftq.protocol.commands import (
+    ChosenLease,
     Command,
     Enqueue,
     EnqueueParts,
@@ -107,7 +108,7 @@ class Proposer:
         """Queue a command for the next entry, or raise `RateLimited` if the queue is full."""
         if len(self._waiting) >= limits.PROPOSALS_WAITING_MAX:
             # A flood of other commands must not cost workers their leases.
-            is_from_worker = isinstance(command, Lease | Settlement | StepCommand)
+            is_from_worker = isinstance(command, Lease | ChosenLease | Settlement | StepCommand)
             if not is_from_worker or len(self._waiting) >= 2 * limits.PROPOSALS_WAITING_MAX:
                 raise _rate_limited(f"{len(self._waiting)} commands")
         is_full = self._waiting_bytes >= limits.PROPOSAL_BYTES_WAITING_MAX

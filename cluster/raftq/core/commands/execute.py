@@ -33,6 +33,7 @@ from raftq.protocol.commands import (
     Ack,
     Cancel,
     Checkpoint,
+    ChosenLease,
     Command,
     Confirm,
     DeleteQueue,
@@ -241,6 +242,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return records.report_attempts(table, command)
         case Erase():
             return records.erase(table, command)
+        case ChosenLease():
+            return lease.lease(table, command.lease, command.sequences)
         case RecallTasks():
             return recall.recall_tasks(table, command)
         case RetryTask():

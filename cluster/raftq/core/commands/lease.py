@@ -4,7 +4,7 @@ The batch path is only an optimization. It produces the same places, counts, eve
 as leasing the tasks one by one.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import accumulate
 
 from google_crc32c import value as crc32c
@@ -35,7 +35,7 @@ from raftq.protocol.replies import LeasedTask
 from raftq.protocol.versions import ENTRY_VERSION_8, ENTRY_VERSION_10
 
 
-def lease(table: Table, command: Lease) -> Granted:
+def lease(table: Table, command: Lease, sequences: list[int] | None = None) -> Granted:
     """Grant ready tasks to a worker. A retry returns those of its leases that are still held."""
     repeated = table.lease_requests.recall(command.worker, command.request_id)
     if repeated:
@@ -50,7 +50,8 @@ def lease(table: Table, command: Lease) -> Granted:
     for name in command.queues:
         queue = table.queues.get(name)
         if queue is not None and queue.ready and len(granted) < command.count:
-            may_continue = _lease_from(table, queue, command, granted)
+            chosen = None if sequences is None else _ready_among(table, name, sequences)
+            may_continue = _lease_from(table, queue, command, granted, chosen)
             if not may_continue:
                 break
     if granted:
@@ -62,8 +63,17 @@ def lease(table: Table, command: Lease) -> Granted:
     return Granted(granted)
 
 
+def _ready_among(table: Table, queue: str, sequences: list[int]) -> Iterator[TaskRecord]:
+    tasks = map(table.tasks.get_if_kept, sequences)
+    return (task for task in tasks if task and task.state is READY and task.queue == queue)
+
+
 def _lease_from(
-    table: Table, queue: ReadyQueue, command: Lease, granted: list[GrantedTask]
+    table: Table,
+    queue: ReadyQueue,
+    command: Lease,
+    granted: list[GrantedTask],
+    chosen: Iterator[TaskRecord] | None,
 ) -> bool:
     """Grant tasks of one queue, and return whether later queues may be tried.
 
@@ -83,17 +93,22 @@ def _lease_from(
     is_rated = queue.settings.rate is not None
     while len(granted) < count and queue.ready:
         left = count - len(granted)
-        if left > 1 and not is_rated:
+        if left > 1 and not is_rated and chosen is None:
             bytes_left = limits.LEASE_REPLY_BYTES_MAX - payload_bytes
             if leased := _grant_run(table, queue, command, left, bytes_left):
                 granted += [_granted(task, command.lease_ms) for task in leased]
                 payload_bytes += sum([task.payload_bytes for task in leased])
                 continue
-        if not (is_rated and _is_out_of_tokens(table, queue)):
-            task = table.task_in_line(queue.first())
-        elif queue.resuming:
-            task = table.tasks.objects[queue.resuming.first() & SEQUENCE_MAX]
+        task: TaskRecord | None = None
+        is_front = False
+        if is_rated and _is_out_of_tokens(table, queue):
+            if queue.resuming:
+                task = table.tasks.objects[queue.resuming.first() & SEQUENCE_MAX]
+        elif chosen is not None:
+            task = next(chosen, None)
         else:
+            task, is_front = table.task_in_line(queue.first()), True
+        if task is None:
             break
         if has_pending_notifications and task_end.may_wait_again(table, task):
             # The retry of an ancestor may not have reached it. The next entries will show that.
@@ -116,7 +131,7 @@ def _lease_from(
         payload_bytes += (task.durable and len(round_payload(task))) or task.payload_bytes
         if granted and payload_bytes > limits.LEASE_REPLY_BYTES_MAX:
             break
-        grant(table, queue, task, command.worker, command.lease_ms)
+        grant(table, queue, task, command.worker, command.lease_ms, is_front)
         granted.append(_granted(task, command.lease_ms))
         if is_suspect:
             may_continue = False
@@ -288,14 +303,23 @@ def _park(table: Table, queue: ReadyQueue, task: TaskRecord) -> bool:
     return True
 
 
-def grant(table: Table, queue: ReadyQueue, task: TaskRecord, worker: str, lease_ms: int) -> None:
-    """Lease the next task of a queue. `task` must be the record that was just read for it."""
+def grant(
+    table: Table,
+    queue: ReadyQueue,
+    task: TaskRecord,
+    worker: str,
+    lease_ms: int,
+    is_front: bool,
+) -> None:
+    """Lease a ready task, whose record was just read. Only the front charges its fair key."""
     table.work += 5
     needs_token = task.durable is None or not task.durable.is_resuming
-    if needs_token:
+    if is_front:
         queue.pop()
+        if not needs_token:
+            queue.resuming.remove(resuming_number(task))
     else:
-        _take_resuming(table, queue, task)
+        table.leave_line(task)
     table.tasks.own(task)
     if task.token:
         table.by_token.pop(task.token, None)
@@ -305,6 +329,7 @@ def grant(table: Table, queue: ReadyQueue, task: TaskRecord, worker: str, lease_
     task.released_by = None
     if task.durable is not None:
         task.durable.escaped_wait = None
+        task.durable.is_resuming = False
     deadline_ms = table.lease_now_ms + lease_ms
     task.lease = LeaseRecord(worker, deadline_ms, table.wall_now_ms)
     table.count(queue, task.state, LEASED)
@@ -321,17 +346,6 @@ def grant(table: Table, queue: ReadyQueue, task: TaskRecord, worker: str, lease_
             debounce.outdate_dead_calls(table, task)
     if queue.settings.rate is not None and queue.bucket is not None and needs_token:
         queue.bucket.take(queue.settings.rate, table.wall_now_ms)
-
-
-def _take_resuming(table: Table, queue: ReadyQueue, task: TaskRecord) -> None:
-    """Remove a task that continues after a wait. Without tokens, it need not be the first."""
-    assert task.durable is not None
-    if _is_out_of_tokens(table, queue):
-        table.leave_line(task)
-    else:
-        queue.pop()
-        queue.resuming.remove(resuming_number(task))
-    task.durable.is_resuming = False
 
 
 def _stop_waiting(table: Table, task: TaskRecord, *, needs_token: bool) -> None:

@@ -6,8 +6,9 @@ lease, and keeps that place for as long as it holds such state. Plain tasks flow
 while tasks that record steps and then sleep fill it.
 
 A task that wakes up joins the end of its line, where the tasks that are held back would block it
-forever. The gate therefore *promotes* it to the front, and does the same for the tasks that a
-durable task waits for. Nothing here is replicated; see docs/decisions/0023-admission-control.md.
+forever. The gate therefore scans for such tasks, and for those that a durable task waits for, and
+has them leased first by a `ChosenLease`. Its own state is not replicated; see
+docs/decisions/0023-admission-control.md.
 """
 
 import asyncio
@@ -15,15 +16,14 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice, takewhile
-from typing import Final, Literal
-from weakref import WeakValueDictionary
+from typing import Final, Literal, NamedTuple
 
 from raftq.consensus.contract import Replica
 from raftq.core.tasks.task import LEASED, READY, TaskRecord, has_progressed
 from raftq.protocol import limits
-from raftq.protocol.commands import WAITING, Command, Edit, Requeue, RequeueItem
+from raftq.protocol.commands import WAITING, Requeue, RequeueItem
 from raftq.protocol.errors import RaftqError
-from raftq.protocol.replies import Reply
+from raftq.protocol.versions import ENTRY_VERSION_WITH_CHOSEN_LEASES
 
 _ROUND_SECONDS: Final = 0.25
 _BUSY_ROUND_SECONDS: Final = 0.02
@@ -32,6 +32,14 @@ _SCAN_PAUSE_SECONDS: Final = 0.002
 _GROWTH: Final = 8
 """The tasks in a window must fit into memory at this multiple of their usual size."""
 _NO_OP: Final = Requeue([RequeueItem(limits.TOKEN_MAX)])
+
+
+class _Allowance(NamedTuple):
+    """What may be leased at a log index: the chosen tasks, or without any, tasks at the front."""
+
+    applied_index: int
+    tasks: int
+    chosen: list[int]
 
 
 class LeaseGate:
@@ -55,16 +63,12 @@ class LeaseGate:
         self._windows: defaultdict[str, dict[int, str]] = defaultdict(dict)
         """By queue and sequence number, the kind of place that a task has taken."""
         self._places: dict[str, Counter[str]] = {}
-        self._extra_places: Counter[str] = Counter()
         self._task_bytes: dict[str, int] = {}
         """By queue, a moving average of the size of its durable tasks."""
-        self._allowances: dict[str, tuple[int, int]] = {}
-        """By queue, a log index and the allowance at that index."""
-        self._promoted: dict[int, int] = {}
-        """By sequence number, the fencing token that a task had when it was promoted."""
+        self._allowances: dict[str, _Allowance] = {}
+        self._candidates: dict[str, list[int]] = {}
+        """By queue, the sequence numbers of the awaited and started tasks from the last scan."""
         self._runner: asyncio.Task[None] | None = None
-        self.editing: WeakValueDictionary[bytes, asyncio.Future[Reply]] = WeakValueDictionary()
-        """The edits that clients have proposed, by task id. A promotion must not overwrite one."""
 
     def check(self) -> None:
         """Measure the memory, and start the background work if it is short."""
@@ -78,18 +82,29 @@ class LeaseGate:
             self._runner.cancel()
 
     def allowance(self, queue: str) -> int:
-        """Return how many tasks at the front of a queue may be leased while the gate is active."""
+        """Return how many tasks of a queue may be leased while the gate is active."""
+        return self._allowance(queue).tasks
+
+    def chosen(self, queue: str) -> list[int]:
+        """Return the sequence numbers of those tasks, or none if they are the queue's front."""
+        return self._allowance(queue).chosen
+
+    def _allowance(self, queue: str) -> _Allowance:
         machine, index = self._replica.machine, self._replica.applied_index
-        known_at, count = self._allowances.get(queue, (-1, 0))
-        if known_at != index:
+        known = self._allowances.get(queue)
+        if known is None or known.applied_index != index:
             window = self._windows[queue]
             for sequence in [x for x in window if not self._keeps_place(machine.record_at(x))]:
                 del window[sequence]
             self._places[queue] = Counter(window.values())
-            tasks = machine.next_tasks(queue, limits.LEASE_WINDOW_TASKS)
-            count = len(list(takewhile(self._admit, tasks)))
-            self._allowances[queue] = index, count
-        return count
+            chosen = [
+                task.sequence
+                for task in map(machine.record_at, self._candidates.get(queue, ()))
+                if task and task.state is READY and task.queue == queue and self._admit(task)
+            ]
+            front = takewhile(self._admit, machine.next_tasks(queue, limits.LEASE_WINDOW_TASKS))
+            known = self._allowances[queue] = _Allowance(index, len(chosen or list(front)), chosen)
+        return known
 
     def _is_above(self, percent: int) -> bool:
         is_full = 100 * self._replica.machine.durable_bytes > percent * limits.DURABLE_BYTES_MAX
@@ -121,15 +136,12 @@ class LeaseGate:
         is_nested = wait and wait.tasks and self._replica.machine.is_awaited(task.id)
         return self._has_started(task) and not is_nested
 
-    def _may_run(self, task: TaskRecord, extra_places: int = 0) -> bool:
+    def _has_memory_for(self, task: TaskRecord) -> bool:
         kind = self._kind(task)
-        if kind == "fresh" and self._memory_left(limits.MEMORY_FRESH_PERCENT) < 0:
-            return False
-        frees_steps = kind == "awaited" or has_progressed(task)
-        if not frees_steps and self._memory_left(limits.MEMORY_FULL_PERCENT) < 0:
-            return False
-        has_places = self._places[task.queue][kind] < self._window_size(task.queue) + extra_places
-        return has_places or not self._needs_place(task)
+        if kind == "awaited" or has_progressed(task):  # Running it leads to fewer steps.
+            return True
+        percent = limits.MEMORY_FRESH_PERCENT if kind == "fresh" else limits.MEMORY_FULL_PERCENT
+        return self._memory_left(percent) >= 0
 
     def _needs_place(self, task: TaskRecord) -> bool:
         if task.sequence in self._windows[task.queue]:
@@ -137,30 +149,31 @@ class LeaseGate:
         return not self._has_started(task) or self._is_above(limits.MEMORY_FLOOR_PERCENT)
 
     def _admit(self, task: TaskRecord) -> bool:
-        may_run = self._may_run(task, self._extra_places[task.queue])
-        if may_run and self._needs_place(task):
-            kind = self._windows[task.queue][task.sequence] = self._kind(task)
-            self._places[task.queue][kind] += 1
-        return may_run
+        """Return whether a task may be leased, and give it a place if it needs one."""
+        if not self._has_memory_for(task):
+            return False
+        if self._needs_place(task):
+            kind, places = self._kind(task), self._places[task.queue]
+            if places[kind] >= self._window_size(task.queue):
+                return False
+            self._windows[task.queue][task.sequence] = kind
+            places[kind] += 1
+        return True
 
     async def _run(self) -> None:
-        while self._replica.is_leader and self._is_above(limits.MEMORY_SHORT_PERCENT):
-            before = set(self._promoted.items())
+        replica, loop = self._replica, asyncio.get_running_loop()
+        while replica.is_leader and self._is_above(limits.MEMORY_SHORT_PERCENT):
+            last_token = replica.machine.last_token
             with suppress(RaftqError):  # The next round repeats what has failed.
                 # Only a log entry evicts old outcomes, and rejected requests do not write one.
-                await self._propose([_NO_OP])
-                if self.is_active or (self._replica.machine.durable_bytes and not self._task_bytes):
-                    await self._promote_all()
+                await replica.propose(_NO_OP, loop.time() + limits.TIMEOUT_MS_DEFAULT / 1_000)
+                if self.is_active or (replica.machine.durable_bytes and not self._task_bytes):
+                    await self._scan()
             self._serve_again()
-            is_moving = before != set(self._promoted.items())
-            await asyncio.sleep(_BUSY_ROUND_SECONDS if is_moving else _ROUND_SECONDS)
-        for state in (
-            self._windows,
-            self._places,
-            self._extra_places,
-            self._task_bytes,
-            self._promoted,
-        ):
+            await asyncio.sleep(_BUSY_ROUND_SECONDS)
+            if not self._candidates or replica.machine.last_token == last_token:
+                await asyncio.sleep(_ROUND_SECONDS)
+        for state in (self._windows, self._places, self._task_bytes, self._candidates):
             state.clear()
         self._serve_again()
 
@@ -169,62 +182,27 @@ class LeaseGate:
         queues, self._allowances = self._allowances, {}
         self._on_ready(queues)
 
-    async def _promote_all(self) -> None:
+    async def _scan(self) -> None:
+        """Measure the durable tasks, and find a window of each kind that may pass the backlog."""
         await self._replica.between_entries()
-        at_front = self._check_promoted()
+        found: defaultdict[str, dict[int, None]] = defaultdict(dict)
+        counts: Counter[tuple[str, str]] = Counter()
         tasks = self._replica.machine.active_tasks()
         while part := list(islice(tasks, _SCAN_TASKS)):
-            edits: list[Command] = []
             for task in filter(None, part):
+                queue = task.queue
                 if task.durable is not None:
                     size_bytes = task.durable.size_bytes
-                    mean_bytes = self._task_bytes.get(task.queue, size_bytes)
-                    self._task_bytes[task.queue] = (15 * mean_bytes + size_bytes) // 16
-                if task.state is READY and self._should_promote(task, at_front):
-                    self._admit(task)
-                    self._promoted[task.sequence] = task.token
-                    at_front[task.queue, self._kind(task)] += 1
-                    # A change of priority moves a task to the front, in every entry version.
-                    edits += [Edit(task.id, priority=x) for x in (task.priority ^ 1, task.priority)]
-            try:
-                await self._propose(edits)
-            except RaftqError:
-                self._promoted.clear()
-                raise
+                    mean_bytes = self._task_bytes.get(queue, size_bytes)
+                    self._task_bytes[queue] = (15 * mean_bytes + size_bytes) // 16
+                if task.state is not READY or (kind := self._kind(task)) == "fresh":
+                    continue
+                has_place = task.sequence in self._windows[queue]
+                is_wanted = has_place or counts[queue, kind] < limits.LEASE_WINDOW_TASKS
+                if is_wanted and self._has_memory_for(task):
+                    found[queue][task.sequence] = None
+                    counts[queue, kind] += 1
             await asyncio.sleep(_SCAN_PAUSE_SECONDS)
             await self._replica.between_entries()
-
-    def _should_promote(self, task: TaskRecord, at_front: Counter[tuple[str, str]]) -> bool:
-        """Promote few at a time, because the oldest go first and would block their children."""
-        kind, edit = self._kind(task), self.editing.get(task.id)
-        if not self.is_active or kind == "fresh":
-            return False
-        if task.sequence in self._promoted or (edit and not edit.done()):
-            return False
-        self.allowance(task.queue)  # This frees the places of finished tasks.
-        is_turn = kind == "awaited" or not at_front[task.queue, "awaited"]
-        is_turn = is_turn and at_front[task.queue, kind] < self._window_size(task.queue)
-        return (is_turn or task.sequence in self._windows[task.queue]) and self._may_run(task)
-
-    def _check_promoted(self) -> Counter[tuple[str, str]]:
-        """Count the promoted tasks that are still ready, by queue and kind.
-
-        They can be behind another priority or fair key, whose tasks then get extra places.
-        """
-        records = map(self._replica.machine.record_at, self._promoted)
-        tasks = [
-            x for x in records if x and x.state is READY and x.token == self._promoted[x.sequence]
-        ]
-        self._promoted = {task.sequence: task.token for task in tasks}
-        blocked = Counter(
-            x.queue for x in tasks if not self.allowance(x.queue) and self._may_run(x)
-        )
-        self._extra_places.clear()
-        for queue, count in blocked.items():
-            excess = max(self._places[queue].values(), default=0) - self._window_size(queue)
-            self._extra_places[queue] = max(excess, 0) + min(count, limits.FLOOR_WINDOW_TASKS)
-        return Counter((task.queue, self._kind(task)) for task in tasks)
-
-    async def _propose(self, commands: list[Command]) -> None:
-        deadline = asyncio.get_running_loop().time() + limits.TIMEOUT_MS_DEFAULT / 1_000
-        await asyncio.gather(*[self._replica.propose(command, deadline) for command in commands])
+        if self._replica.machine.entry_version >= ENTRY_VERSION_WITH_CHOSEN_LEASES:
+            self._candidates = {queue: list(sequences) for queue, sequences in found.items()}

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied, Granted
 from raftq.protocol import limits
-from raftq.protocol.commands import Lease
+from raftq.protocol.commands import ChosenLease, Lease
 from raftq.server.presence.workers import Workers
 
 
@@ -40,9 +40,14 @@ class QueueUsers:
     def on_applied(self, applied: Applied) -> None:
         grants = self._last_grants
         for command, reply in zip(applied.commands, applied.replies, strict=True):
-            if type(reply) is Granted and reply.leases and isinstance(command, Lease):
-                grants[command.worker] = _LastGrant(reply.leases[-1].token, command.queues)
-                grants.move_to_end(command.worker)
+            if (
+                type(reply) is Granted
+                and reply.leases
+                and isinstance(command, (Lease, ChosenLease))
+            ):
+                lease = command.lease if isinstance(command, ChosenLease) else command
+                grants[lease.worker] = _LastGrant(reply.leases[-1].token, lease.queues)
+                grants.move_to_end(lease.worker)
                 if len(grants) > limits.WORKERS_LISTED_MAX:
                     grants.popitem(last=False)
 

@@ -31,7 +31,14 @@ from raftq.protocol.calls import (
     WorkerLeaseCall,
     is_prefetch_only,
 )
-from raftq.protocol.commands import Enqueue, EnqueueParts, Requeue, RequeueItem
+from raftq.protocol.commands import (
+    ChosenLease,
+    Command,
+    Enqueue,
+    EnqueueParts,
+    Requeue,
+    RequeueItem,
+)
 from raftq.protocol.errors import NotLeader, RaftqError, RateLimited
 from raftq.protocol.fields import QueueName
 from raftq.protocol.options import NewTask
@@ -281,10 +288,15 @@ class LeaseWaiters:
         # This is decided as late as possible, because the upgrade may finish while a call waits.
         if type(call) is ReplayLeaseCall and self._replica.machine.entry_version < ENTRY_VERSION_8:
             call = call.without_failures()
+        command: Command = call.command()
         if reservations and self.gate.is_active:
-            call = _narrowed(call, *reservations[0])
+            queue, count = reservations[0]
+            command = lease = _narrowed(call, queue, count).command()
+            # Earlier proposals are going to take the first of these.
+            if sequences := self.gate.chosen(queue)[: self._reserved[queue]]:
+                command = ChosenLease(lease, sequences)
         try:
-            proposed = self._replica.propose(call.command(), waiter.deadline)
+            proposed = self._replica.propose(command, waiter.deadline)
         except RaftqError as error:
             self._release(reservations)
             waiter.future.set_exception(error)

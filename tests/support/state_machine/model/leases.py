@@ -84,14 +84,14 @@ def tokens_at_ms(world: World) -> list[int]:
 # ---------------------------------------------------------------- granting
 
 
-def lease(world: World, command: Lease) -> Leased:
+def lease(world: World, command: Lease, chosen: list[int] | None = None) -> Leased:
     for request in world.requests:
         if (request.worker, request.request_id) == (command.worker, command.request_id):
             found = [holder(world, token) for token in request.tokens]
             return Leased([_leased(world, each) for each in found if each], is_repeat=True)
     granted: list[SlowTask] = []
     for queue in command.queues:
-        may_continue = _lease_from(world, queue, command, granted)
+        may_continue = _lease_from(world, queue, command, granted, chosen)
         notify_children(world)
         if not may_continue:
             break
@@ -100,9 +100,9 @@ def lease(world: World, command: Lease) -> Leased:
     return Leased([_leased(world, task) for task in granted])
 
 
-def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask]) -> bool:
+def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask], chosen) -> bool:
     """Grant tasks of one queue, and return whether later queues may be tried."""
-    parked = 0
+    parked, numbers = 0, iter(chosen or ())
     while len(granted) < command.count and parked < limits.PARKED_PER_COMMAND_MAX:
         task = first_ready(world, queue)
         if task is None or room(world, queue) == 0:
@@ -113,6 +113,10 @@ def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask
         is_prefetch = is_worker and len(granted) >= command.count - command.prefetch
         if is_prefetch and _queue_forbids_prefetch(world, queue):
             return False
+        if chosen is not None and not _has_no_token(world, queue):
+            ready = {x.number: x for x in world.tasks if (x.state, x.queue) == (READY, queue)}
+            if (task := next(filter(None, map(ready.get, numbers)), None)) is None:
+                return True
         if _passes_over(world, task, command):
             parked += 1
             continue
@@ -122,6 +126,8 @@ def _lease_from(world: World, queue: str, command: Lease, granted: list[SlowTask
         payload_bytes = sum(len(each.leased_payload) for each in [*granted, task])
         if granted and payload_bytes > limits.LEASE_REPLY_BYTES_MAX:
             return True
+        if chosen is None and not _has_no_token(world, queue):
+            charge(world, task)
         _grant(world, task, command)
         granted.append(task)
         if is_worker and crashed:
@@ -165,8 +171,6 @@ def _task_forbids_prefetch(world: World, task: SlowTask) -> bool:
 
 def _grant(world: World, task: SlowTask, command: Lease) -> None:
     tokens, task.is_resuming = 0 if task.is_resuming else 1, False
-    if not _has_no_token(world, task.queue):
-        charge(world, task)
     change(world, task, LEASED)
     outdate_dead(world, task)
     world.tokens += 1

@@ -128,6 +128,8 @@ class SimNode:
         self.server: Server | None = None
         self.is_joining = False
         """Whether the node starts as a non-member that waits to be added."""
+        self.memory_percent = 0
+        """How much of its memory limit the node appears to use."""
         self.is_wiped = True
         self.starts = 0
         self.on_started: Callable[[SimNode], None] = lambda _: None
@@ -266,6 +268,7 @@ class SimNode:
             rng,
             "simulated",
             history=HISTORY_CONFIG if self.settings.has_history else None,
+            memory_left=lambda percent: (percent - self.memory_percent) * 1_024 * limits.MIB,
         )
         if self.settings.has_history:
             self._start_history(server)

@@ -16,6 +16,7 @@ from raftq.protocol.feeds import FeedBatch
 from raftq.protocol.history import Erase
 from raftq.selftest.patching import Patch, original
 from raftq.selftest.simulation.mutations.mutation import Inside, Mutation, returning
+from raftq.server.admission.lease_gate import LeaseGate
 from raftq.server.history.recorder import Recorder
 
 
@@ -96,6 +97,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "cancel-deadline": Mutation("a task outlives its grace period",
         lambda: returning(Table, "set_grace_timer", None), ("graceful-cancel",),
         rule="grace-period"),
+    "chosen-lease": Mutation("a woken task waits behind the tasks that are held back",
+        lambda: returning(LeaseGate, "chosen", []), ("short-memory",), rule="held-back"),
     "recall": Mutation("an evicted task is not brought back",
         lambda: returning(recall, "_restore", None), ("recalls",), rule="not-recalled"),
     "recall-retention": Mutation("a held task keeps a retention time that snapshots omit",

@@ -31,6 +31,7 @@ from raftq.selftest.simulation.scenarios import (
     recalls,
     resuming,
     schedules,
+    short_memory,
     stale_acks,
     topics,
     workloads,
@@ -331,6 +332,11 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     ),
     "graceful-cancel": Scenario(
         "tasks are asked to clean up, while nodes die", lifecycle.graceful_cancellation, _RESTARTS
+    ),
+    "short-memory": Scenario(
+        "tasks wake up behind a backlog that is held back, while nodes die",
+        short_memory.short_memory,
+        replace(_RESTARTS, limits=short_memory.LIMITS),
     ),
     "recalls": Scenario(
         "evicted tasks are joined, depended on and erased, while nodes die",

@@ -1,0 +1,41 @@
+"""Started tasks finish although an urgent backlog is held back, while nodes die."""
+
+from functools import partial
+from typing import Final
+
+from raftq.protocol import limits
+from raftq.protocol.commands import SuspendItem
+from raftq.selftest.simulation.harness.cluster import SimCluster
+from raftq.selftest.simulation.scenarios.workloads import lease_one, own_queue, run_with_restarts
+from raftq.selftest.workload import ClientContext
+
+LIMITS: Final = {"LEASE_WINDOW_TASKS": 1}
+_POLLS: Final = 8
+"""Each new leader may start a task of the backlog before it has found the woken one."""
+
+
+async def short_memory(cluster: SimCluster) -> None:
+    for node in cluster.nodes:
+        node.memory_percent = limits.MEMORY_WINDOW_PERCENT + 1
+    await run_with_restarts(cluster, [partial(_wake_a_task, cluster)] * 3)
+    for node in cluster.nodes:
+        node.memory_percent = 0
+
+
+async def _wake_a_task(cluster: SimCluster, context: ClientContext) -> None:
+    await context.pause(0.2)
+    client, queue = context.client, own_queue(cluster)
+    task = await client.enqueue(queue, b"")
+    leases = [await lease_one(context, queue)]
+    backlog = [client.new_task(b"", priority=0, fair_key=str(n)) for n in range(_POLLS)]
+    await client.enqueue_many(queue, backlog)
+    await client.signal(task.id, "go")
+    for _ in range(_POLLS):
+        for lease in leases:
+            await client.suspend_many([SuspendItem(lease.token, "wait", signals=["go"])])
+        leases = await client.lease(queue, worker=queue, lease=600, wait=0.4, takes_failures=True)
+        if leases and leases[0].task_id == task.id:
+            await client.ack(leases[0].token)
+            return
+    has_ended = not cluster.nodes[0].memory_percent
+    cluster.expect(has_ended, "held-back", f"{task} has woken up, but is not leased")
