@@ -106,6 +106,16 @@ async def test_a_stalled_client_is_disconnected_when_another_needs_its_memory(ho
 
 
 @asynchronous
+async def test_a_call_that_raises_an_unexpected_error_releases_its_budget(monkeypatch):
+    async with node() as (bench, memory, token):
+        worker = await bench.native()
+        monkeypatch.setattr(bench.server.service, "begin", lambda *_: 1 / 0)
+        worker.writer.write(frame("ack", [[token]]))
+        await until(lambda: not memory.connections)
+        assert memory.call_bytes == 0
+
+
+@asynchronous
 async def test_waiting_calls_leave_memory_for_leases_and_acks():
     async with node() as (bench, _, token):
         reader, worker = await bench.native(), await bench.native()

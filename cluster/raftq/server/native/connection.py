@@ -308,6 +308,9 @@ class NativeConnection:
             self._memory.call_bytes -= size_bytes
             self.answer_error(call_id, name, error, started_at)
             return
+        except BaseException:
+            self._memory.call_bytes -= size_bytes
+            raise
         running = _RunningCall(
             call_id, name, call, deadline, started_at, idempotency_key, size_bytes
         )
