@@ -30,7 +30,7 @@ FIVE_NODES: Final = (
 WITH_ALL_COMMANDS: Final = (
     *("task-model", "topics", "schedules", "durable-steps", "administration"),
     *("feeds", "rounds", "graceful-cancel", "recalls", "corrected-clocks", "time-reset"),
-    *("group-mixed", "group-retires", "group-deletion", "short-memory"),
+    *("group-mixed", "group-retires", "group-deletion", "held-backlog"),
 )
 
 FOUND: Final = (

@@ -98,7 +98,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         lambda: returning(Table, "set_grace_timer", None), ("graceful-cancel",),
         rule="grace-period"),
     "chosen-lease": Mutation("a woken task waits behind the tasks that are held back",
-        lambda: returning(LeaseGate, "chosen", []), ("short-memory",), rule="held-back"),
+        lambda: returning(LeaseGate, "chosen", []), ("held-backlog",), rule="held-back"),
     "recall": Mutation("an evicted task is not brought back",
         lambda: returning(recall, "_restore", None), ("recalls",), rule="not-recalled"),
     "recall-retention": Mutation("a held task keeps a retention time that snapshots omit",

@@ -23,6 +23,7 @@ from raftq.selftest.simulation.scenarios import (
     exhausted_limits,
     feeds,
     groups,
+    held_backlog,
     leadership,
     lifecycle,
     membership,
@@ -31,7 +32,6 @@ from raftq.selftest.simulation.scenarios import (
     recalls,
     resuming,
     schedules,
-    short_memory,
     stale_acks,
     topics,
     workloads,
@@ -333,10 +333,10 @@ SCENARIOS: Final[dict[str, Scenario | groups.GroupScenario]] = {
     "graceful-cancel": Scenario(
         "tasks are asked to clean up, while nodes die", lifecycle.graceful_cancellation, _RESTARTS
     ),
-    "short-memory": Scenario(
+    "held-backlog": Scenario(
         "tasks wake up behind a backlog that is held back, while nodes die",
-        short_memory.short_memory,
-        replace(_RESTARTS, limits=short_memory.LIMITS),
+        held_backlog.held_backlog,
+        replace(_RESTARTS, limits=held_backlog.LIMITS),
     ),
     "recalls": Scenario(
         "evicted tasks are joined, depended on and erased, while nodes die",

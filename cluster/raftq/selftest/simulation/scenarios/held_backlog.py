@@ -14,7 +14,7 @@ _POLLS: Final = 8
 """Each new leader may start a task of the backlog before it has found the woken one."""
 
 
-async def short_memory(cluster: SimCluster) -> None:
+async def held_backlog(cluster: SimCluster) -> None:
     for node in cluster.nodes:
         node.memory_percent = limits.MEMORY_WINDOW_PERCENT + 1
     await run_with_restarts(cluster, [partial(_wake_a_task, cluster)] * 3)
