@@ -34,6 +34,7 @@ from raftq.node.listeners import Server
 from raftq.node.resource_watch import DiskWatch, MemoryWatch, NodeMemory
 from raftq.node.runtime import LoopMonitor, MemoryTrimmer, open_files_max
 from raftq.node.settings import NodeConfig
+from raftq.node.state_replacement import restart_process, watch_replacement
 from raftq.node.status import cluster_status, own_findings
 from raftq.protocol import limits
 from raftq.protocol.replies import ClusterStatus
@@ -179,6 +180,10 @@ class Node:
             min(allowed, default=sys.maxsize), open_files_max()
         )
         self._trimmer = MemoryTrimmer()
+        self._is_restarting = False
+        self.replica.snapshotter.on_load = partial(
+            watch_replacement, self.replica, memory.is_short, self._restart
+        )
 
     def _status(self, memory: MemoryWatch) -> ClusterStatus:
         expire_at = self._credentials.certificates.expire_at
@@ -220,6 +225,19 @@ class Node:
             await self._stop()
         if self.replica.failed.done():
             raise self.replica.failed.result()
+        if self._is_restarting:
+            signal.pthread_sigmask(signal.SIG_BLOCK, RELOADING)
+            restart_process()
+
+    def _restart(self) -> None:
+        self.replica.halt()
+        if not self._stop_requested.is_set():
+            reason = "the old state and the new snapshot do not fit into memory together"
+            _log.warning("node_restarting", extra={"reason": reason})
+            self._is_restarting = True
+            self._stop_requested.set()
+            for number in STOPPING:  # A request to stop must not be lost in the restart.
+                signal.signal(number, signal.SIG_DFL)
 
     def _warn_of_exposure(self) -> None:
         for what, advice in exposures(self._config):
@@ -248,7 +266,7 @@ class Node:
         """Wait for a stop signal and drain, or return immediately if the replica fails."""
         self.replica.failed.add_done_callback(lambda _: self._stop_requested.set())
         await self._stop_requested.wait()
-        if not self.replica.failed.done():
+        if not (self.replica.failed.done() or self._is_restarting):
             await self._hand_over_and_drain()
 
     async def _hand_over_and_drain(self) -> None:

@@ -47,6 +47,8 @@ class SnapshotMeta(msgspec.Struct, array_like=True, frozen=True):
     """The encoded member list at `last_index`, or empty if the log has none."""
     generation: int = 0
     """How many disputes an operator has resolved in this state's past. Older releases ignore it."""
+    chosen_node: str = ""
+    """The node whose state began this generation, by which a retried resolution is recognized."""
 
 
 class SnapshotStore:

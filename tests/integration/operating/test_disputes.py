@@ -99,7 +99,7 @@ def test_released_cluster_with_a_diverged_node_and_a_dispute_is_upgraded_and_res
         assert marked.stop() == EXIT_STORAGE
         wait_for_dispute(first, second)
         with pytest.raises(Conflict, match="cannot be reached"):
-            client.resolve_dispute(marked.id)
+            client.resolve_dispute(marked.id, timeout=5)
 
         command = suggested_command(cluster.addresses, lambda: client.enqueue("q", b"", timeout=1))
         resolved = raftq_inside(*command, "--address", cluster.addresses)
@@ -117,6 +117,21 @@ def test_released_cluster_with_a_diverged_node_and_a_dispute_is_upgraded_and_res
         next(node for node in cluster.nodes if node.id == command[-1]).kill()
         assert payloads(client, "early") == [b"1", b"2", b"3"]
         assert payloads(client, f"on-{command[-1]}") == [b"disputed"]
+
+
+def test_nodes_without_memory_for_two_states_restart_with_the_chosen_one(tmp_path):
+    with faulty_cluster(tmp_path) as cluster, Client(cluster.addresses, timeout=60) as client:
+        for _ in range(4):
+            client.enqueue_many("backlog", [b""] * 10_000)
+        winner = cluster.wait_leader()
+        diverge(client, *cluster.nodes)
+        wait_for_dispute(*cluster.nodes)
+        for node in cluster.nodes:
+            node.directory.with_suffix(".short").touch()
+        assert client.resolve_dispute(winner.id).node == winner.id
+        state_hash(cluster)
+        assert all("node_restarting" in node.log.read_text() for node in cluster.nodes)
+        assert payloads(client, f"on-{winner.id}") == [b"disputed"]
 
 
 def test_admin_chooses_a_follower_among_three_states_of_a_secured_cluster(tmp_path):

@@ -2,7 +2,8 @@
 
 While the file `<data directory>.faulty` exists, the node applies an entry that names the queue
 `right` to the queue `wrong`, or makes the replacement that the file's two words specify.
-SIGALRM changes its state hash without any log entry.
+SIGALRM changes its state hash without any log entry. While `<data directory>.short` exists, its
+memory is short.
 """
 
 import signal
@@ -14,6 +15,7 @@ from typing import Any
 from raftq.core.machine import Machine
 from raftq.core.state.effects import Applied
 from raftq.node.main import main
+from raftq.node.resource_watch import MemoryWatch
 
 
 def install_faults(switch: Path) -> None:
@@ -32,6 +34,7 @@ def install_faults(switch: Path) -> None:
         current[0]._table.hash ^= 1
 
     Machine.apply = faulty_apply  # type: ignore[method-assign, assignment]
+    MemoryWatch.is_short = lambda _: switch.with_suffix(".short").exists()
     signal.signal(signal.SIGALRM, change_hash)
 
 

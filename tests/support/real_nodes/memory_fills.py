@@ -99,7 +99,7 @@ class Filler:
         """Lease from a backlog that was accepted before memory was short."""
         if not self.tokens:
             for _ in range(self.limit_mib // 32):
-                await self.client.enqueue_many("q", [b"x"] * 15 * number)
+                await self.client.enqueue_many("q", [b"x"] * 20 * number)
         leases = await self.client.lease("q", worker="w", count=number, lease=3_600, wait=2)
         if not leases:
             raise HeldBack

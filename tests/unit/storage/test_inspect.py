@@ -84,6 +84,7 @@ def test_a_whole_data_directory_is_shown_file_by_file(directory: Path) -> None:
         "current.snapshot": {
             "last_index": 2, "last_term": 1, "previous_index": 1, "previous_term": 1,
             "generation": 0,
+            "chosen_node": "",
             "state_hash": "beef", "members": ["n1", "n2"], "cluster_id": None,
             "chunks": 2, "chunk_bytes": 3,
         },

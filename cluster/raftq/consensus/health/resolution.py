@@ -62,8 +62,7 @@ class Resolution:
         self._reload = reload
         self._stop_with = stop_with
         self._task: asyncio.Task[None] | None = None
-        self._chosen_generation: int | None = None
-        """The generation that this process has started, by which a retried call is recognized."""
+        self._could_not_write = False
         self._exit_at: float | None = None
         self.ignores_raft = marker.read() is not None
         """Whether the files must not change, because they have yet to be preserved."""
@@ -110,7 +109,7 @@ class Resolution:
     async def choose_own_state(self, deadline: float, is_installing: Callable[[], bool]) -> None:
         """Start a new generation, and wait for the peers. See `Replica.resolve_dispute`."""
         divergence, node = self._divergence, self._node
-        await self._until(
+        await self.wait_until(
             lambda: divergence.is_suspended or not divergence.disputing_peers,
             deadline,
             Conflict(f"{node} is still comparing its state with the others; try again"),
@@ -119,7 +118,7 @@ class Resolution:
             raise Conflict(f"{node} cannot be chosen, because another node's state has already won")
         if self._task is None and divergence.is_suspended:
             # If the entries that it lacks have been compacted, its state cannot be continued.
-            await self._until(
+            await self.wait_until(
                 lambda: (
                     self._engine.applied_index >= divergence.newest_index and not is_installing()
                 ),
@@ -127,22 +126,26 @@ class Resolution:
                 Conflict(f"{node} lacks committed entries; try again, or choose another node"),
             )
             if self._task is None and divergence.is_disputed:
-                self._chosen_generation = divergence.generation + 1
                 self._start(self._start_generation)
         if self._task is not None:
             unfinished = CommitTimeout(f"{node} is still writing a snapshot; run the command again")
-            await self._until(lambda: self._task is None, deadline, unfinished)
-            if self._chosen_generation != divergence.generation:
+            await self.wait_until(lambda: self._task is None, deadline, unfinished)
+            if self._could_not_write:
                 raise Conflict(f"{node} could not write a snapshot; check its disk and its log")
-        elif self._chosen_generation != divergence.generation or divergence.disputing_peers:
+        elif self._snapshotter.chosen_node != node or divergence.disputing_peers:
             raise Conflict(f"{node} is not in a dispute, so nothing changed; see `raftq doctor`")
-        await self._until(
-            lambda: divergence.has_spread(self._engine.log.members.current.voters),
+        await self.wait_until(
+            lambda: (
+                not divergence.is_disputed
+                and divergence.has_spread(self._engine.log.members.current.voters)
+            ),
             deadline,
             CommitTimeout(f"{node} has won, but others have yet to rebuild; see `raftq doctor`"),
         )
 
-    async def _until(self, holds: Callable[[], bool], deadline: float, error: Exception) -> None:
+    async def wait_until(
+        self, holds: Callable[[], bool], deadline: float, error: Exception
+    ) -> None:
         """Wait for a condition, or raise the error while the caller can still receive it."""
         ends_at = deadline - (deadline - self._clock()) / 10
         while not holds():
@@ -152,9 +155,12 @@ class Resolution:
 
     async def _start_generation(self) -> None:
         log, index = self._engine.log, self._engine.applied_index
-        poll = self._snapshotter.begin_generation(log.entry_at(index), log.entry_at(index - 1))
+        poll = self._snapshotter.begin_generation(
+            self._node, log.entry_at(index), log.entry_at(index - 1)
+        )
         while (is_written := poll()) is None:
             await asyncio.sleep(_POLL_SECONDS)
+        self._could_not_write = not is_written
         if is_written:
             # If snapshots omit a part of the state, this node must lose it as the others will.
             await self._reload()

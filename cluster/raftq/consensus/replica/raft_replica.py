@@ -284,7 +284,7 @@ class RaftReplica:
 
     async def stop(self) -> None:
         """Disconnect and wait for the running fsync. This does not transfer leadership."""
-        self._halt()
+        self.halt()
         await self.forwarder.stop()
         await self.links.stop()
         await self.commit.drain()
@@ -329,9 +329,10 @@ class RaftReplica:
             _log.critical("replica_stopped", exc_info=error)
             self.failed.set_result(error)
             self.router.is_silent = True
-            self._halt()
+            self.halt()
 
-    def _halt(self) -> None:
+    def halt(self) -> None:
+        """Stop all work at once, including the load of a snapshot. `stop` must follow."""
         self._is_running = False
         self.leadership.stop()
         self.resolution.stop()
@@ -449,11 +450,17 @@ class RaftReplica:
             raise Conflict(f"{node} is not a member; the members are {members}")
         if old := ", ".join(self.divergence.old_peers):
             raise Conflict(f"some nodes are too old to resolve a dispute; upgrade {old} first")
+        # The node may be restarting because an earlier attempt of this call has chosen it.
+        await self.resolution.wait_until(
+            lambda: self._is_running and (node == self.config.node or self.links.is_linked(node)),
+            deadline,
+            Conflict(
+                f"{node} cannot be reached; let it start, or choose another node if it is lost"
+            ),
+        )
         if node == self.config.node:
             await self.resolution.choose_own_state(deadline, lambda: self.router.is_installing)
             return None
-        if not self.links.is_linked(node):
-            raise Conflict(f"{node} cannot be reached; start it, or choose a running node")
         return await self.ask(node, ResolveDispute(node), deadline)
 
     @property

@@ -89,6 +89,10 @@ class Snapshotter:
         self._identity = (0, 0)
         self._is_cancelled = False
         self._retry_at = self._receive_retry_at = 0.0
+        self.on_load: Callable[[], None] = lambda: None
+        """Called before the current snapshot is loaded."""
+        self.chosen_node = ""
+        """See `SnapshotMeta.chosen_node`."""
         self.written_total = 0
         self.failed_total = 0
         self.state_bytes = self._writing_bytes = 0
@@ -118,14 +122,18 @@ class Snapshotter:
         self._writing_bytes = machine.snapshot_bytes
         self._start_writer(meta)
 
-    def begin_generation(self, last: LogEntry, previous: LogEntry) -> Callable[[], bool | None]:
+    def begin_generation(
+        self, node: str, last: LogEntry, previous: LogEntry
+    ) -> Callable[[], bool | None]:
         """Start writing the current state as the next generation, and return `Background.poll`.
 
         No other snapshot may be in progress, and the caller must load this one once it is written.
         """
         meta = self.describe(last, previous)
         with suppress(OSError):  # The poll reports the failure.
-            self._start_writer(structs.replace(meta, generation=meta.generation + 1))
+            self._start_writer(
+                structs.replace(meta, generation=meta.generation + 1, chosen_node=node)
+            )
         return self._background.poll
 
     def _start_writer(self, meta: SnapshotMeta) -> None:
@@ -150,6 +158,7 @@ class Snapshotter:
             cluster_id=machine.cluster_id,
             configuration=self._members.stored_at(last.index),
             generation=self._state.hashes.generation,
+            chosen_node=self.chosen_node,
         )
 
     def poll(self) -> int:
@@ -262,6 +271,7 @@ class Snapshotter:
 
     def load(self) -> tuple[JournalEntry, JournalEntry]:
         """Load the snapshot and return its last and previous entries. May raise `CorruptRecord`."""
+        self.on_load()
         loaded = self._store.load()
         assert loaded is not None, "the engine asked for a snapshot that does not exist"
         meta, chunks, index = loaded
@@ -269,7 +279,7 @@ class Snapshotter:
         payloads = self._state.new_payloads()
         machine = Machine.load(chunks, payloads, pause)
         payloads.begin_with(index, machine.last_sequence)
-        self._state.hashes.generation = meta.generation
+        self._state.hashes.generation, self.chosen_node = meta.generation, meta.chosen_node
         self._state.install(machine, payloads, meta.last_index)
         self._identity = (meta.last_index, meta.last_term)
         self.state_bytes = machine.snapshot_bytes
