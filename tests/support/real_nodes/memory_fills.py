@@ -99,7 +99,7 @@ class Filler:
         """Lease from a backlog that was accepted before memory was short."""
         if not self.tokens:
             for _ in range(self.limit_mib // 32):
-                await self.client.enqueue_many("q", [b"x"] * 20 * number)
+                await self.client.enqueue_many("q", [b"x"] * max(20 * number, 2_000))
         leases = await self.client.lease("q", worker="w", count=number, lease=3_600, wait=2)
         if not leases:
             raise HeldBack
@@ -163,7 +163,7 @@ async def published_tasks(client, filler):
     await gather(client.publish("news", b"x", order_key="k") for _ in range(20))
 
 
-@kind("ack")
+@kind("ack", rounds=300)
 async def results(client, filler):
     await client.ack_many([AckItem(x.token, bytes(50 * KIB)) for x in await filler.leases(40)])
 
@@ -309,7 +309,8 @@ async def fill(name, filler):
         assert (await filler.client.queue("q")).counts["ready"], "the backlog was too small"
         return "leases are held back"
     except (RateLimited, QueueFull, InvalidRequest) as error:
-        assert re.search(f"memory|{limits.BINDINGS_MAX}|{limits.LIMITS_MAX}", error.message), error
+        causes = f"memory|unfinished tasks|{limits.BINDINGS_MAX}|{limits.LIMITS_MAX}"
+        assert re.search(causes, error.message), error
         return error.code
     return "bounded"
 
@@ -335,7 +336,7 @@ async def check_kind(name, directory, limit, limit_mib, *, restarts=False):
                 for queue in ("q", "other"):  # Outcomes would otherwise stay for an hour.
                     await client.set_queue(queue, result_ttl=1)
                 ending = await fill(name, filler)
-                tasks = (await client.queue("q")).enqueued
+                tasks = sum([(await client.queue(x)).enqueued for x in ("q", "other")])
                 await write_snapshot(client, node)
                 if restarts:
                     node.kill()
