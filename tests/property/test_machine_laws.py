@@ -12,7 +12,17 @@ from tests.support.state_machine.play import Play
 from tests.support.values.message_strategies import messages_of
 
 from raftq.core.machine import Machine
-from raftq.protocol.commands import WAITING, Cancel, Command, Confirm, DeleteQueue, Edit, SetQueue
+from raftq.protocol.commands import (
+    WAITING,
+    Cancel,
+    Command,
+    Confirm,
+    DeleteQueue,
+    Edit,
+    EnqueueParts,
+    SetQueue,
+    SignalWithStart,
+)
 from raftq.protocol.fields import OnParentFailure, TaskState
 from raftq.protocol.history import RetryTask
 from raftq.protocol.options import QueueChanges, TaskFilter
@@ -117,7 +127,12 @@ def is_rejected_without_effect(play: Play, command: Command) -> bool:
     if isinstance(command, Confirm | Cancel | Edit) and isinstance(reply, Settled):
         is_rejected = all(each.error_code for each in reply.items)
     if is_rejected:
-        twin.apply(entry(lease_ms=0, wall_at_ms=play.wall_at_ms), play.index)
+        remaining = []
+        if isinstance(command, SignalWithStart) and play.machine.last_sequence > twin.last_sequence:
+            # The new task has ended at once and stays, so only the signal was rejected.
+            assert play.machine.record_at(play.machine.last_sequence).finished_at_ms
+            remaining = [EnqueueParts(command.parts)]
+        twin.apply(entry(*remaining, lease_ms=0, wall_at_ms=play.wall_at_ms), play.index)
         assert play.machine.state_hash == twin.state_hash
         assert play.machine.content_hash() == twin.content_hash()
     return is_rejected

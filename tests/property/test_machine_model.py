@@ -218,7 +218,7 @@ class Comparison(RuleBasedStateMachine):
 
 # Long entries find the most bugs. Hypothesis shrinks a failing example before showing it.
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
-@pytest.mark.timeout(900)  # Shrinking a failing example takes minutes.
+@pytest.mark.timeout(max(900, 3 * examples(200)))  # Shrinking a failing example takes minutes.
 def test_state_machine_matches_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in TIGHT.items():
         monkeypatch.setattr(limits, name, value)

@@ -40,7 +40,7 @@ from raftq.protocol.commands import (
     WorkerLease,
 )
 from raftq.protocol.feeds import Emit
-from raftq.protocol.recall import RecallTasks
+from raftq.protocol.recall import EvictOutcomes, RecallTasks
 from raftq.protocol.replies import SettledTask
 from raftq.protocol.wire.entries import Entry, decode_entry
 
@@ -59,6 +59,7 @@ SINCE: Final = {
     ChosenSweep: 10,
     RecallTasks: 9,
     ChosenLease: 11,
+    EvictOutcomes: 11,
 }
 """The entry version that introduced each command."""
 RECORDINGS: Final = sorted(FIXTURES.glob("entries_*.bin"))

@@ -51,7 +51,7 @@ from raftq.protocol.options import (
     Schedule,
     TaskFilter,
 )
-from raftq.protocol.recall import RecallTasks
+from raftq.protocol.recall import EvictOutcomes, RecallTasks
 from raftq.protocol.steps import (
     FailedStep,
     MaskedRepr,
@@ -577,6 +577,7 @@ Command: TypeAlias = (
     | StepTime
     | ReleaseResults
     | RecallTasks
+    | EvictOutcomes
 )
 
 

@@ -57,3 +57,10 @@ class RecallTasks(Struct, array_like=True, frozen=True, tag=70, forbid_unknown_f
     """Tasks that may still be in memory. The others among them are ignored."""
     evicted: list[RecalledTask] = []
     """Tasks that the leader has read from the history."""
+
+
+class EvictOutcomes(Struct, array_like=True, frozen=True, tag=69, forbid_unknown_fields=True):
+    """Evict the oldest outcomes, as if `limits.RESULTS_KEPT_MAX` were 0 (version 11).
+
+    Only the leader proposes it, while its memory is short.
+    """

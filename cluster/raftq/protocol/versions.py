@@ -36,7 +36,8 @@ ENTRY_VERSION_10: Final = 10
 """This version adds feeds, rounds, graceful cancellation and signals that start a task."""
 ENTRY_VERSION_WITH_EXACT_SNAPSHOTS: Final = 11
 """From this version on, no rule depends on state that a snapshot omits."""
-ENTRY_VERSION_WITH_CHOSEN_LEASES: Final = 11
+ENTRY_VERSION_WITH_MEMORY_COMMANDS: Final = 11
+"""This version adds `ChosenLease` and `EvictOutcomes`."""
 
 DATA_FORMAT_VERSION: Final = 1
 """It is written when a data directory is created, and checked before anything else is read."""

@@ -154,8 +154,9 @@ class Service:
         self._loop = asyncio.get_running_loop()
         self._retries = Retries(random)
         self._shedder = LoadShedder(replica, self._replicate)
-        self.waiters = LeaseWaiters(replica, memory_left)
         self.history = History(replica, history_config)
+        link = self.history.link
+        self.waiters = LeaseWaiters(replica, memory_left, lambda: bool(link and not link.problem))
         self.audit = Audit(lambda: replica.wall_ms, self.history)
         self.firing = Firing(replica)
         self.queries = Queries(replica, self.history)

@@ -109,12 +109,12 @@ class Filler:
     async def sleep(self, leases):
         await self.client.suspend_many([SuspendItem(x.token, "sleep", DAY_MS) for x in leases])
 
-    async def run_all(self):
+    async def run_all(self, result=None):
         await self.client.set_queue("q", result_ttl=limits.RESULT_RETENTION_MS // 1_000)
         while (await self.client.queue("q")).counts["ready"]:
             leases = await self.client.lease("q", worker="w", count=1_000, wait=120)
             assert leases, "the backlog does not drain"
-            await self.client.ack_many([AckItem(x.token) for x in leases], timeout=60)
+            await self.client.ack_many([AckItem(x.token, result) for x in leases], timeout=60)
 
     async def drain(self):
         for at in range(0, len(self.tokens), 1_000):
@@ -166,6 +166,14 @@ async def published_tasks(client, filler):
 @kind("ack", rounds=300)
 async def results(client, filler):
     await client.ack_many([AckItem(x.token, bytes(50 * KIB)) for x in await filler.leases(40)])
+
+
+@kind("ack", rounds=1)
+async def results_kept_for_an_hour(client, filler):
+    batches = [await client.enqueue_many("q", [b"x"] * 200) for _ in range(filler.limit_mib)]
+    await filler.run_all(bytes(5 * KIB))
+    for first, *_ in batches:
+        assert (await client.task(first.id)).result == bytes(5 * KIB)
 
 
 @kind("ack")

@@ -99,7 +99,7 @@ from raftq.protocol.options import (
     TaskOptions,
 )
 from raftq.protocol.placement import in_group
-from raftq.protocol.recall import RecalledTask, RecallTasks
+from raftq.protocol.recall import EvictOutcomes, RecalledTask, RecallTasks
 from raftq.protocol.steps import FailedStep
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
@@ -649,6 +649,7 @@ DURABLE: Final[dict[str, st.SearchStrategy[Command]]] = {
     "chosen leases": _durable_commands(
         st.one_of(*THEMES.values(), _debounced), *[_chosen_leases] * 4, *OF_STEPS.values()
     ),
+    "evictions": _durable_commands(_dependent, reports, recalls, st.just(EvictOutcomes())),
     "resuming": _durable_commands(_dependent, deaths, deaths, _retries),
     "debounce": _durable_commands(
         weighted(*[_debounced] * 5, _misused), enqueues_of(tasks_with(_debounced)), reports
@@ -712,6 +713,7 @@ KINDS: Final[Kinds] = {
     WorkerLease: worker_leases,
     FoundCluster: founding,
     RecallTasks: recalls,
+    EvictOutcomes: st.just(EvictOutcomes()),
     Emit: emits,
     SetTimeBack: st.builds(SetTimeBack, st.sampled_from([START_AT_MS - 700, START_AT_MS + 700])),
     StepTime: st.builds(

@@ -22,11 +22,13 @@ from raftq.protocol.commands import (
     Ack,
     AckItem,
     Cancel,
+    ChosenLease,
     EndRuns,
     Enqueue,
     Lease,
     ReplayLease,
     RequestCancel,
+    SetLimit,
     SetSchedule,
     SetTimeBack,
     Signal,
@@ -41,7 +43,7 @@ from raftq.protocol.feeds import Emit
 from raftq.protocol.fields import SweepAction
 from raftq.protocol.groups import RetireGroup
 from raftq.protocol.history import Erase
-from raftq.protocol.options import NewTask, TaskFilter, TaskOptions
+from raftq.protocol.options import KeyLimit, NewTask, Rate, TaskFilter, TaskOptions
 from raftq.protocol.recall import RecalledTask, RecallTasks
 from raftq.protocol.versions import ENTRY_VERSION
 from raftq.protocol.wire.entries import EntryIdempotencyKey, encode_entry
@@ -95,6 +97,10 @@ _retries = st.just(Sweep(SweepAction.REDRIVE, TaskFilter()))
 _debounced = _ids.map(
     lambda new_id: Enqueue("a", [NewTask(new_id, b"", options=TaskOptions(debounce_key="d"))])
 )
+_rate_limits = st.just(SetLimit("l1", KeyLimit(rate=Rate(1, 5_000, 1))))
+_limited = _ids.map(
+    lambda new_id: Enqueue("a", [NewTask(new_id, b"", options=TaskOptions(limit_key="l1"))])
+)
 _cancellations = _ids.map(lambda known_id: RequestCancel(known_id, 60_000))
 _signals = _ids.map(lambda known_id: Signal(known_id, "unread", b""))
 _sleeps = st.builds(
@@ -113,6 +119,7 @@ _MIXES = [
     [_enqueues, _leases, _acks, *[_children] * 3, some.deaths, _retries, some.cancels],
     [_enqueues, _leases, _acks, some.emits, some.emits, some.plain_reports],
     [_schedules, some.fires, some.settings, _leases, _acks, *some.OF_TOPICS.values()],
+    [_rate_limits, _limited, _limited, _leases, some.KINDS[ChosenLease], _acks],
     [some.plain_commands],
     *[[commands] for commands in some.DURABLE.values()],
     *[[some.commands_about(some.tasks_with(options))] for options in some.THEMES.values()],

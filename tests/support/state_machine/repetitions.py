@@ -86,7 +86,7 @@ from raftq.protocol.options import (
     TaskFilter,
     TaskOptions,
 )
-from raftq.protocol.recall import RecallTasks
+from raftq.protocol.recall import EvictOutcomes, RecallTasks
 from raftq.protocol.replies import CommandReply, Done
 from raftq.protocol.steps import FailedStep, Recorded, RecordedStep, StepKind
 from raftq.protocol.topics import Bind, Publish, Unbind
@@ -239,6 +239,7 @@ STORIES: Final[Mapping[type[Command], Story]] = {
     SetValue: Story([], SetValue("k", 0, b"1", if_absent=True), [SetValue("k", 0, b"2")]),
     SetResult: Story([], SetResult("k", 0, b"1", if_absent=True), [SetResult("k", 0, b"2")]),
     # Only leaders propose it, and no client waits for the response.
+    EvictOutcomes: Story([_TASK], EvictOutcomes(), hears=Done(False, 3)),
     ReleaseResults: Story([SetResult("k", 0, b"1")], ReleaseResults(0, 9), hears=Done(False, 3)),
     # A leader never repeats it, and each one extends the holds of stored tasks.
     RecallTasks: Story([_TASK], RecallTasks([task_id(2)]), hears=Done(True, 3)),

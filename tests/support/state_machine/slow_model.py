@@ -55,8 +55,10 @@ from raftq.protocol.commands import (
     SetSchedule,
     Sweep,
 )
+from raftq.protocol.recall import EvictOutcomes
 from raftq.protocol.replies import (
     CommandReply,
+    Done,
     Founded,
     Leased,
     QueueStatus,
@@ -128,6 +130,11 @@ class SlowModel:
                 return enqueues.enqueue(world, [EnqueuePart(command.queue, command.tasks)])
             case EnqueueParts():
                 return enqueues.enqueue(world, command.parts)
+            case EvictOutcomes():
+                before = [task.number for task in world.outcomes]
+                _forget_outcomes(world, 0)
+                _drop_tombstones(world)
+                return Done(before != [task.number for task in world.outcomes], world.index)
             case ChosenLease():
                 return leases.lease(world, command.lease, command.sequences)
             case Lease():
@@ -276,7 +283,7 @@ def _pass_time(world: World, lease_advance_ms: int, wall_at_ms: int) -> None:
     world.uniques = [each for each in world.uniques if not 0 < each.until_ms <= world.wall_now_ms]
     notify_children(world)
     recall.release_held(world)
-    _forget_outcomes(world)
+    _forget_outcomes(world, limits.RESULTS_KEPT_MAX)
     _drop_tombstones(world)
     _evict_deleted_queues(world)
     oldest_ms = world.lease_now_ms - limits.WORKER_FORGOTTEN_AFTER_MS
@@ -316,7 +323,7 @@ def forgotten_at_ms(task: SlowTask) -> int:
     return task.finished_at_ms + task.keep_ms
 
 
-def _forget_outcomes(world: World) -> None:
+def _forget_outcomes(world: World, kept_max: int) -> None:
     while True:
         kept = world.outcomes
         usual = [each for each in kept if each.keep_ms == limits.RESULT_RETENTION_MS]
@@ -324,13 +331,13 @@ def _forget_outcomes(world: World) -> None:
         others.sort(key=lambda each: (forgotten_at_ms(each), each.number))
         if others and forgotten_at_ms(others[0]) <= world.wall_now_ms:
             records.evict(world, others[0])
-        elif kept and _is_too_much(world, kept, oldest := [*usual, *others][0]):
+        elif kept and _is_too_much(world, kept, oldest := [*usual, *others][0], kept_max):
             records.evict(world, oldest)
         else:
             return
 
 
-def _is_too_much(world: World, kept: list[SlowTask], oldest: SlowTask) -> bool:
+def _is_too_much(world: World, kept: list[SlowTask], oldest: SlowTask, kept_max: int) -> bool:
     kept_bytes = sum(
         len(each.result or b"")
         + len(each.progress or b"")
@@ -338,7 +345,7 @@ def _is_too_much(world: World, kept: list[SlowTask], oldest: SlowTask) -> bool:
         for each in kept
     )
     age_ms = world.wall_now_ms - oldest.finished_at_ms
-    is_excess = len(kept) > limits.RESULTS_KEPT_MAX and age_ms >= limits.RETRY_MEMORY_MS
+    is_excess = len(kept) > kept_max and age_ms >= limits.RETRY_MEMORY_MS
     is_old = forgotten_at_ms(oldest) <= world.wall_now_ms
     return is_old or is_excess or kept_bytes > limits.RESULT_BYTES_KEPT_MAX
 

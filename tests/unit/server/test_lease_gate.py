@@ -171,3 +171,23 @@ async def test_excess_outcomes_are_evicted_although_no_client_can_write(monkeypa
     leader.waiters = LeaseWaiters(leader.replica, lambda _: 1 - machine.retained_tasks)
     leader.replica.wall_ms += limits.RETRY_MEMORY_MS
     assert len(await leader.take(wait=30)) == 10
+
+
+@pytest.mark.parametrize(
+    ("has_history", "version", "age_ms", "retained"),
+    [(True, 11, 30_000, 0), (False, 11, 30_000, 10), (True, 10, 30_000, 10), (True, 11, 0, 10)],
+)
+@asynchronous
+async def test_outcomes_leave_memory_early_only_for_the_history(
+    monkeypatch, has_history, version, age_ms, retained
+):
+    monkeypatch.setattr(fake_replica, "ENTRY_VERSION", version)
+    leader = Leader(50)
+    leader.ack(await leader.take(count=10))
+    machine = leader.replica.machine
+    leader.waiters = LeaseWaiters(
+        leader.replica, lambda _: -machine.retained_tasks, lambda: has_history
+    )
+    leader.replica.wall_ms += age_ms
+    assert len(await leader.take(wait=0.3 if retained else 30)) == 10 - retained
+    assert machine.retained_tasks == retained

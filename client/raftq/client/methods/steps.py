@@ -147,7 +147,8 @@ class StepMethods(ClientBase):
 
         Raises:
             Conflict: The task with this id has finished or is ending, has another name or queue,
-                or has 100 signals that it has not waited for.
+                or has 100 signals that it has not waited for. A new task that ends at once, for
+                example because its parent was cancelled, is stored without the signal.
         """
         call = SignalWithStart([EnqueuePart(queue, [task])], name, value)
         with needing_new_nodes("a signal that starts a task"):

@@ -37,7 +37,7 @@ def advance(table: Table, lease_advance_ms: int, wall_at_ms: int) -> None:
         task_end.notify_relatives(table)
     if table.held:
         recall.release_held(table)
-    task_end.evict_old(table)
+    task_end.evict_old(table, limits.RESULTS_KEPT_MAX)
     if table.outcomes.can_pack:
         task_end.pack_outcomes(table)
     if table.tasks.eviction_candidates and table.entry_version >= ENTRY_VERSION_6:

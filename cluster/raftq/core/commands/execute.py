@@ -66,8 +66,8 @@ from raftq.protocol.errors import OutcomeUnknown, RateLimited
 from raftq.protocol.feeds import Emit
 from raftq.protocol.groups import JoinGroup, PreferLeader, PutGroup, RetireGroup, SpreadQueue
 from raftq.protocol.history import Erase, ReportAttempts, RetryTask
-from raftq.protocol.recall import RecallTasks
-from raftq.protocol.replies import Founded, Rejected, Settled, SettledTask
+from raftq.protocol.recall import EvictOutcomes, RecallTasks
+from raftq.protocol.replies import Done, Founded, Rejected, Settled, SettledTask
 from raftq.protocol.steps import Recorded
 from raftq.protocol.topics import Bind, Publish, Unbind
 from raftq.protocol.values import AddToValue, DeleteValues, ReleaseResults, SetResult, SetValue
@@ -244,6 +244,8 @@ def execute(table: Table, command: Command) -> AppliedReply:
             return records.erase(table, command)
         case ChosenLease():
             return lease.lease(table, command.lease, command.sequences)
+        case EvictOutcomes():
+            return Done(task_end.evict_old(table, kept_max=0), table.index)
         case RecallTasks():
             return recall.recall_tasks(table, command)
         case RetryTask():

@@ -384,10 +384,13 @@ def pack_outcomes(table: Table) -> None:
         table.may_pause()
 
 
-def evict_old(table: Table) -> None:
-    """Evict the outcomes whose retention has ended, then drop expired tombstones."""
-    left = limits.DUE_PER_ENTRY_MAX
-    while old := table.outcomes.pop_old(table.wall_now_ms, min(left, limits.FORGOTTEN_AT_ONCE)):
+def evict_old(table: Table, kept_max: int) -> bool:
+    """Evict the outcomes that exceed a bound, and return whether there were any.
+
+    This also drops the expired tombstones.
+    """
+    left, pop_old = limits.DUE_PER_ENTRY_MAX, table.outcomes.pop_old
+    while old := pop_old(table.wall_now_ms, min(left, limits.FORGOTTEN_AT_ONCE), kept_max):
         evict(table, old)
         left -= len(old)
         table.may_pause()
@@ -396,6 +399,7 @@ def evict_old(table: Table) -> None:
         if ids:
             table.evicted_ids.add(ids)
             table.mix(crc32c(b"".join(ids)))
+    return left < limits.DUE_PER_ENTRY_MAX
 
 
 def evict(table: Table, tasks: Sequence[TaskRecord]) -> None:

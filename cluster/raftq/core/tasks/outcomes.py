@@ -126,11 +126,10 @@ class KeptOutcomes:
             due_times.append(self._timed[0][0])
         return min(due_times, default=None)
 
-    def pop_old(self, wall_now_ms: int, count_max: int) -> list[TaskRecord]:
+    def pop_old(self, wall_now_ms: int, count_max: int, kept_max: int) -> list[TaskRecord]:
         """Remove and return up to `count_max` outcomes that exceed one of the bounds."""
         kept, timed = self._oldest, self._timed
-        excess = len(kept) + self._blocks.retained + len(self._newest) + len(timed)
-        excess -= limits.RESULTS_KEPT_MAX
+        excess = len(kept) + self._blocks.retained + len(self._newest) + len(timed) - kept_max
         popped: list[TaskRecord] = []
         while len(popped) < count_max and (kept or timed):
             if timed and timed[0][0] <= wall_now_ms:

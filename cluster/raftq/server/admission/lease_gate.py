@@ -23,7 +23,8 @@ from raftq.core.tasks.task import LEASED, READY, TaskRecord, has_progressed
 from raftq.protocol import limits
 from raftq.protocol.commands import WAITING, Requeue, RequeueItem
 from raftq.protocol.errors import RaftqError
-from raftq.protocol.versions import ENTRY_VERSION_WITH_CHOSEN_LEASES
+from raftq.protocol.recall import EvictOutcomes
+from raftq.protocol.versions import ENTRY_VERSION_WITH_MEMORY_COMMANDS
 
 _ROUND_SECONDS: Final = 0.25
 _BUSY_ROUND_SECONDS: Final = 0.02
@@ -48,6 +49,7 @@ class LeaseGate:
     Args:
         memory_left: Returns the bytes that are free below a percentage of the memory limit.
         on_ready: Serves the lease calls that wait on some queues.
+        has_history: Returns whether an evicted outcome can be read from the history.
     """
 
     def __init__(
@@ -55,10 +57,12 @@ class LeaseGate:
         replica: Replica,
         memory_left: Callable[[int], int],
         on_ready: Callable[[Iterable[str]], None],
+        has_history: Callable[[], bool],
     ) -> None:
         self._replica = replica
         self._memory_left = memory_left
         self._on_ready = on_ready
+        self._has_history = has_history
         self.is_active = False
         self._windows: defaultdict[str, dict[int, str]] = defaultdict(dict)
         """By queue and sequence number, the kind of place that a task has taken."""
@@ -161,12 +165,11 @@ class LeaseGate:
         return True
 
     async def _run(self) -> None:
-        replica, loop = self._replica, asyncio.get_running_loop()
+        replica = self._replica
         while replica.is_leader and self._is_above(limits.MEMORY_SHORT_PERCENT):
             last_token = replica.machine.last_token
             with suppress(RaftqError):  # The next round repeats what has failed.
-                # Only a log entry evicts old outcomes, and rejected requests do not write one.
-                await replica.propose(_NO_OP, loop.time() + limits.TIMEOUT_MS_DEFAULT / 1_000)
+                await self._evict_outcomes()
                 if self.is_active or (replica.machine.durable_bytes and not self._task_bytes):
                     await self._scan()
             self._serve_again()
@@ -176,6 +179,16 @@ class LeaseGate:
         for state in (self._windows, self._places, self._task_bytes, self._candidates):
             state.clear()
         self._serve_again()
+
+    async def _evict_outcomes(self) -> None:
+        """Any entry evicts the expired outcomes, but rejected requests do not write one."""
+        is_short = self._memory_left(limits.MEMORY_SHORT_PERCENT) < 0
+        evicts_early = is_short and self._is_upgraded() and self._has_history()
+        deadline = asyncio.get_running_loop().time() + limits.TIMEOUT_MS_DEFAULT / 1_000
+        await self._replica.propose(EvictOutcomes() if evicts_early else _NO_OP, deadline)
+
+    def _is_upgraded(self) -> bool:
+        return self._replica.machine.entry_version >= ENTRY_VERSION_WITH_MEMORY_COMMANDS
 
     def _serve_again(self) -> None:
         self.check()
@@ -204,5 +217,5 @@ class LeaseGate:
                     counts[queue, kind] += 1
             await asyncio.sleep(_SCAN_PAUSE_SECONDS)
             await self._replica.between_entries()
-        if self._replica.machine.entry_version >= ENTRY_VERSION_WITH_CHOSEN_LEASES:
+        if self._is_upgraded():
             self._candidates = {queue: list(sequences) for queue, sequences in found.items()}

@@ -85,9 +85,12 @@ class _Proposals:
 
 class LeaseWaiters:
     def __init__(
-        self, replica: Replica, memory_left: Callable[[int], int] = lambda _: sys.maxsize
+        self,
+        replica: Replica,
+        memory_left: Callable[[int], int] = lambda _: sys.maxsize,
+        has_history: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.gate = LeaseGate(replica, memory_left, self.on_ready)
+        self.gate = LeaseGate(replica, memory_left, self.on_ready, has_history)
         self._replica = replica
         self._loop = asyncio.get_running_loop()
         self._waiters_by_queue: dict[QueueName, deque[_Waiter]] = {}

@@ -9,7 +9,7 @@ from raftq.selftest.simulation.harness.cluster import SimCluster
 from raftq.selftest.simulation.scenarios.workloads import lease_one, own_queue, run_with_restarts
 from raftq.selftest.workload import ClientContext
 
-LIMITS: Final = {"LEASE_WINDOW_TASKS": 1}
+LIMITS: Final = {"LEASE_WINDOW_TASKS": 1, "RETRY_MEMORY_MS": 100}
 _POLLS: Final = 8
 """Each new leader may start a task of the backlog before it has found the woken one."""
 
@@ -23,7 +23,6 @@ async def held_backlog(cluster: SimCluster) -> None:
 
 
 async def _wake_a_task(cluster: SimCluster, context: ClientContext) -> None:
-    await context.pause(0.2)
     client, queue = context.client, own_queue(cluster)
     task = await client.enqueue(queue, b"")
     leases = [await lease_one(context, queue)]
@@ -35,7 +34,10 @@ async def _wake_a_task(cluster: SimCluster, context: ClientContext) -> None:
             await client.suspend_many([SuspendItem(lease.token, "wait", signals=["go"])])
         leases = await client.lease(queue, worker=queue, lease=600, wait=0.4, takes_failures=True)
         if leases and leases[0].task_id == task.id:
-            await client.ack(leases[0].token)
+            await client.ack(leases[0].token, b"result")
+            await context.pause(0.3)  # The leader may evict it meanwhile.
+            status = await client.task(task.id)
+            cluster.expect(status.result == b"result", "result-lost", f"{status} lacks its result")
             return
     has_ended = not cluster.nodes[0].memory_percent
     cluster.expect(has_ended, "held-back", f"{task} has woken up, but is not leased")
