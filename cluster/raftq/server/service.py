@@ -155,8 +155,7 @@ class Service:
         self._retries = Retries(random)
         self._shedder = LoadShedder(replica, self._replicate)
         self.history = History(replica, history_config)
-        link = self.history.link
-        self.waiters = LeaseWaiters(replica, memory_left, lambda: bool(link and not link.problem))
+        self.waiters = LeaseWaiters(replica, memory_left, self.history.has_recent_outcomes)
         self.audit = Audit(lambda: replica.wall_ms, self.history)
         self.firing = Firing(replica)
         self.queries = Queries(replica, self.history)

@@ -115,6 +115,8 @@ class Filler:
             leases = await self.client.lease("q", worker="w", count=1_000, wait=120)
             assert leases, "the backlog does not drain"
             await self.client.ack_many([AckItem(x.token, result) for x in leases], timeout=60)
+            if result:  # This waits for the history, which would otherwise leave a gap.
+                await self.client.record(leases[-1].task_id)
 
     async def drain(self):
         for at in range(0, len(self.tokens), 1_000):

@@ -6,6 +6,7 @@ from tests.support.fakes import fake_replica
 from tests.support.fakes.poll_bench import Bench
 from tests.support.state_machine.machines import task_id
 
+from raftq.history.messages import IndexGap
 from raftq.protocol import limits
 from raftq.protocol.calls import ReplayLeaseCall
 from raftq.protocol.commands import (
@@ -21,6 +22,8 @@ from raftq.protocol.commands import (
     SuspendItem,
 )
 from raftq.protocol.options import NewTask, TaskOptions
+from raftq.server.history.link import HistoryConfig
+from raftq.server.history.local import History
 from raftq.server.waiting.lease_waiters import LeaseWaiters
 
 WINDOW = 3
@@ -191,3 +194,16 @@ async def test_outcomes_leave_memory_early_only_for_the_history(
     leader.replica.wall_ms += age_ms
     assert len(await leader.take(wait=0.3 if retained else 30)) == 10 - retained
     assert machine.retained_tasks == retained
+
+
+@asynchronous
+async def test_a_history_with_a_problem_or_a_recent_gap_takes_no_outcomes(tmp_path):
+    replica = Leader().replica
+    assert not History(replica, None).has_recent_outcomes()
+    history = History(replica, HistoryConfig(tmp_path, limits.DAY_MS, limits.MIB))
+    history.status.gaps.append(IndexGap(1, 2, 0, replica.wall_ms))
+    assert not history.has_recent_outcomes()
+    replica.wall_ms += limits.RESULT_RETENTION_MS + 1
+    assert history.has_recent_outcomes()
+    history.status.problem = "the disk is full"
+    assert not history.has_recent_outcomes()

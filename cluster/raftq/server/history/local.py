@@ -23,6 +23,7 @@ from raftq.history.messages import (
     Request,
     encode,
 )
+from raftq.protocol import limits
 from raftq.protocol.errors import Conflict, ErrorReason, InvalidRequest, RaftqError
 from raftq.protocol.history import Coverage, Gap, HistoryCall, HistoryContent, RecordCall
 from raftq.protocol.wire.codec import MALFORMED
@@ -71,6 +72,12 @@ class History:
     @property
     def status(self) -> HistoryStatus:
         return HistoryStatus() if self.link is None else self.link.status
+
+    def has_recent_outcomes(self) -> bool:
+        """Return whether it is being written, and has no gap within the default result TTL."""
+        since_ms = self._replica.wall_ms - limits.RESULT_RETENTION_MS
+        has_gap = any(gap.until_ms >= since_ms for gap in self.status.gaps)
+        return self.link is not None and not (self.link.problem or has_gap)
 
     async def ask(self, request: Request, kind: Any, seconds: float = READ_SECONDS) -> Any:
         """Return an answer of type `kind`. Unless `status` lacks them, it has all applied entries.
