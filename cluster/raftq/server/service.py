@@ -155,7 +155,7 @@ class Service:
         self._retries = Retries(random)
         self._shedder = LoadShedder(replica, self._replicate)
         self.history = History(replica, history_config)
-        self.waiters = LeaseWaiters(replica, memory_left, self.history.has_recent_outcomes)
+        self.waiters = LeaseWaiters(replica, memory_left, self.history)
         self.audit = Audit(lambda: replica.wall_ms, self.history)
         self.firing = Firing(replica)
         self.queries = Queries(replica, self.history)

@@ -35,6 +35,12 @@ def small_window(monkeypatch):
     monkeypatch.setattr(limits, "FLOOR_WINDOW_TASKS", WINDOW)
 
 
+class FakeHistory:
+    def __init__(self, has_outcomes=True, is_behind=False):
+        self.has_recent_outcomes = lambda: has_outcomes
+        self.is_catching_up = lambda: is_behind
+
+
 class Leader(Bench):
     def __init__(self, used_percent=90):
         super().__init__()
@@ -189,11 +195,21 @@ async def test_outcomes_leave_memory_early_only_for_the_history(
     leader.ack(await leader.take(count=10))
     machine = leader.replica.machine
     leader.waiters = LeaseWaiters(
-        leader.replica, lambda _: -machine.retained_tasks, lambda: has_history
+        leader.replica, lambda _: -machine.retained_tasks, FakeHistory(has_history)
     )
     leader.replica.wall_ms += age_ms
     assert len(await leader.take(wait=0.3 if retained else 30)) == 10 - retained
     assert machine.retained_tasks == retained
+
+
+@asynchronous
+async def test_leases_wait_for_a_history_that_is_catching_up():
+    leader, history = Leader(), FakeHistory(is_behind=True)
+    leader.waiters = LeaseWaiters(leader.replica, lambda percent: percent - 90, history)
+    poll = leader.poll(wait=30)
+    assert leader.waiters.waiting == 1
+    history.is_catching_up = lambda: False
+    assert len((await poll).leases) == WINDOW
 
 
 @asynchronous

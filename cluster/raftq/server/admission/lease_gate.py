@@ -16,7 +16,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice, takewhile
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, Protocol
 
 from raftq.consensus.contract import Replica
 from raftq.core.tasks.task import LEASED, READY, TaskRecord, has_progressed
@@ -35,6 +35,13 @@ _GROWTH: Final = 8
 _NO_OP: Final = Requeue([RequeueItem(limits.TOKEN_MAX)])
 
 
+class OutcomeStore(Protocol):
+    """The part of the history that the gate needs."""
+
+    def is_catching_up(self) -> bool: ...
+    def has_recent_outcomes(self) -> bool: ...
+
+
 class _Allowance(NamedTuple):
     """What may be leased at a log index: the chosen tasks, or without any, tasks at the front."""
 
@@ -49,7 +56,6 @@ class LeaseGate:
     Args:
         memory_left: Returns the bytes that are free below a percentage of the memory limit.
         on_ready: Serves the lease calls that wait on some queues.
-        has_history: Returns whether an evicted outcome can be read from the history.
     """
 
     def __init__(
@@ -57,12 +63,12 @@ class LeaseGate:
         replica: Replica,
         memory_left: Callable[[int], int],
         on_ready: Callable[[Iterable[str]], None],
-        has_history: Callable[[], bool],
+        history: OutcomeStore | None,
     ) -> None:
         self._replica = replica
         self._memory_left = memory_left
         self._on_ready = on_ready
-        self._has_history = has_history
+        self._history = history
         self.is_active = False
         self._windows: defaultdict[str, dict[int, str]] = defaultdict(dict)
         """By queue and sequence number, the kind of place that a task has taken."""
@@ -87,7 +93,9 @@ class LeaseGate:
 
     def allowance(self, queue: str) -> int:
         """Return how many tasks of a queue may be leased while the gate is active."""
-        return self._allowance(queue).tasks
+        tasks = self._allowance(queue).tasks  # The next round serves this queue again.
+        # There is little memory for the history's backlog, and a gap would stop the evictions.
+        return 0 if self._history is not None and self._history.is_catching_up() else tasks
 
     def chosen(self, queue: str) -> list[int]:
         """Return the sequence numbers of those tasks, or none if they are the queue's front."""
@@ -183,7 +191,8 @@ class LeaseGate:
     async def _evict_outcomes(self) -> None:
         """Any entry evicts the expired outcomes, but rejected requests do not write one."""
         is_short = self._memory_left(limits.MEMORY_SHORT_PERCENT) < 0
-        evicts_early = is_short and self._is_upgraded() and self._has_history()
+        has_copies = self._history is not None and self._history.has_recent_outcomes()
+        evicts_early = is_short and has_copies and self._is_upgraded()
         deadline = asyncio.get_running_loop().time() + limits.TIMEOUT_MS_DEFAULT / 1_000
         await self._replica.propose(EvictOutcomes() if evicts_early else _NO_OP, deadline)
 

@@ -27,6 +27,8 @@ from raftq.protocol import limits
 
 _log = logging.getLogger(__name__)
 
+_BACKLOG_BYTES_MIN: Final = 8 * limits.MIB
+"""This much may wait without any free memory, so that a single burst of results leaves no gap."""
 _STALLED_SECONDS: Final = 10.0
 _RESTART_SECONDS_MAX: Final = 60.0
 _EXIT_SECONDS: Final = 2.0
@@ -104,7 +106,7 @@ class HistoryLink:
     def send(self, batch: Batch) -> bool:
         """Queue a batch. Return False if the backlog is full; the next batch then leaves a gap."""
         # The socket's buffer is as large as the backlog, and may be copied when it grows.
-        fitting_bytes = max(self.config.free_memory_bytes(), 2 * _SEND_BUFFER_BYTES)
+        fitting_bytes = max(self.config.free_memory_bytes(), _BACKLOG_BYTES_MIN)
         if self._backlog_bytes > min(limits.HISTORY_BACKLOG_BYTES_MAX, fitting_bytes):
             return False
         frame = self._write(batch)
@@ -112,11 +114,13 @@ class HistoryLink:
         self._backlog_bytes += len(frame)
         return True
 
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the backlog is large, and waiting would make it smaller."""
+        return self._backlog_bytes > limits.MIB and not self.problem
+
     async def until_caught_up(self, deadline: float) -> None:
-        """Wait until the backlog is small, the history has a problem, or the deadline."""
-        while (
-            self._backlog_bytes > limits.MIB and not self.problem and self._loop.time() < deadline
-        ):
+        while self.is_catching_up and self._loop.time() < deadline:
             await asyncio.sleep(0.01)
 
     def notify(self, request: Request) -> None:

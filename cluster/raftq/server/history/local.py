@@ -73,6 +73,9 @@ class History:
     def status(self) -> HistoryStatus:
         return HistoryStatus() if self.link is None else self.link.status
 
+    def is_catching_up(self) -> bool:
+        return self.link is not None and self.link.is_catching_up
+
     def has_recent_outcomes(self) -> bool:
         """Return whether it is being written, and has no gap within the default result TTL."""
         since_ms = self._replica.wall_ms - limits.RESULT_RETENTION_MS

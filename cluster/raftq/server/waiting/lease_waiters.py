@@ -44,7 +44,7 @@ from raftq.protocol.fields import QueueName
 from raftq.protocol.options import NewTask
 from raftq.protocol.replies import Leased, Reply
 from raftq.protocol.versions import ENTRY_VERSION_6, ENTRY_VERSION_8
-from raftq.server.admission.lease_gate import LeaseGate
+from raftq.server.admission.lease_gate import LeaseGate, OutcomeStore
 from raftq.server.waiting.lingering import linger_ends_at_ms, linger_ms_of
 from raftq.server.waiting.watchers import Watchers
 
@@ -88,9 +88,9 @@ class LeaseWaiters:
         self,
         replica: Replica,
         memory_left: Callable[[int], int] = lambda _: sys.maxsize,
-        has_history: Callable[[], bool] = lambda: False,
+        history: OutcomeStore | None = None,
     ) -> None:
-        self.gate = LeaseGate(replica, memory_left, self.on_ready, has_history)
+        self.gate = LeaseGate(replica, memory_left, self.on_ready, history)
         self._replica = replica
         self._loop = asyncio.get_running_loop()
         self._waiters_by_queue: dict[QueueName, deque[_Waiter]] = {}
