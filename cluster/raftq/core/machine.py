@@ -44,6 +44,7 @@ from raftq.core.state.schedules import Schedules
 from raftq.core.state.stored_responses import StoredResponses
 from raftq.core.state.table import Table
 from raftq.core.state.values import Values
+from raftq.core.tasks import packed_rows, tombstones
 from raftq.core.tasks.payloads import Payloads, PayloadsInMemory
 from raftq.core.tasks.task import CANCELLED, TaskRecord, is_final, round_payload, state_of
 from raftq.protocol.errors import CorruptRecord, RequestError
@@ -82,7 +83,6 @@ _BYTES_PER_WORK: Final = 100
 """The bytes that are decoded per microsecond when an entry consists of many small items."""
 _ROW_BYTES: Final = 64
 """The overhead of a task or a value in a snapshot."""
-_TOMBSTONE_BYTES: Final = 50
 _TOUCHED_BYTES: Final = 8 * 1_024
 """An upper bound for the pages that a new reference to a large object modifies."""
 
@@ -255,13 +255,16 @@ class Machine:
 
     @property
     def bulk_bytes(self) -> int:
-        """A lower bound of the memory in large buffers, which a forked child does not copy."""
+        """A lower bound of the memory in large buffers, which stays shared with a forked child.
+
+        The id table does not count, because a busy parent writes to all of its pages.
+        """
         tasks, values = self._table.tasks, self._table.values
-        rows = _ROW_BYTES * (len(tasks) - len(tasks.objects))
+        rows = packed_rows.ROW_BYTES * (len(tasks) - len(tasks.objects))
         objects = len(self._table.outcomes) - len(tasks.packed_outcomes)
         results = max(self._table.outcomes.result_bytes - _TOUCHED_BYTES * objects, 0)
         stored = max(values.size_bytes - _TOUCHED_BYTES * len(values.by_key), 0)
-        return rows + _TOMBSTONE_BYTES * len(tasks.tombstones) + results + stored
+        return rows + tombstones.TOMBSTONE_BYTES * len(tasks.tombstones) + results + stored
 
     @property
     def retained_tasks(self) -> int:
