@@ -410,7 +410,7 @@ def test_the_quota_is_set_and_obeyed(shell: Shell) -> None:
     shown = shell.words("quota", "set", "--max-tasks", "1", "--max-payload-bytes", "1GiB")
     try:
         assert shown.splitlines()[0].split() == ["max-tasks", "1"]
-        stderr = shell.refused("enqueue", shell.queue, "x", "--timeout", "300ms", code=4)
+        stderr = shell.refused("enqueue", shell.queue, "x", "--timeout", "2s", code=4)
         assert "queue_full" in stderr and "raftq quota show" in stderr
     finally:
         shown = shell.words(

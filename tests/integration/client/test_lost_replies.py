@@ -9,7 +9,9 @@ from typing import cast
 from uuid import UUID, uuid4
 
 import pytest
+from tests.support.asyncs import until
 from tests.support.faults.cut_line import CutLine
+from tests.support.real_nodes.nodes import gauge
 
 from raftq.client import AckItem, AsyncClient, TaskState
 from raftq.local_cluster import LocalCluster
@@ -40,6 +42,9 @@ class Scenario:
                 reply = await call(lossy)
             assert line.cuts, "no answer was lost"
             return reply
+
+    async def until_a_lease_call_waits(self) -> None:
+        await until(lambda: gauge(self.cluster.wait_leader(), "raftq_waiters"))
 
     async def leased(self) -> int:
         await self.client.enqueue(self.queue, b"x")
@@ -88,7 +93,7 @@ async def _a_report_and_the_next_worker(scenario: Scenario) -> None:
     task."""
     token = await scenario.leased()
     waiting = asyncio.create_task(scenario.client.lease(scenario.queue, worker="next", wait=20))
-    await asyncio.sleep(0.1)
+    await scenario.until_a_lease_call_waits()
     assert await scenario.after_lost_reply(lambda each: each.requeue(token)) is TaskState.READY
     (lease,) = await waiting
     assert lease.token > token
@@ -103,7 +108,7 @@ async def _control(scenario: Scenario) -> None:
     assert await scenario.after_lost_reply(lambda each: each.purge(queue)) == 1
     later = UUID(bytes=(await client.enqueue(queue, b"later", delay=HOUR)).id)
     waiting = asyncio.create_task(client.lease(queue, worker="w", wait=20))
-    await asyncio.sleep(0.1)
+    await scenario.until_a_lease_call_waits()
     assert (
         await scenario.after_lost_reply(lambda each: each.edit(later, delay=0)) is TaskState.READY
     )

@@ -40,7 +40,7 @@ def test_connection_over_the_limit_receives_the_reason(
         async with serving() as bench:
             await bench.native()
             with caplog.at_level(logging.WARNING):
-                async with AsyncClient(f"127.0.0.1:{bench.native_port}", timeout=0.5) as client:
+                async with AsyncClient(f"127.0.0.1:{bench.native_port}", timeout=2) as client:
                     with pytest.raises(NoLeader, match="has 1 connections from 127"):
                         await client.enqueue("q", b"")
         assert [each.getMessage() for each in caplog.records] == ["client_refused"]

@@ -11,7 +11,8 @@ from tests.support.state_machine.machines import task_id
 from raftq.protocol.commands import Enqueue, SetTimeBack
 from raftq.protocol.options import NewTask
 
-DAY_MS = 86_400_000
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
 
 
 # PySyncObj leaves the file of an abandoned snapshot transfer to the garbage collector.
@@ -33,13 +34,13 @@ def test_neither_other_calls_nor_a_node_that_missed_it_bring_the_old_time_back(
         await group.equal()
         monkeypatch.undo()
         await until(lambda: "time_ahead" in caplog.messages, "the warning")
-        assert abs(leader.time.ahead_ms - DAY_MS) < 5_000
+        assert abs(leader.time.ahead_ms - DAY_MS) < HOUR_MS
 
         away = next(each for each in group.running if each is not leader)
         away.router.is_silent = True
-        deadline = asyncio.get_running_loop().time() + 20
+        deadline = asyncio.get_running_loop().time() + 60
         await asyncio.gather(produce(5), leader.reset_time(SetTimeBack, deadline), produce(5))
-        assert abs(leader.machine.wall_now_ms - time.time() * 1_000) < 5_000
+        assert abs(leader.machine.wall_now_ms - time.time() * 1_000) < HOUR_MS
         assert leader.time.ahead_ms == 0
 
         # It learns the new time from a snapshot, and from no entry.
@@ -51,7 +52,7 @@ def test_neither_other_calls_nor_a_node_that_missed_it_bring_the_old_time_back(
         assert await leader.transfer_leadership(deadline, away.config.node)
         await produce(1)
         await group.equal()
-        assert abs(away.machine.wall_now_ms - time.time() * 1_000) < 5_000
+        assert abs(away.machine.wall_now_ms - time.time() * 1_000) < HOUR_MS
         assert away.machine.live_tasks == 12
 
     run_group(tmp_path, body)

@@ -103,7 +103,7 @@ def test_a_stopped_child_is_gone() -> None:
     assert child.poll() is False
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends a child with its parent")
+@pytest.mark.only_if(sys.platform == "linux", reason="only Linux ends a child with its parent")
 def test_a_child_dies_with_its_killed_parent(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     parent = subprocess.Popen([sys.executable, "-c", PARENT, str(pid_file)])

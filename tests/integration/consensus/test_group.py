@@ -44,7 +44,7 @@ def follower_of(group: Group, leader: Member) -> Member:
     return next(member for member in group.members.values() if member is not leader)
 
 
-def deadline(seconds: float = 5.0) -> float:
+def deadline(seconds: float = WAIT_SECONDS) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 

@@ -119,7 +119,7 @@ def test_a_removed_leader_hands_over_and_stops(tmp_path: Path) -> None:
     async def body(group: Group) -> None:
         leader = await group.leader()
         with pytest.raises(NotLeader):
-            await leader.running.remove_member(leader.node, asyncio.get_running_loop().time() + 5)
+            await leader.running.remove_member(leader.node, asyncio.get_running_loop().time() + 30)
         await remove(group, leader.node)
         await stopped(leader)
         await group.propose(enqueue(1))

@@ -77,7 +77,7 @@ def test_a_pause_and_other_settings_reach_every_group(client, queue):
         put(client, queue, group)
         assert not lease(client, queue, group)
     with pytest.raises(QueueFull, match="group 2"):
-        put(client, queue, 2, timeout=0.5)
+        put(client, queue, 2, timeout=2)
     with pytest.raises(Conflict, match="is spread"):
         client.set_queue(queue, concurrency=1)
     client.resume(queue)
@@ -290,7 +290,7 @@ def test_leases_of_an_extra_group_are_extended_while_the_home_group_is_down(tmp_
         home.kill_all()
         with pytest.raises(RaftqError):
             client.extend_many(items, timeout=1)
-        wait_until(lambda: client.task(ids[1]).progress == b"half", 10)
+        wait_until(lambda: client.task(ids[1]).progress == b"half")
 
 
 def test_calls_for_a_retired_group_that_is_gone_get_a_final_answer(tmp_path):
@@ -313,7 +313,7 @@ def test_a_change_is_repeated_after_an_outage_and_a_wiped_group_is_replaced(tmp_
         made = put(client, "q", 1)
         extra.kill_all()
         with pytest.raises(CommitTimeout, match=r"repeat it.*group 1"):
-            client.pause("q", timeout=1)
+            client.pause("q", timeout=3)
         extra.start()
         client.pause("q", timeout=30)
         assert client.group(1).groups().spread("q").settings.paused

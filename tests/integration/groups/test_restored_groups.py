@@ -104,7 +104,7 @@ def test_workers_respect_a_pause_that_did_not_reach_a_group(tmp_path):
         held, runs = (put(client, each) for each in queues)
         extra.kill_all()
         with pytest.raises(CommitTimeout):
-            client.pause("paused", timeout=1)
+            client.pause("paused", timeout=3)
         extra.start()
         work_until_done(home, queues, runs)
         assert client.task(held).state == "ready"

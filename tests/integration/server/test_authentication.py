@@ -135,7 +135,7 @@ async def test_a_truncated_hello_times_out(path: Path) -> None:
     async with token_server(path, hello=0.2) as at:
         client = await at.bench.native(hello=False)
         client.writer.write(bytes.fromhex("94 00 01 a5 68656c6c6f 93 01 a3 646f63 d9 2f") + b"rq_")
-        assert await within(5.0, client.is_closed_by_server())
+        assert await within(30.0, client.is_closed_by_server())
 
 
 @asynchronous
@@ -151,7 +151,7 @@ async def test_a_hello_that_arrives_byte_by_byte_times_out(path: Path) -> None:
 
         dripping = asyncio.create_task(drip())
         try:
-            assert await within(5.0, client.is_closed_by_server())
+            assert await within(30.0, client.is_closed_by_server())
         finally:
             dripping.cancel()
 
@@ -173,7 +173,7 @@ async def test_revoking_a_token_closes_only_its_connections(path: Path) -> None:
         kept, _ = await at.native(OTHER)
         silent = await at.bench.native(hello=False)
         at.rewrite(token_line("other", OTHER))
-        assert await within(5.0, revoked.is_closed_by_server())
+        assert await within(30.0, revoked.is_closed_by_server())
         assert (await kept.call(6, "cluster"))[2] is None
         silent.send([0, 1, "hello", [1, "x", OTHER]])
         assert (await silent.receive())[2] is None
@@ -186,7 +186,7 @@ async def test_a_token_under_a_new_name_is_another_grant(path: Path) -> None:
     async with token_server(path) as at:
         client, _ = await at.native(TOKEN)
         at.rewrite(token_line("renamed", TOKEN))
-        assert await within(5.0, client.is_closed_by_server())
+        assert await within(30.0, client.is_closed_by_server())
 
 
 # ---------------------------------------------------------------- HTTP
@@ -363,7 +363,7 @@ async def test_an_unauthenticated_body_is_never_buffered(path: Path) -> None:
         reader, writer = await at.bench.connect(at.bench.http_port)
         head = "POST /v1/queues/q/tasks HTTP/1.1\r\nHost: x\r\nContent-Length: 9000000\r\n\r\n"
         writer.write(head.encode() + b"{")
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(30.0):
             assert b" 401 " in await reader.readline()
 
 
@@ -374,7 +374,7 @@ async def test_every_request_on_a_connection_is_authenticated(path: Path) -> Non
         line = "GET /livez HTTP/1.1\r\nHost: x\r\n"
         request = f"{line}Authorization: Bearer {TOKEN}\r\n\r\n".replace("/livez", "/v1/cluster")
         writer.write(request.encode())
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(30.0):
             assert b" 200 " in await reader.readline()
             at.rewrite(token_line("other", OTHER))
             writer.write(request.encode())

@@ -25,7 +25,7 @@ from raftq.protocol.replies import ClusterStatus
 from raftq.server.http.listener import HttpTimeouts
 from raftq.storage.files import RealFiles
 
-REQUEST = b"GET /v1/backup?timeout_ms=2000 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
+REQUEST = b"GET /v1/backup?timeout_ms=30000 HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 LARGE_BYTES = 40 * 2**20
 """More than the buffers of a pipe and a socket hold, so that the child waits for the client."""
 
@@ -200,7 +200,7 @@ async def test_a_follower_waits_until_it_has_what_the_leader_acknowledged(tmp_pa
         replica.on_forward = forward
         late = answer_of(await bench.http("GET /v1/backup?timeout_ms=100 HTTP/1.1"))
         assert late.status == 503 and b'"code":"not_ready"' in late.read()
-        asked = asyncio.ensure_future(bench.http("GET /v1/backup?timeout_ms=5000 HTTP/1.1"))
+        asked = asyncio.ensure_future(bench.http("GET /v1/backup?timeout_ms=30000 HTTP/1.1"))
         replica.apply([])
         while len(replica.forwarded) < 2:
             await asyncio.sleep(0.01)

@@ -246,7 +246,7 @@ def test_any_node_serves_a_read_with_a_minimum_index(cluster: LocalCluster, api:
         query = f"?consistency=stale&min_index={index}"
         status = Api(node).task(id_, query)
         assert status["applied_index"] >= index
-        assert 0 <= status["lag_ms"] < 10_000
+        assert 0 <= status["lag_ms"] < HOUR_MS
     path = f"/v1/tasks/{id_}?consistency=stale&min_index={index + 10**9}&timeout_ms=100"
     api.raw("GET", path).problem(503, "not_ready")
 

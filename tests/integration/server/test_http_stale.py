@@ -22,6 +22,6 @@ async def test_the_header_has_the_index_that_was_waited_for() -> None:
         asked = asyncio.ensure_future(bench.http(f"GET {path} HTTP/1.1"))
         await until(lambda: bench.server.service.queries.results.waiting)
         bench.replica.apply([])
-        head, _, body = (await within(5.0, asked)).partition(b"\r\n\r\n")
+        head, _, body = (await within(30.0, asked)).partition(b"\r\n\r\n")
         assert b"\r\nraftq-applied-index: 2\r\n" in head.lower()
         assert json.loads(body)["applied_index"] == 2

@@ -19,27 +19,33 @@ from raftq.consensus.peers.network import TornadoNetwork
 V4, V6 = "127.0.0.1", "::1"
 
 
+def can_listen_on_ipv6():
+    try:
+        socket.create_server((V6, 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
+
+
+with_ipv6 = pytest.mark.only_if(can_listen_on_ipv6(), reason="needs IPv6")
+
+
 @pytest.mark.parametrize(
     ("host", "has_ipv6", "expected"),
     [
-        ("0.0.0.0", True, [V4, V6]),
-        ("::", True, [V4, V6]),
+        pytest.param("0.0.0.0", True, [V4, V6], marks=with_ipv6),
+        pytest.param("::", True, [V4, V6], marks=with_ipv6),
         ("0.0.0.0", False, [V4]),
         ("::", False, [V4]),
-        (V4, True, [V4]),
-        (V6, True, [V6]),
+        pytest.param(V4, True, [V4], marks=with_ipv6),
+        pytest.param(V6, True, [V6], marks=with_ipv6),
     ],
 )
 @asynchronous
 async def test_each_listener_accepts_the_address_families_of_its_host(
     monkeypatch, host, has_ipv6, expected
 ):
-    if has_ipv6:
-        try:
-            socket.create_server((V6, 0), family=socket.AF_INET6).close()
-        except OSError:
-            pytest.skip("needs IPv6")
-    else:
+    if not has_ipv6:
         disable_ipv6(monkeypatch)
 
     async def serve(stream):

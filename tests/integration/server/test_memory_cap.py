@@ -8,7 +8,7 @@ from tests.support.benchmarks import slow_clients
 from raftq.client import Client
 from raftq.local_cluster import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_if(sys.platform == "linux", reason="reads /proc")]
 
 CAPPED_NODE = """
 import resource, runpy

@@ -1,10 +1,12 @@
 """No client can hold a connection forever or occupy all connections."""
 
 import asyncio
+import functools
 from uuid import UUID
 
 import pytest
 from tests.support.asyncs import asynchronous, turns, until, within
+from tests.support.fakes.fake_node import run
 from tests.support.fakes.server_bench import ServerBench, refusal, serving
 
 from raftq.protocol import limits
@@ -15,7 +17,17 @@ from raftq.server.native.connection import NativeTimeouts
 
 SHORT_HTTP_TIMEOUTS = HttpTimeouts(idle=0.2, body=0.2)
 SHORT_NATIVE_TIMEOUTS = NativeTimeouts(hello=0.2, idle=0.3)
-SOON = 10.0
+SOON = 30.0
+
+
+def skipping_waits(body):
+    """Run a test on a clock that skips idle time, so that its timeouts can be generous."""
+
+    @functools.wraps(body)
+    def test() -> None:
+        run(body)
+
+    return test
 
 
 async def _drip(bench: ServerBench, prefix: bytes, drop: bytes) -> bytes:
@@ -79,18 +91,18 @@ async def test_an_http_client_that_reads_no_response_is_disconnected() -> None:
         await until(lambda: not bench.server.http.connections_per_address)
 
 
-@asynchronous
+@skipping_waits
 async def test_an_idle_http_connection_is_closed() -> None:
-    async with serving(SHORT_HTTP_TIMEOUTS) as bench:
+    async with serving(HttpTimeouts(idle=3, body=3)) as bench:
         reader, writer = await bench.connect(bench.http_port)
         writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b" 200 " in await within(SOON, reader.read())
 
 
-@asynchronous
+@skipping_waits
 async def test_a_long_poll_outlasts_every_timeout_of_http() -> None:
-    async with serving(SHORT_HTTP_TIMEOUTS) as bench:
-        body = b'{"worker":"w","wait_ms":600}'
+    async with serving(HttpTimeouts(idle=3, body=3)) as bench:
+        body = b'{"worker":"w","wait_ms":7000}'
         answer = await within(SOON, bench.http("POST /v1/queues/q/leases HTTP/1.1", body))
         assert b" 200 " in answer and answer.endswith(b'{"leases":[]}')
 
@@ -162,19 +174,19 @@ async def test_a_native_client_that_sends_no_hello_is_disconnected() -> None:
         assert await dripping.is_closed_by_server()
 
 
-@asynchronous
+@skipping_waits
 async def test_an_idle_native_connection_is_closed_also_after_a_call() -> None:
-    async with serving(native_timeouts=SHORT_NATIVE_TIMEOUTS) as bench:
+    async with serving(native_timeouts=NativeTimeouts(hello=3, idle=3)) as bench:
         client = await bench.native()
         assert (await client.call(1, "queue", "q"))[2] is None
         assert await client.is_closed_by_server()
 
 
-@asynchronous
+@skipping_waits
 async def test_a_native_client_that_waits_for_an_answer_may_be_silent() -> None:
-    async with serving(native_timeouts=SHORT_NATIVE_TIMEOUTS) as bench:
+    async with serving(native_timeouts=NativeTimeouts(hello=3, idle=3)) as bench:
         client = await bench.native()
-        answer = await client.call(1, "lease", ["q"], 1, 1_000, "w", "r", 1_000)
+        answer = await client.call(1, "lease", ["q"], 1, 1_000, "w", "r", 7_000)
         assert answer == [1, 1, None, [2, [], False]]
 
 
@@ -182,7 +194,7 @@ async def test_a_native_client_that_waits_for_an_answer_may_be_silent() -> None:
 async def test_a_client_that_reads_no_responses_is_throttled_and_then_disconnected() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "REPLY_BYTES_MAX", 1_000_000)
-        async with serving(native_timeouts=NativeTimeouts(hello=0.2, idle=1.5)) as bench:
+        async with serving(native_timeouts=NativeTimeouts(idle=1.5)) as bench:
             bench.replica.apply([Enqueue("q", [NewTask(UUID(int=1).bytes, bytes(4_000_000))])])
             client = await bench.native()
             (connection,) = bench.server.native.connections
@@ -208,7 +220,7 @@ async def test_a_poll_ends_when_its_native_client_disconnects() -> None:
         await until(lambda: bench.server.service.calls_running == 0)
 
 
-@asynchronous
+@skipping_waits
 async def test_shutdown_waits_for_slow_clients_concurrently() -> None:
     async with serving() as bench:
         bench.replica.apply([Enqueue("q", [NewTask(UUID(int=1).bytes, bytes(8_000_000))])])
@@ -217,4 +229,6 @@ async def test_shutdown_waits_for_slow_clients_concurrently() -> None:
             client.send([0, 1, "lease", [5_000, ["q"], 1, 60_000, "w", "same", 0]])
         await until(lambda: bench.server.native.calls_running == 0)
         await until(lambda: all(c.unsent_bytes for c in bench.server.native.connections))
-        await within(2.5, bench.server.native.close_connections())
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("raftq.server.native.connection._CLOSE_SECONDS", SOON / 2)
+            await within(SOON, bench.server.native.close_connections())

@@ -54,7 +54,7 @@ def test_both_listeners_are_served_over_tls(authority: Authority) -> None:
             context = ssl.create_default_context(cafile=authority.ca)
             reader, writer = await bench.connect(bench.http_port, context)
             writer.write(b"GET /v1/cluster HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
-            assert (await within(5.0, reader.read())).startswith(b"HTTP/1.1 200 OK")
+            assert (await within(30.0, reader.read())).startswith(b"HTTP/1.1 200 OK")
 
     body()
 
@@ -73,7 +73,7 @@ def test_half_open_handshakes_time_out_without_affecting_other_clients(
                     writer.write(partial_handshake)
                     ends.append(asyncio.create_task(reader.read()))
             assert (await (await native(bench, authority)).hello())[2] is None
-            answers = await within(10.0, asyncio.gather(*ends, return_exceptions=True))
+            answers = await within(30.0, asyncio.gather(*ends, return_exceptions=True))
             # The server may send a TLS alert or reset the connection, but nothing else.
             output = [each for each in answers if not isinstance(each, ConnectionError)]
             assert all(isinstance(each, bytes) and len(each) < 16 for each in output), output

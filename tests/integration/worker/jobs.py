@@ -105,11 +105,18 @@ async def overlap(directory: str) -> None:
 @app.task
 def end_a_helper(directory: str) -> int | None:
     """Fork a helper and end it; return its exit code."""
-    helper = multiprocessing.get_context("fork").Process(target=time.sleep, args=(60,))
+    context = multiprocessing.get_context("fork")
+    receiver, sender = context.Pipe(duplex=False)
+
+    def idle() -> None:
+        sender.send("started")
+        time.sleep(600)
+
+    helper = context.Process(target=idle)
     helper.start()
-    time.sleep(0.1)
+    receiver.recv()
     helper.terminate()
-    helper.join(10)
+    helper.join(60)
     mark(directory, "ended")
     return helper.exitcode
 

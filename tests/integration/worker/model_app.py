@@ -105,7 +105,8 @@ def later() -> int:
 def greet(name: str) -> str:
     """Report progress and enqueue a follow-up."""
     current().progress("half")
-    time.sleep(1.0)
+    while not Path("gate").exists():
+        time.sleep(0.02)
     follower = current().follow_up(note.s(f"hello {name}"))
     return str(follower.id)
 

@@ -1,4 +1,4 @@
-"""A worker program: `program.py ADDRESSES QUEUE FILE`. It appends a line for each attempt."""
+"""A worker program: `program.py ADDRESSES QUEUE FILE LEASE`. It appends a line per attempt."""
 
 import asyncio
 import sys
@@ -9,7 +9,7 @@ from raftq.worker import Run, run_worker
 
 def main() -> None:
     """Run a worker that echoes payloads. The payload `sleep` runs until it is cancelled."""
-    addresses, queue, path = sys.argv[1:]
+    addresses, queue, path, lease = sys.argv[1:]
 
     async def handle(run: Run) -> bytes:
         with Path(path).open("a") as file:
@@ -19,7 +19,9 @@ def main() -> None:
         await asyncio.sleep(0.005)
         return run.payload
 
-    asyncio.run(run_worker(addresses, queue, handle, concurrency=4, lease="2s", drain_timeout="2s"))
+    asyncio.run(
+        run_worker(addresses, queue, handle, concurrency=4, lease=lease, drain_timeout="2s")
+    )
 
 
 if __name__ == "__main__":

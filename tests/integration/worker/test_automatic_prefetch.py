@@ -39,7 +39,7 @@ async def held_up(address, *, quick=True, crashed_once=False, settings=None, **o
             await client.set_queue(queue, **settings)
         if crashed_once:
             await client.lease(queue, worker="dies", count=1_000, lease=1)
-        worker = Worker(client, queue, handler, concurrency=1, prefetch=None)
+        worker = Worker(client, queue, handler, concurrency=1, prefetch=None, lease="1h")
         running = asyncio.create_task(worker.run())
         await hangs.wait()
         yield client, queue, worker, ran
@@ -54,7 +54,7 @@ def test_unstarted_tasks_are_requeued_in_order_and_use_no_attempt(address, stops
             assert len(worker.prefetched.leases) > 3
             if stops:
                 worker.stop()
-            async with asyncio.timeout(3):
+            async with asyncio.timeout(30):
                 while (await client.queue(queue)).counts["leased"] > 1:
                     await asyncio.sleep(0.01)
             rest = await client.lease(queue, worker="idle", count=1_000)

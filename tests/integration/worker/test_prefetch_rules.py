@@ -10,6 +10,7 @@ from tests.support.real_nodes.nodes import make_leader, new_queue, wait_until
 from raftq.client import AsyncClient, Client, InvalidRequest
 from raftq.local_cluster import LocalCluster
 from raftq.worker import Worker
+from raftq.worker.loop.prefetch import PREFETCH_HOLD_SECONDS
 
 
 @pytest.fixture(scope="module")
@@ -107,7 +108,7 @@ async def test_a_prefetched_task_that_is_cancelled_while_it_waits_does_not_start
         running = asyncio.create_task(worker.run())
         await until(lambda: started)
         await client.cancel(cancelled.id)
-        await asyncio.sleep(0.6)
+        await asyncio.sleep(PREFETCH_HOLD_SECONDS + 0.1)  # Only an older lease is checked again.
         gate.set()
         await until(lambda: b"last" in started)
         worker.stop()

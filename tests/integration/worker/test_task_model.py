@@ -33,7 +33,7 @@ def worker(
     directory = tmp_path_factory.mktemp("worker")
     shutil.copy(Path(model_app.__file__), directory / "model_app.py")
     command = WorkerCommand(directory, cluster.addresses)
-    command.start_and_wait("model_app:app", "--lease", "1s")
+    command.start_and_wait("model_app:app", "--lease", "4s")
     yield command
     command.send(signal.SIGTERM)
     assert command.wait() == 0
@@ -127,6 +127,7 @@ def test_progress_is_seen_while_it_runs_and_follow_ups_come_with_the_result(
     job = model_app.greet.enqueue("ada")
     wait_until(lambda: job.progress() == "half")
     assert job.status().state is TaskState.LEASED
+    worker.open_gate()
     follower = app.job(job.result("30s"))
     follower.result("30s")
     assert worker.marks("hello ada")
@@ -135,7 +136,7 @@ def test_progress_is_seen_while_it_runs_and_follow_ups_come_with_the_result(
 def test_prepared_task_runs_when_it_is_confirmed_or_its_check_passes(
     worker: WorkerCommand,
 ) -> None:
-    confirmed = model_app.pay.enqueue("confirmed")
+    confirmed = model_app.pay.options(confirm_within="1h").enqueue("confirmed")
     assert confirmed.status().state is TaskState.BLOCKED
     confirmed.confirm()
     assert confirmed.result("30s") == "paid confirmed"

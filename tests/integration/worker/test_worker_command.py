@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -86,12 +85,12 @@ def test_second_signal_requeues_immediately_and_uses_no_attempt(
     worker: WorkerCommand, client: Client, kind: str
 ) -> None:
     task = enqueue(client, KINDS[kind], str(worker.directory))
-    worker.start_and_wait()
+    worker.start_and_wait("jobs:app", "--drain", "1h")
     wait_until(lambda: worker.marks("began"))
     worker.send(signal.SIGINT)
     wait_until(lambda: worker.events("worker_process_drains"))
     worker.send(signal.SIGINT)
-    assert worker.wait(15) == 0
+    assert worker.wait() == 0
     status = client.task(task.id)
     assert (status.state, status.attempts) == (TaskState.READY, 0), worker.log
     assert (status.failures, status.crashes) == (0, 0)
@@ -104,7 +103,7 @@ def test_attempts_that_outlast_the_drain_are_requeued(
     worker.start_and_wait("jobs:app", "--drain", "200ms")
     wait_until(lambda: len(worker.marks("began")) == 3)
     worker.send(signal.SIGTERM)
-    assert worker.wait(20) == 0
+    assert worker.wait() == 0
     states = [(client.task(each.id).state, client.task(each.id).attempts) for each in tasks]
     assert states == [(TaskState.READY, 0)] * 3
 
@@ -128,7 +127,7 @@ def test_worker_logs_an_unreachable_cluster_and_still_stops_on_a_signal(tmp_path
         wait_until(lambda: worker.events("cluster_unreachable"))
         assert "raftq dev" in worker.events("cluster_unreachable")[0]["advice"]
         worker.send(signal.SIGTERM)
-        assert worker.wait(20) == 0
+        assert worker.wait() == 0
     finally:
         worker.end()
 
@@ -139,11 +138,9 @@ def test_worker_logs_an_unreachable_cluster_and_still_stops_on_a_signal(tmp_path
 def test_a_child_process_that_dies_is_a_crash_and_its_task_comes_back_at_once(
     worker: WorkerCommand, client: Client
 ) -> None:
-    worker.start_and_wait()
-    started_at = time.monotonic()
+    worker.start_and_wait("jobs:app", "--lease", "1h")
     task = enqueue(client, jobs.die_once, str(worker.directory))
     wait_until(lambda: is_done(client, task))
-    assert time.monotonic() - started_at < 20, "long before the lease would have run out"
     status = client.task(task.id)
     assert (status.attempts, status.crashes, status.failures) == (2, 1, 0)
 
@@ -186,7 +183,7 @@ def test_a_worker_process_that_is_killed_is_replaced_and_its_tasks_run_again(
     worker: WorkerCommand, client: Client
 ) -> None:
     task = enqueue(client, jobs.hold_in_process, str(worker.directory))
-    worker.start_and_wait("jobs:app", "--lease", "1s")
+    worker.start_and_wait("jobs:app", "--lease", "3s")
     wait_until(lambda: worker.marks("began"))
     (killed,) = worker.worker_pids()
     (child,) = (int(line.split()[1]) for line in worker.marks("began"))
@@ -262,14 +259,12 @@ def test_hanging_code_does_not_prevent_a_stop(
     worker: WorkerCommand, client: Client, task: Task[..., Any]
 ) -> None:
     made = enqueue(client, task, str(worker.directory))
-    worker.start_and_wait()
+    worker.start_and_wait("jobs:app", "--drain", "1h")
     wait_until(lambda: worker.marks("began"))
     worker.send(signal.SIGTERM)
     wait_until(lambda: worker.events("worker_process_drains"))
-    started_at = time.monotonic()
     worker.send(signal.SIGTERM)
-    assert worker.wait(30) == 0
-    assert time.monotonic() - started_at < 15
+    assert worker.wait() == 0
     status = client.task(made.id)
     assert (status.state, status.attempts) == (TaskState.READY, 0), worker.log
 

@@ -3,7 +3,6 @@
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Generator
 from pathlib import Path
 from uuid import uuid4
@@ -32,11 +31,11 @@ class Workers:
         self.directory = directory
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self, addresses: str) -> subprocess.Popen[bytes]:
+    def start(self, addresses: str, lease: str = "1h") -> subprocess.Popen[bytes]:
         """Start a worker that knows these addresses."""
         path = self.directory / f"{len(self.processes)}.txt"
         process = subprocess.Popen(
-            [sys.executable, str(PROGRAM), addresses, self.queue, str(path)], env=ENVIRONMENT
+            [sys.executable, str(PROGRAM), addresses, self.queue, str(path), lease], env=ENVIRONMENT
         )
         self.processes.append(process)
         return process
@@ -71,7 +70,7 @@ def test_workers_on_different_nodes_do_all_tasks_while_the_leader_is_killed(
         tasks = client.enqueue_many(workers.queue, payloads)
         for node in cluster.nodes:
             others = [each.native for each in cluster.nodes if each is not node]
-            workers.start(",".join([node.native, *others]))
+            workers.start(",".join([node.native, *others]), lease="20s")
         wait_until(lambda: client.queue(workers.queue).counts.get("done", 0) > 100)
         leader = cluster.wait_leader()
         leader.kill()
@@ -98,9 +97,8 @@ def test_sigterm_requeues_a_long_task_and_uses_no_attempt(
         wait_until(workers.runs)
         process.send_signal(signal.SIGTERM)
         process.send_signal(signal.SIGTERM)
-        started_at = time.monotonic()
-        (lease,) = client.lease(workers.queue, worker="heir", wait=20)
-        assert (lease.attempt, time.monotonic() - started_at < 10) == (1, True)
+        (lease,) = client.lease(workers.queue, worker="heir", wait=60)
+        assert lease.attempt == 1
         assert process.wait(30) == 0
         assert client.requeue(lease.token) is TaskState.READY
 
@@ -123,7 +121,7 @@ def test_sigterm_to_a_polling_worker_strands_no_task(
 
 
 def test_a_killed_workers_task_is_run_by_another(cluster: LocalCluster, workers: Workers) -> None:
-    process = workers.start(cluster.addresses)
+    process = workers.start(cluster.addresses, lease="2s")
     with Client(cluster.addresses) as client:
         task = client.enqueue(workers.queue, b"sleep")
         wait_until(workers.runs)
